@@ -6,7 +6,7 @@ use crate::forms::print::OrderedValue;
 use crate::plan::names::sanitize as plain_name;
 use crate::plan::{DIRECT_FIELDS, Health, MTU_OPTION, Machine, MachineField, Network, RESERVED_LABELS};
 
-/// A group of equal machines that run on the cluster.
+/// A group of identical machines that run on the cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RunningService {
     /// The name of the service in the file.
@@ -67,14 +67,14 @@ fn bytes(bytes: Option<u64>) -> OrderedValue {
     bytes.map_or(OrderedValue::Null, |bytes| text(bytes.to_string()))
 }
 
-/// Keys for these services: their names, behind the name of their project where several have the same.
+/// Service keys for the file: the name, prefixed with the project if several services share it.
 fn keys(services: &[RunningService]) -> Vec<String> {
     let count = |name: &str| services.iter().filter(|running| running.name == name).count();
     let mut keys: Vec<String> = vec![];
     for RunningService { name, machine, .. } in services {
         let project = machine.labels.get("project").filter(|_| count(name) > 1);
         let key = project.map_or_else(|| name.clone(), |project| plain_name(&format!("{project}-{name}")));
-        // It may also be the name of another service, or of one of two that belong to no project.
+        // The key may still collide with another service's name, or between two services without a project.
         let is_free = |key: &String| !keys.contains(key) && (key == name || count(key) == 0);
         let numbered = (2..).map(|number| format!("{key}-{number}"));
         let free = std::iter::once(key.clone()).chain(numbered).find(is_free);
@@ -83,7 +83,7 @@ fn keys(services: &[RunningService]) -> Vec<String> {
     keys
 }
 
-/// Writes these services as a compose file. `there` has the networks of the cluster.
+/// Writes these services as a compose file. `existing` lists the cluster's networks.
 pub fn export(project: &str, services: &[RunningService], existing: &[Network]) -> OrderedValue {
     // Whether a machine has a fixed address in a network.
     let mut networks = BTreeMap::<String, bool>::new();
@@ -130,7 +130,7 @@ pub fn export(project: &str, services: &[RunningService], existing: &[Network]) 
     file.finish()
 }
 
-/// A network. Its subnets are free ones when it is made again, unless a machine has a fixed address in them.
+/// Exports a network. Subnets are included only if a machine has a static address in them.
 fn network(name: &str, existing: Option<&Network>, has_fixed: bool) -> OrderedValue {
     let mut entries = Entries::default();
     entries.add("name", text(name));
@@ -168,7 +168,7 @@ fn config(name: &str, path: &str) -> OrderedValue {
     entries.finish()
 }
 
-/// The path of a volume that each machine of the service has of its own. In files, such a volume has no name.
+/// The mount path of a per-machine volume, which is anonymous in compose files.
 fn anonymous_path(mount: &str) -> Option<&str> {
     let (name, rest) = mount.split_once(':')?;
     name.contains('#').then(|| rest.split(':').next().unwrap_or(rest))
@@ -228,7 +228,7 @@ fn service(key: &str, running: &RunningService, configs: OrderedValue) -> Ordere
     entries.finish()
 }
 
-/// Adds the keys of [`PLAIN`], each of which stands for one field of the machine.
+/// Adds the keys of [`DIRECT_FIELDS`], each of which maps to one machine field.
 fn add_direct_fields(entries: &mut Entries, mut machine: Machine) {
     for (key, field) in DIRECT_FIELDS {
         let value = match field {
@@ -286,7 +286,7 @@ fn networks(key: &str, machine: &Machine) -> OrderedValue {
         for address in &attachment.addresses {
             entries.add(if address.contains(':') { "ipv6_address" } else { "ipv4_address" }, text(address));
         }
-        // A machine reaches the outside through its first network. Compose files express that by the highest priority.
+        // A machine's egress uses its first network. Compose files express that with the highest priority.
         if count > 1 {
             entries.add("priority", OrderedValue::Count(count - at as i64));
         }

@@ -5,18 +5,14 @@ use std::io;
 
 use crate::problem::{ComposeError, Location, Result};
 
-/// Largest compose file or file of variables.
+/// Maximum size of a compose file or env file.
 pub const FILE_BYTES_MAX: usize = 4 << 20;
 
-/// Hint for a file that is not text.
 const ENCODING_HINT: &str = "save the file as UTF-8";
 
-/// The kind of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// A file.
     File,
-    /// A folder.
     Folder,
     /// A socket, a device or a pipe.
     Special,
@@ -28,11 +24,7 @@ pub trait Files {
     fn find(&self, path: &str) -> Option<FileKind>;
     /// The content of a file, cut off after `bytes_max + 1` bytes. The extra byte tells callers that the file is too
     /// large.
-    ///
-    /// # Errors
-    /// Errors of the disk.
     fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>>;
-    /// Whether a file is executable, such as a script.
     fn is_executable(&self, _path: &str) -> bool {
         false
     }
@@ -65,7 +57,7 @@ pub fn read_text(files: &dyn Files, path: &str) -> Result<String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(unreadable(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));
     }
-    // Some programs end lines by a carriage return alone.
+    // Some tools end lines with a bare carriage return.
     decode(path, bytes).map(|text| if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 

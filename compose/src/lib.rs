@@ -43,8 +43,8 @@ impl Project {
         self.services().map(name).collect()
     }
 
-    /// A problem in a part of the files. It is placed at the last of `keys` that exists, or at the item there that
-    /// contains `item`. Networks and volumes are also found by their names in the cluster.
+    /// Creates an error located at the last of `keys` that exists, or at the list item there that contains `item`.
+    /// Networks and volumes also match by their cluster names.
     pub fn problem(&self, keys: &[&str], item: &str, message: impl Into<String>) -> ComposeError {
         let (mut node, mut path) = (&self.root, vec![]);
         for key in keys {

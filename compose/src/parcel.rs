@@ -1,4 +1,4 @@
-//! A project on its way to a node: resolved, with the files and variables that its plan reads, and no others.
+//! A bundle for sending a resolved project to a node, with only the files and variables that planning reads.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,18 +14,15 @@ use crate::variables::Variables;
 /// Content of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Content {
-    /// Its bytes.
     pub bytes: Vec<u8>,
-    /// It is executable.
     pub is_executable: bool,
 }
 
-/// Files and folders of a host that is elsewhere, by absolute paths.
+/// Files and folders from a client's host, by absolute path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileBundle {
-    /// Files.
     pub files: BTreeMap<String, Content>,
-    /// Folders, beside those in which the files are.
+    /// Folders other than those implied by `files`.
     pub folders: BTreeSet<String>,
 }
 
@@ -47,7 +44,7 @@ impl Files for FileBundle {
     }
 }
 
-/// A disk that notes what is read of it.
+/// A file source that records what is read.
 struct RecordingFiles<'a> {
     disk: &'a dyn Files,
     recorded: RefCell<FileBundle>,
@@ -72,7 +69,7 @@ impl Files for RecordingFiles<'_> {
     }
 }
 
-/// A parcel with its compose file. Limits the total size of the distinct files that are read.
+/// A bundle plus its compose file. Limits the total size of the distinct files that are read.
 struct LimitedFiles<'a> {
     bundle: &'a FileBundle,
     compose_path: &'a str,
@@ -106,28 +103,25 @@ impl Files for LimitedFiles<'_> {
 }
 
 impl FileBundle {
-    /// What the plan of a project reads of a disk.
-    ///
-    /// # Errors
-    /// Those of the plan.
+    /// Collects the files that planning the project reads.
     pub fn collect(disk: &dyn Files, project: &Project) -> Result<Self> {
         let recorder = RecordingFiles { disk, recorded: RefCell::default() };
         plan(&recorder, project)?;
         Ok(recorder.recorded.into_inner())
     }
 
-    /// The files in a folder, each with its path from there.
+    /// The files under a folder, with relative paths.
     pub fn files_in<'a>(&'a self, folder: &str) -> impl Iterator<Item = (&'a str, &'a Content)> + use<'a> {
         let folder = format!("{}/", folder.trim_end_matches('/'));
         let following = self.files.range(folder.clone()..);
         following.map_while(move |(path, content)| Some((path.strip_prefix(&folder)?, content)))
     }
 
-    /// Loads a project from the text of a resolved file, whose paths begin at `folder`. All its services are part of it,
-    /// whatever profiles they have.
+    /// Loads a project from a resolved file whose paths are relative to `folder`. All services are included, regardless
+    /// of profiles.
     ///
     /// # Errors
-    /// The first mistake in the text, or an exceeded size limit.
+    /// The first error in the text, or an exceeded size limit.
     pub fn load(&self, text: &str, (name, folder): (&str, &str), variables: &Variables) -> Result<Project> {
         let path = crate::files::join(folder, "compose.yaml");
         let disk = LimitedFiles {
@@ -154,7 +148,7 @@ impl FileBundle {
 }
 
 impl Project {
-    /// The files and the variables from which things of a kind get their contents: `secrets` or `configs`.
+    /// The files and variables that supply the contents of `secrets` or `configs`.
     pub fn sources_of(&self, kind: &str) -> (BTreeSet<String>, BTreeSet<String>) {
         let named = |key: &str| {
             self.root.entries(kind).filter_map(|(_, declared)| declared.text_of(key)).map(str::to_owned).collect()
@@ -162,7 +156,7 @@ impl Project {
         (named("file"), named("environment"))
     }
 
-    /// The variables that its plan reads.
+    /// The variables that planning reads.
     pub fn planned_variables(&self) -> Variables {
         let names = ["secrets", "configs"].into_iter().flat_map(|kind| self.sources_of(kind).1);
         names.filter_map(|name| Some((name.clone(), self.variables.get(&name)?.clone()))).collect()

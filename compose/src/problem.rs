@@ -1,4 +1,4 @@
-//! Errors and warnings about a file: the place, the cause, and a hint.
+//! Errors and warnings about a file: location, message and hint.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,47 +20,43 @@ impl fmt::Display for Location {
     }
 }
 
-/// Why a file cannot be used.
+/// An error that makes a file unusable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ComposeError {
-    /// The position, unless the problem concerns no line of a file.
+    /// `None` if the error concerns no specific line.
     pub location: Option<Location>,
-    /// The keys that lead there, such as `services.web.ports`.
+    /// The key path, such as `services.web.ports`.
     pub path: String,
     /// The cause, and what is expected.
     pub message: String,
-    /// A way to fix it.
+    /// A suggested fix.
     pub hint: Option<String>,
     /// The cause is a size limit.
     pub is_too_large: bool,
 }
 
-/// The result of an operation on files.
 pub type Result<T> = std::result::Result<T, ComposeError>;
 
 impl ComposeError {
-    /// A problem at a position.
     pub fn at(location: &Location, message: impl Into<String>) -> Self {
         ComposeError { location: Some(location.clone()), ..ComposeError::new(message) }
     }
 
-    /// A problem without a position.
+    /// An error without a location.
     pub fn new(message: impl Into<String>) -> Self {
         ComposeError { location: None, path: String::new(), message: message.into(), hint: None, is_too_large: false }
     }
 
-    /// Sets the position.
     pub(crate) fn located(self, location: &Location) -> Self {
         ComposeError { location: Some(location.clone()), ..self }
     }
 
-    /// Adds a hint.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Puts `key` before the path, when the error leaves the value of that key.
+    /// Prepends `key` to the path as the error propagates out of that key's value.
     pub fn within(mut self, key: &str) -> Self {
         prepend_key(&mut self.path, key);
         self
@@ -75,33 +71,30 @@ impl fmt::Display for ComposeError {
     }
 }
 
-/// How much a remark matters.
+/// The severity of a diagnostic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
-    /// The cluster does it in another way, with the same result.
+    /// The cluster achieves the same result differently.
     Info,
-    /// The cluster ignores it.
+    /// The cluster ignores the setting.
     Warning,
-    /// The cluster cannot do it, so the project cannot be started.
+    /// The setting is unsupported, so the project cannot start.
     Refused,
 }
 
-/// A note about a file that is valid.
+/// A message about a well-formed file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnostic {
-    /// How much it matters.
     pub level: Level,
-    /// The position, unless the remark concerns no line of a file.
+    /// `None` if the diagnostic concerns no specific line.
     pub location: Option<Location>,
-    /// The keys that lead there, such as `services.web.ports`.
+    /// The key path, such as `services.web.ports`.
     pub path: String,
-    /// The text of the note.
     pub message: String,
 }
 
 impl Diagnostic {
-    /// A remark at a position.
     pub fn at(level: Level, location: &Location, path: impl Into<String>, message: impl Into<String>) -> Self {
         Diagnostic { level, location: Some(location.clone()), path: path.into(), message: message.into() }
     }
@@ -133,7 +126,6 @@ fn write_located(f: &mut fmt::Formatter<'_>, location: Option<&Location>, path: 
     f.write_str(message)
 }
 
-/// Puts a key before a path.
 fn prepend_key(path: &mut String, key: &str) {
     if !path.is_empty() && !path.starts_with('[') {
         path.insert(0, '.');

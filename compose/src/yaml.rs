@@ -1,7 +1,7 @@
-//! YAML as a tree of nodes that keep their position, their text, and whether it was in quotes.
+//! YAML as a tree of nodes that keep their location, their text, and whether it was quoted.
 //!
-//! A value stays a text until its key says which type is expected. Parsed as numbers at once, `1.10` would become 1.1
-//! and `010` eight.
+//! A scalar stays a string until its key determines the type. If parsed eagerly, `1.10` would become 1.1 and `010`
+//! would become 8.
 
 mod explain;
 
@@ -16,7 +16,7 @@ use explain::explain;
 
 /// Longest key. YAML itself allows 1,024 characters unless the key starts with `?`.
 const KEY_BYTES_MAX: usize = 4_096;
-/// Deepest nesting of a file; compose files need some ten levels.
+/// Maximum nesting depth. Compose files need about ten levels.
 const DEPTH_MAX: usize = 64;
 
 /// How a value is merged with the former file's one (`!reset`, `!override`).
@@ -31,27 +31,18 @@ pub enum MergeTag {
     Override,
 }
 
-/// Entries by their keys.
 pub type Map = BTreeMap<String, Node>;
 
-/// A value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// No value.
     Null,
-    /// A scalar without quotes, whose type is not known yet: a text, a number, or yes or no.
+    /// An unquoted scalar whose type is not known yet: string, number or boolean.
     Plain(String),
-    /// A text.
     Text(String),
-    /// Yes or no.
     Flag(bool),
-    /// A whole number.
     Count(i64),
-    /// A number.
     Number(f64),
-    /// Items.
     List(Vec<Node>),
-    /// Entries.
     Map(Map),
 }
 
@@ -69,14 +60,13 @@ impl Value {
     }
 }
 
-/// A value with its position, which does not count when two nodes are compared.
+/// A value with its location. Equality ignores the location.
 #[derive(Debug, Clone)]
 pub struct Node {
     /// Position of its key, or of the value itself in a list.
     pub location: Location,
     /// How the value is merged with the former file's one.
     pub mark: MergeTag,
-    /// The value itself.
     pub value: Value,
 }
 
@@ -87,12 +77,10 @@ impl PartialEq for Node {
 }
 
 impl Node {
-    /// A value at the position of another one.
     pub fn new(location: &Location, value: Value) -> Self {
         Node { location: location.clone(), mark: MergeTag::None, value }
     }
 
-    /// A text at the position of another value.
     pub fn from_text(location: &Location, text: impl Into<String>) -> Self {
         Node::new(location, Value::Text(text.into()))
     }
@@ -102,7 +90,6 @@ impl Node {
         self.map().and_then(|map| map.get(key)).filter(|node| node.value != Value::Null)
     }
 
-    /// Its entries, if it is a mapping.
     pub fn map(&self) -> Option<&Map> {
         match &self.value {
             Value::Map(map) => Some(map),
@@ -110,7 +97,7 @@ impl Node {
         }
     }
 
-    /// Mutable access to its entries. A value that is no mapping is replaced by an empty one.
+    /// Mutable access to the entries. A non-mapping value is replaced by an empty mapping.
     pub fn map_mut(&mut self) -> &mut Map {
         if self.map().is_none() {
             self.value = Value::Map(Map::new());
@@ -121,7 +108,7 @@ impl Node {
         }
     }
 
-    /// Its items. Empty if it is no list.
+    /// The items, or an empty slice if this is not a list.
     pub fn list(&self) -> &[Node] {
         match &self.value {
             Value::List(list) => list,
@@ -129,7 +116,6 @@ impl Node {
         }
     }
 
-    /// Its text, if it is one.
     pub fn text(&self) -> Option<&str> {
         match &self.value {
             Value::Plain(text) | Value::Text(text) => Some(text),
@@ -137,12 +123,12 @@ impl Node {
         }
     }
 
-    /// The entries of a key. Empty if the key is absent or no mapping.
+    /// The entries under `key`. Empty if it is absent or not a mapping.
     pub fn entries(&self, key: &str) -> impl Iterator<Item = (&String, &Node)> {
         self.get(key).and_then(Node::map).into_iter().flatten()
     }
 
-    /// The items of a key. Empty if the key is absent or no list.
+    /// The items under `key`. Empty if it is absent or not a list.
     pub fn items(&self, key: &str) -> &[Node] {
         self.get(key).map(Node::list).unwrap_or_default()
     }
@@ -157,7 +143,7 @@ impl Node {
         self.get(key).is_some_and(|node| node.value == Value::Flag(true))
     }
 
-    /// The whole number of a key, which may be written as a text.
+    /// The integer under `key`, which may be written as a string.
     pub fn count_of(&self, key: &str) -> Option<u64> {
         match &self.get(key)?.value {
             Value::Count(count) => u64::try_from(*count).ok(),

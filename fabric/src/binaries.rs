@@ -1,15 +1,15 @@
-//! Paths of the host's programs that a node runs: `nft`, `modprobe`, `systemctl`.
+//! Locates the host binaries that a node runs: `nft`, `modprobe`, `systemctl`.
 //!
-//! Some hosts keep them in directories for root only, which a shell opened by a plain `su` does not search.
+//! Some hosts keep them in `sbin` directories, which are not on `PATH` after a plain `su`.
 
 use std::env;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-/// Directories for root, which are searched after those of `PATH`.
+/// Searched after `PATH`.
 const SBIN_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
-/// The path of a program. One that is not found keeps its bare name, so that starting it fails with `NotFound`.
+/// Returns the path of a binary, or its bare name if it is not found, so that spawning fails with `NotFound`.
 pub fn find(name: &str) -> PathBuf {
     let search_path = env::var_os("PATH").unwrap_or_default();
     locate(name, &search_path, Path::is_file).unwrap_or_else(|| name.into())
@@ -17,7 +17,7 @@ pub fn find(name: &str) -> PathBuf {
 
 fn locate(name: &str, search_path: &OsStr, exists: impl Fn(&Path) -> bool) -> Option<PathBuf> {
     let directories = env::split_paths(search_path).chain(SBIN_DIRS.map(PathBuf::from));
-    // An empty entry stands for the working directory, where any user may have put a program.
+    // An empty entry means the working directory, where any user may have planted a binary.
     let absolute = directories.filter(|directory| directory.is_absolute());
     absolute.map(|directory| directory.join(name)).find(|program| exists(program))
 }

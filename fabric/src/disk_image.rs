@@ -27,7 +27,6 @@ pub enum DiskImageError {
     /// A header field is out of range.
     #[error("the disk image is corrupt: invalid header or allocation table")]
     Corrupt,
-    /// Reading failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }

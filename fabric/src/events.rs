@@ -1,9 +1,10 @@
-//! Recent events of this node: a ring of limited size that clients follow and resume.
+//! A bounded ring buffer of this node's recent events, which clients can follow and resume.
 //!
-//! An [`EventId`] is this daemon's boot and a number that grows by one, so a cursor of an earlier daemon, or one that
-//! fell out of the ring, can be distinguished from "nothing new" ([`Expired`], HTTP 410). Subscribing carries no data:
-//! a client that follows waits on [`Events::changed`] and asks [`Events::since`], so a slow client loses nothing that
-//! the ring still has, and never blocks a writer. Events are for people and tests; no code makes decisions on them.
+//! An [`EventId`] combines the daemon's boot stamp with a sequence number. A cursor from an earlier boot, or one that
+//! was evicted from the ring, is therefore distinguishable from "no new events" ([`ExpiredCursor`], HTTP 410).
+//! Notifications carry no data: a client waits on [`Events::changed`] and calls [`Events::since`], so a slow client
+//! misses nothing that is still buffered and never blocks a writer. Events are for people and tests; no code makes
+//! decisions based on them.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,9 +18,9 @@ use tokio::sync::watch;
 use crate::limits::EVENTS_MAX;
 use crate::seams::Clock;
 
-/// Longest message of an event; the rest is cut.
+/// Longer messages are truncated.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// Most pairs of data in an event; the rest is dropped.
+/// Maximum key-value pairs per event; further pairs are dropped.
 const DATA_MAX: usize = 16;
 
 /// Position of an event in the stream of one daemon. Also a cursor: the client has seen everything up to here.
@@ -37,7 +38,6 @@ impl fmt::Display for EventId {
     }
 }
 
-/// A text that is no cursor.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{0:?} is not an event cursor: expected two hexadecimal numbers with a dash between")]
 pub struct ParseCursorError(String);
@@ -61,33 +61,27 @@ impl Serialize for EventId {
     }
 }
 
-/// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Event {
-    /// Its place in the stream.
     pub id: EventId,
     /// Time of the event, Unix milliseconds by this node's clock.
     pub at_ms: u64,
-    /// Kind of event in `kebab-case`: a stable word for programs.
+    /// Stable, machine-readable event kind in `kebab-case`.
     pub kind: &'static str,
     /// Id or name of the object that the event is about.
     pub subject: String,
-    /// One sentence for people.
+    /// One human-readable sentence.
     pub message: String,
-    /// Details for programs.
+    /// Machine-readable details.
     pub data: Vec<(String, String)>,
 }
 
-/// An event as its writer describes it; the ring adds number and time.
+/// An [`Event`] before the ring assigns its id and timestamp.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewEvent {
-    /// As in [`Event`].
     pub kind: &'static str,
-    /// As in [`Event`].
     pub subject: String,
-    /// As in [`Event`].
     pub message: String,
-    /// As in [`Event`].
     pub data: Vec<(String, String)>,
 }
 
@@ -97,7 +91,7 @@ pub struct NewEvent {
 pub struct ExpiredCursor {
     /// The cursor that the client sent.
     pub cursor: EventId,
-    /// The cursor from which a client gets everything that the ring still has.
+    /// The oldest valid cursor.
     pub oldest: EventId,
 }
 
@@ -116,7 +110,7 @@ struct Shared {
 }
 
 impl Events {
-    /// An empty ring of the daemon with this boot stamp (see [`crate::membership`]).
+    /// Creates an empty ring for the given boot stamp (see [`crate::membership`]).
     pub fn new(clock: Arc<dyn Clock>, boot: u64) -> Self {
         let latest = watch::Sender::new(EventId { boot, sequence: 0 });
         Events { shared: Arc::new(Shared { clock, boot, ring: Mutex::default(), latest }) }
@@ -139,10 +133,10 @@ impl Events {
         id
     }
 
-    /// Events after `cursor`, oldest first, at most `limit`.
+    /// Returns up to `limit` events after `cursor`, oldest first.
     ///
     /// # Errors
-    /// [`Expired`] when the ring no longer has every event after the cursor.
+    /// [`ExpiredCursor`] if the ring no longer has every event after the cursor.
     pub fn since(&self, cursor: EventId, limit: usize) -> Result<Vec<Event>, ExpiredCursor> {
         let ring = self.ring();
         let latest = *self.shared.latest.borrow();
@@ -173,7 +167,7 @@ impl Events {
     }
 
     fn ring(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        // A writer that panicked left a whole ring: every mutation is one push or pop.
+        // Poisoning is harmless: every mutation is a single push or pop.
         self.shared.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

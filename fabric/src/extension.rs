@@ -1,14 +1,14 @@
-//! Extensions: the fields that a record has gained since its first format.
+//! Extension fields: fields added to a record after its first release.
 //!
-//! rkyv has no schema evolution, so the archive of a released record never changes. Later fields follow it in a frame
-//! of their own, which holds a JSON map:
+//! rkyv has no schema evolution, so the archive of a released record never changes. Extension fields follow it in a
+//! separate frame that holds a JSON map:
 //!
-//! - A program keeps the entries of the map that it does not know, and passes them on.
-//! - The frame is written only when a later field has a value other than its default. A record without one has exactly the
-//!   bytes of the first format, so that older programs can read it, and a node can be downgraded.
-//! - Equal content has equal bytes whichever fields a program knows by name: keys are sorted, and defaults left out.
+//! - Unknown map entries are preserved and forwarded.
+//! - The frame is written only if an extension field has a non-default value. Otherwise the bytes match the base format
+//!   exactly, so older versions can read them and a node can be downgraded.
+//! - The encoding is canonical across versions: keys are sorted and defaults are omitted.
 //!
-//! `docs/adding.md` shows how a field is added.
+//! `docs/adding.md` shows how to add a field.
 
 mod nested;
 
@@ -20,7 +20,7 @@ use crate::wire::{self, HEADER_BYTES, Readable, Record, WireError};
 
 pub use nested::WithExtension;
 
-/// The later fields of the record that stands before it.
+/// The extension fields of the preceding record.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ExtensionV1 {
     /// A JSON map.
@@ -28,34 +28,33 @@ pub struct ExtensionV1 {
 }
 records!(ExtensionV1 = (3, 1));
 
-/// A record that has gained fields.
+/// A record with extension fields.
 pub trait Extensible: Record {
-    /// Its later fields. Each leaves itself out of the JSON while it has its default value.
+    /// The extension fields. Fields with default values must be omitted from the JSON.
     type Extension: serde::Serialize + DeserializeOwned + Default + PartialEq;
 
-    /// The later fields; none where this value cannot hold them.
+    /// Returns `None` if this value cannot hold extension fields.
     fn extension(&self) -> Option<&Self::Extension>;
 
-    /// The later fields, for a reader to fill in.
     fn extension_mut(&mut self) -> Option<&mut Self::Extension>;
 
-    /// Whether the record says more than its first format can.
+    /// Whether any extension field has a non-default value.
     fn is_extended(&self) -> bool {
         self.extension().is_some_and(|extension| *extension != Self::Extension::default())
     }
 
-    /// The frame that follows the record's own frame; none when all later fields have their defaults.
+    /// Encodes the frame that follows the record's frame. Returns `None` if all extension fields have default values.
     fn extension_frame(&self) -> Option<Vec<u8>> {
         let extension = self.extension().filter(|_| self.is_extended())?;
-        // By way of a JSON value, whose maps are sorted.
+        // Convert to a JSON value first, which sorts the map keys.
         let map = serde_json::to_value(extension).expect("maps with text as keys are JSON");
         Some(wire::encode(&ExtensionV1 { fields: map.to_string().into_bytes() }))
     }
 
-    /// Reads the later fields from the frame that followed the record's own frame.
+    /// Decodes the extension frame into this record.
     ///
     /// # Errors
-    /// When the frame is damaged, or the record cannot hold later fields.
+    /// Fails if the frame is corrupt or the record cannot hold extension fields.
     fn extend(&mut self, frame: &[u8]) -> Result<(), WireError> {
         let ExtensionV1 { fields } = wire::decode(frame)?;
         let target = self.extension_mut().ok_or(WireError::Body)?;
@@ -64,24 +63,21 @@ pub trait Extensible: Record {
     }
 }
 
-/// The record's frame, followed by that of its later fields if there is one.
+/// Encodes the record's frame, followed by its extension frame, if any.
 pub fn encode<T: Extensible>(record: &T) -> Vec<u8> {
     let mut out = wire::encode(record);
     out.extend(record.extension_frame().unwrap_or_default());
     out
 }
 
-/// Reads what [`encode`] wrote.
-///
-/// # Errors
-/// See [`WireError`].
+/// Decodes the output of [`encode`].
 pub fn decode<T: Extensible>(bytes: &[u8]) -> Result<T, WireError>
 where
     T::Archived: Readable<T>,
 {
     let length = match bytes.first_chunk::<HEADER_BYTES>().map(wire::frame_bytes) {
         Some(Ok(length)) if length < bytes.len() => length,
-        // One frame, or less than one: the checks of `decode` say what is wrong.
+        // At most one frame: `wire::decode` reports any error.
         _ => return wire::decode(bytes),
     };
     let (base, extension) = bytes.split_at(length);
@@ -99,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    /// The same record in its first format, and in that of a later program.
+    /// The base format of `ExtendedV1`.
     #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq)]
     struct BaseV1 {
         name: String,

@@ -1,4 +1,4 @@
-//! Values as text for people: sizes in KiB/MiB/GiB, cores, durations as 1.2s, ages as "3m ago".
+//! Human-readable formatting: sizes in KiB/MiB/GiB, cores, durations as 1.2s, ages as "3m ago".
 
 use std::error::Error;
 use std::time::Duration;

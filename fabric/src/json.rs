@@ -39,9 +39,6 @@ fn tokens(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Checks that the parsed structure fits four times the size of the text, plus `allowance_bytes`.
-///
-/// # Errors
-/// If it does not.
 pub fn check_memory(text: &[u8], allowance_bytes: usize) -> Result<(), TooManyValues> {
     // The allocations of a `serde_json::Value`.
     let cost = |token: &[u8]| match token[0] {

@@ -1,7 +1,7 @@
-//! The fabric: identity of nodes, transport between them, membership (which nodes are alive), and gossip.
+//! The fabric: node identity, transport, membership (which nodes are alive) and gossip.
 //!
-//! This package knows no Raft, no processes of machines and no HTTP. The types of quinn, foca and chitchat stay inside
-//! it (the one exception is quinn's UDP socket trait, which is the packet seam).
+//! This package has no Raft, machine processes or HTTP. It does not expose quinn, foca or chitchat types, except
+//! quinn's UDP socket trait, which is the injection point for packets.
 
 pub mod binaries;
 pub mod codes;

@@ -1,4 +1,4 @@
-//! All limits of the fabric. A value beyond its limit is refused where it comes in, with a clear error.
+//! Limits of the fabric. Values that exceed a limit are rejected on input with a clear error.
 
 use std::time::Duration;
 
@@ -6,73 +6,73 @@ use std::time::Duration;
 pub const NAME_BYTES_MAX: usize = 63;
 /// Longest name of a zone.
 pub const ZONE_BYTES_MAX: usize = 63;
-/// Most labels on one object.
+/// Maximum labels per object.
 pub const LABELS_MAX: usize = 32;
 /// Longest label key.
 pub const LABEL_KEY_BYTES_MAX: usize = 63;
 /// Longest label value.
 pub const LABEL_VALUE_BYTES_MAX: usize = 255;
-/// Most arguments of a machine's command.
+/// Maximum arguments in a machine's command.
 pub const COMMAND_ARGS_MAX: usize = 256;
-/// Bytes of a machine's whole command.
+/// Maximum total size of a machine's command.
 pub const COMMAND_BYTES_MAX: usize = 32 * 1024;
-/// Most environment variables of a machine.
+/// Maximum environment variables per machine.
 pub const ENV_MAX: usize = 256;
-/// Bytes of a machine's whole environment.
+/// Maximum total size of a machine's environment.
 pub const ENV_BYTES_MAX: usize = 32 * 1024;
-/// Most published ports of a machine.
+/// Maximum published ports per machine.
 pub const PUBLISH_MAX: usize = 256;
-/// The same for programs that only know feature level 2 or earlier.
+/// Maximum published ports per machine at feature level 2 or earlier.
 pub const PUBLISH_MAX_LEVEL_2: usize = 32;
-/// Most machines in one cluster.
+/// Maximum machines per cluster.
 pub const MACHINES_MAX: usize = 100_000;
-/// Most admitted nodes in one cluster, which is a single cell for now.
+/// Maximum nodes per cluster, which is currently a single cell.
 pub const NODES_MAX: usize = CELL_NODES_MAX;
-/// Most tenants.
+/// Maximum number of tenants.
 pub const TENANTS_MAX: usize = 10_000;
-/// Most live tokens.
+/// Maximum number of live tokens.
 pub const TOKENS_MAX: usize = 10_000;
-/// How often one token may admit a node.
+/// Maximum joins per token.
 pub const TOKEN_USES_MAX: u32 = 5_000;
 /// Longest lifetime of a token.
 pub const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Most members of all tenants together, and most tokens of the admin API.
+/// Cluster-wide maximum for tenant members and, separately, for API tokens.
 pub const ACCESS_MAX: usize = 10_000;
-/// Most members, and most tokens of the admin API, of one tenant.
+/// Per-tenant maximum for members and, separately, for API tokens.
 pub const ACCESS_PER_TENANT_MAX: usize = 1_000;
-/// Longest lifetime of a token of the admin API.
+/// Maximum API token lifetime.
 pub const API_TOKEN_TTL_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
-/// Most services, and most ranges of addresses, for which a token of the admin API is limited.
+/// Maximum services, and maximum address ranges, in an API token's scope.
 pub const API_TOKEN_ITEMS_MAX: usize = 16;
-/// Most images named in the ledger.
+/// Maximum named images in the ledger.
 pub const IMAGES_MAX: usize = 10_000;
-/// Paths of one `image from-host`.
+/// Maximum paths per `image from-host`.
 pub const IMAGE_PATHS_MAX: usize = 256;
-/// Most networks.
+/// Maximum number of networks.
 pub const NETWORKS_MAX: usize = 10_000;
-/// Most networks of one tenant.
+/// Maximum networks per tenant.
 pub const NETWORKS_PER_TENANT_MAX: usize = 256;
-/// Tests that run for minutes do only a part of their work unless this variable is set, as by `make test-all`.
+/// Environment variable that makes long tests run in full. Set by `make test-all`.
 pub const TEST_ALL: &str = "SMARTNODE_TEST_ALL";
-/// Longest path inside a machine: the kernel's own bound.
+/// Maximum path length inside a machine (the kernel's limit).
 pub const PATH_BYTES_MAX: usize = 4095;
-/// Most bytes of those options of a machine that only later programs know.
+/// Maximum size of unrecognized machine options written by newer versions.
 pub const OPTIONS_BYTES_MAX: usize = 64 * 1024;
-/// Most networks of one machine.
+/// Maximum networks per machine.
 pub const NETWORKS_PER_MACHINE_MAX: usize = 8;
-/// Most rules of one firewall.
+/// Maximum rules per firewall.
 pub const FIREWALL_RULES_MAX: usize = 64;
-/// Largest packet of a network: that of a jumbo frame (there is no standard; common network cards support 9000).
+/// Maximum network MTU: a jumbo frame (not standardized; common NICs support 9000).
 pub const NETWORK_MTU_MAX: u16 = 9_000;
 /// Machines in one placement batch.
 pub const PLACE_BATCH_MAX: usize = 64;
 /// Candidate nodes of one machine in a placement.
 pub const PLACE_CANDIDATES_MAX: usize = 8;
-/// Takeovers of machines in flight per caretaker, so that the loss of a zone does not start a stampede.
+/// Maximum concurrent machine takeovers per rescheduler, so that losing a zone does not cause a stampede.
 pub const TAKEOVERS_IN_FLIGHT_MAX: usize = 64;
 /// Idempotency records kept.
 pub const IDEMPOTENCY_RECORDS_MAX: usize = 100_000;
-/// For this long, a repeated request gets its first answer from the idempotency record.
+/// How long a repeated request receives the original response.
 pub const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Audit entries kept in the state.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
@@ -87,29 +87,28 @@ pub const CHUNK_BYTES: usize = 1024 * 1024;
 pub const GOSSIP_STATE_BYTES_MAX: usize = 4 * 1024;
 /// Bytes of one gossip message (a digest of a full cell fits).
 pub const GOSSIP_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Datagrams received on one connection that wait to be read, bytes. Beyond this the oldest are dropped, no matter
-/// whose they are. There must be room for all that the kernel delivers at once, which is 32 trains of 64 KiB, and for
-/// as much again that arrives meanwhile.
+/// Datagram receive buffer per connection, in bytes. On overflow the oldest datagrams are dropped, regardless of
+/// sender. Sized for two kernel batches of 32 x 64 KiB: one being read and one arriving meanwhile.
 pub const DATAGRAMS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Bytes of one membership datagram: fits a QUIC datagram on any path of 1280 bytes.
 pub const DATAGRAM_BYTES_MAX: usize = 1100;
-/// Requests of one peer served at once; a further one waits in its own stream.
+/// Maximum concurrent requests per peer; further ones wait in their streams.
 pub const PEER_STREAMS_MAX: u32 = 256;
-/// Connections from one node to published ports of another one's machines, at once.
+/// Maximum concurrent published-port connections forwarded from one node to another.
 pub const PUBLISHED_STREAMS_MAX: usize = 4_096;
-/// Most addresses of its host that a node announces.
+/// Maximum host addresses that a node announces.
 pub const HOST_ADDRESSES_MAX: usize = 16;
-/// Reserved ports, which no machine may publish: a machine that got one of them after a host's start would lock out the
-/// host's operators (22) or its node.
+/// Ports that machines may not publish. A machine that bound one after a reboot would lock out operators (22) or the
+/// node itself.
 pub const RESERVED_PORTS: [u16; 3] = [22, 7420, 7421];
-/// Streams of one connection that its acceptor serves at once. QUIC admits more, so that a further stream is refused
-/// with a reason instead of waiting in vain. A tenant gets half of those that others leave free.
+/// Maximum streams served concurrently per connection. The QUIC limit is higher, so excess streams get an error instead
+/// of hanging. A tenant may use half of the streams that other tenants leave free.
 pub const STREAMS_OPEN_MAX: usize = 192;
 /// Connections a node keeps open.
 pub const CONNECTIONS_MAX: usize = 2_048;
-/// Handshakes under way at once.
+/// Maximum concurrent handshakes.
 pub const HANDSHAKES_MAX: usize = 256;
-/// Handshakes under way at once from one address.
+/// Maximum concurrent handshakes per source address.
 pub const HANDSHAKES_PER_ADDRESS_MAX: usize = 64;
 /// Nodes that exchange their full state by gossip.
 pub const CELL_NODES_MAX: usize = 500;
@@ -126,24 +125,23 @@ pub const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 pub const LEASE_FREEZE_MARGIN: Duration = Duration::from_millis(1_500);
 /// The supervisor kills an exclusive machine that is not frozen this long before its lease expires.
 pub const LEASE_KILL_MARGIN: Duration = Duration::from_millis(500);
-/// A leader refuses a takeover while it has heard from the owner within this time.
+/// The leader rejects a takeover if the owner node has been in contact within this time.
 pub const OWNER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
 /// Default length of a planned absence.
 pub const ABSENCE_DEFAULT: Duration = Duration::from_secs(60);
 /// Longest planned absence.
 pub const ABSENCE_MAX: Duration = Duration::from_secs(3600);
-/// The nodes must have been uneven for this long before the cluster balances them itself: smallest and largest setting,
-/// milliseconds.
+/// Allowed range, in milliseconds, for how long an imbalance must last before automatic rebalancing.
 pub const BALANCE_AFTER_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
-/// A machine that was moved to balance nodes is not moved for that purpose again within this time.
+/// Minimum time between rebalancing moves of the same machine.
 pub const BALANCE_COOLDOWN: Duration = Duration::from_secs(3600);
-/// Most machines that are moved to balance nodes within [`BALANCE_REST`].
+/// Maximum rebalancing moves within [`BALANCE_COOLDOWN`].
 pub const BALANCE_MOVES_MAX: usize = 1_000;
-/// Caretakers look at all machines this often, even when nothing has woken them.
+/// Interval at which reschedulers check all machines, even without a wakeup.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Lifetime of a node certificate.
 pub const CERTIFICATE_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
-/// At a join, the clocks of both nodes may differ by this much.
+/// Maximum clock skew between two nodes during a join.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 /// Default deadline of a request between nodes.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -156,53 +154,52 @@ pub const CAS_MAX: usize = 8;
 pub const TOMBSTONES_MAX: usize = 10_000;
 /// Bytes of one certificate.
 pub const CERTIFICATE_BYTES_MAX: usize = 4 * 1024;
-/// The validity of a certificate begins this long before its issue, since the clocks of clients of the admin port
-/// differ and they check it. Nodes do not check it. (Joining nodes are held to [`CLOCK_SKEW_MAX`].)
+/// Certificates are backdated by this much, because admin API clients check the start of validity and may have skewed
+/// clocks. Nodes do not check it; joining nodes are limited by [`CLOCK_SKEW_MAX`].
 pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(24 * 3600);
-/// How long a handshake may take, whichever side begins it.
+/// Timeout for incoming and outgoing handshakes.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A handshake that failed counts as one under way for this long.
+/// How long a failed handshake still counts against the concurrency limit.
 pub const HANDSHAKE_LINGER: Duration = Duration::from_secs(3);
 /// A connection without traffic for this long is dead, or not needed.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection whose peer acknowledges nothing for this long is given up, if its requests can be repeated: the control
-/// connection is opened again, and a joining node asks the next peer.
+/// A connection with retryable requests is abandoned after this long without an acknowledgement: the control connection
+/// is reopened, and a joining node tries the next peer.
 pub const ACK_TIMEOUT: Duration = Duration::from_secs(4);
-/// Addresses of nodes that a node remembers.
+/// Maximum cached node addresses.
 pub const ADDRESSES_MAX: usize = 2 * NODES_MAX;
-/// Datagrams per peer that wait for a connection; the oldest gives way.
+/// Maximum datagrams queued per peer while connecting; the oldest is dropped on overflow.
 pub const DATAGRAMS_WAITING_MAX: usize = 16;
-/// After this time without a direct answer from a peer, a node also tries to reach it through others.
+/// How long to wait for a direct response from a peer before also trying relays.
 pub const RELAY_AFTER: Duration = Duration::from_secs(1);
-/// The same for a peer behind NAT, or on a node that is.
+/// How long to wait before trying relays when either node is behind NAT.
 pub const RELAY_NAT_AFTER: Duration = Duration::from_millis(250);
-/// Nodes to which one behind NAT keeps connections open, and which relay for it.
+/// Maximum anchors of a node behind NAT: nodes that it stays connected to and that relay for it.
 pub const ANCHORS_MAX: usize = 2;
-/// Relayed peers that a node behind NAT names.
+/// Maximum relayed peers that a node behind NAT reports.
 pub const RELAYED_REPORTED_MAX: usize = 4;
-/// Bytes of the name of a host's kernel.
+/// Maximum length of a host's kernel version string.
 pub const KERNEL_BYTES_MAX: usize = 64;
-/// While a peer is reached through another node, a direct connection is tried this often.
+/// Interval between direct connection attempts while a peer is reached through a relay.
 pub const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Relays that are tried at once: this many members nearby, and one of the others.
+/// Nearby members tried concurrently as relays, in addition to one other member.
 pub const RELAYS_NEAR: usize = 2;
 /// Relayed packets that wait to be sent, in each direction.
 pub const RELAY_PACKETS_MAX: usize = 1_024;
-/// Datagrams that are read from an overlay connection in a row, which takes a millisecond; then other tasks get a turn.
-/// The number is far larger than what can be forwarded in that time: datagrams in QUIC's queue wait behind those of a
-/// flooding sender, while datagrams that were read do not.
+/// Datagrams read from an overlay connection before yielding, which takes about a millisecond. This is far more than
+/// can be forwarded in that time, because datagrams left in QUIC's queue would wait behind those of a flooding sender.
 pub const DATA_BURST: usize = 1_024;
 /// Datagrams received and not yet handled; further ones are dropped.
 pub const DATAGRAMS_RECEIVED_MAX: usize = 4_096;
-/// A request must have arrived whole within this time.
+/// Timeout for receiving a complete request.
 pub const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The peer must have read an answer within this time.
+/// Timeout for the peer to read a response.
 pub const RESPONSE_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of requests in memory at once, of all peers together. A further request waits.
+/// Maximum request bytes in memory across all peers. Further requests wait.
 pub const REQUEST_BYTES_IN_FLIGHT_MAX: usize = 256 * 1024 * 1024;
-/// The same for one connection.
+/// Maximum request bytes in memory per connection.
 pub const REQUEST_BYTES_PER_LINK_MAX: usize = 16 * 1024 * 1024;
-/// Largest refusal that is read from a peer, bytes.
+/// Maximum size of an error response from a peer.
 pub const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 /// Bytes of a stream's header.
 pub const STREAM_HEADER_BYTES_MAX: usize = 64 * 1024;
@@ -210,16 +207,16 @@ pub const STREAM_HEADER_BYTES_MAX: usize = 64 * 1024;
 pub const JOINS_MAX: usize = 64;
 /// Deadline of a join or renewal.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of a request or answer of a join.
+/// Maximum size of a join request or response.
 pub const JOIN_BYTES_MAX: usize = 256 * 1024;
-/// Bytes in flight of one stream.
+/// Flow control window per stream.
 pub const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Bytes in flight of one connection.
+/// Flow control window per connection.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
-/// The file of a database reserves blocks ahead of its needs: the size of its disk divided by this number.
+/// A database file preallocates headroom equal to the disk size divided by this number.
 pub const HEADROOM_DIVISOR: u64 = 32;
-/// Most bytes that are reserved so.
+/// Maximum headroom that a database file preallocates.
 pub const HEADROOM_BYTES_MAX: u64 = 16 << 20;
 /// Databases on smaller disks reserve nothing.
 pub const HEADROOM_DISK_BYTES_MIN: u64 = 64 << 20;

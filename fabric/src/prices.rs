@@ -1,4 +1,4 @@
-//! Amounts of money and price lists, as people write them. Pure.
+//! Parses amounts of money and price lists.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,8 @@ pub struct PriceList {
     pub price_micros: BTreeMap<String, u64>,
 }
 
-/// Reads `12`, `0.5`, `0,012` or `12.50 EUR`: millionths, and the currency if it is named.
-///
-/// # Errors
-/// The words for the user.
+/// Parses `12`, `0.5`, `0,012` or `12.50 EUR` into millionths and an optional currency. Errors are user-facing
+/// messages.
 pub fn parse_amount(text: &str) -> Result<(u64, Option<String>), String> {
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let currency = Some(text[number.len()..].to_ascii_uppercase()).filter(|currency| !currency.is_empty());
@@ -33,11 +31,9 @@ pub fn parse_amount(text: &str) -> Result<(u64, Option<String>), String> {
     }
 }
 
-/// Reads entries such as `cpu-used=0.012EUR`, or the lines of a file: a meter, an amount and a currency, with spaces, `=`, `;` or
-/// `,` between them. `#` begins a comment, and a first line that begins with `meter` is a heading.
-///
-/// # Errors
-/// The words for the user.
+/// Parses entries such as `cpu-used=0.012EUR`, or file lines with a meter, amount and currency separated by spaces,
+/// `=`, `;` or `,`. `#` starts a comment, and a first line that starts with `meter` is a header. Errors are user-facing
+/// messages.
 pub fn parse_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, String> {
     let (mut prices, is_separator) = (PriceList::default(), |c: char| c.is_whitespace() || "=;,:".contains(c));
     for entry in entries.map(|entry| entry.split('#').next().unwrap_or_default().replace('"', "")) {

@@ -1,8 +1,8 @@
-//! Removes directory trees that tenants have filled.
+//! Removes directory trees created by tenants.
 //!
-//! `std::fs::remove_dir_all` needs a stack frame and a descriptor for each level, so a program that nests some ten
-//! thousand directories could crash the daemon. Here the depth is bounded: deeper directories are first renamed into
-//! the top directory.
+//! `std::fs::remove_dir_all` uses a stack frame and a file descriptor per level, so tens of thousands of nested
+//! directories could crash the daemon. This implementation bounds the depth by first moving deeper directories into the
+//! top directory.
 #![expect(clippy::disallowed_methods, reason = "removes the files of machines and images, for which there is no seam")]
 
 use std::fs;
@@ -12,10 +12,10 @@ use std::path::Path;
 /// Levels that are removed in place. The names of that many levels always fit into a path.
 const LEVELS_MAX: usize = 8;
 
-/// Removes a directory with everything in it. Follows no link.
+/// Removes a directory recursively without following symlinks.
 ///
 /// # Errors
-/// Returns the error of the first entry that cannot be removed. Entries that were removed before it are gone.
+/// Stops at the first entry that cannot be removed, leaving the tree partly deleted.
 pub fn remove_tree(top: &Path) -> io::Result<()> {
     let mut moved_count = 0;
     loop {

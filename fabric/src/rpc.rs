@@ -1,6 +1,7 @@
-//! Requests between nodes as their callers use them: a framed request, a framed answer, and a deadline.
+//! The RPC interface between nodes: a framed request, a framed response and a timeout.
 //!
-//! The ledger and the node use [`Rpc`], so that their tests need no network; `transport` implements it on QUIC.
+//! The ledger and the node depend on the [`Rpc`] trait so that their tests need no network; `transport` implements it
+//! over QUIC.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,41 +22,38 @@ use crate::records;
 /// Kind of a request. A number is never reused: docs/numbers.md lists all of them, and the next free one.
 pub type Kind = u16;
 
-/// A refusal: the peer received the request and did not carry it out.
+/// An error response: the peer received the request and did not execute it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub struct RefusalV1 {
     /// Stable code in `kebab-case`; the API's `code`.
     pub code: String,
-    /// For people.
+    /// Human-readable description.
     pub message: String,
     /// The request's field that was refused.
     pub field: Option<String>,
-    /// Its value, shortened.
+    /// The field's value, truncated.
     pub value: Option<String>,
     /// The next step for the user.
     pub hint: Option<String>,
 }
-/// Current version of a refusal.
 pub type Refusal = RefusalV1;
 
 records!(RefusalV1 = (2, 1));
 
 impl RefusalV1 {
-    /// A refusal with a code and a message.
     pub fn new(code: &str, message: impl Into<String>) -> Self {
         RefusalV1 { code: code.into(), message: message.into(), field: None, value: None, hint: None }
     }
-    /// `timeout`: no answer, so the outcome is unknown.
+    /// A `timeout` error: there was no response, so the outcome is unknown.
     pub fn timeout(what: &str, after: Duration) -> Self {
         RefusalV1::new("timeout", format!("{what}: no answer within {}", human::duration(after)))
             .hint("it may still have been done: look before you repeat it (with the same Idempotency-Key, where you sent one)")
     }
-    /// `internal`: a defect of the program or a fault of the host.
+    /// An `internal` error: a bug or a host fault.
     pub fn internal(message: impl Into<String>) -> Self {
         RefusalV1::new("internal", message)
     }
-    /// Adds the next step.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -74,40 +72,20 @@ impl From<crate::model::check::Invalid> for RefusalV1 {
     }
 }
 
-/// Why a call has no answer. Callers can tell an unknown outcome, where the request may have been carried out, from a
-/// refusal.
+/// Why an RPC failed. Distinguishes a definite rejection from an unknown outcome, where the request may have been
+/// executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallError {
     /// Nothing was sent, or the connection broke before the peer could have served the request.
-    Unreachable {
-        /// The peer.
-        node: NodeId,
-        /// Why.
-        cause: String,
-    },
-    /// No answer in time: the outcome is unknown.
-    Timeout {
-        /// The peer.
-        node: NodeId,
-        /// The deadline.
-        after: Duration,
-    },
+    Unreachable { node: NodeId, cause: String },
+    /// No response in time: the outcome is unknown.
+    Timeout { node: NodeId, after: Duration },
     /// The connection broke after sending: the outcome is unknown.
-    Broken {
-        /// The peer.
-        node: NodeId,
-        /// Why.
-        cause: String,
-    },
+    Broken { node: NodeId, cause: String },
     /// The peer refused the request.
     Refused(Refusal),
-    /// The peer's answer is malformed.
-    Malformed {
-        /// The peer.
-        node: NodeId,
-        /// The error.
-        cause: String,
-    },
+    /// The response could not be decoded.
+    Malformed { node: NodeId, cause: String },
 }
 
 impl CallError {
@@ -123,7 +101,7 @@ impl CallError {
         }
     }
 
-    /// The refusal for the caller. It names the peer as `name_of` does.
+    /// Converts this into an error response, using `name_of` to name the peer.
     pub fn refusal(self, name_of: impl FnOnce(NodeId) -> String) -> Refusal {
         let message = self.message(name_of);
         match self {
@@ -172,7 +150,7 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// Sends requests to peers.
 #[async_trait]
 pub trait Rpc: Send + Sync {
-    /// Sends `body` (at most `FRAME_BYTES_MAX`) and waits for the answer until `timeout`.
+    /// Sends `body` (at most `FRAME_BYTES_MAX`) and waits up to `timeout` for the response.
     async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError>;
 }
 
@@ -192,10 +170,10 @@ impl fmt::Debug for Router {
 }
 
 impl Router {
-    /// Registers the handler of a kind.
+    /// Registers the handler for a request kind.
     ///
     /// # Panics
-    /// When the kind has a handler already: two meanings of one number are a defect of the program.
+    /// If the kind already has a handler.
     pub fn on<F, Fut>(&mut self, kind: Kind, handler: F)
     where
         F: Fn(Peer, Vec<u8>) -> Fut + Send + Sync + 'static,
@@ -205,10 +183,10 @@ impl Router {
         assert!(self.handlers.insert(kind, boxed).is_none(), "request kind {kind} has two servers");
     }
 
-    /// Serves one request.
+    /// Dispatches one request.
     ///
     /// # Errors
-    /// The handler's refusal, or `unknown-request` for a kind that this program does not know.
+    /// The handler's error, or `unknown-request` if the kind has no handler.
     pub async fn serve(&self, peer: Peer, kind: Kind, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
         match self.handlers.get(&kind) {
             Some(handler) => handler(peer, body).await,

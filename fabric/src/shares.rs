@@ -1,7 +1,7 @@
-//! Slots that several parties share, so that none of them can take all.
+//! Fair sharing of slots, so that no single owner can take them all.
 //!
-//! A party gets another slot while it holds fewer than are free. So a single party gets half of all slots, and the next
-//! one half of the rest.
+//! An owner gets another slot only while it holds fewer than are free. The first owner can therefore take half of the
+//! slots, and the next one half of the rest.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Slots of one kind, and the number that each party holds.
+/// A pool of slots, with the number held by each owner.
 #[derive(Debug)]
 pub struct Shares<K: Ord> {
     capacity: usize,
@@ -19,7 +19,7 @@ pub struct Shares<K: Ord> {
     freed: Notify,
 }
 
-/// A slot that a party holds until this is dropped.
+/// A slot, released on drop.
 #[derive(Debug)]
 pub struct Share<K: Ord> {
     pool: Arc<Shares<K>>,
@@ -27,7 +27,6 @@ pub struct Share<K: Ord> {
 }
 
 impl<K: Ord> Shares<K> {
-    /// `all` slots, of which one party gets at most `of_one`.
     pub fn new(capacity: usize, per_owner_max: usize) -> Arc<Self> {
         Arc::new(Shares { capacity, per_owner_max, taken: Mutex::default(), freed: Notify::new() })
     }
@@ -39,7 +38,7 @@ impl<K: Ord> Shares<K> {
 }
 
 impl<K: Ord + Clone> Shares<K> {
-    /// Takes a slot, if one is left for this party.
+    /// Takes a slot if `owner` is entitled to one.
     pub fn take(self: &Arc<Self>, owner: &K) -> Option<Share<K>> {
         let mut taken = self.taken();
         let held = taken.get(owner).copied().unwrap_or(0);
@@ -50,7 +49,7 @@ impl<K: Ord + Clone> Shares<K> {
         })
     }
 
-    /// Waits until there is a slot for this party, and takes it.
+    /// Waits until a slot is available to `owner`, and takes it.
     pub async fn wait(self: &Arc<Self>, owner: &K) -> Share<K> {
         loop {
             let freed = self.freed.notified();
@@ -63,7 +62,6 @@ impl<K: Ord + Clone> Shares<K> {
 }
 
 impl<K: Ord> Share<K> {
-    /// The party that holds the slot.
     pub fn owner(&self) -> &K {
         &self.owner
     }
@@ -81,24 +79,23 @@ impl<K: Ord> Drop for Share<K> {
     }
 }
 
-/// Gives each party its turns at a steady rate, after a burst (the generic cell rate algorithm).
+/// A per-key rate limiter with a burst allowance (generic cell rate algorithm).
 #[derive(Debug)]
 pub struct RateLimiter<K> {
-    /// Turns for this long may be taken at once.
+    /// Burst size, expressed as time at the steady rate.
     burst: Duration,
-    /// No turn is given that is further away.
+    /// Requests that would wait longer than this are rejected.
     wait_max: Duration,
-    /// Until when each party has used its rate up.
+    /// The time until which each key has consumed its rate.
     busy_until: Mutex<BTreeMap<K, Instant>>,
 }
 
 impl<K: Ord + Clone> RateLimiter<K> {
-    /// See the fields.
     pub fn new(burst: Duration, wait_max: Duration) -> Self {
         RateLimiter { burst, wait_max, busy_until: Mutex::default() }
     }
 
-    /// Takes a turn, and returns how long it is away; none if that would be too long.
+    /// Reserves a permit and returns the delay until it is valid, or `None` if that exceeds `wait_max`.
     pub fn reserve(&self, owner: &K, per_second: u64, now: Instant) -> Option<Duration> {
         let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         busy_until.retain(|_, until| *until > now);
@@ -110,7 +107,7 @@ impl<K: Ord + Clone> RateLimiter<K> {
         })
     }
 
-    /// Waits for a turn; false at once if it would be too far away.
+    /// Waits for a permit. Returns false immediately if the delay would exceed `wait_max`.
     pub async fn wait(&self, owner: &K, per_second: u64) -> bool {
         match self.reserve(owner, per_second, Instant::now()) {
             Some(wait) if !wait.is_zero() => tokio::time::sleep(wait).await,

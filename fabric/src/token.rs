@@ -1,10 +1,9 @@
-//! Join tokens in the form that people pass on: `sn1-` and lower-case base32 of id, secret, CA fingerprint and a
-//! checksum.
+//! Text encoding of join tokens: `sn1-` followed by lower-case base32 of the id, secret, CA fingerprint and checksum.
 //!
-//! The token holds the CA's fingerprint, so that a joining node can authenticate the cluster before it sends the
-//! secret. The ledger stores only [`JoinToken::secret_hash`].
+//! The fingerprint lets a joining node authenticate the cluster before it sends the secret. The ledger stores only
+//! [`JoinToken::secret_hash`].
 //!
-//! Tokens of the admin API are in [`api`]. Each kind has a prefix of its own, so that neither is taken for the other.
+//! API tokens are in [`api`] and have a different prefix, so the two cannot be confused.
 
 pub mod api;
 
@@ -22,12 +21,11 @@ const BYTES: usize = 8 + 16 + 32 + CHECK_BYTES;
 /// 60 bytes are exactly 96 characters of 5 bits.
 const CHARS: usize = BYTES * 8 / 5;
 
-/// The right to join a cluster.
+/// Authorizes a node to join a cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Its public half, by which the ledger identifies it.
+    /// The public identifier in the ledger.
     pub id: TokenId,
-    /// Its secret half.
     pub secret: [u8; 16],
     /// blake3 of the CA certificate of the cluster.
     pub ca: Digest,
@@ -39,16 +37,14 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// Why a text is not a token. The errors never repeat the token, since it is a secret.
+/// A join token parse error. Never includes the token, which is secret.
 #[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
 pub enum TokenError {
-    /// It begins with another prefix.
     #[error("not a join token: one begins with {PREFIX}")]
     Prefix,
-    /// It is a token of the admin API.
+    /// The text is an API token.
     #[error("this is an API token, which admits no hosts: a join token begins with {PREFIX}")]
     Api,
-    /// It is too short or too long.
     #[error("the join token has {0} characters after {PREFIX}, expected {CHARS}: was it copied whole?")]
     Length(usize),
     /// A character that tokens do not use.
@@ -88,7 +84,7 @@ fn write_base32(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     Ok(())
 }
 
-/// The bytes of base32 digits, each given by its value.
+/// Decodes base32 digit values into bytes.
 fn decode_base32(digits: &[usize]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(digits.len() * 5 / 8);
     for group in digits.chunks_exact(8) {

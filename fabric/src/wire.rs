@@ -29,10 +29,10 @@ use crate::limits::FRAME_BYTES_MAX;
 pub const MAGIC: [u8; 4] = *b"SMRT";
 /// Version of the header itself.
 pub const PROTOCOL: u16 = 1;
-/// Bytes of the header.
+/// Size of the frame header.
 pub const HEADER_BYTES: usize = 48;
 
-/// Why bytes are not the expected frame. No part of the body was used.
+/// A frame decoding error. No part of the body was used.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum WireError {
     /// Fewer bytes than a header and its body.
@@ -43,24 +43,15 @@ pub enum WireError {
         /// Number of bytes expected.
         need: usize,
     },
-    /// Not a frame of this program.
+    /// Not a smartnode frame.
     #[error("not a smartnode frame: it starts with {0:02x?}")]
     Magic([u8; 4]),
-    /// The header is from a later version of this program.
+    /// The header was written by a newer version.
     #[error("frame protocol {0}, this program speaks {PROTOCOL}: upgrade this node")]
     Protocol(u16),
-    /// Another type, or a version that this program does not know.
+    /// A different type, or an unsupported version.
     #[error("frame of type {found_type} version {found_version}, expected type {want_type} version {want_version}")]
-    Type {
-        /// Type in the header.
-        found_type: u16,
-        /// Version in the header.
-        found_version: u16,
-        /// Type asked for.
-        want_type: u16,
-        /// Version asked for.
-        want_version: u16,
-    },
+    Type { found_type: u16, found_version: u16, want_type: u16, want_version: u16 },
     /// Larger than any frame may be.
     #[error("a frame of {0} bytes, at most {FRAME_BYTES_MAX} are allowed")]
     Large(usize),
@@ -81,9 +72,7 @@ pub type Serializer<'a> = HighSerializer<AlignedVec, ArenaHandle<'a>, rancor::Er
 /// A type that can be framed. `(TYPE, VERSION)` is unique in the whole project and never reused: docs/numbers.md lists
 /// all of them, and the next free number.
 pub trait Record: Archive + for<'a> Serialize<Serializer<'a>> {
-    /// Number of the type.
     const TYPE: u16;
-    /// Version of the type.
     const VERSION: u16;
 }
 
@@ -111,11 +100,9 @@ macro_rules! records {
 /// Header of a frame whose checksum was verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Number of the type.
     pub kind: u16,
-    /// Version of the type.
     pub version: u16,
-    /// Bytes of the body.
+    /// Body length in bytes.
     pub length: usize,
 }
 
@@ -127,7 +114,7 @@ pub fn encode<T: Record>(value: &T) -> Vec<u8> {
     frame_of(T::TYPE, T::VERSION, &body_of(value))
 }
 
-/// The length of what [`encode`] returns, without the cost of the checksum.
+/// The length of [`encode`]'s output, without computing the checksum.
 pub fn encoded_len<T: Record>(value: &T) -> usize {
     HEADER_BYTES + body_of(value).len()
 }
@@ -155,11 +142,7 @@ fn checksum(head: &[u8], body: &[u8]) -> [u8; 32] {
     *blake3::Hasher::new().update(head).update(body).finalize().as_bytes()
 }
 
-/// Length of the whole frame that begins with these [`HEADER_BYTES`], so that a reader knows how many bytes to wait
-/// for.
-///
-/// # Errors
-/// When it is not a frame of this program, or is too large.
+/// Returns the total frame length from its header, so that a reader knows how many bytes to wait for.
 pub fn frame_bytes(head: &[u8; HEADER_BYTES]) -> Result<usize, WireError> {
     let magic = [head[0], head[1], head[2], head[3]];
     if magic != MAGIC {
@@ -173,8 +156,7 @@ pub fn frame_bytes(head: &[u8; HEADER_BYTES]) -> Result<usize, WireError> {
     if total > FRAME_BYTES_MAX { Err(WireError::Large(total)) } else { Ok(total) }
 }
 
-/// Whether the frame has this protocol, and only the header's protocol field is damaged. Users must not be told to
-/// upgrade then.
+/// Whether the frame is valid except for a corrupt protocol field, in which case the error must not suggest upgrading.
 fn is_damaged_protocol(head: &[u8; HEADER_BYTES], body: &[u8]) -> bool {
     let mut repaired = *head;
     repaired[4..6].copy_from_slice(&PROTOCOL.to_le_bytes());
@@ -182,9 +164,6 @@ fn is_damaged_protocol(head: &[u8; HEADER_BYTES], body: &[u8]) -> bool {
 }
 
 /// Verifies the frame and returns its header and body.
-///
-/// # Errors
-/// See [`WireError`].
 pub fn verify(frame: &[u8]) -> Result<(Header, &[u8]), WireError> {
     let Some((head, body)) = frame.split_first_chunk::<HEADER_BYTES>() else {
         return Err(WireError::Short { have: frame.len(), need: HEADER_BYTES });
@@ -205,9 +184,6 @@ pub fn verify(frame: &[u8]) -> Result<(Header, &[u8]), WireError> {
 }
 
 /// Reads the framed `T`.
-///
-/// # Errors
-/// See [`WireError`].
 pub fn decode<T: Record>(frame: &[u8]) -> Result<T, WireError>
 where
     T::Archived: Readable<T>,
@@ -254,7 +230,7 @@ mod tests {
             let mut bad = frame.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             let error = decode::<SampleV1>(&bad).unwrap_err();
-            // No bit flip may look like a frame of a later program.
+            // A bit flip must never look like a frame from a newer version.
             assert!(!matches!(error, WireError::Protocol(_) | WireError::Type { .. }), "bit {bit}: {error}");
         }
     }

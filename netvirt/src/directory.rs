@@ -1,8 +1,7 @@
-//! The directory of the networks that have machines on this node: each machine's endpoint and its node, derived from
-//! placements.
+//! The endpoints of the networks that have machines on this node, derived from placements. No IO.
 //!
-//! Pure. Nothing is learned from traffic: the endpoints are those of a view of the ledger. A view older than the known one
-//! is refused, so that a replica of a machine that lost its placement cannot take its address back.
+//! Endpoints come from a ledger view and are never learned from traffic. Views older than the current one are rejected,
+//! so a machine instance that lost its placement cannot reclaim its address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,18 +13,15 @@ use thiserror::Error;
 /// A machine's interface in a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The machine.
     pub machine: MachineId,
-    /// Its hardware address.
     pub mac: Mac,
-    /// Its addresses, without the link-local one.
+    /// Excludes the link-local address.
     pub addresses: Vec<IpAddr>,
     /// The node that owns the machine.
     pub node: NodeId,
-    /// The epoch of its placement there.
+    /// The placement epoch.
     pub epoch: u64,
-    /// The node that owned the machine before, until it runs on its new one. The former node forwards frames that still
-    /// reach it.
+    /// The previous owner, which forwards stray frames until the machine runs on its new node.
     pub previous: Option<NodeId>,
 }
 
@@ -36,20 +32,19 @@ impl Endpoint {
     }
 }
 
-/// The hardware address behind which all other networks are. No machine and no gateway has it.
+/// The next-hop MAC for all other networks. No machine or gateway uses it.
 pub const ROUTER: Mac = Mac([0x02, 0, 1, 0, 0, 0]);
 
-/// The networks to which one has routes.
+/// The other networks reachable from a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Routes {
-    /// Their subnets.
     pub subnets: Vec<Subnet>,
-    /// Their endpoints by address.
+    /// Endpoints of those networks, by address.
     pub endpoints: BTreeMap<IpAddr, RoutedEndpoint>,
 }
 
 impl Routes {
-    /// Whether a route leads to an address.
+    /// Whether any route covers `address`.
     pub fn covers(&self, address: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(address))
     }
@@ -58,13 +53,11 @@ impl Routes {
 /// An endpoint of another network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoutedEndpoint {
-    /// That network.
     pub vni: Vni,
-    /// Its hardware address there.
     pub mac: Mac,
     /// The node that owns it.
     pub node: NodeId,
-    /// The epoch of its placement there.
+    /// The placement epoch.
     pub epoch: u64,
 }
 
@@ -74,53 +67,46 @@ pub enum EndpointError {
     /// Two machines have the same address.
     #[error("{address} belongs to two machines, {} and {}", one.short(), other.short())]
     Duplicate {
-        /// The address: the IP address, or the link-local one of the hardware address.
+        /// The IP address, or for a MAC its link-local address.
         address: IpAddr,
-        /// One machine.
         one: MachineId,
-        /// The other machine.
         other: MachineId,
     },
     /// The address is not one that a machine may have.
     #[error("{address} of machine {} is no machine's in this network", machine.short())]
     Unassignable {
-        /// The address: the IP address, or the link-local one of the hardware address.
+        /// The IP address, or for a MAC its link-local address.
         address: IpAddr,
-        /// The machine it was assigned to.
         machine: MachineId,
     },
 }
 
-/// A tenant, as a number derived from its name: frames share queues by tenant.
+/// A hash of a tenant's name, used for per-tenant queuing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tenant(u64);
 
 impl Tenant {
-    /// The tenant of this name.
     pub fn from_name(name: &str) -> Self {
         let Digest(digest) = Digest::of(name.as_bytes());
         Tenant(digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 }
 
-/// One network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
-    /// Its number.
     pub vni: Vni,
-    /// Its subnets.
     pub subnets: Vec<Subnet>,
     /// The largest IP packet in it, in bytes.
     pub mtu: u16,
     /// The tenant that owns the network: networks of one tenant share that tenant's part of scarce resources.
     pub tenant: Tenant,
-    /// Addresses of services. The gateway of each node has them, and leads them to machines.
+    /// Service addresses. Each node's gateway owns them and forwards to machines.
     pub services: BTreeSet<IpAddr>,
     /// Its routes to other networks.
     pub routes: Routes,
-    /// The interface of hosts at which its machines are, if it is on a LAN instead of the overlay.
+    /// The host interface, if the network is bridged to a LAN instead of the overlay.
     pub lan: Option<String>,
-    /// The revision of the ledger view from which the endpoints are.
+    /// The ledger revision of `endpoints`.
     revision: u64,
     endpoints: BTreeMap<Mac, Endpoint>,
     /// Hardware addresses by address.
@@ -140,7 +126,7 @@ impl Network {
         Mac::for_gateway(self.vni)
     }
 
-    /// Whether the gateway of each node has an address: its own, or that of a service.
+    /// Whether `address` belongs to the gateway, including service addresses.
     pub fn is_gateway(&self, address: IpAddr) -> bool {
         address == IpAddr::V6(self.gateway().link_local())
             || self.services.contains(&address)
@@ -152,12 +138,11 @@ impl Network {
         self.subnets.iter().find(|subnet| subnet.contains(address))
     }
 
-    /// Replaces all endpoints by those of a view of the ledger. Returns false, and changes nothing, when a newer view is
-    /// known: epochs and addresses never go back.
+    /// Replaces all endpoints from a ledger view. Returns false without changes if the view is outdated, so epochs and
+    /// addresses never regress.
     ///
     /// # Errors
-    /// When two machines have an address in common, or one has an address that no machine may have; nothing has changed
-    /// then.
+    /// Fails without changes on a duplicate or unassignable address.
     pub fn replace(&mut self, revision: u64, endpoints: Vec<Endpoint>) -> Result<bool, EndpointError> {
         if revision < self.revision {
             return Ok(false);
@@ -194,7 +179,6 @@ impl Network {
         Ok(())
     }
 
-    /// Whether a machine may have an address.
     fn is_assignable(&self, address: IpAddr) -> bool {
         !self.services.contains(&address) && self.subnets.iter().any(|subnet| subnet.is_assignable(address))
     }
@@ -204,18 +188,17 @@ impl Network {
         self.endpoints.get(&mac)
     }
 
-    /// The endpoint with an address, including the link-local address of its card.
+    /// The endpoint that owns `address`, which may be link-local.
     pub fn owner_of(&self, address: IpAddr) -> Option<&Endpoint> {
         self.endpoints.get(self.owners.get(&address)?)
     }
 
-    /// Addresses that belong to another card than in `before`, with their new card.
+    /// Addresses whose MAC differs from `before`, with the new MAC.
     pub fn changed<'a>(&'a self, before: &'a Network) -> impl Iterator<Item = (IpAddr, Mac)> + 'a {
         let changed = self.owners.iter().filter(|(address, mac)| before.owners.get(address) != Some(mac));
         changed.map(|(address, mac)| (*address, *mac)).filter(|(address, _)| self.subnet_of(*address).is_some())
     }
 
-    /// Every endpoint.
     pub fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.values()
     }

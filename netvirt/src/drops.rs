@@ -7,7 +7,7 @@ use std::fmt;
 pub enum Reason {
     /// A length in the frame is wrong.
     Malformed,
-    /// It has a tag of a virtual LAN (802.1Q) inside the network.
+    /// The frame has an 802.1Q VLAN tag.
     Tagged,
     /// It is neither ARP nor IP.
     Protocol,
@@ -17,7 +17,7 @@ pub enum Reason {
     SpoofedAddress,
     /// A machine acts as router or as DHCP server.
     RogueService,
-    /// A question that the node answers itself and does not forward.
+    /// A request that the node handles locally instead of forwarding.
     Answered,
     /// No machine in the network has the target address.
     UnknownTarget,
@@ -31,11 +31,11 @@ pub enum Reason {
     NewerEpoch,
     /// The target machine is not on this node, and the frame may not be forwarded to it.
     NotHere,
-    /// It is larger than the path allows and may not be cut; its sender is told.
+    /// The frame exceeds the path MTU and cannot be fragmented; the sender is notified.
     TooBig,
-    /// Too many frames to all machines at once.
+    /// Too many broadcast frames.
     Flood,
-    /// A part of it was lost on the way.
+    /// A fragment was lost.
     Incomplete,
     /// The queue to its target stayed full.
     Congested,
@@ -44,7 +44,6 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// All reasons.
     pub const ALL: [Reason; 18] = [
         Reason::Malformed,
         Reason::Tagged,
@@ -66,7 +65,7 @@ impl Reason {
         Reason::Unreachable,
     ];
 
-    /// Its name in metrics and in the API: stable, `kebab-case`.
+    /// The stable `kebab-case` name used in metrics and the API.
     pub fn name(self) -> &'static str {
         match self {
             Reason::Malformed => "malformed",

@@ -153,7 +153,7 @@ pub fn dhcp(from: &Endpoint, kind: DhcpMessageType, requested: Option<Ipv4Addr>)
     udp((Mac::BROADCAST, ip("255.255.255.255")), (from.mac, ip("0.0.0.0")), (68, 67), &message)
 }
 
-/// A train of TCP segments of `segment` bytes with the payload `carried`, as a TAP device returns it.
+/// A TCP GSO frame with a segment size of `segment`, as read from a TAP device.
 pub fn gso_frame(v6: bool, payload: &[u8], segment: u16) -> Vec<u8> {
     let ((mac, a4), (_, a6)) = nic_addresses(&endpoint(1, 1, 1));
     let ((to, b4), (_, b6)) = nic_addresses(&endpoint(2, 2, 1));

@@ -1,13 +1,13 @@
-//! Decides where a frame goes. Pure: the directory and the frame decide, nothing is learned from traffic.
+//! Forwarding decisions, based only on the directory and the frame. No IO, and nothing is learned from traffic.
 //!
-//! A frame is checked twice. Where it enters the tunnel, its sender must be a machine of this node that uses only its own
-//! addresses; questions that the network answers go no further. Where it leaves the tunnel, the node that sent it must own
-//! the sending machine, in the epoch that the frame carries. The exception is a frame forwarded after a machine that moved:
-//! the target's former node may send it, and is trusted to have checked it. Between machines of one node the bridge
-//! forwards frames by itself; the rules of its ports enforce the same.
+//! Each frame is checked twice. On entering the tunnel, the sender must be a local machine that uses only its own
+//! addresses; requests that the network handles itself stop there. On leaving the tunnel, the sending node must own the
+//! source machine at the frame's epoch. The exception is a frame forwarded after a move: the target's previous node may
+//! send it and is trusted to have checked it. The bridge forwards frames between local machines, and its port rules
+//! enforce the same checks.
 //!
-//! A packet for another network leaves the gateway towards [`ROUTER`], and enters that network from there, on the node of its
-//! target. Both checks go by its IP address then.
+//! A packet for another network is sent from the gateway to [`ROUTER`], and enters that network from the same MAC on
+//! the target's node. Both checks then use its IP address.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -19,31 +19,29 @@ use crate::drops::Reason;
 use crate::frame::{Arp, Discovery, Frame, Ip, Message, Packet};
 use crate::replies;
 
-/// Where a frame from a machine of this node goes.
+/// The forwarding decision for a frame from a local machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OutboundAction {
-    /// It is not forwarded; its sender gets this answer.
+    /// Send this reply to the sender instead of forwarding.
     Reply(Vec<u8>),
     /// To the node of its target.
     Unicast(NodeId),
     /// To every other node that has machines in the network, within the sender's rate limit.
     Broadcast(Vec<NodeId>),
-    /// To an endpoint of another network, from a sender of this epoch.
+    /// To an endpoint in another network, with the sender's epoch.
     Routed(RoutedEndpoint, u64),
-    /// Not to another node: its target is on this one, where the bridge delivers it.
+    /// The target is local, so the bridge delivers the frame.
     Local,
-    /// Nowhere: it is dropped.
     Drop(Reason),
 }
 
-/// Where a frame from another node goes.
+/// The forwarding decision for a frame from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InboundAction {
-    /// To the machines here: the bridge finds the target.
+    /// Hand the frame to the local bridge.
     Deliver,
     /// To the node to which the target has moved from here.
     Forward(NodeId),
-    /// Nowhere: it is dropped.
     Drop(Reason),
 }
 
@@ -52,7 +50,7 @@ pub enum InboundAction {
 pub struct FrameOrigin {
     /// The node at the other end of the connection.
     pub peer: NodeId,
-    /// The epoch of the sending machine's placement, as that node knows it.
+    /// The source machine's placement epoch, according to the peer.
     pub epoch: u64,
     /// The node received the frame from another node and forwarded it, since its target has moved.
     pub forwarded: bool,
@@ -91,7 +89,8 @@ pub fn decide_outbound(network: &Network, me: NodeId, bytes: &[u8]) -> OutboundA
     }
 }
 
-/// A packet for another network. It comes from the gateway, or with its sender's own hardware address if a service leads it there.
+/// Routes a packet to another network. Its source MAC is the gateway's, or the sender's if it was forwarded through a
+/// service.
 fn route(network: &Network, me: NodeId, frame: &Frame<'_>) -> Result<OutboundAction, Reason> {
     let Packet::Ip(ip) = frame.packet else { return Err(Reason::Protocol) };
     let sender = network.owner_of(ip.source).filter(|sender| sender.node == me).ok_or(Reason::NotOwner)?;
@@ -114,8 +113,8 @@ fn check_routed(network: &Network, me: NodeId, origin: FrameOrigin, frame: &Fram
     if target.ok_or(Reason::UnknownTarget)?.node == me { Ok(()) } else { Err(Reason::NotHere) }
 }
 
-/// The gateway of each node speaks only to the machines there, and no machine may use its hardware address. But it leads
-/// connections of machines here to those of a service on other nodes, so it is told the hardware addresses of these.
+/// A gateway only sends to local machines, and no machine may use its MAC. It does forward service connections to
+/// machines on other nodes, so its address resolution requests get replies.
 fn from_gateway(network: &Network, me: NodeId, frame: &Frame<'_>) -> OutboundAction {
     let remote_mac = |address: IpAddr| {
         let owner = network.owner_of(address).filter(|owner| owner.node != me).map(|owner| owner.mac);
@@ -138,7 +137,7 @@ fn from_gateway(network: &Network, me: NodeId, frame: &Frame<'_>) -> OutboundAct
     })
 }
 
-/// An answer to a machine here is delivered. Machines elsewhere cannot have asked: their own node answers them.
+/// Address resolution replies are only delivered locally. Remote machines get replies from their own node.
 fn deliver_reply(network: &Network, me: NodeId, target: Mac) -> OutboundAction {
     let is_local = network.endpoint(target).is_some_and(|target| target.node == me) || target == network.gateway();
     if is_local { OutboundAction::Local } else { OutboundAction::Drop(Reason::Answered) }
@@ -161,11 +160,11 @@ fn forward_data(network: &Network, me: NodeId, frame: &Frame<'_>) -> OutboundAct
     }
 }
 
-/// The machine that has an address in question.
+/// The owner of an address being resolved.
 enum AddressOwner<'a> {
-    /// The asker itself: it announces the address or checks that it is free.
+    /// The requester itself, which is announcing or probing the address.
     Requester,
-    /// A machine on this node or the gateway, which answers itself.
+    /// A local machine or the gateway, which replies by itself.
     Local,
     /// A machine on another node.
     Remote(&'a Endpoint),
@@ -211,7 +210,7 @@ fn resolve_v6(
     }
 }
 
-/// Checks that a frame uses only its sender's addresses and claims no service of the network.
+/// Checks that a frame uses only its sender's addresses and does not impersonate a router or DHCP server.
 fn check_source(network: &Network, sender: &Endpoint, frame: &Frame<'_>) -> Result<(), Reason> {
     let own_mac = |mac| if mac == sender.mac { Ok(()) } else { Err(Reason::SpoofedMac) };
     let own_ip = |own: bool| if own { Ok(()) } else { Err(Reason::SpoofedAddress) };
@@ -239,9 +238,9 @@ fn check_source(network: &Network, sender: &Endpoint, frame: &Frame<'_>) -> Resu
     }
 }
 
-/// Whether a machine may send this message from an address that it was not assigned. Before it has an address, it may use
-/// none (`::` or `0.0.0.0`). It may also use a link-local address that it made itself (RFC 7217) and that nobody else has,
-/// but only for messages that its own node answers.
+/// Whether this message may come from an unassigned address. A machine may use the unspecified address before it has
+/// one. It may also use an unused, self-generated link-local address (RFC 7217), but only for messages that its own
+/// node handles.
 fn allows_unassigned_source(network: &Network, source: IpAddr, message: &Message<'_>) -> bool {
     let is_unspecified = source.is_unspecified();
     match message {
@@ -282,7 +281,7 @@ pub fn decide_inbound(network: &Network, me: NodeId, origin: FrameOrigin, head: 
     }
 }
 
-/// Checks that the node which sent a frame may speak for its sender, and that the sender may send it.
+/// Checks that the peer node may send frames for the source machine, and that the machine may send this frame.
 fn check_sender(
     network: &Network,
     origin: FrameOrigin,

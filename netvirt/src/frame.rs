@@ -1,7 +1,6 @@
-//! Parses a frame as far as its route and its sender's right to send it depend on it. Every length is checked; nothing is
-//! copied.
+//! Parses just enough of a frame to forward and authorize it. Every length is checked; nothing is copied.
 //!
-//! Checksums are ignored: between a machine and its node they are often left to a network card that does not exist.
+//! Checksums are ignored, since machines often offload them to a NIC that does not exist.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,21 +13,19 @@ use thiserror::Error;
 
 use crate::limits::EXTENSIONS_MAX;
 
-/// Bytes of an Ethernet header.
 pub const HEADER_BYTES: usize = 14;
-/// Bytes of a header of IPv4 without options.
+/// IPv4 header size without options.
 pub(crate) const IPV4_BYTES: usize = 20;
-/// Bytes of a header of IPv6.
 pub(crate) const IPV6_BYTES: usize = 40;
 /// The packet size that every link carries (RFC 8200, 5).
 pub(crate) const IPV6_MTU_MIN: usize = 1_280;
-/// Tags of virtual LANs (IEEE 802.1Q and 802.1ad).
+/// VLAN EtherTypes (IEEE 802.1Q and 802.1ad).
 const VLAN_TAGS: [u16; 2] = [0x8100, 0x88a8];
 const BOOTP_SERVER: u16 = 67;
 const BOOTP_CLIENT: u16 = 68;
 const DHCPV6_CLIENT: u16 = 546;
 
-/// A frame whose lengths do not fit each other.
+/// A frame with inconsistent lengths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a frame is cut short, or a length in it is wrong")]
 pub struct Malformed;
@@ -39,14 +36,11 @@ impl From<smoltcp::wire::Error> for Malformed {
     }
 }
 
-/// A frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// The hardware address it is sent to.
     pub target: Mac,
-    /// The hardware address it claims to come from.
+    /// The claimed source MAC.
     pub source: Mac,
-    /// Its payload.
     pub packet: Packet<'a>,
 }
 
@@ -57,42 +51,36 @@ pub enum Packet<'a> {
     Arp(Arp),
     /// IPv4 or IPv6.
     Ip(Ip<'a>),
-    /// A frame with a tag of a virtual LAN; networks have none.
+    /// A VLAN-tagged frame, which networks do not support.
     Tagged,
     /// Another protocol, by its EtherType.
     Other(u16),
 }
 
-/// An ARP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arp {
     /// A request; otherwise a reply.
     pub is_request: bool,
-    /// The sender's hardware address.
     pub sender: Mac,
     /// The sender's address; unspecified in a probe (RFC 5227).
     pub sender_ip: Ipv4Addr,
-    /// The address in question.
+    /// The address being resolved.
     pub target_ip: Ipv4Addr,
 }
 
-/// An IP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ip<'a> {
-    /// Source address.
     pub source: IpAddr,
-    /// Target address.
     pub target: IpAddr,
     /// It must not be fragmented.
     pub dont_fragment: bool,
-    /// The kind of message in it.
     pub message: Message<'a>,
 }
 
 /// The kind of message in an IP packet, as far as the network treats it specially.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message<'a> {
-    /// A message of a DHCPv4 client, without its UDP header.
+    /// A DHCPv4 client message, without the UDP header.
     DhcpRequest(&'a [u8]),
     /// A message of a DHCPv4 or DHCPv6 server. Only the network itself may send these.
     DhcpReply,
@@ -104,7 +92,7 @@ pub enum Message<'a> {
     Data,
 }
 
-/// A neighbour discovery message. A hardware address in it is the sender's or the target's own.
+/// A neighbour discovery message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Discovery {
     /// A router solicitation.
@@ -116,16 +104,15 @@ pub enum Discovery {
     RouterAdvert,
     /// A neighbour solicitation: "who has this address?"
     Solicit {
-        /// The address in question.
+        /// The address being resolved.
         target: Ipv6Addr,
         /// The sender's hardware address.
         lladdr: Option<Mac>,
     },
     /// A neighbour advertisement: "I have this address."
     Advertise {
-        /// The address.
         target: Ipv6Addr,
-        /// The hardware address that has it.
+        /// The target's hardware address.
         lladdr: Option<Mac>,
     },
 }
@@ -140,18 +127,14 @@ fn parse_lladdr(address: Option<RawHardwareAddress>) -> Result<Option<Mac>, Malf
 }
 
 impl<'a> Frame<'a> {
-    /// Parses a frame.
-    ///
-    /// # Errors
-    /// When a length does not fit.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, Malformed> {
         Self::parse_head(bytes, bytes.len())
     }
 
-    /// Parses a frame of `length` bytes whose beginning is `head`: all of it, or as much as its first piece holds.
+    /// Parses a frame of `length` bytes from `head`, which is the whole frame or its first chunk.
     ///
     /// # Errors
-    /// When a length does not fit, or `head` ends before what a decision needs.
+    /// Fails on inconsistent lengths, or if `head` is too short for a forwarding decision.
     pub fn parse_head(head: &'a [u8], length: usize) -> Result<Self, Malformed> {
         let frame = EthernetFrame::new_checked(head)?;
         let (packet, length) = (frame.payload(), length.checked_sub(HEADER_BYTES).ok_or(Malformed)?);
@@ -188,11 +171,10 @@ fn arp(bytes: &[u8]) -> Result<Arp, Malformed> {
 /// The upper-layer payload of an IP packet: everything after the headers that belong to IP itself.
 struct IpPayload<'a> {
     protocol: IpProtocol,
-    /// Its offset in the packet.
+    /// Offset in the IP packet.
     offset: usize,
-    /// As much of it as is available.
+    /// The available part of the payload.
     bytes: &'a [u8],
-    /// All of it is available.
     is_complete: bool,
     /// The packet is a first fragment, or has a fragment header.
     fragment: bool,
@@ -219,8 +201,8 @@ fn payload_v4(packet: &[u8], length: usize) -> Result<Option<IpPayload<'_>>, Mal
     }))
 }
 
-/// As [`carried_v4`]. A chain of extension headers that cannot be followed to its end is refused: a router advertisement or
-/// a DHCP server could hide in it (RFC 7113).
+/// Like [`payload_v4`]. Rejects an extension header chain that cannot be followed to its end, since it could hide a
+/// router advertisement or DHCP reply (RFC 7113).
 fn payload_v6(packet: &[u8], length: usize) -> Result<Option<IpPayload<'_>>, Malformed> {
     if packet.len() < IPV6_BYTES {
         return Err(Malformed);
@@ -267,7 +249,7 @@ fn payload_v6(packet: &[u8], length: usize) -> Result<Option<IpPayload<'_>>, Mal
     }
 }
 
-/// Length of the frame that begins with `head`, according to its IP header; none when it is no IP packet.
+/// The frame length according to the IP header in `head`; `None` for non-IP frames.
 pub fn length(head: &[u8]) -> Option<usize> {
     let packet = head.get(HEADER_BYTES..)?;
     let bytes = match packet.first()? >> 4 {

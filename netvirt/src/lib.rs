@@ -1,11 +1,12 @@
-//! The network of machines: how traffic reaches them from this host and from other nodes.
+//! Machine networking: delivers traffic from this host and from other nodes.
 //!
-//! [`proxy`] forwards TCP connections from a host port into a machine, and [`datagrams`] does the same for UDP. For overlay
-//! networks, the decisions about a frame are pure ([`frame`], [`directory`], [`forward`], [`answers`], [`superframe`]). A
-//! [`switch`] connects the machines of one network on this node with each other and with the outside, [`plane`] carries
-//! frames between its [`tap`] and other nodes, and [`names`] resolves names. Always absent: this package never reads Raft.
-//! Callers tell it which port leads where, which machines a network has, and how to connect: entering a machine's network
-//! namespace is the runtime's work.
+//! [`proxy`] forwards TCP connections from a host port into a machine, and [`udp_proxy`] does the same for UDP. For
+//! overlay networks, per-frame decisions are pure ([`frame`], [`directory`], [`forward`], [`replies`], [`superframe`]).
+//! A [`switch`] connects a network's local machines to each other and to external networks, [`plane`] carries frames
+//! between its [`tap`] and other nodes, and [`dns`] resolves names.
+//!
+//! This package never reads Raft state. Callers supply port mappings, network endpoints and connect functions; entering
+//! a machine's network namespace is the runtime's job.
 
 pub mod directory;
 pub mod dns;

@@ -1,7 +1,7 @@
-//! Named network namespaces (`network_namespaces(7)`): the name keeps a namespace alive after the program that made it.
+//! Named network namespaces (`network_namespaces(7)`), which outlive the process that created them.
 //!
-//! Names are files under `/run/netns`, as `ip-netns(8)` expects: an administrator can look into a namespace with
-//! `ip -n NAME`. Work inside a namespace runs on a thread that enters it and then ends.
+//! Names are files under `/run/netns`, so administrators can inspect a namespace with `ip -n NAME`. Work inside a
+//! namespace runs on a short-lived thread.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -14,11 +14,10 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{FsType, fstatfs};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// The directory of namespaces' names.
 const DIRECTORY: &str = "/run/netns";
 /// The file system type of namespaces (`NSFS_MAGIC` of `linux/magic.h`).
 const NSFS: FsType = FsType(0x6e73_6673);
-/// Longest name in bytes: that of a file.
+/// The file name length limit.
 const NAME_BYTES_MAX: usize = 255;
 
 /// A network namespace. It lives as long as it has a name, a process in it, or an open descriptor.
@@ -28,14 +27,11 @@ pub struct Netns {
 }
 
 impl Netns {
-    /// Opens the namespace `name`, or makes it.
-    ///
-    /// # Errors
-    /// When the name is invalid, or the kernel refuses: for lack of `CAP_SYS_ADMIN` or of memory.
+    /// Opens the namespace `name`, creating it if needed. Requires `CAP_SYS_ADMIN`.
     pub fn open_or_create(name: &str) -> io::Result<Self> {
         let path = path(name)?;
         match open(&path) {
-            // A plain file without a namespace is left when a program ended half-way.
+            // A process that exited midway may have left a plain file without a namespace.
             Ok(found) if found.is_namespace()? => return Ok(found),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -54,17 +50,11 @@ impl Netns {
     }
 
     /// The network namespace of a process.
-    ///
-    /// # Errors
-    /// When there is no such process, or the caller may not look at it.
     pub fn of_process(pid: u32) -> io::Result<Self> {
         open(Path::new(&format!("/proc/{pid}/ns/net")))
     }
 
     /// Removes a name; true when it existed. Processes in the namespace stay there.
-    ///
-    /// # Errors
-    /// When the name is invalid, or the caller lacks the right.
     pub fn remove(name: &str) -> io::Result<bool> {
         let path = path(name)?;
         let found = match open(&path) {
@@ -81,9 +71,6 @@ impl Netns {
     }
 
     /// The names that begin with `prefix`.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
     pub fn names(prefix: &str) -> io::Result<Vec<String>> {
         #[expect(clippy::disallowed_methods, reason = "names in the kernel's hands")]
         let listing = match fs::read_dir(DIRECTORY) {
@@ -99,11 +86,8 @@ impl Netns {
         Ok(names)
     }
 
-    /// Runs `work` inside the namespace on a thread of its own, and waits for it. The caller's tokio runtime is available
-    /// there: sockets registered with it work on after the thread has ended.
-    ///
-    /// # Errors
-    /// When the caller may not enter the namespace, and those of `work`.
+    /// Runs `work` inside the namespace on a dedicated thread and waits for it. The caller's tokio runtime is available
+    /// there, and sockets registered with it remain usable after the thread exits.
     pub fn within<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         let runtime = Handle::try_current().ok();
         on_a_thread(|| {
@@ -145,8 +129,8 @@ fn open(path: &Path) -> io::Result<Netns> {
     Ok(Netns { file })
 }
 
-/// Runs `work` on a new thread: a thread's namespace ends with it. On a multi-threaded runtime, another worker takes over
-/// this one's tasks meanwhile.
+/// Runs `work` on a new thread, so that a namespace change affects nothing else. On a multi-threaded runtime, another
+/// worker takes over this one's tasks meanwhile.
 fn on_a_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let run = || {
         std::thread::scope(|scope| match scope.spawn(work).join() {

@@ -1,10 +1,10 @@
-//! A published TCP port: connections to a port of the host reach a port of a machine. Used for `--publish` on every node
-//! and for the local end of `forward`.
+//! Proxies a published TCP port from the host to a machine. Used for `--publish` on every node and for the local end of
+//! `forward`.
 //!
-//! Each accepted connection is dialled anew through the caller's `connect`. So the port stays open while a machine
-//! restarts, and only a connection that cannot be dialled is closed. Half-close passes through: when one side ends its
-//! half, the other side sees the end of file, and the connection lives until both have ended. A side that takes no more
-//! data is still heard: a server that refuses an upload says why before it closes.
+//! Each accepted connection is dialed through the caller's `connect`, so the port stays open while a machine restarts
+//! and only connections that fail to dial are closed. Half-close is propagated, and a connection lives until both sides
+//! have finished. Data from a side that stopped reading is still forwarded, so a server can explain why it rejects an
+//! upload.
 
 use std::future::Future;
 use std::io;
@@ -27,27 +27,23 @@ use crate::limits::{
 /// Why a port cannot be opened.
 #[derive(Debug, Error)]
 pub enum ProxyError {
-    /// Another program listens there.
     #[error("port {} of {} is in use on this host", .0.port(), .0.ip())]
     InUse(SocketAddr),
-    /// The address is not one of this host.
+    /// The address does not belong to this host.
     #[error("{} is no address of this host", .0.ip())]
     NotLocal(SocketAddr),
     /// The user lacks the right to listen there.
     #[error("port {} of {} may not be used without privileges", .0.port(), .0.ip())]
     Denied(SocketAddr),
-    /// Another error.
     #[error("cannot listen on {listen}")]
     Io {
-        /// The address.
         listen: SocketAddr,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },
 }
 
-/// An open port. Dropping it closes the listener at once; its connections may finish within [`DRAIN`].
+/// An open port. Dropping it closes the listener immediately; open connections get [`DRAIN_TIMEOUT`] to finish.
 #[derive(Debug)]
 pub struct Proxy {
     local: SocketAddr,
@@ -65,9 +61,6 @@ struct Counts {
 
 impl Proxy {
     /// Listens, and forwards every connection through `connect`, which gets the client's address. Port 0 takes a free port.
-    ///
-    /// # Errors
-    /// When the port cannot be opened; nothing was started then.
     pub fn start<C, F, S>(listen: SocketAddr, connect: C) -> Result<Self, ProxyError>
     where
         C: Fn(SocketAddr) -> F + Send + Sync + 'static,
@@ -82,12 +75,11 @@ impl Proxy {
         Ok(Proxy { local, stop, accept_task, counts })
     }
 
-    /// The address it listens on.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// Counts of connections: open now, forwarded in all, and refused because the machine did not answer.
+    /// Connection counts: currently open, total forwarded, and refused because the machine was unreachable.
     pub fn counts(&self) -> (u64, u64, u64) {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         (get(&self.counts.open), get(&self.counts.served), get(&self.counts.refused))
@@ -96,7 +88,7 @@ impl Proxy {
     /// Closes the listener and waits until the port is free.
     pub async fn close(mut self) {
         self.stop.send_replace(true);
-        // The task ends by itself; joining it can only fail when the whole program ends.
+        // The task exits by itself; joining only fails during process shutdown.
         let _ = (&mut self.accept_task).await;
     }
 }
@@ -107,10 +99,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Listens on a port of this host, even if its last listener closed only a moment ago.
-///
-/// # Errors
-/// When the port cannot be opened.
+/// Listens on a host port, even if its previous listener has only just closed.
 pub fn listen(address: SocketAddr) -> Result<TcpListener, ProxyError> {
     try_listen(address).map_err(|source| listen_error(address, source))
 }
@@ -124,7 +113,7 @@ fn try_listen(address: SocketAddr) -> io::Result<TcpListener> {
         }
         socket => (socket?, address),
     };
-    // Allows a port with lingering old connections, but not one on which another program listens.
+    // Allows a port with lingering connections, but not one that another process is listening on.
     socket.set_reuseaddr(true)?;
     // Accepted connections inherit this: a client whose host vanished does not occupy a slot for ever.
     socket.set_keepalive(true)?;
@@ -203,7 +192,7 @@ async fn serve<C, F, S>(
         }
     };
     counts.served.fetch_add(1, Ordering::Relaxed);
-    // Small answers are sent at once instead of waiting for more data.
+    // Send small responses immediately.
     let _ = client.set_nodelay(true);
     let finished = async {
         let _ = stopped.wait_for(|stop| *stop).await;
@@ -223,11 +212,11 @@ async fn serve<C, F, S>(
 /// Time-outs for a connection that may be dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProxyTimeouts {
-    /// After one side has closed its half: how long the other may send nothing.
+    /// Idle timeout after one side has half-closed.
     pub half_closed: Duration,
-    /// How long one side may accept none of the data waiting for it.
+    /// How long a write may make no progress.
     pub stalled: Duration,
-    /// How long a client may go on sending after the server has refused the rest, and has ended.
+    /// How long a client may keep sending after the server has stopped reading and finished.
     pub linger: Duration,
 }
 
@@ -237,26 +226,25 @@ impl ProxyTimeouts {
         ProxyTimeouts { half_closed: HALF_CLOSED_IDLE_MAX, stalled: STALLED_MAX, linger: LINGER_MAX };
 }
 
-/// How far one direction of a connection has come.
+/// The state of one direction of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HalfState {
-    /// Data may still be passed on.
     Open,
-    /// The sender has ended, and the receiver has everything.
+    /// The sender has finished and all data was delivered.
     Finished,
-    /// The receiver takes no more.
+    /// The receiver has stopped reading.
     Refused,
 }
 
-/// Copies in both directions until both sides have ended. When one side ends its half, the other sees that and may go on,
-/// but not for ever: the time-outs of `patience` apply.
+/// Copies in both directions until both sides have finished. After a half-close the other side may continue, subject to
+/// `timeouts`.
 ///
-/// If one side takes no more data, only that direction ends: what the other one still sends is discarded, and the answer
-/// is passed on. A client's data is discarded for a while even after the answer, since TCP resets a connection that is
-/// closed with unread data, and the client might lose the answer.
+/// If one side stops reading, only that direction ends: further data for it is discarded and its response is still
+/// forwarded. Client data is drained for a while even after the response, because closing with unread data sends a TCP
+/// reset that could destroy the response.
 ///
 /// # Errors
-/// When either side fails or a time-out expires: both are closed.
+/// If either side fails or times out, both are closed.
 pub async fn join<A, B>(client: A, server: B, timeouts: ProxyTimeouts) -> io::Result<()>
 where
     A: AsyncRead + AsyncWrite + Unpin,
@@ -269,8 +257,8 @@ where
         let states = (&upstream, downstream.subscribe());
         let result = copy(&mut from_client, &mut to_server, states, timeouts, timeouts.linger).await;
         if matches!(&result, Err(error) if error.kind() == io::ErrorKind::ConnectionReset) {
-            // A client that closes its connection with unread data resets it. The server still gets all that came before,
-            // unless it is stuck.
+            // A client that closes with unread data resets the connection. The server still gets all earlier data,
+            // unless it is stalled.
             let _ = tokio::time::timeout(Duration::ZERO, to_server.shutdown()).await;
         }
         result
@@ -280,8 +268,8 @@ where
     tokio::try_join!(upload, download).map(|_| ())
 }
 
-/// Copies until the sender ends. If the receiver takes no more, the rest is discarded until the other direction is over,
-/// and for `lingering` after its end.
+/// Copies until EOF. If the receiver stops reading, discards the rest until the other direction has finished, plus
+/// `linger`.
 async fn copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
@@ -296,7 +284,7 @@ async fn copy(
     own.send_replace(HalfState::Refused);
     let finished = async {
         let other_state = other.wait_for(|other| *other != HalfState::Open).await.map(|other| *other);
-        // If neither side takes anything, there is nothing to wait for.
+        // If neither side is reading, there is nothing to wait for.
         if matches!(other_state, Ok(HalfState::Finished)) {
             tokio::time::sleep(linger).await;
         }
@@ -313,7 +301,7 @@ async fn copy(
     }
 }
 
-/// Passes data on until the sender ends. Returns false if the receiver takes no more.
+/// Forwards data until EOF. Returns false if the receiver stops reading.
 async fn forward(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
@@ -362,7 +350,7 @@ mod tests {
         (Ipv4Addr::LOCALHOST, 0).into()
     }
 
-    /// A machine that answers with the client's address and, once the client has ended, with all that it sent.
+    /// A fake machine that sends the client's address and, after EOF, echoes everything it received.
     async fn echo(client: SocketAddr) -> io::Result<tokio::io::DuplexStream> {
         let (near, mut far) = tokio::io::duplex(1 << 12);
         tokio::spawn(async move {
@@ -436,13 +424,13 @@ mod tests {
         let (machine, _stalled) = tokio::io::duplex(64);
         let timeouts = ProxyTimeouts { stalled: Duration::from_millis(20), ..ProxyTimeouts::DEFAULT };
         let joined = tokio::spawn(join(near, machine, timeouts));
-        // More than all buffers on the way hold, so that the end of file after it is never read.
+        // Overflow all buffers, so that the EOF behind the data is never read.
         let flood = tokio::spawn(async move { client.write_all(&vec![0; 4 * COPY_BYTES]).await });
         assert_eq!(joined.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert!(flood.await.unwrap().is_err());
     }
 
-    /// A server that reads little, says why, and closes.
+    /// A server that reads one byte, sends an error and closes.
     async fn refuse(_: SocketAddr) -> io::Result<tokio::io::DuplexStream> {
         let (near, mut far) = tokio::io::duplex(1 << 12);
         tokio::spawn(async move {

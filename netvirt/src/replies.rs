@@ -1,5 +1,5 @@
-//! Answers that the network gives in place of others: ARP and neighbour discovery, router advertisements, DHCP, and errors
-//! about packets that are too large. Each function returns a whole frame for the machine that asked.
+//! Replies that the virtual network generates itself: ARP, neighbour discovery, router advertisements, DHCP and "packet
+//! too big" errors. Each function returns a complete frame for the requesting machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -21,14 +21,14 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// Neighbour discovery demands this hop limit: it proves that no router forwarded the packet (RFC 4861, 7.1).
 const HOP_LIMIT: u8 = 255;
 const UDP_BYTES: usize = 8;
-/// Most bytes of the offending packet that an ICMP error quotes: with its own headers the error then fits the smallest
-/// packet size that every host accepts (RFC 1812, 4.3.2.3; RFC 4443, 2.4).
+/// Maximum bytes of the offending packet quoted in an ICMP error, so that the error fits the minimum size that every
+/// host accepts (RFC 1812, 4.3.2.3; RFC 4443, 2.4).
 const QUOTE_V4_MAX: usize = 576 - IPV4_BYTES - ICMP_BYTES;
 const QUOTE_V6_MAX: usize = IPV6_MTU_MIN - IPV6_BYTES - ICMP_BYTES;
 const ICMP_BYTES: usize = 8;
-/// ICMP messages that are no errors: echo, time stamps and router discovery, requests and replies.
+/// Non-error ICMP types: echo, timestamp and router discovery requests and replies.
 const ICMP_QUERY_TYPES: [u8; 6] = [0, 8, 9, 10, 13, 14];
-/// Fewest bytes of a BOOTP message, and so of a DHCP message.
+/// Minimum size of a BOOTP or DHCP message.
 const BOOTP_BYTES_MIN: usize = 300;
 /// DHCP options (RFC 2132): interface MTU, requested address, message type, server identifier, client identifier.
 const OPTION_MTU: u8 = 26;
@@ -41,7 +41,7 @@ fn address(mac: Mac) -> EthernetAddress {
     EthernetAddress(mac.0)
 }
 
-/// An Ethernet frame with room for `bytes` bytes after its header.
+/// Allocates an Ethernet frame with a payload of `bytes` bytes.
 pub(crate) fn frame(target: Mac, source: Mac, ethertype: EthernetProtocol, bytes: usize) -> Vec<u8> {
     let mut buffer = vec![0; HEADER_BYTES + bytes];
     let header = EthernetRepr { src_addr: address(source), dst_addr: address(target), ethertype };
@@ -87,7 +87,7 @@ pub(crate) fn icmpv6(
     buffer
 }
 
-/// The ARP reply "`ip` is at `mac`" for `asker`.
+/// The ARP reply "`ip` is at `mac`" for `requester`.
 pub fn arp(requester: (Mac, Ipv4Addr), ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
     let reply = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,
@@ -109,8 +109,8 @@ pub(crate) fn discovery(to: (Mac, Ipv6Addr), from: (Mac, Ipv6Addr), reply: Ndisc
     })
 }
 
-/// The neighbour advertisement "`ip` is at `mac`" for `asker`. It goes to all nodes when the asker was probing whether it
-/// may take the address itself (RFC 4862, 5.4).
+/// The neighbour advertisement "`ip` is at `mac`". Sent to all nodes if `requester` is doing duplicate address
+/// detection (RFC 4862, 5.4).
 pub fn neighbor(requester: (Mac, Ipv6Addr), ip: Ipv6Addr, mac: Mac) -> Vec<u8> {
     let is_probe = requester.1.is_unspecified();
     let mut flags = NdiscNeighborFlags::OVERRIDE;
@@ -166,12 +166,12 @@ pub fn router(network: &Network, endpoint: &Endpoint, source: Ipv6Addr) -> Optio
     Some(discovery(to, (gateway, gateway.link_local()), reply))
 }
 
-/// The parts of a DHCP client's message on which the answer depends.
+/// The fields of a DHCP request that determine the reply.
 struct DhcpQuery<'a> {
     kind: DhcpMessageType,
     requested_ip: Option<Ipv4Addr>,
     server: Option<Ipv4Addr>,
-    /// The client identifier, which the answer repeats (RFC 6842).
+    /// The client identifier, echoed in the reply (RFC 6842).
     client: Option<DhcpOption<'a>>,
 }
 
@@ -190,8 +190,8 @@ fn parse_dhcp<'a>(message: &'a DhcpPacket<&'a [u8]>) -> Option<DhcpQuery<'a>> {
     Some(DhcpQuery { kind: kind?, requested_ip, server, client })
 }
 
-/// Answers a DHCP client with the address that its machine was assigned, never another one (RFC 2131). None when the client
-/// expects no answer, the network has no IPv4, or the message is malformed.
+/// Replies to a DHCP client with its machine's assigned address, never any other (RFC 2131). Returns `None` if no reply
+/// is expected, the network has no IPv4, or the message is malformed.
 pub fn dhcp(network: &Network, endpoint: &Endpoint, message: &[u8]) -> Option<Vec<u8>> {
     let message = DhcpPacket::new_checked(message).ok()?;
     if message.client_hardware_address() != address(endpoint.mac) || !message.relay_agent_ip().is_unspecified() {
@@ -238,8 +238,8 @@ pub fn dhcp(network: &Network, endpoint: &Endpoint, message: &[u8]) -> Option<Ve
         rebind_duration: None,
         additional_options: &options,
     };
-    // The machine's card ignores packets for an address that it does not have yet, so the answer is broadcast until the
-    // client has one (RFC 2131, 4.1).
+    // The machine ignores packets for an address that it does not have yet, so broadcast until it has one (RFC 2131,
+    // 4.1).
     let to = if granted && !current_ip.is_unspecified() { current_ip } else { Ipv4Addr::BROADCAST };
     Some(dhcp_frame((endpoint.mac, to), (network.gateway(), gateway), &reply))
 }

@@ -1,11 +1,11 @@
-//! Super-frames carry frames of a network in QUIC datagrams (RFC 9221).
+//! Super-frames carry network frames in QUIC datagrams (RFC 9221).
 //!
-//! A frame is what a TAP device returns: up to 64 KiB of TCP at once. It is cut at the boundaries of its TCP segments, and
-//! put together again without copying. When pieces get lost, the segments in the others are still delivered: the first
-//! piece has the headers for all. When many packets get lost, each segment travels with its own headers.
+//! A frame from a TAP device holds up to 64 KiB of TCP data. It is split into chunks at segment boundaries and
+//! reassembled without copying. If chunks are lost, the segments in the others are still delivered, using the headers
+//! in the first chunk. On lossy paths each segment is sent with its own headers.
 //!
 //! ```text
-//! kind (1) | network (3) | epoch (8) | number (2) | index (1) | pieces (1) | piece
+//! kind (1) | network (3) | epoch (8) | number (2) | index (1) | chunks (1) | chunk
 //! ```
 
 use std::collections::VecDeque;
@@ -20,30 +20,27 @@ use crate::frame;
 use crate::limits::{ASSEMBLIES_MAX, ASSEMBLY_TIMEOUT, CHUNK_COPY_THRESHOLD, FRAME_BYTES_MAX};
 use crate::vnet::{VNET_BYTES, Vnet};
 
-/// Bytes of the header of a piece.
 pub const CHUNK_HEADER_BYTES: usize = 16;
 const KIND_FRAME: u8 = 1;
 const KIND_FORWARDED: u8 = 2;
 
-/// The header before each piece of a frame.
+/// The header before each chunk of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkHeader {
-    /// The frame was forwarded after a machine that has moved.
+    /// The frame was forwarded to a machine that has moved.
     pub forwarded: bool,
-    /// The network.
     pub vni: Vni,
     /// The epoch of the sending machine's placement.
     pub epoch: u64,
     /// The frame's number on its connection; numbers wrap around.
     pub number: u16,
-    /// The index of this piece.
     pub index: u8,
-    /// The number of pieces.
+    /// Total number of chunks in the frame.
     pub chunks: u8,
 }
 
 impl ChunkHeader {
-    /// Parses a datagram into header and piece. None when it is not a piece.
+    /// Splits a datagram into header and chunk. Returns `None` if it is not a valid chunk.
     pub fn parse(datagram: &Bytes) -> Option<(Self, Bytes)> {
         let (head, _) = datagram.split_first_chunk::<CHUNK_HEADER_BYTES>()?;
         let [kind, v0, v1, v2, e0, e1, e2, e3, e4, e5, e6, e7, n0, n1, index, chunks] = *head;
@@ -77,20 +74,16 @@ impl ChunkHeader {
 /// Why a frame cannot be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SplitError {
-    /// It is larger than the path allows, and may not be cut.
+    /// The frame is too large for the path and may not be split.
     #[error("the frame is larger than the path takes")]
     TooBig,
-    /// It is not a valid frame.
     #[error("the header before the frame does not fit it")]
     Malformed,
 }
 
-/// Cuts a frame so that each piece has at most `room` bytes. Returns ranges of `frame`, which begins with its [`Vnet`]. A
-/// train of TCP segments is cut between them, or anywhere when not even one fits. `dont_fragment` forbids cutting a single
-/// segment, and a frame that is no train.
-///
-/// # Errors
-/// See [`CutError`].
+/// Splits `frame`, which starts with its [`Vnet`], into ranges of at most `bytes_max`. A GSO frame is split between TCP
+/// segments, or anywhere if not even one segment fits. `dont_fragment` forbids splitting a single segment or a non-GSO
+/// frame.
 pub fn split(frame: &[u8], bytes_max: usize, dont_fragment: bool) -> Result<Vec<Range<usize>>, SplitError> {
     let (vnet, inner) = Vnet::parse(frame).ok_or(SplitError::Malformed)?;
     if frame.len() > FRAME_BYTES_MAX || !vnet.is_valid(inner, inner.len()) {
@@ -111,12 +104,12 @@ pub fn split(frame: &[u8], bytes_max: usize, dont_fragment: bool) -> Result<Vec<
     if step == 0 || (frame.len() - head).div_ceil(step) > usize::from(u8::MAX) {
         return Err(SplitError::TooBig);
     }
-    // The first piece contains the headers as well.
+    // The first chunk also contains the headers.
     let starts = std::iter::once(0).chain((head + step..frame.len()).step_by(step));
     Ok(starts.map(|start| start..(start.max(head) + step).min(frame.len())).collect())
 }
 
-/// Splits a train of TCP segments into frames of one segment each; none when the frame is no train.
+/// Splits a GSO frame into single-segment frames. Returns `None` for other frames.
 pub fn segments(frame: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (vnet, inner) = Vnet::parse(frame)?;
     let gso = vnet.gso_layout(inner, inner.len())?;
@@ -132,9 +125,9 @@ pub fn segments(frame: &[u8]) -> Option<Vec<Vec<u8>>> {
 /// The outcome of receiving a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reassembled {
-    /// The whole frame: its pieces in order, the first beginning with the [`Vnet`].
+    /// All chunks in order. The first starts with the [`Vnet`].
     Whole(ChunkHeader, Vec<Bytes>),
-    /// Only some of its segments: each is a frame with its own [`Vnet`].
+    /// Only some segments arrived, each rebuilt as a frame with its own [`Vnet`].
     Parts(ChunkHeader, Vec<Vec<u8>>),
     /// Nothing usable arrived, or the frame is not valid for a kernel.
     Lost(ChunkHeader),
@@ -144,7 +137,6 @@ pub enum Reassembled {
 const FRAME_COST: usize = 256;
 
 impl Reassembled {
-    /// The header of the frame's pieces.
     pub fn header(&self) -> ChunkHeader {
         match self {
             Reassembled::Whole(header, _) | Reassembled::Parts(header, _) | Reassembled::Lost(header) => *header,
@@ -162,18 +154,18 @@ impl Reassembled {
     }
 }
 
-/// A frame that still lacks pieces.
+/// An incomplete frame.
 #[derive(Debug)]
 struct Assembly {
     header: ChunkHeader,
     chunks: Vec<Option<Bytes>>,
     missing: usize,
     bytes: usize,
-    /// When its latest piece arrived.
+    /// Arrival time of the latest chunk.
     updated_at: Duration,
 }
 
-/// Puts the frames of one connection together.
+/// Reassembles the frames of one connection.
 #[derive(Debug, Default)]
 pub struct Assembler {
     /// Incomplete frames, in the order of their first arrivals.
@@ -181,11 +173,10 @@ pub struct Assembler {
 }
 
 impl Assembler {
-    /// Takes a piece that arrived at `now`. Completed frames are added to `out`, and so is the usable part of older frames
-    /// that are given up.
+    /// Adds a chunk received at `now`. Appends completed frames to `out`, and the usable parts of abandoned ones.
     pub fn push(&mut self, now: Duration, header: ChunkHeader, chunk: Bytes, out: &mut Vec<Reassembled>) {
         self.expire(now, out);
-        // A sender numbers its frames consecutively: the missing pieces of a frame so far behind are lost.
+        // Frame numbers are consecutive, so the missing chunks of a frame this far behind are lost.
         self.abandon(out, |open| {
             let ahead = header.number.wrapping_sub(open.header.number);
             (ASSEMBLIES_MAX as u16..u16::MAX / 2).contains(&ahead)
@@ -225,7 +216,7 @@ impl Assembler {
         }
     }
 
-    /// Gives up frames of which no piece has arrived for `ASSEMBLY_TIMEOUT`, and adds their usable parts to `out`.
+    /// Abandons frames without a new chunk for `ASSEMBLY_TIMEOUT`, and appends their usable parts to `out`.
     pub fn expire(&mut self, now: Duration, out: &mut Vec<Reassembled>) {
         self.abandon(out, |open| now.saturating_sub(open.updated_at) >= ASSEMBLY_TIMEOUT);
     }
@@ -241,7 +232,7 @@ impl Assembler {
         self.pending.iter().map(|assembly| assembly.updated_at + ASSEMBLY_TIMEOUT).min()
     }
 
-    /// Gives up all incomplete frames: the connection has ended.
+    /// Abandons all incomplete frames when the connection closes.
     pub fn finish(&mut self, out: &mut Vec<Reassembled>) {
         self.abandon(out, |_| true);
     }
@@ -262,7 +253,7 @@ impl Assembly {
         let length = frame::length(inner)?;
         let gso = vnet.gso_layout(inner, length).filter(|_| vnet.is_valid(inner, length))?;
         let (head, payload) = inner.split_at(gso.head);
-        // Every piece carries as many bytes as the first; only the last may carry fewer.
+        // Every chunk has the same payload size as the first, except possibly the last.
         let step = payload.len();
         if step == 0 || step % gso.segment != 0 || gso.total.div_ceil(step) != self.chunks.len() {
             return None;
@@ -286,7 +277,7 @@ impl Assembly {
     }
 }
 
-/// A completed frame; lost if it is not valid for a kernel.
+/// Returns a completed frame, or `Lost` if it is not safe to pass to the kernel.
 fn validate(header: ChunkHeader, chunks: Vec<Bytes>) -> Reassembled {
     let length = chunks.iter().map(Bytes::len).sum::<usize>().checked_sub(VNET_BYTES);
     let parsed = chunks.first().and_then(|first| Vnet::parse(first)).zip(length);

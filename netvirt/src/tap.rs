@@ -1,7 +1,6 @@
-//! A TAP device: a network interface whose frames this program reads and writes (Linux
-//! `Documentation/networking/tuntap.rst`).
+//! TAP devices (Linux `Documentation/networking/tuntap.rst`).
 //!
-//! Each frame has a [`crate::vnet`] header, so that the kernel passes up to 64 KiB of TCP at once, without computing
+//! Each frame has a [`crate::vnet`] header, so that the kernel passes up to 64 KiB of TCP at once without computing
 //! checksums.
 #![expect(unsafe_code, reason = "this file calls the kernel")]
 
@@ -24,9 +23,9 @@ const FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR 
 /// Frames that the kernel queues. Each may have 64 KiB, and a long queue adds noticeable delay; but a packet of 64 KiB that
 /// its sender has fragmented is 47 frames at once.
 const QUEUE_FRAMES: libc::c_int = 128;
-/// The same where each frame is one packet.
+/// Queue length for devices without offloads, where each frame is one packet.
 const PLAIN_QUEUE_FRAMES: libc::c_int = 1_000;
-/// Accept open checksums of TCP and UDP, and trains of TCP segments over IPv4 and IPv6, with ECN (`TUN_F_*`).
+/// TCP and UDP checksum offload, and TCP segmentation offload for IPv4 and IPv6 with ECN.
 const OFFLOADS: libc::c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
 
 mod ioctl {
@@ -44,13 +43,13 @@ fn device() -> io::Result<File> {
     OpenOptions::new().read(true).write(true).custom_flags(flags).open("/dev/net/tun")
 }
 
-/// A requirement of TAP devices that this host lacks, followed by a colon and the remedy; none when nothing is known to be
-/// missing.
+/// Returns a missing host requirement for TAP devices as `problem: remedy`, if one is detected.
 pub fn missing_requirement() -> Option<&'static str> {
     remedy(device().err()?.raw_os_error().map(Errno::from_raw)?)
 }
 
-/// The same from the kernel's error. Rented servers are often containers, for which the host decides about devices.
+/// Maps an error from opening the device to `problem: remedy`. Rented servers are often containers with restricted
+/// devices.
 fn remedy(errno: Errno) -> Option<&'static str> {
     match errno {
         Errno::ENOENT => Some(
@@ -66,38 +65,28 @@ fn remedy(errno: Errno) -> Option<&'static str> {
     }
 }
 
-/// The program's end of a TAP device.
+/// The userspace end of a TAP device.
 #[derive(Debug)]
 pub struct Tap {
     file: AsyncFd<OwnedFd>,
 }
 
 impl Tap {
-    /// Makes the device `name` in the network namespace of the calling thread; dropping this removes it. Needs a tokio
-    /// runtime with IO.
-    ///
-    /// # Errors
-    /// When the name is invalid, the kernel refuses for lack of `CAP_NET_ADMIN`, there is no `/dev/net/tun`, or a device of
-    /// that name is in use.
+    /// Creates the device `name` in the calling thread's network namespace; it is removed on drop. Needs a tokio
+    /// runtime with IO, `CAP_NET_ADMIN` and `/dev/net/tun`. Fails if the name is invalid or in use.
     pub fn open(name: &str) -> io::Result<Self> {
         Self::open_with(name, OFFLOADS, QUEUE_FRAMES)
     }
 
-    /// The same for a device whose frames are finished packets: the kernel cuts trains, and computes checksums.
-    ///
-    /// # Errors
-    /// The same.
+    /// Like [`Tap::open`], but without offloads: the kernel segments packets and computes checksums.
     pub fn open_plain(name: &str) -> io::Result<Self> {
         Self::open_with(name, 0, PLAIN_QUEUE_FRAMES)
     }
 
-    /// Makes a device that stays without an end, for a user of its namespace to open.
-    ///
-    /// # Errors
-    /// The same.
+    /// Creates a persistent device that the user `owner` can open later.
     pub fn create_persistent(name: &str, owner: u32) -> io::Result<()> {
         let tap = Self::open_plain(name)?;
-        // SAFETY: both take a number.
+        // SAFETY: both ioctls take an integer argument.
         unsafe {
             ioctl::tunsetowner(tap.file.as_raw_fd(), owner.into())?;
             ioctl::tunsetpersist(tap.file.as_raw_fd(), 1)?;
@@ -128,16 +117,13 @@ impl Tap {
         let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
         // SAFETY: `SIOCSIFTXQLEN` takes the address of an `ifreq`, which names the device.
         unsafe { ioctl::siocsiftxqlen(socket.as_raw_fd(), &request) }?;
-        // SAFETY: an `OwnedFd` keeps its descriptor until it is dropped, and `Tap` lets nobody change it.
+        // SAFETY: an `OwnedFd` keeps its descriptor until it is dropped, and `Tap` never replaces it.
         let file = unsafe { AsyncFd::register_with_interest(file.into(), Interest::READABLE) }?;
         Ok(Tap { file })
     }
 
-    /// Reads the next frame from the kernel, with its header, and returns its length. `buffer` needs `FRAME_BYTES_MAX`: a
-    /// frame that does not fit would be cut.
-    ///
-    /// # Errors
-    /// When the device is gone.
+    /// Reads the next frame with its header and returns the length. `buffer` must hold `FRAME_BYTES_MAX`, or frames may
+    /// be truncated.
     pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut ready = self.file.readable().await?;
@@ -148,11 +134,11 @@ impl Tap {
         }
     }
 
-    /// Passes a frame to the kernel in pieces, of which the first begins with the header. Like a network card, the kernel
-    /// drops it when it has no room or the interface is down.
+    /// Writes a frame given as chunks, the first of which starts with the header. The frame is silently dropped if the
+    /// queue is full or the interface is down.
     ///
     /// # Errors
-    /// When the device is gone, or the kernel rejects the frame as invalid.
+    /// Fails if the device is gone or the kernel rejects the frame as invalid.
     pub fn write(&self, chunks: &[IoSlice<'_>]) -> io::Result<()> {
         match writev(self.file.get_ref().as_fd(), chunks) {
             Ok(_) | Err(Errno::EAGAIN | Errno::ENOBUFS | Errno::EIO) => Ok(()),

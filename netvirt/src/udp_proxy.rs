@@ -1,8 +1,8 @@
-//! A published UDP port: datagrams to a port of the host reach a port of a machine.
+//! Proxies a published UDP port from the host to a machine.
 //!
-//! Each client (an address with a port) has its own stream to a machine, as a TCP connection has. In the stream, each
-//! datagram follows its length: two bytes, big-endian. So datagrams of any size arrive whole, and no client waits for
-//! another. A datagram that does not fit into its client's queue is dropped, as networks do.
+//! Each client (address and port) gets its own stream to a machine. Datagrams in the stream have a two-byte big-endian
+//! length prefix, so they arrive whole at any size and clients do not block each other. A datagram is dropped if its
+//! client's queue is full.
 #![expect(clippy::disallowed_methods, reason = "sockets of the host, as those of the TCP proxy")]
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use crate::limits::{
 };
 use crate::proxy::{ProxyError, listen_error};
 
-/// The client's address, and the host address that it sent to: clients accept answers only from there.
+/// The client's address, and the host address that it sent to. Replies must come from the latter.
 type Client = (SocketAddr, IpAddr);
 
 /// An open port. Dropping it closes the port and forgets its clients.
@@ -52,7 +52,6 @@ impl UdpProxy {
         Ok(UdpProxy { local, _task: AbortOnDropHandle::new(task) })
     }
 
-    /// The address it listens on.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
@@ -61,9 +60,9 @@ impl UdpProxy {
 /// State that all clients of a port share.
 struct Port {
     socket: UdpSocket,
-    /// Bytes that may still wait.
+    /// Remaining queue capacity in bytes.
     capacity: Arc<Semaphore>,
-    /// Clients that may still connect to a machine at the same time.
+    /// Limits concurrent connection attempts to machines.
     connect_slots: Semaphore,
 }
 
@@ -116,7 +115,7 @@ impl Port {
         Ok((message.bytes, client))
     }
 
-    /// Answers a client from the address that it sent to.
+    /// Replies from the address that the client sent to.
     async fn reply(&self, datagram: &[u8], client: Client) -> io::Result<()> {
         self.socket.async_io(Interest::WRITABLE, || self.try_reply(datagram, client)).await
     }
@@ -150,7 +149,7 @@ struct Clients<T> {
 
 struct ClientState<T> {
     stream: T,
-    /// The number of the client's last datagram.
+    /// Sequence number of the client's last datagram.
     last_active: u64,
     /// The client has sent more than one datagram.
     has_repeated: bool,
@@ -169,9 +168,8 @@ impl<T> Clients<T> {
         Some(&state.stream)
     }
 
-    /// Adds a new client. At the limit another client is evicted; if the new client's address has too many, it is one of
-    /// the same address. Clients that sent a single datagram are evicted first, since forged addresses send no more; among
-    /// equals, the one that was silent longest.
+    /// Adds a client, evicting another at the limit (from the same address if that address has too many). Clients that
+    /// sent only one datagram go first, since spoofed addresses send no more; ties go to the longest idle.
     fn add(&mut self, client: Client, stream: T) {
         let is_same_ip = |other: &Client| other.0.ip() == client.0.ip();
         let is_ip_full = self.states.keys().filter(|other| is_same_ip(other)).count() >= UDP_CLIENTS_PER_IP_MAX;
@@ -187,7 +185,7 @@ impl<T> Clients<T> {
     }
 }
 
-/// A datagram after its length, with its reservations: in the client's queue, and among all bytes waiting at the port.
+/// A length-prefixed datagram with its permits from the client's and the port's queue capacity.
 type QueuedDatagram = (Vec<u8>, [OwnedSemaphorePermit; 2]);
 
 /// The stream from a client to a machine.
@@ -202,7 +200,7 @@ impl MachineStream {
         self.queue.is_closed()
     }
 
-    /// Queues a datagram, or drops it when too much waits for this client or at the whole port.
+    /// Queues a datagram, or drops it if the client's or the port's queue is full.
     fn enqueue(&self, datagram: &[u8], shared: &Arc<Semaphore>) {
         let bytes = (datagram.len() + UDP_QUEUE_OVERHEAD) as u32;
         if let [Ok(own), Ok(shared)] =
@@ -244,8 +242,7 @@ where
     }
 }
 
-/// Carries a client's datagrams to a machine and the answers back, until the client has been silent too long or the machine
-/// ends the stream.
+/// Forwards datagrams between a client and a machine until the client is idle or the machine closes the stream.
 async fn serve<F, S>(
     port: Arc<Port>,
     client: Client,
@@ -306,7 +303,7 @@ mod tests {
         Ok(near)
     }
 
-    /// A client of a port, connected to one of this host's addresses. It accepts answers only from there.
+    /// A client connected to one of this host's addresses. It only accepts replies from that address.
     async fn client(port: &UdpProxy, last: u8) -> UdpSocket {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         socket.connect((Ipv4Addr::new(127, 0, 0, last), port.local_addr().port())).await.unwrap();
@@ -373,7 +370,7 @@ mod tests {
         (2..=UDP_CLIENTS_PER_IP_MAX as u16 + 1).for_each(|port| receive(&mut clients, client(2, port)));
         let contains = |clients: &Clients<()>, client: Client| clients.states.contains_key(&client);
         assert_eq!([idle, active, client(2, 2)].map(|client| contains(&clients, client)), [true, true, false]);
-        // And one more than allowed in all.
+        // One more client than the total limit.
         (0..=UDP_CLIENTS_MAX - clients.states.len()).for_each(|ip| receive(&mut clients, client(3 + ip as u32, 1)));
         assert_eq!([idle, active, client(2, 3)].map(|client| contains(&clients, client)), [false, true, true]);
         assert_eq!(clients.states.len(), UDP_CLIENTS_MAX);

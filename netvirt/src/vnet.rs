@@ -1,6 +1,6 @@
-//! The header that a TAP device puts before each frame: it says which work the sender left for the network card (virtio
-//! 1.3, 5.1.6; Linux `struct virtio_net_hdr`). TCP passes up to 64 KiB at once and leaves its checksum open. Both go
-//! through the tunnel unchanged, so that no node segments data or computes sums for the other end to undo.
+//! The offload header that a TAP device puts before each frame (virtio 1.3, 5.1.6; Linux `struct virtio_net_hdr`). With
+//! generic segmentation offload (GSO), TCP passes up to 64 KiB at once with a partial checksum. Such frames cross the
+//! tunnel unchanged, so no node segments or checksums data only for the other end to undo it.
 
 use std::ops::Range;
 
@@ -9,7 +9,6 @@ use smoltcp::wire::{IpProtocol, Ipv4Packet, Ipv6Packet, checksum};
 use crate::frame::{self, HEADER_BYTES, IPV6_BYTES, transport};
 use crate::limits::SEGMENTS_MAX;
 
-/// Bytes of the header.
 pub const VNET_BYTES: usize = 10;
 /// The checksum still has to be computed.
 const NEEDS_CSUM: u8 = 1;
@@ -18,7 +17,7 @@ const DATA_VALID: u8 = 2;
 const GSO_NONE: u8 = 0;
 const GSO_TCPV4: u8 = 1;
 const GSO_TCPV6: u8 = 4;
-/// A flag beside the kind: the sender uses ECN.
+/// Flag in `gso_type`: the sender uses ECN.
 const GSO_ECN: u8 = 0x80;
 const TCP_BYTES: usize = 20;
 const TCP_CSUM_AT: usize = 16;
@@ -26,7 +25,7 @@ const UDP_CSUM_AT: usize = 6;
 const FIN_PSH: u8 = 0x09;
 const CWR: u8 = 0x80;
 
-/// The header. Its numbers are little-endian, on the device (`TUNSETVNETLE`) and in the tunnel.
+/// A `virtio_net_hdr`. Fields are little-endian on the device (`TUNSETVNETLE`) and in the tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Vnet {
     flags: u8,
@@ -48,7 +47,6 @@ impl Vnet {
         Some((Vnet { flags, gso_type, header_bytes, gso_bytes, csum_start, csum_offset }, frame))
     }
 
-    /// The header's bytes.
     pub fn to_bytes(self) -> [u8; VNET_BYTES] {
         let [a, b] = self.header_bytes.to_le_bytes();
         let [c, d] = self.gso_bytes.to_le_bytes();
@@ -57,9 +55,9 @@ impl Vnet {
         [self.flags, self.gso_type, a, b, c, d, e, f, g, h]
     }
 
-    /// Whether a kernel may get this header, with the frame of `length` bytes that begins with `head`. Only a checksum of
-    /// TCP or UDP may be left open, since the kernel writes the sum wherever the header says; and the only trains allowed
-    /// are those of TCP.
+    /// Whether this header is safe to pass to the kernel with a frame of `length` bytes that starts with `head`. Only
+    /// TCP and UDP checksums may be offloaded, since the kernel writes the checksum wherever the header points. Only
+    /// TCP may use GSO.
     pub fn is_valid(&self, head: &[u8], length: usize) -> bool {
         let checksum_ok = self.flags & NEEDS_CSUM == 0
             || transport(head, length).is_some_and(|(at, protocol)| {
@@ -74,13 +72,11 @@ impl Vnet {
             && gso_ok
     }
 
-    /// Whether the frame is a train of TCP segments.
     pub fn is_gso(&self) -> bool {
         self.gso_type != GSO_NONE
     }
 
-    /// The train of TCP segments in a frame of `length` bytes whose headers are in `head`; none when it is no well-formed
-    /// train.
+    /// The layout of a TCP GSO frame of `length` bytes with headers in `head`; `None` if it is not a well-formed one.
     pub fn gso_layout(&self, head: &[u8], length: usize) -> Option<GsoLayout> {
         let version = match self.gso_type & !GSO_ECN {
             GSO_TCPV4 => 4,
@@ -90,7 +86,7 @@ impl Vnet {
         let (tcp_at, protocol) = transport(head, length)?;
         let tcp = head.get(tcp_at..).filter(|tcp| protocol == IpProtocol::Tcp && tcp.len() >= TCP_BYTES)?;
         let packet = &head[HEADER_BYTES..];
-        // With extension headers before TCP, a network card does not segment.
+        // NICs do not segment packets with extension headers before TCP.
         let no_extensions = version == 4 || tcp_at == HEADER_BYTES + IPV6_BYTES;
         let tcp_bytes = usize::from(tcp[12] >> 4) * 4;
         let (bytes, segment) = (tcp_at + tcp_bytes, usize::from(self.gso_bytes));
@@ -108,8 +104,8 @@ impl Vnet {
     }
 }
 
-/// A train of TCP segments: the headers once, then the segments' data. All segments have the same length, except that the
-/// last may be shorter.
+/// The layout of a GSO frame: one set of headers, then the data of all TCP segments. Segments have equal length, except
+/// that the last may be shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GsoLayout {
     vnet: Vnet,
@@ -123,8 +119,8 @@ pub struct GsoLayout {
 }
 
 impl GsoLayout {
-    /// Makes a frame of its own from a part of the train, with a header before it. `part` is a range of the train's data
-    /// that begins with a segment; `head` has the train's headers, and `carried` the data of the part.
+    /// Builds a standalone frame, with a vnet header, from part of a GSO frame. `part` is a data range that starts at a
+    /// segment boundary, `head` holds the original headers, and `payload` holds the range's data.
     pub fn part(&self, head: &[u8], part: Range<usize>, payload: &[&[u8]]) -> Vec<u8> {
         let length = part.len();
         let mut vnet = Vnet { header_bytes: self.head as u16, ..self.vnet };
@@ -139,7 +135,7 @@ impl GsoLayout {
         buffer
     }
 
-    /// Adapts the train's headers to a part.
+    /// Adjusts the copied headers to describe `part`.
     fn patch_headers(&self, head: &mut [u8], part: &Range<usize>) {
         let (ip, tcp) = head.split_at_mut(self.tcp_at);
         let ip = &mut ip[HEADER_BYTES..];
@@ -164,7 +160,7 @@ impl GsoLayout {
         if part.end < self.total {
             tcp[13] &= !FIN_PSH; // only the last segment has these
         }
-        // The sum of the pseudo header; the network card completes it (virtio 1.3, 5.1.6.2.1).
+        // Store the pseudo header sum; the NIC completes the checksum (virtio 1.3, 5.1.6.2.1).
         tcp[TCP_CSUM_AT..TCP_CSUM_AT + 2].copy_from_slice(&pseudo.to_be_bytes());
     }
 }

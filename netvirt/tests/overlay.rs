@@ -89,7 +89,7 @@ impl Node {
         Endpoint { machine, mac, addresses: addresses.to_vec(), node, epoch: 1, previous: None }
     }
 
-    /// Starts to carry a network with these endpoints.
+    /// Starts a network with these endpoints.
     async fn run(&self, all: &[Endpoint]) -> RunningNetwork {
         self.run_in(vni(), all).await
     }
@@ -107,7 +107,7 @@ impl Node {
 
     /// Counts of dropped frames, without the reasons that always occur.
     fn dropped(&self) -> Vec<(Reason, u64)> {
-        // Frames that every IP stack sends unasked, and that no other node needs.
+        // Every IP stack sends some unsolicited frames that no other node needs.
         let usual = |reason: Reason| matches!(reason, Reason::Answered | Reason::UnknownTarget);
         self.plane.drops(Some(vni())).iter().filter(|(reason, _)| !usual(*reason)).collect()
     }
@@ -169,7 +169,7 @@ async fn machines_of_two_nodes_reach_each_other_by_ipv4_and_ipv6() {
     for target in ["10.9.0.11", "fd09::b", "10.9.0.1", "fd09::1"] {
         assert_ping(&one, target).await;
     }
-    // The largest packets that the network takes.
+    // The largest packets that fit the MTU.
     one.run(&format!("ping -n -c 2 -i 0.2 -W 2 -M do -s {} 10.9.0.11", MTU - 28)).await;
     // And the largest IP packets, which their sender fragments and sends at once.
     one.run("ping -n -c 2 -i 0.2 -W 2 -s 60000 10.9.0.11").await;
@@ -216,7 +216,7 @@ async fn tcp_gets_through_in_both_directions() {
     assert_eq!((other(&a), other(&b)), (None, None));
 }
 
-/// Whether a full path explains the loss, which TCP copes with.
+/// Whether the drop is explained by congestion, which TCP handles.
 fn is_congestion(reason: Reason) -> bool {
     matches!(reason, Reason::Congested | Reason::Incomplete)
 }
@@ -238,7 +238,7 @@ async fn local_traffic_survives_daemon_restart_and_remote_resumes() {
     let on_a = a.run(&all).await;
     assert_ping(&one, "10.9.0.11").await;
     assert_ping(&one, "fd09::b").await;
-    // Attach again, as a restarted daemon does; detach, and detach once more what is detached already.
+    // Attach and detach are idempotent.
     on_a.switch.attach(&port(&all[0]), &one.namespace, "eth0", true).await.unwrap();
     assert_ping(&one, "10.9.0.12").await;
     on_a.switch.detach(all[2].machine).await.unwrap();
@@ -467,7 +467,7 @@ async fn loopback_dns_works_and_other_loopback_is_blocked() {
     let server = on_a.switch.start_dns().unwrap();
     let hosts = [("web".to_owned(), vec![all[1].addresses[0]])].into();
     server.set(DnsZone { tenant: "acme".into(), hosts, ..DnsZone::default() });
-    // Changes of services leave its address alone.
+    // Service changes must not remove the DNS address.
     on_a.switch.set_services(&service(&[(&all[1], true)])).await.unwrap();
     on_a.switch.set_services(&[]).await.unwrap();
     let mut builder = MessageBuilder::new_vec().question();
@@ -605,7 +605,7 @@ async fn a_connection_survives_the_move_of_its_machine() {
     assert_ping(&client, "10.9.0.10").await;
 }
 
-/// A service with the addresses 10.9.0.200 and fd09::200. Its machines get new connections where that is said.
+/// A service at 10.9.0.200 and fd09::200. The flag is whether a machine accepts new connections.
 fn service(machines: &[(&Endpoint, bool)]) -> [Service; 1] {
     let backend = |(endpoint, is_accepting): &(&Endpoint, bool)| {
         let (machine, addresses) = (endpoint.machine, endpoint.addresses.clone());
@@ -622,7 +622,7 @@ fn server(host: &Host) -> TcpListener {
     listener
 }
 
-/// Connects a machine to an address. Returns the number of the server that takes the connection, and both ends.
+/// Connects a machine to an address. Returns the index of the accepting server and both ends.
 fn connect(from: &Host, to: &str, servers: &[TcpListener]) -> (usize, TcpStream, TcpStream) {
     let client = from.namespace.within(|| TcpStream::connect(to)).unwrap();
     let started = tokio::time::Instant::now();
@@ -660,7 +660,7 @@ async fn service_address_balances_across_both_nodes() {
     assert_ping(&client, "10.9.0.200").await;
     assert_ping(&client, "fd09::200").await;
 
-    // A machine that is being replaced finishes what it has begun.
+    // A draining machine keeps its existing connections.
     let (mut writer, mut reader) = loop {
         if let (1, client, server) = connect(&client, "10.9.0.200:7", &servers) {
             break (client, server);
@@ -671,13 +671,13 @@ async fn service_address_balances_across_both_nodes() {
     writer.write_all(b"still here").unwrap();
     reader.read_exact(&mut [0; 10]).unwrap();
 
-    // When it has gone, its clients are told so at once.
+    // Once it is removed, its clients get a reset immediately.
     serve(&[(&all[1], true)]).await;
     writer.write_all(b"and now?").unwrap();
     writer.set_read_timeout(Some(testing::deadline())).unwrap();
     assert_eq!(writer.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 
-    // A machine may be led to itself. Without a machine, connections are refused.
+    // A machine can reach itself through the service. Without machines, connections are refused.
     assert_eq!(connect(&near, "10.9.0.200:7", &servers).0, 0);
     assert_eq!(connect(&near, "[fd09::200]:7", &servers).0, 0);
     serve(&[]).await;

@@ -1,4 +1,4 @@
-//! The program: hidden roles first, then the command line.
+//! The binary's entry point: dispatches to internal helper roles first, then to the command line.
 
 use smartnode_cli::Daemon;
 use smartnode_daemon::{daemon, restore};

@@ -1,7 +1,7 @@
-//! `env.DB`: a SQLite database, in the shape of Cloudflare's D1.
+//! `env.DB`: a SQLite database with the API of Cloudflare's D1.
 //!
 //! The database runs on its own thread, so that a slow statement blocks no engine, and has a single connection, so that
-//! there is one writer. The library in `web/database.js` sends its questions as JSON and gets JSON back.
+//! there is one writer. `web/database.js` exchanges requests and responses with it as JSON.
 #![expect(clippy::disallowed_methods, reason = "runs and times a tenant's statements in a process of its own")]
 
 use std::io;
@@ -58,10 +58,10 @@ struct QueuedRequest {
 }
 
 impl Database {
-    /// Opens the database in this file. The file is created at the first question.
+    /// Opens the database at `path`. The file is created on the first request.
     ///
     /// # Errors
-    /// When the host refuses another thread.
+    /// If the thread cannot be spawned.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         Database::with_timeout(path, STATEMENTS_TIMEOUT)
     }
@@ -72,16 +72,16 @@ impl Database {
         Ok(Database { requests })
     }
 
-    /// Sends a question. A caller that no longer needs the answer drops the receiver, and the question is then skipped.
+    /// Queues a request. If the caller drops the receiver, the request is skipped.
     pub(crate) fn request(&self, ask: String) -> oneshot::Receiver<String> {
         let (reply, receiver) = oneshot::channel();
-        // If the thread has ended, the sender of the answer is dropped here, and the receiver notices that.
+        // If the thread has exited, `reply` is dropped here, which closes the receiver.
         let _ = self.requests.send(QueuedRequest { request: ask, reply });
         receiver
     }
 }
 
-/// Answers questions one after the other, until all handles are dropped.
+/// Handles requests sequentially until all handles are dropped.
 fn serve(path: &Path, timeout: Duration, requests: &Receiver<QueuedRequest>) {
     let mut cached = None;
     while let Ok(QueuedRequest { request, reply }) = requests.recv() {
@@ -100,7 +100,7 @@ fn serve(path: &Path, timeout: Duration, requests: &Receiver<QueuedRequest>) {
     }
 }
 
-/// The reason why a question failed. Messages of SQLite are passed on unchanged, since apps look for them.
+/// SQLite's messages are passed on unchanged, since apps match on them.
 #[derive(Debug, Error)]
 enum DatabaseError {
     #[error("{}", message(.0))]
@@ -154,10 +154,10 @@ fn base_message(error: &rusqlite::Error) -> String {
     }
 }
 
-/// State that the callbacks of SQLite read: the time-out, and whose statement is running.
+/// State read by SQLite's callbacks: the deadline, and who issued the running statement.
 struct CallbackState {
     start: Instant,
-    /// End of the present question's time, in milliseconds since `begun`.
+    /// Deadline of the current request, in milliseconds since `start`.
     deadline_ms: AtomicU64,
     /// The running statement was issued by this module, not by the app.
     is_internal: AtomicBool,
@@ -191,7 +191,7 @@ fn authorize(action: AuthAction<'_>, is_internal: bool) -> Authorization {
     }
 }
 
-/// A question from the library.
+/// A request from the JavaScript library.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum DatabaseRequest {
@@ -207,7 +207,6 @@ struct Prepared {
     values: Vec<Json>,
 }
 
-/// The result of a statement.
 #[derive(Serialize)]
 struct StatementResult {
     columns: Vec<String>,
@@ -224,7 +223,7 @@ struct Meta {
     changed_db: bool,
 }
 
-/// Converts a JSON value for SQLite. Bytes are an object with their base64, in both directions.
+/// Converts JSON to a SQLite value. In both directions, a blob is an object with a `base64` field.
 fn to_sql_value(json: Json) -> Value {
     match json {
         Json::Null => Value::Null,
@@ -240,7 +239,7 @@ fn to_sql_value(json: Json) -> Value {
     }
 }
 
-/// The reverse of [`value`], with the memory that the value takes.
+/// The reverse of [`to_sql_value`]. Also returns the value's memory size.
 fn to_json(value: ValueRef<'_>) -> (Json, usize) {
     let (json, heap_bytes) = match value {
         ValueRef::Null => (Json::Null, 0),
@@ -267,7 +266,7 @@ impl Writer {
     fn open(path: &Path, timeout: Duration) -> rusqlite::Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
         let mut connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
-        // An answered write is on the disk, and survives a power cut.
+        // An acknowledged write is on disk and survives a power cut.
         connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;")?;
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, ROW_BYTES_MAX)?;
         let state = CallbackState {
@@ -349,12 +348,12 @@ impl Writer {
         Ok(StatementResult { columns, rows: json_rows, meta })
     }
 
-    /// Runs all statements of a text. As with D1, one that ends with its line needs no semicolon.
+    /// Runs all statements in `text`. As in D1, a newline may end a statement in place of a semicolon.
     fn exec(&self, text: &str) -> Result<u32> {
         let (mut rest, mut count) = (text.to_owned(), 0);
         loop {
             let Err(error) = self.exec_all(&rest, &mut count) else { return Ok(count) };
-            // SQLite tells the rest of the text, and where it has stopped reading that.
+            // The error contains the remaining text and the offset where parsing stopped.
             let split = match &error {
                 rusqlite::Error::SqlInputError { sql, offset, .. } => split_lines(sql, *offset),
                 _ => None,
@@ -378,8 +377,8 @@ impl Writer {
     }
 }
 
-/// Splits a text at the beginning of a line, if a statement begins there. What only goes on, after a mistake such as `WERE`,
-/// belongs to the statement before: that must not run without its condition.
+/// Splits `text` at `offset` if a new statement starts there at the beginning of a line. A continuation line with a
+/// typo such as `WERE` is not split off, so that the preceding statement never runs without its condition.
 fn split_lines(text: &str, offset: i32) -> Option<(&str, &str)> {
     const STATEMENT_KEYWORDS: [&str; 11] =
         ["ALTER", "ANALYZE", "CREATE", "DELETE", "DROP", "INSERT", "PRAGMA", "REPLACE", "SELECT", "UPDATE", "WITH"];

@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 
 use crate::program::{Program, data_module, imports, is_script, to_javascript};
 
-/// Set when this program runs the exported app itself.
+/// Options for when smartnode runs the exported app itself.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalRun<'a> {
     /// The address on which the app listens.
     pub listen: SocketAddr,
-    /// The socket of its key-value store.
+    /// Path of the key-value store's socket.
     pub store: &'a Path,
-    /// Lets its `fetch` reach programs on the same host.
+    /// Allows `fetch` to reach processes on the same host.
     pub loopback: bool,
 }
 
@@ -23,7 +23,7 @@ fn quoted(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// The services of workerd beside the app: the way to the internet and the key-value store.
+/// Additional workerd services: internet access and the key-value store.
 fn services(run: &LocalRun<'_>) -> String {
     let store = quoted(&format!("unix:{}", run.store.display()));
     let local = if run.loopback { ", \"local\"" } else { "" };
@@ -33,7 +33,7 @@ fn services(run: &LocalRun<'_>) -> String {
     )
 }
 
-/// The configuration of workerd, which takes the first module as the main one.
+/// Builds the workerd configuration. workerd treats the first module as the main one.
 fn configuration(
     program: &Program,
     names: &[String],
@@ -67,7 +67,7 @@ fn configuration(
     )
 }
 
-/// The file name of a module. Data become scripts, since workerd, Deno and Bun import data in different ways.
+/// The file name of a module. Data modules become scripts, since workerd, Deno and Bun import data differently.
 fn file_name(name: &str) -> String {
     if is_script(name) { name.to_owned() } else { format!("{name}.js") }
 }
@@ -77,7 +77,7 @@ fn relative_path(from: &str, to: &str) -> String {
     format!("./{}{to}", "../".repeat(from.matches('/').count()))
 }
 
-/// The source of a module in which each import names the exact file.
+/// Rewrites each relative import in a module to the exact file name.
 fn resolve_imports(program: &Program, name: &str, source: &str) -> String {
     let (mut output, mut rest) = (String::with_capacity(source.len()), source);
     for specifier in imports::specifiers(source).into_iter().filter(|specifier| imports::is_relative(specifier)) {
@@ -103,18 +103,14 @@ fn server_script(program: &Program, variables: &BTreeMap<String, String>, run: O
     serve.replace("MAIN", &file_name(&program.main)).replace("VARIABLES", &variables)
 }
 
-/// `env.KV` for Deno and Bun: the library's `web/kv.js`, without its imports, after `template/kv.js`, which replaces
-/// them.
+/// Builds `env.KV` for Deno and Bun: the library's `web/kv.js`, with its imports replaced by `template/kv.js`.
 fn kv_script(run: &LocalRun<'_>) -> String {
     let prelude = include_str!("../template/kv.js").replace("\"PATH\"", &quoted(&run.store.to_string_lossy()));
     let library = include_str!("../web/kv.js").lines().filter(|line| !line.starts_with("import "));
     library.fold(prelude, |all, line| all + line + "\n")
 }
 
-/// All files of the folder: names and contents.
-///
-/// # Errors
-/// The mistake in a module, with file, line and column.
+/// Returns the name and content of each exported file. An error in a module is reported with file, line and column.
 pub fn files(
     program: &Program,
     variables: &BTreeMap<String, String>,

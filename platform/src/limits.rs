@@ -8,20 +8,20 @@ pub const PROGRAM_BYTES_MAX: usize = 8 << 20;
 pub const MODULES_MAX: usize = 1000;
 /// Number of an app's pending timers.
 pub const TIMERS_MAX: usize = 10_000;
-/// Questions of one request to the app's key-value store and database, taken together.
+/// Combined number of key-value store and database queries per request.
 pub const STORE_QUERIES_MAX: u32 = 1000;
-/// Simultaneous connections to the app's key-value store; further questions wait. A node accepts twice as many, since those
-/// that end take a moment.
+/// Concurrent connections to the app's key-value store; further queries wait. A node accepts twice as many, because
+/// closing connections linger briefly.
 pub const STORE_CONNECTIONS_MAX: usize = 32;
-/// Divisor of the app's memory that gives the size of its `caches`.
+/// The size of an app's `caches` is its memory limit divided by this value.
 pub const CACHE_MEMORY_DIVISOR: usize = 8;
-/// Time-out of one question to the database.
+/// Timeout of one database query.
 pub const STATEMENTS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of a value and of a row in the database.
 pub const ROW_BYTES_MAX: i32 = 2 << 20;
-/// Memory of the result of one question to the database.
+/// Memory used by the result of one database query.
 pub const RESULT_BYTES_MAX: usize = 16 << 20;
-/// Redirections that one `fetch` follows.
+/// Redirects that one `fetch` follows.
 pub const REDIRECTS_MAX: u32 = 20;
 /// Time-out for connecting to another host.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,24 +37,24 @@ pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 pub const SOCKET_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Read buffer of one websocket.
 pub const SOCKET_BUFFER_BYTES: usize = 8 << 10;
-/// A websocket whose other end was silent for this long sends a ping, and gives up after the same time again.
+/// A websocket sends a ping when its peer has been idle for this long, and closes after the same time again.
 pub const SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time-out for the other end to confirm that a websocket is closed.
+/// Timeout for the peer to acknowledge a websocket close.
 pub const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Stack of the engine's JavaScript.
+/// JavaScript stack size.
 pub const STACK_BYTES: usize = 1 << 20;
-/// Stack of the engine's thread. It is larger than [`STACK_BYTES`], since JavaScript calls functions of this program.
+/// Stack size of the engine's thread. Larger than [`STACK_BYTES`], since JavaScript calls native functions.
 pub const THREAD_STACK_BYTES: usize = 8 << 20;
 
 /// Limits of an app.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// CPU time of a request until its answer begins. Each further piece of the answer and each event of a websocket
-    /// may use as much again.
+    /// CPU time per request until its response starts. Each further response chunk and each websocket event gets the
+    /// same budget again.
     pub cpu: Duration,
     /// Memory of the app, for all requests together.
     pub memory_bytes: usize,
-    /// Time until an answer must begin, and time for `waitUntil` after the answer.
+    /// Timeout for the response to start, and again for `waitUntil` after the response.
     pub wall_time: Duration,
     /// Size of a request's body.
     pub body_bytes: usize,

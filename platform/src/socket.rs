@@ -1,4 +1,4 @@
-//! Websockets. The engine holds one end, a [`Line`], and the other one, a [`Socket`], is joined to a connection.
+//! Websockets. The engine holds a [`SocketHandle`]; the matching [`Socket`] is attached to a connection.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -28,7 +28,7 @@ pub fn accept_key(key: &str) -> String {
     STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, input.as_bytes()))
 }
 
-/// The message that closes a websocket. Some codes are only for programs, and never sent.
+/// Builds a close frame. Some codes are reserved for local use and are never sent.
 fn close_frame(code: CloseCode, reason: &str) -> Message {
     Message::Close(code.is_allowed().then(|| CloseFrame { code, reason: reason.into() }))
 }
@@ -38,7 +38,6 @@ fn close_frame(code: CloseCode, reason: &str) -> Message {
 pub(crate) struct SocketHandle {
     outgoing: mpsc::UnboundedSender<Message>,
     is_closed: Cell<bool>,
-    /// Bytes that are queued for sending.
     queued_bytes: Arc<AtomicUsize>,
 }
 
@@ -69,14 +68,14 @@ impl SocketHandle {
     }
 }
 
-/// The connection's end of a websocket. Dropping it tells the engine.
+/// The connection's end of a websocket. Dropping it notifies the engine.
 #[derive(Debug)]
 pub struct Socket {
     id: u32,
     inbox: Sender<Event>,
     outgoing: mpsc::UnboundedReceiver<Message>,
     queued_bytes: Arc<AtomicUsize>,
-    /// Code and reason of the end, and whether the other end has sent them.
+    /// Close code and reason, and whether the peer sent them.
     close_status: (u16, String, bool),
 }
 
@@ -96,7 +95,7 @@ pub(crate) fn pair(id: u32, inbox: Sender<Event>) -> (SocketHandle, Socket) {
     (line, Socket { id, inbox, outgoing, queued_bytes, close_status })
 }
 
-/// The next message from the other end. Queued data are sent meanwhile.
+/// Receives the peer's next message, flushing queued data while waiting.
 async fn next(
     stream: &mut WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
     unsent: &mut usize,
@@ -112,7 +111,7 @@ async fn next(
     .await
 }
 
-/// The code and the reason that are sent to an end that broke the protocol; none if it is gone.
+/// The close code and reason for a peer that violated the protocol; `None` if it disconnected.
 fn violation(error: &Error) -> Option<(CloseCode, &'static str)> {
     match error {
         Error::Capacity(_) => Some((CloseCode::Size, "the message is too long")),
@@ -124,7 +123,7 @@ fn violation(error: &Error) -> Option<(CloseCode, &'static str)> {
 }
 
 impl Socket {
-    /// Carries messages both ways, until one end closes the websocket or is gone.
+    /// Relays messages in both directions until either side closes or disconnects.
     pub async fn run(mut self, stream: impl AsyncRead + AsyncWrite + Unpin, role: Role) {
         let config = WebSocketConfig::default().read_buffer_size(SOCKET_BUFFER_BYTES);
         let config = config.max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
@@ -167,7 +166,7 @@ impl Socket {
         }
     }
 
-    /// Passes a message to the engine, and waits until the engine has taken it, so that messages do not pile up.
+    /// Passes a message to the engine and waits for it to be consumed, so that messages do not pile up.
     async fn deliver(&mut self, message: Message) {
         match message {
             Message::Text(_) | Message::Binary(_) => {
@@ -181,7 +180,7 @@ impl Socket {
         }
     }
 
-    /// Ends a websocket whose other end broke the protocol, or is gone.
+    /// Closes a websocket whose peer violated the protocol or disconnected.
     async fn fail(
         mut self,
         mut stream: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,

@@ -15,7 +15,6 @@ use crate::server::ServeError;
 /// The module that calls the tests of another module.
 const RUNNER: (&str, &str) = ("smartnode-test.js", include_str!("../template/test.js"));
 
-/// Results of tests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 pub struct Counts {
     /// Tests that returned.
@@ -45,10 +44,7 @@ pub fn modules(folder: &Path) -> Vec<String> {
     found
 }
 
-/// Runs the tests of one module. The log gets the result of each.
-///
-/// # Errors
-/// When the module cannot be loaded.
+/// Runs the tests of one module and logs each result.
 pub async fn run(folder: &Path, module: &str, settings: Settings) -> Result<Counts, ServeError> {
     let mut program = Program::load_main(folder, module)?;
     let (name, source) = RUNNER;

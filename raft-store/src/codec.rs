@@ -42,14 +42,12 @@ pub(crate) struct MembershipV1 {
     pub(crate) nodes: Vec<(NodeId, String)>,
 }
 
-/// Content of an entry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PayloadV1 {
     /// A new leader's first entry.
     Blank,
     /// A framed envelope.
     Command(Vec<u8>),
-    /// A change of members.
     Membership(MembershipV1),
 }
 
@@ -69,7 +67,6 @@ pub(crate) struct AppendV1 {
     pub(crate) entries: Vec<EntryV1>,
 }
 
-/// The follower's answer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AppendResponseV1 {
     Success,
@@ -78,7 +75,7 @@ pub(crate) enum AppendResponseV1 {
     HigherVote(VoteV1),
 }
 
-/// A candidate's request for a vote, or its question whether it would get one.
+/// A vote or pre-vote request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VoteRequestV1 {
     pub(crate) vote: VoteV1,
@@ -86,7 +83,6 @@ pub(crate) struct VoteRequestV1 {
     pub(crate) transfer: bool,
 }
 
-/// The answer to a [`VoteRequestV1`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VoteResponseV1 {
     pub(crate) vote: VoteV1,
@@ -102,7 +98,7 @@ pub(crate) struct SnapshotMetaV1 {
     pub(crate) membership: MembershipV1,
 }
 
-/// A part of a snapshot that is being sent. Without data, it asks how much the receiver has.
+/// One part of a snapshot transfer. An empty part queries the receiver's progress.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotPartV1 {
     pub(crate) vote: VoteV1,
@@ -134,7 +130,6 @@ pub(crate) struct TransferV1 {
     pub(crate) last: Option<LogIdV1>,
 }
 
-/// The answer to a [`TransferV1`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum TransferResponseV1 {
     Accepted,
@@ -166,13 +161,13 @@ pub(crate) struct FormatV1 {
     pub(crate) version: u32,
 }
 
-/// Names the journal records that are valid. Records with an earlier head are in the database already.
+/// Identifies the valid journal records. Records with an earlier head are already in the database.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct JournalHeadV1 {
-    /// Random, drawn when the store was opened, and never sent anywhere, so that no client can forge a record inside an
-    /// entry's data.
+    /// Generated randomly when the store is opened and never sent anywhere, so that no client can forge a record inside
+    /// an entry's data.
     pub(crate) nonce: [u8; 16],
-    /// How often the journal was moved into the database since then.
+    /// Number of journal flushes to the database since the store was opened.
     pub(crate) generation: u64,
 }
 
@@ -214,7 +209,7 @@ records!(
     CommitV1 = (156, 1),
 );
 
-/// Why a decoded message of a peer is refused: it names no valid set of members.
+/// A peer's message contains an invalid membership.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("the membership is not valid: {0}")]
 pub(crate) struct BadMembership(String);

@@ -1,4 +1,4 @@
-//! Any bytes can come from a peer or a disk. The worst result must be a refusal.
+//! Peers and disks can supply arbitrary bytes. Decoding may fail but must never panic.
 
 use bytes::Bytes;
 use fabric::ids::{Digest, NodeId};
@@ -95,7 +95,7 @@ proptest! {
         feed_all(&body);
     }
 
-    /// Slightly changed messages get further through the checks than noise does.
+    /// Mutated valid messages reach deeper into the decoder than random bytes do.
     #[test]
     fn no_changed_message_panics(at in any::<prop::sample::Index>(), bits in 1u8..) {
         let frame = wire::encode(&append());

@@ -35,48 +35,44 @@ pub(crate) const FILE: &str = "feed";
 /// A node with a Raft replica.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LedgerMemberV1 {
-    /// The node.
     pub node: NodeId,
-    /// `ip:port` at which it listens.
+    /// Listen address, as `ip:port`.
     pub address: String,
     /// Whether it is a voter; otherwise it is a standby.
     pub voter: bool,
 }
-/// Current version of a member.
 pub type LedgerMember = LedgerMemberV1;
 
-/// A port on which every node listens, and the machine to which it leads.
+/// A port that every node listens on, and the machine that it forwards to.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishedPortV1 {
     /// The port of the hosts and of the machine.
     pub port: Publish,
     /// The machine, whose desired state is to run.
     pub machine: MachineId,
-    /// Its owner; none while the machine waits for a node.
+    /// The machine's owner; `None` while it is unscheduled.
     pub node: Option<NodeId>,
     /// The kind of traffic. A frame holds ports of one kind, which follows from the frame's type.
     #[rkyv(with = Skip)]
     pub kind: PortKind,
 }
-/// Current version of a published port.
 pub type PublishedPort = PublishedPortV1;
 
 /// Published TCP ports, at most as many as fit into a frame.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PublishedPortsV1(Vec<PublishedPortV1>);
 
-/// The same for UDP.
+/// One frame of published UDP ports.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PublishedUdpPortsV1(Vec<PublishedPortV1>);
 
-/// The same for TCP ports whose connections begin with the address of the client.
+/// One frame of published TCP ports that use the PROXY protocol.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PublishedProxyPortsV1(Vec<PublishedPortV1>);
 
-/// Number of published ports in a frame.
 const PORTS_PER_FRAME: usize = 1_024;
 
-/// The published ports of machines that are to run and are not being replaced: new connections go to other machines.
+/// Includes only machines that should run and are not being replaced, so that new connections avoid the rest.
 pub(crate) fn published_ports(state: &State) -> Vec<PublishedPort> {
     let ports = state.port_holders().filter_map(|((kind, host_port), id, ip)| {
         let is_active = |machine: &&MachineRecord| machine.desired == Desired::Running && !state.is_leaving(id);
@@ -101,22 +97,20 @@ fn volumes(state: &State, node: NodeId, machines: &[MachineRecord]) -> Vec<Volum
 /// The records that concern one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FeedView {
-    /// Cluster epoch and index up to which the state behind this view had applied the log.
+    /// Cluster epoch and applied log index of the source state.
     pub at: (u64, u64),
     /// Time of the last applied entry: the cluster's time, for a node that applies none itself.
     pub at_ms: u64,
     /// The cluster; all zero before its first entry.
     pub cluster: ClusterId,
-    /// The cluster's feature level.
     pub feature_level: u32,
     /// The node's own record; none when it is not (or no longer) admitted.
     pub node: Option<NodeRecord>,
-    /// Whether the node was removed, by an explicit record of that.
+    /// Whether the ledger has a tombstone for the node.
     pub removed: bool,
-    /// Revision of the node's placements. It makes every change of them a new view, even one that leaves the machines
-    /// as they were.
+    /// Ensures that every placement change produces a new view, even if the machines are unchanged.
     pub placement_revision: u64,
-    /// Machines that the node owns, owned until their new owner runs them, or is to receive by a move.
+    /// Machines that the node owns, previously owned (until the new owner runs them), or is receiving in a move.
     pub machines: Vec<MachineRecord>,
     /// The networks of these machines, with all machines in them.
     pub networks: Vec<NetworkView>,
@@ -124,7 +118,7 @@ pub struct FeedView {
     pub published: Vec<PublishedPort>,
     /// Volumes of which the node holds any part, and volumes of its machines.
     pub volumes: Vec<VolumeRecord>,
-    /// The bounds of those tenants of its machines that have any.
+    /// Bounds of these machines' tenants, where set.
     pub bounds: BTreeMap<Name, TenantBounds>,
     /// Voters and standbys, without witnesses.
     pub members: Vec<LedgerMember>,
@@ -134,7 +128,6 @@ pub struct FeedView {
     pub time_corrections: Vec<TimeCorrection>,
 }
 
-/// Corrections of cluster time.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TimeCorrectionsV1(Vec<TimeCorrection>);
 
@@ -177,7 +170,7 @@ records!(
 );
 
 impl FeedView {
-    /// Makes a node's view from a state that has applied the log up to `at`.
+    /// Builds a node's view from a state that has applied the log up to `at`.
     pub(crate) fn from_state(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
         let machines: Vec<_> = state.machines_on(node).chain(state.machines_reserved_on(node)).cloned().collect();
         let vnis = machines.iter().flat_map(|m| &m.interfaces).map(|interface| interface.vni);
@@ -235,20 +228,19 @@ impl FeedView {
             });
         }
         self.bounds.values().for_each(|bounds| out.extend(wire::encode(bounds)));
-        // The head has no count of the volumes, because it is older than they are.
+        // The head format predates volumes, so it has no volume count.
         for volume in &self.volumes {
             out.extend_from_slice(&extension::encode(volume));
         }
         out
     }
 
-    /// Reads the frames of a view back.
     pub(crate) fn decode((at, at_ms): ((u64, u64), u64), bytes: &[u8]) -> Result<Self, WireError> {
         let mut frames = Frames(bytes);
         let head: FeedViewHeadV1 = wire::decode(frames.next().ok_or(WireError::Body)??)?;
         if head.feature_level > FEATURE_LEVEL {
-            // The view may have records that this program cannot read. Its feature level tells why this node has to
-            // stop.
+            // The view may contain records that this binary cannot decode. Return the feature level, which explains why
+            // the node must stop.
             let (cluster, feature_level) = (head.cluster, head.feature_level);
             return Ok(FeedView { at, at_ms, cluster, feature_level, ..FeedView::default() });
         }
@@ -335,7 +327,6 @@ impl FeedView {
         Digest::of(frames)
     }
 
-    /// Saves the view to disk.
     pub(crate) fn save(&self, disk: &dyn Disk, node: NodeId) -> io::Result<()> {
         let frames = self.encode();
         // A view that is too large for a frame is fetched again after a restart.

@@ -1,16 +1,17 @@
-//! Leases: a node's right to run its exclusive machines, which expires unless it is renewed.
+//! Leases: a node's right to run its exclusive machines, which expires unless renewed.
 //!
-//! [`Book`] is the leader's side, [`Holder`] that of the node. Both are pure: the caller passes every time, as a
-//! `CLOCK_BOOTTIME` reading of its own node. The two sides never compare readings. They only measure durations, with
-//! clocks whose rates are off by at most 1 % each, so the leader waits TTL x 1.03 for a duration that the holder
-//! measures as TTL. The holder measures from sending its request, the leader from granting it, which is later.
+//! [`LeaseTable`] is the leader's side and [`LeaseHolder`] the node's. Both are pure: the caller passes in local
+//! `CLOCK_BOOTTIME` readings. The two sides only measure durations and never compare readings. Each clock may drift by
+//! 1 %, so the leader waits TTL x 1.03 where the holder counts TTL. The holder counts from sending its request, the
+//! leader from granting it, which is later.
 //!
-//! No takeover overlaps a lease, for these reasons. The leader makes a ReadIndex round after a request arrives and
-//! before it grants a lease. So the last grant of a deposed leader was requested before its successor applied its first
-//! entry, and from that moment on the successor waits a whole TTL x 1.03 before it judges any lease. `apply` accepts a
-//! judgement only in its own term. From the proposal of a takeover until its outcome is applied, the owner gets no
-//! grant. The driver must therefore call [`Book::grant`] only after that ReadIndex round, and propose a takeover of an
-//! exclusive machine only between [`Book::begin_takeover`] and [`Book::end_takeover`].
+//! A takeover never overlaps a lease. The leader runs a ReadIndex round between receiving a request and granting it, so
+//! a deposed leader's last grant was requested before its successor applied its first entry. The successor then waits
+//! TTL x 1.03 before it declares any lease expired, and `apply` accepts that verdict only in the same term. The owner
+//! gets no grant from the proposal of a takeover until its outcome is applied.
+//!
+//! The driver must therefore call [`LeaseTable::grant`] only after that ReadIndex round, and propose a takeover of an
+//! exclusive machine only between [`LeaseTable::begin_takeover`] and [`LeaseTable::end_takeover`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::limits::LEASE_SLACK_PERCENT;
 /// No leader has this term.
 const NO_TERM: u64 = 0;
 
-/// A duration as the other side's slower clock may measure it.
+/// Extends a duration by the allowed clock drift.
 fn with_slack(length: Duration) -> Duration {
     length + length * LEASE_SLACK_PERCENT / 100
 }
@@ -42,11 +43,10 @@ pub struct GrantV1 {
     /// only with a view that is at least this new. Entries that change no placement of the holder do not raise it.
     pub revision: u64,
 }
-/// Current version of a grant.
 pub type Grant = GrantV1;
 records!(GrantV1 = (103, 1));
 
-/// Why a renewal was not granted. The holder asks again.
+/// Why a renewal was denied. The holder retries.
 #[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
 pub enum GrantError {
     /// Another node is the leader, or there is none.
@@ -63,12 +63,12 @@ pub enum GrantError {
 /// Whether the owner of a machine may still hold its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseVerdict {
-    /// It does not hold its lease any more, by the judgement of the leader of `term`.
+    /// The leader of `term` has declared the lease expired.
     Expired {
         /// The term that a takeover must name.
         term: u64,
     },
-    /// It may hold its lease, at least until this time.
+    /// The lease may be held until at least this time.
     Held {
         /// This node's boot time.
         until: Duration,
@@ -89,7 +89,7 @@ struct LeaderTerm {
     pending: BTreeMap<NodeId, u32>,
 }
 
-/// The leader's side. Every replica keeps a book, since each can become the leader.
+/// The leader's side. Every replica keeps a table, since any of them can become leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseTable {
     ttl: Duration,
@@ -107,12 +107,12 @@ impl Default for LeaseTable {
 }
 
 impl LeaseTable {
-    /// A book for leases of duration `ttl`, which tests shorten.
+    /// Tests use a shorter `ttl`.
     pub fn new(ttl: Duration) -> Self {
         LeaseTable { ttl, leadership: None, absent: BTreeMap::new(), last_contact: BTreeMap::new() }
     }
 
-    /// This node leads in `term`. Forgets what it granted in other terms.
+    /// Discards the grants of other terms.
     pub fn become_leader(&mut self, term: u64) {
         if self.term() != Some(term) {
             self.leadership =
@@ -120,7 +120,6 @@ impl LeaseTable {
         }
     }
 
-    /// This node is no longer the leader.
     pub fn step_down(&mut self) {
         self.leadership = None;
     }
@@ -137,7 +136,7 @@ impl LeaseTable {
         }
     }
 
-    /// Any message from `node` arrived: a renewal, an acknowledgement, a request.
+    /// Records any message from `node`: a renewal, an acknowledgement or a request.
     pub fn record_contact(&mut self, now: Duration, node: NodeId) {
         self.last_contact.insert(node, now);
     }
@@ -150,15 +149,14 @@ impl LeaseTable {
         *current = until.max(*current);
     }
 
-    /// The end of an absence was applied here, and the absent node itself had asked for it: it relies on its lease
-    /// alone again. Do not call this when another node has ended the absence, since the absent node does not know of
-    /// that.
+    /// Ends an absence at the absent node's own request, after which only its lease counts. Do not call this if another
+    /// node ended the absence: the absent node may still rely on it.
     pub fn end_absence(&mut self, node: NodeId) {
         self.absent.remove(&node);
     }
 
-    /// Forgets what has expired, so that the book does not grow with every node that ever existed. A removed node keeps
-    /// its lease until that expires, and cannot renew it without a valid certificate.
+    /// Drops expired entries to bound the table. A removed node keeps its lease until expiry, but cannot renew it
+    /// without a valid certificate.
     pub fn sweep(&mut self, now: Duration) {
         let (ttl, contact_ttl) = (with_slack(self.ttl), OWNER_CONTACT_WINDOW);
         self.absent.retain(|_, until| *until > now);
@@ -171,9 +169,6 @@ impl LeaseTable {
     /// Grants `node` a lease at `now`. Call it only after a ReadIndex round that began after the request's arrival.
     /// `revision` is that of the node's placements in the state applied after that round, so that the holder need not
     /// wait for entries that change none of them.
-    ///
-    /// # Errors
-    /// See [`NoGrant`].
     pub fn grant(&mut self, now: Duration, node: NodeId, revision: u64) -> Result<Grant, GrantError> {
         let ttl_ms = self.ttl.as_millis() as u64;
         let leadership = self.leadership.as_mut().ok_or(GrantError::NotLeading)?;
@@ -194,7 +189,7 @@ impl LeaseTable {
             return LeaseVerdict::Unknown;
         };
         let lease = with_slack(self.ttl);
-        // Whoever led before may have granted until this leader's first entry was applied.
+        // The previous leader may have granted leases until this leader's first entry was applied.
         if exclusive && now < *since + lease {
             return LeaseVerdict::Unknown;
         }
@@ -209,14 +204,11 @@ impl LeaseTable {
         }
     }
 
-    /// Judges the lease of `owner` and, if it has expired, refuses its renewals until [`Book::end_takeover`]. This is a
-    /// single step, so that no renewal comes between. Returns the term that the command must name.
+    /// Checks the lease of `owner` and, if it has expired, blocks renewals until [`LeaseTable::end_takeover`]. This is
+    /// one step, so no renewal can slip in between. Returns the term to put in the command.
     ///
-    /// No lease is judged for a machine that is not exclusive, so the command names none. If the machine has become
-    /// exclusive by the time its entry is applied, the takeover is refused.
-    ///
-    /// # Errors
-    /// The verdict that forbids a takeover.
+    /// A non-exclusive machine has no lease, so its command carries no term. If the machine becomes exclusive before
+    /// the entry is applied, the takeover is rejected.
     pub fn begin_takeover(&mut self, now: Duration, owner: NodeId, exclusive: bool) -> Result<u64, LeaseVerdict> {
         match self.check(now, owner, exclusive) {
             LeaseVerdict::Expired { .. } if !exclusive => Ok(NO_TERM),
@@ -243,18 +235,16 @@ impl LeaseTable {
     }
 }
 
-/// The present task of an exclusive machine's supervisor.
+/// The action that an exclusive machine's supervisor must take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Nothing. A frozen machine may thaw only if [`Holder::may_thaw`] allows it.
+    /// No action. A frozen machine may thaw only if [`LeaseHolder::may_thaw`] allows it.
     Run,
-    /// Freeze the machine.
     Freeze,
-    /// Kill the machine unless it is frozen.
     KillUnlessFrozen,
 }
 
-/// The task of an exclusive machine's supervisor at `now`, under a lease that ends at `deadline`.
+/// The phase at `now` of a lease that ends at `deadline`.
 pub fn phase(now: Duration, deadline: Duration) -> Phase {
     if now + LEASE_KILL_MARGIN >= deadline {
         Phase::KillUnlessFrozen
@@ -306,8 +296,8 @@ impl LeaseHolder {
         self.lease_ends.max(self.absence_ends)
     }
 
-    /// Whether a frozen machine may go on: the lease is alive, and a view of the ledger at least as new as the last change
-    /// of this node's placements before the grant (`view`, an index) names this node as owner in the machine's epoch.
+    /// A frozen machine may thaw if the lease is valid and the local ledger view names this node as owner in the
+    /// machine's epoch. That view (at index `view`) must include this node's last placement change before the grant.
     pub fn may_thaw(&self, now: Duration, view: u64, named_owner: bool) -> bool {
         let alive = self.deadline().is_some_and(|deadline| phase(now, deadline) == Phase::Run);
         alive && named_owner && view >= self.revision

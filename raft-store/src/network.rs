@@ -1,8 +1,7 @@
-//! Raft's messages over `fabric::rpc`: openraft's client, and the handlers for the router.
+//! Raft transport over `fabric::rpc`: openraft's client and the RPC handlers.
 //!
-//! Every call has a time-out; otherwise replication could wait for ever on a peer behind a partition. A message is only
-//! believed if it comes from the node that it names: appends and snapshots from their leader, requests for votes from
-//! their candidate.
+//! Every call has a timeout, or replication could wait forever on a partitioned peer. A message is trusted only if it
+//! comes from the node that it names: the leader for appends and snapshots, the candidate for vote requests.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,14 +40,14 @@ use crate::witness::{self, Keys};
 pub(crate) const APPEND: Kind = 100;
 /// A candidate requests a vote.
 pub(crate) const VOTE: Kind = 101;
-/// A node asks whether it would get votes.
+/// A pre-vote: checks whether the sender would win an election.
 pub(crate) const PRE_VOTE: Kind = 102;
 /// A part of a snapshot.
 pub(crate) const SNAPSHOT: Kind = 103;
 /// A leader hands over leadership.
 pub(crate) const TRANSFER: Kind = 104;
 
-/// Makes a client for each peer of openraft.
+/// Creates openraft's client for each peer.
 pub(crate) struct Network {
     me: NodeId,
     rpc: Arc<dyn Rpc>,
@@ -78,11 +77,9 @@ impl RaftNetworkFactory<TC> for Network {
     }
 }
 
-/// The client of openraft for one peer.
 pub(crate) struct Client {
     me: NodeId,
     target: NodeId,
-    /// The list of members has the peer as a witness.
     is_marked_witness: bool,
     rpc: Arc<dyn Rpc>,
     pace: Arc<PacedClock>,
@@ -96,7 +93,7 @@ impl Client {
             || self.shared.read().state.nodes.get(&self.target).is_some_and(|node| node.role != Role::Voter)
     }
 
-    /// An append as the peer may get it. The commands of a witness's own log are encrypted already.
+    /// Encrypts the commands if the peer is a witness. Those in a witness's own log are already encrypted.
     fn seal_for_witness(&self, mut append: AppendV1) -> Result<AppendV1, RPCError<TC>> {
         if append.entries.iter().any(witness::is_plain) && self.is_for_witness() {
             let keys = Keys::from_state(&self.shared.read().state);
@@ -127,8 +124,8 @@ impl Client {
         }
     }
 
-    /// Like [`Client::ask`], for requests on which a lease or an election depends. The call continues after its
-    /// time-out, because the delay of its answer determines this node's time-outs.
+    /// Like [`Client::call`], for requests that a lease or election depends on. The call continues after its timeout,
+    /// because its latency feeds the adaptive timeouts.
     async fn call_timed<T: Record>(
         &self,
         action: RPCTypes,
@@ -179,8 +176,8 @@ impl Client {
             offset: 0,
             data: Vec::new(),
         };
-        // The first part is empty: its answer says how much of this snapshot the peer has from an earlier attempt. Each
-        // later part advances by at least one byte, so this loop ends.
+        // The first part is empty: the response reports how much the peer has from an earlier attempt. Each later part
+        // advances by at least one byte, so this loop terminates.
         let mut furthest = None;
         loop {
             let bytes = self.call(RPCTypes::InstallSnapshot, SNAPSHOT, &part, timeout).await?;
@@ -289,7 +286,6 @@ struct IncomingSnapshot {
     data: SnapshotData,
 }
 
-/// The result of an append.
 pub(crate) struct AppendResult {
     pub(crate) response: Vec<u8>,
     pub(crate) from_leader: bool,
@@ -301,7 +297,7 @@ pub(crate) struct AppendResult {
 pub(crate) struct Server {
     raft: Raft,
     shared: Arc<Shared>,
-    /// See `Store::vote_waits`.
+    /// See `Store::vote_deferred`.
     vote_deferred: Arc<AtomicBool>,
     receiving: Mutex<Option<IncomingSnapshot>>,
 }
@@ -326,7 +322,7 @@ impl Server {
         Server { raft, shared, vote_deferred, receiving: Mutex::default() }
     }
 
-    /// Like [`check_speaker`], but a witness among the members may speak, too.
+    /// Like [`check_sender`], but also accepts a witness that is a member.
     fn check_member(&self, peer: Peer, claimed_id: NodeId) -> Result<(), Refusal> {
         let is_witness =
             || witness::is_marked(self.raft.server_metrics().borrow_watched().membership_config.membership(), peer.id);
@@ -334,7 +330,8 @@ impl Server {
         check_sender(Peer { role, ..peer }, claimed_id)
     }
 
-    /// Decrypts the commands of an append, unless this node is a witness. A witness neither takes nor sends plain ones.
+    /// Decrypts the commands of an append, unless this node is a witness. A witness neither accepts nor sends plaintext
+    /// commands.
     fn unseal(&self, peer: Peer, append: &mut AppendV1) -> Result<(), Refusal> {
         let is_witness = self.shared.is_worker();
         if (is_witness || peer.role != Role::Voter) && append.entries.iter().any(witness::is_plain) {
@@ -352,8 +349,8 @@ impl Server {
         opened.ok_or_else(|| refuse("denied", "this node cannot decrypt the commands"))
     }
 
-    /// openraft only returns errors that have ended it. This is the first place that notices its end, which may be a
-    /// panic that is reported nowhere else.
+    /// openraft returns only fatal errors. This is the first place to notice one, and it may be a panic that is
+    /// reported nowhere else.
     fn halted(&self, error: RaftError<TC>) -> Refusal {
         if let RaftError::Fatal(fatal) = &error {
             self.shared.halt.on_fatal(fatal);
@@ -361,7 +358,7 @@ impl Server {
         refuse("halted", error)
     }
 
-    /// Appends; the answer also says whether `peer` was heard as the leader.
+    /// Handles an append. The result also reports whether `peer` was accepted as leader.
     pub(crate) async fn append(&self, peer: Peer, body: &[u8]) -> Result<AppendResult, Refusal> {
         let mut request: AppendV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
         self.check_member(peer, request.vote.node)?;
@@ -374,7 +371,7 @@ impl Server {
         Ok(AppendResult { response: wire::encode(&response), from_leader, committed })
     }
 
-    /// Votes or, for a pre-vote, answers how it would vote.
+    /// Handles a vote or pre-vote request.
     pub(crate) async fn vote(&self, peer: Peer, body: &[u8], is_pre_vote: bool) -> Result<Vec<u8>, Refusal> {
         let request: VoteRequestV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
         self.check_member(peer, request.vote.node)?;
@@ -385,9 +382,9 @@ impl Server {
         let response = if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         let response = response.map_err(|error| self.halted(error))?;
         if self.vote_deferred.load(Ordering::Relaxed) {
-            // The answer would name a term of an epoch whose ledger may never exist, since this node may crash before
-            // it has rebuilt the ledger. Candidates that learned of that term could no longer be elected, even if the
-            // lost nodes came back.
+            // The response would expose a term from an epoch that may never start, since this node may crash before it
+            // has rebuilt the ledger. Candidates that learned that term could no longer be elected, even if the lost
+            // nodes came back.
             return Err(refuse("not-ready", "this node waits for a ledger that is being rebuilt"));
         }
         Ok(wire::encode(&VoteResponseV1::from(response)))

@@ -1,11 +1,10 @@
-//! Speed of the ledger's clock: normal while the nodes answer quickly, and lower where hosts or links are slow.
+//! Adaptive Raft timeouts: the ledger's clock slows down when hosts or links are slow.
 //!
-//! openraft reads its time-outs once, at its start: heartbeats must be answered within 100 ms, and a leader's lease
-//! lasts 350 ms. On slower hosts each lease would end before it is renewed, so the nodes would hold one election after
-//! another, and writes would stop. Therefore openraft's clock is slowed down according to this node's measurements
-//! (`clock`), up to [`STRETCH_MAX`]. Time-outs, leases and elections get longer together, at once, and shorter again
-//! slowly. Safety does not depend on this clock: a linearizable read asks a quorum, and leases of machines use
-//! `CLOCK_BOOTTIME`.
+//! openraft reads its timeouts once at startup: 100 ms for a heartbeat response and 350 ms for the leader lease. On
+//! slower hosts every lease would expire before renewal, causing endless elections and stopping writes. So openraft's
+//! clock (`clock`) is slowed according to local measurements, up to [`STRETCH_MAX`]. Timeouts, leases and elections
+//! lengthen together and immediately, and shrink gradually. Safety does not depend on this clock: linearizable reads
+//! contact a quorum, and machine leases use `CLOCK_BOOTTIME`.
 //!
 //! Pure except for `clock`: time is an argument.
 
@@ -15,18 +14,18 @@ use std::time::Duration;
 
 use crate::tuning::{ELECTION_MAX, ELECTION_MIN, HEARTBEAT};
 
-/// The normal time-outs, in percent of those in `tuning`.
+/// Normal timeouts, in percent of those in `tuning`.
 pub(crate) const STRETCH_NONE: u32 = 100;
 /// The longest time-outs, in the same unit. Heartbeats may then take 0.8 s, and a dead leader is replaced within about
 /// 6 s.
 pub(crate) const STRETCH_MAX: u32 = 800;
-/// The time-out for answers is at least this percentage of the slowest measured answer.
+/// The response timeout is at least this percentage of the slowest measured response.
 const LATENCY_MARGIN: u32 = 125;
-/// The same for silences of the leader, which must end before an election begins.
+/// The election timeout is at least this percentage of the longest gap between heartbeats.
 const SILENCE_MARGIN: u32 = 150;
-/// A longer silence means that a link was cut or a host was paused. It is no reason for longer time-outs.
+/// A longer gap indicates a partition or a paused host, and does not lengthen the timeouts.
 const SILENCE_MAX: Duration = Duration::from_millis(1_500);
-/// If a term begins within this time after the one before, the election has settled nothing.
+/// A new term within this time of the previous one indicates election churn.
 const CHURN_WINDOW: Duration = Duration::from_secs(10);
 /// The stretch is reduced at this interval, by a sixteenth of its excess: by half in 11 s.
 const DECAY_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,20 +56,20 @@ impl AdaptiveTimeouts {
         self.stretch
     }
 
-    /// Notes how long a peer took to answer a request that has to be answered before the next heartbeat is due.
+    /// Records the latency of a request that should complete within one heartbeat interval.
     pub(crate) fn record_latency(&mut self, now: Duration, took: Duration) {
         self.raise_to(now, percent(took, HEARTBEAT, LATENCY_MARGIN));
     }
 
-    /// Notes for how long a leader was silent that is still the leader, or how late a timer of this node was.
+    /// Records a gap in the current leader's heartbeats, or the delay of a local timer.
     pub(crate) fn record_silence(&mut self, now: Duration, length: Duration) {
         if length < SILENCE_MAX {
             self.raise_to(now, percent(length, ELECTION_MAX + ELECTION_MIN, SILENCE_MARGIN));
         }
     }
 
-    /// Notes the newest term. The first one is from before this node's start. While the nodes answer quickly, several
-    /// elections in a row mean that leaders died, and change nothing.
+    /// Records the newest term; the first one predates startup. While responses are fast, repeated elections mean that
+    /// leaders died, and change nothing.
     pub(crate) fn record_term(&mut self, now: Duration, term: u64) {
         let stretch = self.stretch(now);
         match self.term {
@@ -91,7 +90,7 @@ impl AdaptiveTimeouts {
     }
 }
 
-/// `took` in percent of `usual`, and `room` percent of that.
+/// `took` as a percentage of `usual`, scaled by `margin` percent.
 fn percent(took: Duration, usual: Duration, margin: u32) -> u32 {
     let percent = took.as_millis() * u128::from(margin) / usual.as_millis().max(1);
     u32::try_from(percent).unwrap_or(u32::MAX)
@@ -125,7 +124,7 @@ mod tests {
         let mut timeouts = AdaptiveTimeouts::default();
         timeouts.record_latency(ms(10), ms(400));
         assert_eq!(timeouts.stretch(ms(10)), 500);
-        // The time-out of a heartbeat is now longer than the measured answer.
+        // The heartbeat timeout now exceeds the measured latency.
         assert!(HEARTBEAT * 500 / STRETCH_NONE > ms(400));
         timeouts.record_latency(ms(20), ms(100));
         assert_eq!(timeouts.stretch(ms(20)), 500, "one quick answer changes nothing");

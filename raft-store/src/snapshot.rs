@@ -29,7 +29,6 @@ pub struct SnapshotEndV1 {
     /// blake3 of their frames in order.
     pub digest: Digest,
 }
-/// Current version of a snapshot's end.
 pub type SnapshotEnd = SnapshotEndV1;
 records!(SnapshotEndV1 = (120, 1));
 
@@ -39,24 +38,15 @@ pub enum SnapshotError {
     /// A record is damaged.
     #[error("record {index} of the snapshot is damaged: {cause}")]
     Record {
-        /// Its position.
         index: usize,
-        /// The error.
         #[source]
         cause: WireError,
     },
-    /// A record of a type that this program does not know. The node must halt, not skip the record.
+    /// The record type is unknown to this binary. The node must halt rather than skip the record.
     #[error(
         "record {index} of the snapshot has type {kind} version {version}, which this program does not know: upgrade it"
     )]
-    Unknown {
-        /// Its position.
-        index: usize,
-        /// Number of its type.
-        kind: u16,
-        /// Version of its type.
-        version: u16,
-    },
+    Unknown { index: usize, kind: u16, version: u16 },
     /// Records are missing, surplus, or differ from those that were written.
     #[error("the snapshot is not whole: {0}")]
     Incomplete(&'static str),
@@ -198,7 +188,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         .chain(frames(audit.iter().map(|entry| &**entry)))
 }
 
-/// Records, each followed by a frame with its later fields if it has any.
+/// Encodes records, each followed by its extension frame if it has one.
 pub(crate) fn frames_with_extensions<'a, T: Extensible + 'a>(
     records: impl Iterator<Item = &'a T> + 'a,
 ) -> impl Iterator<Item = Vec<u8>> + 'a {
@@ -210,9 +200,6 @@ fn frames<'a, T: Record + 'a>(records: impl Iterator<Item = &'a T> + 'a) -> impl
 }
 
 /// Reads the state from its records.
-///
-/// # Errors
-/// See [`SnapshotError`].
 pub fn from_records<B: AsRef<[u8]>>(records: impl IntoIterator<Item = B>) -> Result<State, SnapshotError> {
     let mut reader = Reader::default();
     for record in records {
@@ -234,9 +221,6 @@ pub struct Reader {
 
 impl Reader {
     /// Reads the next framed record.
-    ///
-    /// # Errors
-    /// See [`SnapshotError`].
     pub fn push(&mut self, frame: &[u8]) -> Result<(), SnapshotError> {
         let at = self.records;
         let damaged = |cause| SnapshotError::Record { index: at, cause };
@@ -348,7 +332,7 @@ impl State {
         self.load_plain_record(kind, frame)
     }
 
-    /// The part of [`State::take_record`] for types without extensions.
+    /// The part of [`State::load_record`] for types without extensions.
     fn load_plain_record(&mut self, kind: (u16, u16), frame: &[u8]) -> Result<RecordKey, WireError> {
         take!(self, kind, frame,
             CaRecord => |r| self.cas.insert(Digest::of(&r.cert_der), r),
@@ -381,7 +365,7 @@ impl State {
         Ok(RecordKey::Unknown)
     }
 
-    /// Adds the later fields of a record.
+    /// Adds a record's extension fields.
     fn extend_record(&mut self, target: RecordKey, frame: &[u8]) -> Result<(), WireError> {
         match target {
             RecordKey::Settings => self.settings.extend(frame),

@@ -68,7 +68,7 @@ pub(crate) struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Notes the stamp of an applied entry, read at `boottime`.
+    /// Records the stamp of an applied entry, read at `boottime`.
     pub(crate) fn observe(&mut self, stamp_ms: u64, boottime: Duration) {
         if stamp_ms > self.now(0, boottime) || self.stamp_ms == 0 {
             (self.stamp_ms, self.at) = (stamp_ms, boottime);

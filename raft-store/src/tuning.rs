@@ -21,15 +21,15 @@ pub(crate) const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of log entries that are read at once, which is also the size of one append to a follower.
 pub(crate) const READ_BYTES: usize = 1 << 20;
-/// Most entries in one append to a follower.
+/// Maximum entries in one append to a follower.
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 4_096;
-/// Most entries that are applied while the state's lock is held once.
+/// Maximum entries applied per acquisition of the state lock.
 pub(crate) const APPLY_BATCH: usize = 256;
 /// Largest snapshot that is received.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
-/// Number of entries between snapshots. Half as many are kept behind a snapshot, so that a follower that was away
-/// briefly does not need it. A snapshot holds up to 100,000 answers to requests, so snapshots must be rare enough not
-/// to be most of the data written. A restart replays this many entries in well under a second.
+/// Entries between snapshots. Half as many stay in the log, so that a briefly absent follower needs no snapshot. A
+/// snapshot holds up to 100,000 idempotency records, so snapshots must be rare enough not to dominate disk writes. A
+/// restart replays this many entries in well under a second.
 pub(crate) const SNAPSHOT_EVERY: u64 = 50_000;
 /// Average size of entries, bytes. If entries are larger, a snapshot is made sooner and the whole log before it is
 /// removed. Otherwise clients with large commands, even refused ones, could fill the disks of all voters.
@@ -41,50 +41,50 @@ pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of a snapshot's chunk. With its frame it still fits into a page of `CHUNK_BYTES`. redb's pages are powers of
 /// two, so a larger one would be written with twice the size.
 pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = CHUNK_BYTES - (16 << 10);
-/// Most purged entries that one transaction removes from the disk. They can no longer be read before that.
+/// Maximum purged entries that one transaction deletes from disk. They are already unreadable by then.
 pub(crate) const SWEPT_PER_TRANSACTION: u64 = 8_192;
 /// A follower that cannot be reached is offered a snapshot at this interval, since the snapshot is read from disk each
 /// time.
 pub(crate) const SNAPSHOT_PAUSE: Duration = Duration::from_secs(2);
-/// A leader sends heartbeats to its followers at this interval. This time and the following ones down to
-/// `APPEND_TIMEOUT` apply when nodes answer quickly. On slow hosts and links they are longer (`crate::pace`).
+/// Heartbeat interval. This and the following durations, down to `APPEND_TIMEOUT`, are stretched on slow hosts and
+/// links (`crate::pace`).
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 /// Shortest time between the end of a leader's lease and a follower's candidacy.
 pub(crate) const ELECTION_MIN: Duration = Duration::from_millis(200);
-/// Longest such time, and also the duration of a leader's lease.
+/// Upper bound of the election timeout, and the duration of a leader's lease.
 pub(crate) const ELECTION_MAX: Duration = Duration::from_millis(350);
-/// Once a follower has not heard its leader for this long, it begins to check its election time-out.
+/// A follower starts checking its election timeout after this long without leader contact.
 pub(crate) const LEADER_SILENT: Duration = Duration::from_millis(200);
-/// The same for a witness. It stands for election only to bring its log to a voter that lacks entries, so others go first.
+/// Like `LEADER_SILENT`, for a witness. It campaigns only to pass its log to a lagging voter, so the others go first.
 pub(crate) const WITNESS_ELECTION_DELAY: Duration = Duration::from_millis(1_500);
-/// A leader that does not hear a quorum repeatedly stops its heartbeats for this long. Otherwise a leader that can send
-/// but not receive would keep its followers from electing another.
+/// A leader without quorum contact periodically pauses its heartbeats for this long. Otherwise a leader that can send
+/// but not receive would prevent a new election.
 pub(crate) const QUORUM_LOSS_QUIET: Duration = Duration::from_millis(1_000);
 /// Time-out of an append with entries, which the follower first syncs to its disk.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(500);
-/// A later answer to a heartbeat is ignored, and so not measured.
+/// Slower heartbeat responses are ignored and not measured.
 pub(crate) const MEASURED_LATENCY_MAX: Duration = Duration::from_secs(1);
 /// Time-out for sending and installing one part of a snapshot.
 pub(crate) const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of applied entries by which a subscriber may be behind before it loses some.
 pub(crate) const APPLIED_BACKLOG: usize = 4_096;
-/// Most writes that wait to be forwarded.
+/// Maximum writes queued for forwarding.
 pub(crate) const FORWARD_QUEUE: usize = 4_096;
-/// Most requests with forwarded writes that are under way at once.
+/// Maximum concurrent forward requests.
 pub(crate) const FORWARDS_IN_FLIGHT: usize = 4;
-/// Most writes in one such request.
+/// Maximum writes per forward request.
 pub(crate) const FORWARD_BATCH: usize = 256;
-/// Most bytes in one such request.
+/// Maximum bytes per forward request.
 pub(crate) const FORWARD_BYTES: usize = 1 << 20;
-/// Time-out of such a request. Callers wait longer, and send it again.
+/// Timeout of one forward request. Callers wait longer and retry.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
-/// A request that the leader has not answered after this time is also sent through another member.
+/// If the leader has not responded after this time, the request is also sent through a relay.
 pub(crate) const RELAY_AFTER: Duration = Duration::from_millis(750);
-/// Time-out of the request that the other member sends to the leader.
+/// Timeout of the relay's request to the leader.
 pub(crate) const RELAYED_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Shortest pause before a write is tried again.
+/// Minimum delay before a write is retried.
 pub(crate) const RETRY_MIN: Duration = Duration::from_millis(10);
-/// Longest such pause.
+/// Maximum delay before a write is retried.
 pub(crate) const RETRY_MAX: Duration = Duration::from_millis(200);
 /// Time-out of a linearizable read.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,11 +92,11 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time-out of one renewal of a lease.
 pub(crate) const RENEW_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long a member waits for a change before it answers a spare's request.
+/// Long-poll duration of a spare's feed request.
 pub(crate) const FEED_WAIT: Duration = Duration::from_secs(5);
 /// Time-out of one page, in addition to the wait for a change.
 pub(crate) const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A copy of the whole state is made for spares at most at this interval, unless one needs a newer copy.
+/// Minimum interval between full state copies for spares, unless one needs a newer copy.
 pub(crate) const FULL_COPY_EVERY: Duration = Duration::from_millis(250);
 /// Largest copy that a spare accepts.
 pub(crate) const REPLICA_BYTES_MAX: u64 = 1 << 30;
@@ -106,7 +106,7 @@ pub(crate) const NOTIFY_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) const NOTIFY_PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
 /// The pause under a sustained load of more than 1,000 writes per second.
 pub(crate) const NOTIFY_PAUSE_MAX: Duration = Duration::from_millis(40);
-/// A member that has not heard a leader for this long assumes that it is cut off.
+/// A member without leader contact for this long assumes that it is partitioned.
 pub(crate) const PARTITIONED_AFTER: Duration = Duration::from_secs(3);
 /// The leader checks the list of members at this interval.
 pub(crate) const VOTERS_PERIOD: Duration = Duration::from_millis(250);
@@ -117,14 +117,14 @@ pub(crate) const CATCH_UP_ENTRIES: u64 = 256;
 /// Time-out of one change of members.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of entries between the snapshots of this node: up to half as many more than `SNAPSHOT_EVERY`, so that the
-/// members of a quorum seldom make theirs at the same time.
+/// This node's snapshot interval in entries: `SNAPSHOT_EVERY` plus up to 50 % jitter, so that quorum members rarely
+/// snapshot at the same time.
 pub(crate) fn snapshot_every(node: NodeId) -> u64 {
     SNAPSHOT_EVERY + SNAPSHOT_EVERY * u64::from(node.0[0]) / 512
 }
 
-/// openraft's configuration. When nodes answer quickly, a dead leader is replaced within about 0.6 s: first its lease
-/// (`ELECTION_MAX`) ends, then the first follower's election time-out.
+/// openraft's configuration. On a fast network a dead leader is replaced within about 0.6 s: its lease (`ELECTION_MAX`)
+/// plus the first follower's election timeout.
 pub(crate) fn raft(snapshot_every: u64) -> Config {
     let retained = snapshot_every / 2;
     Config {

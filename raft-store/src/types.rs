@@ -1,8 +1,8 @@
-//! openraft's type configuration, with names for its generic types. Only `Raft` is elsewhere: `store` defines it with
-//! its state machine.
+//! openraft's type configuration and aliases for its generic types. `Raft` itself is defined in `store`, with the state
+//! machine.
 //!
-//! Leaders are identified in the standard way, with at most one leader per term. A takeover names the term whose leader
-//! judged the lease to be expired, which would prove nothing if a term could have two leaders.
+//! Uses standard leader ids, with at most one leader per term. A takeover names the term whose leader declared the
+//! lease expired, which would prove nothing if a term could have two leaders.
 
 use std::fmt;
 
@@ -106,19 +106,16 @@ pub(crate) fn next_epoch(number: u64) -> u64 {
     (number / EPOCH_STEP + 1) * EPOCH_STEP
 }
 
-/// Whether a candidate for `term` has a log of that epoch, according to the term of its last entry. A node of the epoch
-/// before may know of later terms. With others like it, it could win an election and overrule the ledger that was
-/// rebuilt without them.
+/// Whether a candidate's last log entry is from the epoch of `term`. A node from the previous epoch may have seen later
+/// terms; together with others like it, it could otherwise win an election and override the rebuilt ledger.
 pub(crate) fn has_log_of_epoch(term: u64, last: Option<u64>) -> bool {
     last.is_none_or(|last| epoch_of(last) == epoch_of(term))
 }
 
-/// The log id of `index` in `term`.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
 
-/// The term of a log id.
 pub(crate) fn term_of(id: &LogId) -> u64 {
     **id.committed_leader_id()
 }

@@ -1,10 +1,9 @@
-//! Choice of voters: the leader selects them among the nodes with the role of a voter, without an operator (after
-//! Consul's autopilot, dqlite's roles and CockroachDB).
+//! Automatic voter selection by the leader, among the nodes with the voter role (modelled on Consul's autopilot,
+//! dqlite's roles and CockroachDB).
 //!
-//! Pure: [`plan`] returns the next single change, or none. It depends only on its arguments, so the driver calls it
-//! again after every change and on a timer. Present voters stay for as long as possible, because each change costs a
-//! configuration entry and a catch-up. The number of voters is odd: one more would not tolerate more failures, and
-//! would lose its majority sooner.
+//! [`plan`] is pure and returns at most one change. The driver calls it again after every change and on a timer.
+//! Current voters stay as long as possible, because each change costs a configuration entry and a catch-up. The voter
+//! count is odd: one more voter would tolerate no more failures, and would make quorum loss more likely.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +13,9 @@ use fabric::model::Role;
 
 use crate::limits::VOTER_SILENCE;
 
-/// Everything that is known of an admitted node.
+/// The planner's view of an admitted node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// The node.
     pub id: NodeId,
     /// Only a node with [`Role::Voter`] can be a voter or standby.
     pub role: Role,
@@ -25,35 +23,33 @@ pub struct Candidate {
     pub zone: String,
     /// Whether the node is alive, according to membership.
     pub alive: bool,
-    /// Time since it last acknowledged a message of Raft; none when it has not in this term.
+    /// Time since the node last acknowledged a Raft message; `None` if it has not in this term.
     pub silent_for: Option<Duration>,
     /// Whether it has (nearly) all of the log, and so can become a voter or the leader.
     pub caught_up: bool,
-    /// Whether it is about to be removed. Another node replaces it as a voter; until then it counts.
+    /// Whether the node is about to be removed. It counts as a voter until another node replaces it.
     pub leaving: bool,
     /// When it was admitted, Unix milliseconds.
     pub admitted_ms: u64,
 }
 
-/// The present members. They are also the committed ones, since nothing is planned while a change is under way.
+/// The current Raft members. Always committed, since nothing is planned while a change is in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// The node that plans, which is the leader.
+    /// The leader, which runs the planner.
     pub leader: NodeId,
-    /// The voters.
     pub voters: BTreeSet<NodeId>,
     /// Members that follow the log without a vote.
     pub learners: BTreeSet<NodeId>,
 }
 
-/// Settings of the planner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Config {
     /// A voter that was down and silent for this long is replaced.
     pub silence_timeout: Duration,
     /// Number of learners that are kept ready to replace a voter.
     pub standbys: usize,
-    /// Most voters.
+    /// Maximum number of voters.
     pub voters_max: usize,
 }
 
@@ -68,15 +64,14 @@ impl Default for Config {
 pub enum Change {
     /// Make a node a learner, so that it follows the log.
     AddLearner(NodeId),
-    /// Remove a learner.
     RemoveLearner(NodeId),
     /// Make exactly these the voters, in one joint change. All of them are voters or caught-up learners.
     ReplaceVoters(BTreeSet<NodeId>),
-    /// Make this voter the leader, because the present leader is to lose its vote.
+    /// Transfer leadership to this voter, because the current leader is about to be demoted.
     TransferLeadership(NodeId),
 }
 
-/// Number of voters in a cluster with `nodes` nodes that have the role of a voter.
+/// Target voter count for a cluster in which `nodes` nodes have the voter role.
 pub fn target(nodes: usize, config: &Config) -> usize {
     let target = match nodes {
         0..=2 => 1,
@@ -131,12 +126,12 @@ impl<'a> Planner<'a> {
         id == self.membership.leader || self.nodes.get(&id).is_some_and(|node| node.alive)
     }
 
-    /// Whether the node was removed from the cluster, or does not have the role of a voter.
+    /// Whether the node was removed from the cluster or lacks the voter role.
     fn ineligible(&self, id: NodeId) -> bool {
         !self.nodes.contains_key(&id)
     }
 
-    /// Whether the node is down, and silent for long enough to exclude a short disturbance.
+    /// Whether the node is down and has been silent long enough to rule out a brief outage.
     fn lost(&self, id: NodeId) -> bool {
         let silent = |node: &&Candidate| node.silent_for.is_none_or(|silent| silent >= self.config.silence_timeout);
         !self.alive(id) && self.nodes.get(&id).is_some_and(silent)
@@ -231,7 +226,7 @@ impl<'a> Planner<'a> {
                 next.iter().copied().filter(|id| voters.contains(id) && self.alive(*id) && self.caught_up(*id));
             match self.best(successors, &BTreeSet::new()) {
                 Some(successor) => return Some(Change::TransferLeadership(successor)),
-                // Its successors must become voters first.
+                // The leader's successors must become voters first.
                 None => drop(next.insert(*leader)),
             }
         }
@@ -264,7 +259,7 @@ impl<'a> Planner<'a> {
 pub struct Tolerance {
     /// Voters that may fail now; none when writes have stopped already.
     pub failures: Option<usize>,
-    /// The same in words for people: `losing n1 stops writes: add a third node`.
+    /// Human-readable summary: `losing n1 stops writes: add a third node`.
     pub message: String,
 }
 

@@ -1,11 +1,12 @@
-//! Witnesses: members of Raft that vote on entries which they cannot read.
+//! Witnesses: Raft members that vote on entries they cannot read.
 //!
-//! Two hosts cannot tell a dead partner from a broken link, so a third vote decides. It has to be a whole vote: a write that
-//! one host and the witness have acknowledged must reach the other host from the witness. So a witness keeps the log, with every
-//! command encrypted by a key that follows from the CA's. It applies none, its snapshots have no records, and if it is elected
-//! it sends its log and hands the leadership on. In all else it is a worker.
+//! Two hosts cannot distinguish a dead peer from a broken link, so a third vote decides. It must be a full vote: a
+//! write acknowledged by one host and the witness must be able to reach the other host from the witness. A witness
+//! therefore stores the log, with every command encrypted under a key derived from the CA key. It applies no commands
+//! and its snapshots have no records. If elected, it replicates its log and transfers leadership. Otherwise it acts as
+//! a worker.
 //!
-//! The list of members marks witnesses, because that list is in force before any entry is applied.
+//! Witnesses are marked in the Raft membership, because that takes effect before any entry is applied.
 
 use fabric::ids::NodeId;
 use fabric::model::Role;
@@ -15,24 +16,24 @@ use crate::codec::{AppendV1, EntryV1, LogIdV1, PayloadV1};
 use crate::state::State;
 use crate::types::{Member, Membership};
 
-/// Stands in the list of members in the place of a witness's address.
+/// Placeholder for a witness's address in the Raft membership.
 pub(crate) const ADDRESS_MARKER: &str = "witness";
-/// The beginning of an encrypted command. No frame begins like this.
+/// Prefix of an encrypted command. No plain frame starts with it.
 const SEALED_PREFIX: &[u8] = b"\0sealed1";
 
-/// Whether a list of members has a node as a witness.
+/// Whether `members` marks `node` as a witness.
 pub(crate) fn is_marked(members: &Membership, node: NodeId) -> bool {
     members.get_node(&Member(node)).is_some_and(|address| address == ADDRESS_MARKER)
 }
 
-/// The keys of commands; the first one encrypts. A node without a key of the CA has none.
+/// Command encryption keys; the first one encrypts. Empty on a node without a CA key.
 pub(crate) struct Keys(Vec<[u8; 32]>);
 
 fn cipher(key: &[u8; 32]) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key).expect("its keys have 32 bytes"))
 }
 
-/// A command is bound to its place in the log, so that a witness cannot repeat it elsewhere.
+/// Binds a command to its log position, so that a witness cannot replay it elsewhere.
 fn log_position(id: LogIdV1) -> [u8; 16] {
     (u128::from(id.term) << 64 | u128::from(id.index)).to_be_bytes()
 }
@@ -71,7 +72,7 @@ impl Keys {
     pub(crate) fn seal(&self, entry: &mut EntryV1) -> Option<()> {
         let PayloadV1::Command(bytes) = &mut entry.payload else { return Some(()) };
         let (key, position) = (self.0.first()?, log_position(entry.id));
-        // The nonce follows from the content: two clusters that were restored from one backup use the same places again.
+        // Derive the nonce from the content: two clusters restored from one backup reuse the same log positions.
         let mut nonce = [0; NONCE_LEN];
         let mut hash = blake3::Hasher::new_keyed(&blake3::derive_key("smartnode witness nonce v1", key));
         hash.update(&position).update(bytes).finalize_xof().fill(&mut nonce);

@@ -1,4 +1,4 @@
-//! The seam between the world, which knows no product, and the software under test that runs on the hosts.
+//! The interface between the product-agnostic simulated world and the software under test that runs on its hosts.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +21,6 @@ pub use crate::trace::Recorder;
 /// One boot of one host, as handed to its software.
 #[derive(Debug, Clone)]
 pub struct Boot {
-    /// The host.
     pub host: HostId,
     /// The number of this boot, from 1.
     pub number: u64,
@@ -29,85 +28,80 @@ pub struct Boot {
     pub hosts: u64,
     /// Clock, entropy, disk and network of this boot.
     pub seams: Seams,
-    /// The kernel's seam: this host's machines.
+    /// This host's fake machine runtime.
     pub machines: Arc<FakeRuntime>,
     /// The layers of this host's machines.
     pub layers: Arc<FakeLayers>,
     /// Seed for parts of the software that need a seed of their own.
     pub seed: u64,
-    /// Start of the calm in world time, in microseconds.
+    /// Start of the fault-free (calm) phase, in world microseconds.
     pub calm_us: u64,
     /// Writes this host's events into the trace.
     pub recorder: Recorder,
-    /// Its power supply.
     pub supply: PowerSupply,
     /// The host's disk, as the observer sees it.
     pub disk: HostDisk,
-    /// Lets the daemon end by itself.
+    /// Lets the daemon exit on its own.
     pub exit: Exit,
-    /// Lets the software ask for harm to its host.
+    /// Lets the software request a fault on its host.
     pub fault_trigger: FaultTrigger,
 }
 
-/// The world's reaction when a daemon ends by itself.
+/// What the world does when a daemon exits on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitAction {
-    /// It is restarted, as by its systemd unit.
+    /// Restart the daemon, as systemd would.
     Restart,
-    /// It was asked to stop, and is restarted after so many microseconds.
+    /// The daemon was stopped on request; restart it after this many microseconds.
     Stopped(u64),
-    /// Its host is reinstalled, with an empty disk.
+    /// Reinstall the host with an empty disk.
     Reinstall,
 }
 
-/// Reports that a daemon ends by itself. Clones share it.
+/// Signals that a daemon has exited on its own. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct Exit(Arc<Mutex<Option<ExitAction>>>);
 
 impl Exit {
-    /// Ends the process now.
+    /// Exits the process now.
     pub fn request(&self, action: ExitAction) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(action);
     }
 
-    /// The reason for which the daemon has ended, if it has.
+    /// The requested action, if the daemon has exited.
     pub fn requested(&self) -> Option<ExitAction> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Harm that the software asks for at a moment which random faults would seldom hit. Clones share it.
+/// Lets the software request a fault at a point that random faults would rarely hit. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct FaultTrigger(Arc<Mutex<Option<TargetedFault>>>);
 
-/// Harm to a host.
+/// A fault requested through [`FaultTrigger`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TargetedFault {
-    /// The kind of harm.
     pub kind: TargetedFaultKind,
-    /// The situation as which it is counted.
+    /// The coverage counter that this fault increments.
     pub situation: &'static str,
-    /// Its duration in microseconds.
     pub length_us: u64,
 }
 
-/// Kinds of harm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetedFaultKind {
     /// The host is cut off from the network.
     Isolate,
-    /// Its daemon is killed; with `true`, because a script asks for it.
+    /// The daemon is killed. `true` if a script requested it.
     Kill(bool),
 }
 
 impl FaultTrigger {
-    /// Asks for harm. The world inflicts it only before the calm, and if that kind of fault is enabled or a script asks
-    /// for it.
+    /// Requests a fault. It is injected only before the calm phase, and only if its kind is enabled or a script
+    /// requested it.
     pub fn request(&self, fault: TargetedFault) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(fault);
     }
 
-    /// Takes the harm that was asked for.
     pub fn take(&self) -> Option<TargetedFault> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -120,7 +114,7 @@ impl Boot {
     }
 }
 
-/// The circumstances in which an expectation is judged.
+/// The state against which an expectation is checked.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckContext<'a> {
     /// World time, in microseconds.
@@ -133,8 +127,8 @@ pub struct CheckContext<'a> {
     pub last_leader: Option<HostId>,
 }
 
-/// The software under test. One value serves all hosts. Between boots of a host it keeps only the observer's knowledge
-/// (which writes were acknowledged), never the host's own.
+/// The software under test. One value serves all hosts. Between boots it keeps only observer state, such as which
+/// writes were acknowledged, and never a host's own state.
 pub trait Software: fmt::Debug + Send + Sync {
     /// Runs one boot until the power is cut. The future is then dropped, wherever it is.
     fn boot(&self, boot: Boot) -> BoxFuture<()>;
@@ -142,11 +136,11 @@ pub trait Software: fmt::Debug + Send + Sync {
     /// Drops everything that belongs to the runtime of a boot that has ended.
     fn on_boot_ended(&self, host: HostId);
 
-    /// Describes all violations after the calm. Every host in `up` runs.
+    /// Lists all violations after the calm phase. Every host in `up` is running.
     fn final_violations(&self, up: &[HostId]) -> Vec<String>;
 
-    /// Whether the content of a host's disk may be lost now, because the other hosts can go on without it. Judged by
-    /// the knowledge of the hosts that are `up`.
+    /// Whether the other hosts could continue if this host's disk were lost now, judging by the state of the hosts in
+    /// `up`.
     fn may_lose(&self, _host: HostId, _up: &[HostId]) -> bool {
         false
     }
@@ -154,19 +148,19 @@ pub trait Software: fmt::Debug + Send + Sync {
     /// Records that a host's wall clock was set.
     fn clock_jumped(&self, _host: HostId) {}
 
-    /// Notes that a host's disk has been corrupted.
+    /// Records that a host's disk was corrupted.
     fn disk_corrupted(&self, _host: HostId) {}
 
-    /// Notes that a host's disk is empty from now on.
+    /// Records that a host's disk was wiped.
     fn disk_wiped(&self, _host: HostId) {}
 
-    /// Makes a host leave the cluster in an orderly way.
+    /// Makes a host leave the cluster gracefully.
     fn request_leave(&self, _host: HostId) {}
 
-    /// Makes a host's daemon stop in an orderly way. It is restarted after so many microseconds.
+    /// Stops a host's daemon gracefully. It is restarted after the given downtime.
     fn request_stop(&self, _host: HostId, _down_us: u64) {}
 
-    /// Makes a daemon be killed while a machine with a volume moves.
+    /// Arranges for a daemon to be killed while a machine with a volume moves.
     fn kill_during_move(&self, _: MoveKill) {}
 
     /// Takeovers that were applied since the last call.
@@ -189,8 +183,8 @@ pub trait Software: fmt::Debug + Send + Sync {
         Some("this software can tell nothing of it".to_owned())
     }
 
-    /// One line about the cluster's current state for a script's record, which changes when the behaviour does. Empty
-    /// for software that scripts do not run with.
+    /// A one-line summary of the cluster state for a script's record, which changes when the behaviour does. Empty for
+    /// software that does not run scripts.
     fn state_summary(&self, _up: &[HostId]) -> String {
         String::new()
     }

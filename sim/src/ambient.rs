@@ -1,9 +1,9 @@
-//! Entropy and clocks that code takes from the operating system without asking a seam.
+//! Entropy and clocks that code takes directly from the operating system, bypassing the seams.
 //!
 //! Third-party code draws entropy (`RandomState`, `rand::rng()`, ring) and reads the monotonic clock directly. While a
 //! host is being stepped, the binary's interposer (`interpose.rs`) calls this module instead of the kernel, and gets
-//! the host's own seeded stream and virtual time. What must never happen inside a step (reading a wall clock, starting
-//! a thread, opening a real socket or file) calls [`forbid`], which ends the process and names the caller.
+//! the host's own seeded stream and virtual time. Operations that are illegal inside a step (reading the wall clock,
+//! starting a thread, opening a real socket or file) call [`forbid`], which aborts the process and prints the caller.
 //!
 //! The state is thread-local, since a run has one thread. It has no destructor, so that it can be read at any time.
 
@@ -28,7 +28,7 @@ thread_local! {
 /// Start of the world's monotonic clock: above zero, so that software may subtract from it.
 const MONOTONIC_ORIGIN: Duration = Duration::from_secs(1_000_000);
 
-/// Time-out for printing the backtrace of a forbidden call: after it the process ends anyway.
+/// Timeout for printing the backtrace of a forbidden call, after which the process exits anyway.
 const BACKTRACE_SECONDS: u32 = 20;
 
 /// The ambient entropy of one boot of one host.
@@ -41,13 +41,12 @@ pub struct Ambient {
 }
 
 impl Ambient {
-    /// Draws from `stream`, for the host of this number.
     pub fn new(label: u64, stream: StdRng) -> Self {
         Ambient { label, stream: Some(stream) }
     }
 }
 
-/// Runs `work` inside the simulated world: entropy comes from `ambient`, and the clock stands at `now_us`.
+/// Runs `work` inside the simulated world: entropy comes from `ambient`, and the clock is fixed at `now_us`.
 pub fn within<T>(ambient: &mut Ambient, now_us: u64, work: impl FnOnce() -> T) -> T {
     struct StepGuard<'a>(&'a mut Ambient);
     impl Drop for StepGuard<'_> {
@@ -69,7 +68,8 @@ pub fn is_stepping() -> bool {
     STEPPING.get()
 }
 
-/// Fills `out` from the host's stream. Returns `false` outside the world, where the caller asks the kernel.
+/// Fills `out` from the host's stream. Returns `false` outside the simulation, where the caller falls back to the
+/// kernel.
 pub fn fill(out: &mut [u8]) -> bool {
     if !STEPPING.get() {
         return false;
@@ -83,7 +83,7 @@ pub fn fill(out: &mut [u8]) -> bool {
     })
 }
 
-/// The monotonic clock inside the world. It stands still during a step.
+/// The simulated monotonic clock. It does not advance during a step.
 pub fn monotonic() -> Option<Duration> {
     STEPPING.get().then(|| MONOTONIC_ORIGIN + Duration::from_micros(NOW_US.get()))
 }
@@ -110,7 +110,7 @@ pub fn current_step() -> Option<(u64, u64)> {
     STEPPING.get().then(|| (NOW_US.get(), LABEL.get()))
 }
 
-/// Notes that simulated software panicked: tokio catches the panic of a task, and possibly no code awaits that task.
+/// Records a panic in simulated software. tokio catches task panics, and the task may never be awaited.
 pub fn record_panic(message: String) {
     PANICS.with_borrow_mut(|panics| panics.push(message));
 }
@@ -120,12 +120,12 @@ pub fn take_panics() -> Vec<String> {
     PANICS.take()
 }
 
-/// Sets a hook that [`forbid`] runs on this thread before it ends the process.
+/// Sets a hook that [`forbid`] runs on this thread before aborting.
 pub fn at_abort(hook: impl Fn() + 'static) {
     AT_ABORT.set(Some(Box::new(hook)));
 }
 
-/// Inside the world, ends the process and prints what was called and by which code. Outside it does nothing.
+/// Inside the simulation, prints the call and its backtrace and aborts. Otherwise does nothing.
 pub fn forbid(what: &str) {
     if !STEPPING.get() || std::thread::panicking() {
         return;
@@ -135,14 +135,14 @@ pub fn forbid(what: &str) {
     if let Ok(Some(hook)) = AT_ABORT.try_with(RefCell::take) {
         hook();
     }
-    // The alarm ends a deadlock: if printing a backtrace led here (for want of memory, say), a second one would wait
-    // for the first.
+    // The alarm breaks a deadlock: if this call came from printing a backtrace (for example when out of memory), a
+    // second backtrace would wait for the first.
     alarm::set(BACKTRACE_SECONDS);
     eprintln!("{}", std::backtrace::Backtrace::force_capture());
     std::process::abort();
 }
 
-/// Whether libc's entropy is interposed in this program. Without that a run cannot be replayed.
+/// Whether libc's entropy is interposed in this binary, which replay requires.
 pub fn is_interposed() -> bool {
     let probe = || crate::random::stream(0, "probe", &[]);
     let (mut expected, mut actual) = ([0; 16], [0; 16]);

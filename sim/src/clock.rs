@@ -1,7 +1,8 @@
-//! The clocks of one boot of a host: world time, as shown by a clock that drifts and may have been stopped or set.
+//! The clocks of one boot of a host. They follow world time, but drift and may be paused or set.
 //!
-//! World time is counted in microseconds since the run began. A host's monotonic clock is that of its paused tokio
-//! runtime. This module converts between the two, so that a packet or a deadline means the same moment on both sides.
+//! World time counts microseconds since the start of the run. A host's monotonic clock is that of its paused tokio
+//! runtime. This module converts between the two, so that a packet or a deadline refers to the same instant on both
+//! sides.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,7 +18,7 @@ struct ClockState {
     /// The runtime's clock at world time `origin_us`.
     base: Instant,
     origin_us: u64,
-    /// How much faster than world time it runs, in millionths.
+    /// Drift relative to world time, in parts per million. Positive is faster.
     drift_ppm: i64,
     /// The current step. Times reported to the world are clamped to it, since tokio rounds timers up to whole
     /// milliseconds.
@@ -63,17 +64,16 @@ impl HostClock {
         self.state().world_us()
     }
 
-    /// Begins a step.
     pub fn begin_step(&self, from_us: u64, to_us: u64) {
         self.state().step = (from_us, to_us);
     }
 
-    /// Notes that the host's monotonic clock stood still for so long.
+    /// Records that the host's monotonic clock was paused for this long.
     pub fn record_pause(&self, length_us: u64) {
         self.state().origin_us += length_us;
     }
 
-    /// Sets the wall clock, wrong by so many microseconds.
+    /// Sets the wall clock's error, in microseconds.
     pub fn set_wall_offset(&self, offset_us: i64) {
         self.state().wall_offset_us = offset_us;
     }
@@ -86,8 +86,8 @@ impl ClockState {
         self.base + Duration::from_nanos(nanos as u64)
     }
 
-    /// Time on the runtime's clock since the boot. Outside the runtime (for a handle that is dropped late) that of the
-    /// step's start.
+    /// Time since boot on the runtime's clock. Outside the runtime (for a handle that is dropped late), uses the start
+    /// of the step.
     fn elapsed(&self) -> Duration {
         let now = match tokio::runtime::Handle::try_current() {
             Ok(_) => Instant::now(),

@@ -1,8 +1,8 @@
-//! Coverage of situations: a long swarm must reach each of them at least once, or it has tested less than it seems to.
+//! Situation coverage: a long swarm must reach each situation at least once, or it has tested less than it appears to.
 //!
-//! The world counts some situations itself. Others only the product notices, and logs: [`LoggedSituations`] counts
-//! these log lines. A run that does not log to standard error has no other subscriber, and reads only the product's own
-//! lines, at `info` and above.
+//! The world counts some situations itself. Others are visible only in the product's log, where [`LoggedSituations`]
+//! counts them. A run that does not log to standard error has no other subscriber, and reads only the product's own
+//! lines at `info` and above.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-/// A line of the product's log, and the situation that it stands for.
+/// Product log messages, and the situation that each indicates.
 const LOG_MESSAGES: [(&str, &str); 13] = [
     ("a layer did not arrive", "layer-lost"),
     ("a move of before the restart is decided", "move-resumed"),
@@ -169,7 +169,7 @@ impl LoggedSituations {
     }
 }
 
-/// The message of an event.
+/// Extracts an event's message.
 struct MessageVisitor<'a>(&'a LoggedSituations);
 
 impl Visit for MessageVisitor<'_> {

@@ -1,7 +1,8 @@
-//! Membership alone, at size: the fabric's core (foca and the code around it) of thousands of nodes in one event queue.
+//! Large-scale membership simulation: the fabric's core (foca and its wrapper) for thousands of nodes in one event
+//! queue.
 //!
-//! It measures what would be too slow with whole nodes: how soon every node knows of a death, whether live nodes are
-//! declared dead, and the cost. There is no transport and no disk here: a datagram is lost or arrives.
+//! It measures what would be too slow with full nodes: how quickly every node detects a death, whether live nodes are
+//! declared dead, and the cost. There is no transport or disk: a datagram either arrives or is lost.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -22,24 +23,22 @@ const WALL_MS: u64 = 1_700_000_000_000;
 const SOCKET_DATAGRAMS: usize = 256;
 /// Longest pause that a node must survive: after a longer one it may be declared dead.
 pub const PAUSE_TOLERATED: Duration = Duration::from_secs(2);
-/// Time at the end of a run without deaths. A node that was paused during a death has to probe the dead node itself,
-/// and first suspects its own connection.
+/// The final period of a run, in which no node dies. A node that was paused during a death must probe the dead node
+/// itself, and first suspects its own connection.
 pub const SETTLE_TIME: Duration = Duration::from_secs(40);
 /// Shortest and longest delay of a datagram.
 const DELAY_US: std::ops::Range<u64> = 200..2_000;
 
-/// The parameters of a run.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Seed of every random choice in the run.
     pub seed: u64,
     /// Number of nodes, all of which know each other from the start.
     pub nodes: usize,
-    /// Length of the run.
     pub length: Duration,
-    /// Lost datagrams in a thousand.
+    /// Datagram loss rate, in thousandths.
     pub loss_permille: u32,
-    /// Nodes that die for good, spread over the run.
+    /// Nodes that die permanently, spread over the run.
     pub deaths: usize,
     /// Nodes that are paused once, spread over the run.
     pub pauses: usize,
@@ -47,19 +46,18 @@ pub struct Plan {
     pub pause: Duration,
 }
 
-/// The result of a run.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// Time from a death until a survivor knew of it, for each pair, sorted.
+    /// Time from a death until a survivor detected it, for each pair, sorted.
     pub detections: Vec<Duration>,
-    /// Pairs of a survivor and a death that it did not know of when the run ended, although there was time for a probe
-    /// and a suspicion.
+    /// (survivor, death) pairs still undetected at the end, despite enough time for a probe and a suspicion.
     pub undetected: usize,
-    /// Nodes declared dead that had neither crashed nor been paused for more than two seconds: (by, of, when).
+    /// Nodes declared dead that had neither crashed nor been paused for more than two seconds: (observer, subject,
+    /// time).
     pub false_deaths: Vec<(usize, usize, Duration)>,
     /// Datagrams that were sent.
     pub datagrams: u64,
-    /// Their size without any header.
+    /// Total datagram payload, without headers.
     pub bytes: u64,
 }
 
@@ -68,7 +66,7 @@ struct Host {
     alive: bool,
     paused_until: Duration,
     backlog: Vec<(usize, Bytes)>,
-    /// Time of the timer that is in the queue.
+    /// When the queued timer fires.
     wake: Option<Duration>,
     /// Incarnations of this node that may be declared dead.
     excused: BTreeSet<u64>,
@@ -84,7 +82,7 @@ enum Event {
     Resume(u32),
 }
 
-/// The crowd and its queue of events, in order of (nanosecond, sequence).
+/// The simulated nodes and their event queue, ordered by (nanosecond, sequence).
 pub struct MembershipSim {
     plan: Plan,
     hosts: Vec<Host>,
@@ -106,8 +104,8 @@ fn address(n: usize) -> SocketAddr {
 }
 
 impl MembershipSim {
-    /// Nodes that have known each other for long. Thousands take a while to create, so `told` is called with the number
-    /// that are ready.
+    /// Creates an established cluster. Thousands of nodes take a while, so `on_progress` receives the number created so
+    /// far.
     pub fn new(plan: Plan, mut on_progress: impl FnMut(usize)) -> Self {
         let mut rng = stream(plan.seed, "crowd", &[]);
         let all: Vec<_> = (0..plan.nodes).map(|n| (id(n), address(n), WALL_MS + 1)).collect();
@@ -138,7 +136,7 @@ impl MembershipSim {
                 excused,
                 died_at: None,
             });
-            // Nodes of an old cluster probe at different times.
+            // In an established cluster, nodes probe at different times.
             let offset = Duration::from_micros(rng.random_range(0..PROBE_PERIOD.as_micros() as u64));
             sim.hosts[n].paused_until = offset;
             sim.push(offset, Event::Resume(n as u32));
@@ -172,7 +170,7 @@ impl MembershipSim {
         self.queue.push(Reverse((at.as_nanos() as u64, self.sequence, event)));
     }
 
-    /// Runs the whole plan. `told` is called with the simulated seconds.
+    /// Runs the whole plan. `on_progress` receives the elapsed simulated seconds.
     pub fn run(mut self, mut on_progress: impl FnMut(u64)) -> (Outcome, Vec<Counters>) {
         let mut second = 0;
         while let Some(Reverse((at, _, event))) = self.queue.pop() {
@@ -269,7 +267,7 @@ impl MembershipSim {
         }
     }
 
-    /// Notes that a node declares an incarnation of another node dead.
+    /// Records that a node has declared an incarnation of another node dead.
     fn record_down(&mut self, observer: usize, node: NodeId, incarnation: u64) {
         let Some(subject) = self.indexes.get(&node).copied() else { return };
         let host = &self.hosts[subject as usize];
@@ -321,7 +319,7 @@ mod tests {
 
     #[test]
     fn false_death_is_reported() {
-        // A pause that is not excused, as if the node were only slow.
+        // An unexcused pause, as if the node were merely slow.
         let mut sim = MembershipSim::new(Plan { deaths: 0, pauses: 0, ..plan() }, |_| {});
         let until = Duration::from_secs(12);
         sim.hosts[7].paused_until = until;

@@ -11,7 +11,6 @@ use rand::rngs::StdRng;
 pub struct SeededEntropy(Mutex<StdRng>);
 
 impl SeededEntropy {
-    /// Draws from `stream`.
     pub fn new(stream: StdRng) -> Self {
         SeededEntropy(Mutex::new(stream))
     }

@@ -1,4 +1,4 @@
-//! Plans the faults of a run and their times from the seed. The plan is pure; the world carries it out.
+//! Plans a run's faults and their times from the seed. The plan is pure; the world executes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,18 +15,17 @@ use crate::limits::{ACTIONS_MAX, QUANTUM_US};
 use crate::net::LinkConditions;
 use crate::scenario::MoveKill;
 
-/// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// Packets are lost.
     Loss,
-    /// Packets take long, and not equally long.
+    /// Packets have high, variable latency.
     Delay,
     /// Packets arrive twice.
     Duplicate,
     /// Packets overtake each other.
     Reorder,
-    /// Hosts have little bandwidth to send.
+    /// Hosts have little outgoing bandwidth.
     Bandwidth,
     /// Two groups of hosts cannot reach each other.
     Partition,
@@ -59,7 +58,7 @@ pub enum Fault {
     FailSync,
     /// Writes to a disk fail.
     FailWrite,
-    /// A machine loses its supervisor, and ends.
+    /// A machine loses its supervisor and exits.
     MachineDies,
     /// Machines do not start on a host.
     StartFails,
@@ -73,7 +72,7 @@ pub enum Fault {
     Island,
     /// A node leaves its cluster, and its host joins again.
     Leave,
-    /// A daemon is stopped in an orderly way, and started again.
+    /// A daemon is stopped gracefully and restarted.
     Stop,
 }
 
@@ -111,11 +110,10 @@ impl Fault {
     ];
 }
 
-/// The number of usual kinds, which come first: faults of hosts, clocks and links. The others are failing and lost
-/// disks, narrow and flapping links, dying machines, and nodes that come and go.
+/// The first this many kinds form the `usual` set: host, clock and link faults. The rest are failing and lost disks,
+/// narrow and flapping links, dying machines, and membership churn.
 const USUAL_COUNT: usize = 12;
 
-/// The error for an invalid list of faults.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{value:?} is no fault; known are all, usual, none, {}", Fault::ALL.map(|(_, name)| name).join(", "))]
 pub struct UnknownFault {
@@ -127,17 +125,16 @@ pub struct UnknownFault {
 pub struct Faults(BTreeSet<Fault>);
 
 impl Faults {
-    /// These kinds.
     pub fn of(kinds: impl IntoIterator<Item = Fault>) -> Self {
         Faults(kinds.into_iter().collect())
     }
 
-    /// Whether it may draw every kind.
+    /// Whether every kind is enabled.
     pub fn is_all(&self) -> bool {
         self.0.len() == Fault::ALL.len()
     }
 
-    /// Whether it may draw this kind.
+    /// Whether this kind is enabled.
     pub fn has(&self, fault: Fault) -> bool {
         self.0.contains(&fault)
     }
@@ -173,11 +170,10 @@ impl fmt::Display for Faults {
     }
 }
 
-/// The actions of a plan that are left out, by their number from 0. A shrunken run is described by them.
+/// Zero-based indexes of the plan actions to skip. Describes a shrunken run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Skip(BTreeSet<u64>);
 
-/// The error for an invalid list of actions.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{value:?} is no list of actions, such as 0-3,7, of numbers below {ACTIONS_MAX}")]
 pub struct BadSkip {
@@ -185,22 +181,20 @@ pub struct BadSkip {
 }
 
 impl Skip {
-    /// These actions.
     pub fn of(actions: impl IntoIterator<Item = u64>) -> Self {
         Skip(actions.into_iter().collect())
     }
 
-    /// Whether this action is left out.
+    /// Whether this action is skipped.
     pub fn has(&self, action: u64) -> bool {
         self.0.contains(&action)
     }
 
-    /// Whether nothing is left out.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// These actions as well.
+    /// Returns a copy that also skips these actions.
     pub fn with(&self, actions: impl IntoIterator<Item = u64>) -> Self {
         Skip(self.0.iter().copied().chain(actions).collect())
     }
@@ -240,75 +234,74 @@ impl fmt::Display for Skip {
     }
 }
 
-/// An action of the world. One that ends or stops a daemon has no effect where none runs.
+/// An action that the world executes. Killing or stopping a daemon has no effect if none is running.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Changes the behaviour of all links.
     Weather(LinkConditions),
-    /// Delays packets from the first host to the second by so many microseconds, until the next [`Action::Heal`].
+    /// Delays packets from the first host to the second by the given microseconds, until the next [`Action::Heal`].
     Slow(HostId, HostId, u64),
     /// Drops packets from the first host of each pair to the second, until the next [`Action::Heal`].
     Cut(Vec<(HostId, HostId)>),
-    /// Puts a host behind NAT for good. Only scripts do that.
+    /// Puts a host behind NAT permanently. Used only by scripts.
     Hide(HostId),
-    /// Ends cuts and slow links.
+    /// Restores cut and slow links.
     Heal,
-    /// Cuts a host's power, and restores it after so many microseconds.
+    /// Cuts a host's power and restores it after the given microseconds.
     Crash(HostId, Loss, u64),
-    /// Cuts a host's power after so many operations on its disk.
+    /// Cuts a host's power after the given number of disk operations.
     Arm(HostId, u64, Loss),
-    /// Ends the daemon, and starts it after so many microseconds.
+    /// Kills the daemon and restarts it after the given microseconds.
     EndDaemon(HostId, u64),
-    /// Stops the daemon for so many microseconds. Its clocks go on.
+    /// Suspends the daemon for the given microseconds. Its clocks keep running.
     Pause(HostId, u64),
-    /// Stops the daemon for so many microseconds, and makes each sync of all other disks take so many, until
-    /// [`Action::MendDisk`].
+    /// Suspends the daemon for the first duration, and sets the sync latency of all other disks to the second until
+    /// [`Action::RepairDisk`]. Both are in microseconds.
     Lapse(HostId, u64, u64),
-    /// Delays all packets to a host by so many microseconds, until [`Action::Bridge`].
+    /// Delays all packets to a host by the given microseconds, until [`Action::Bridge`].
     Fade(HostId, u64),
     /// Cuts a host's links, until [`Action::Bridge`].
     CutOff(HostId),
-    /// Stops the host and its clocks for so many microseconds.
+    /// Suspends the host and its clocks for the given microseconds.
     StopClock(HostId, u64),
-    /// Sets a wall clock, wrong by so many microseconds.
+    /// Offsets a wall clock by the given microseconds.
     SetWall(HostId, i64),
     /// Like [`Action::SetWall`], for the current leader. With `true` all other hosts jump too, as with a bad time server.
     SetLeaderWall(i64, bool),
-    /// Makes each sync of a host's disk take so many microseconds.
+    /// Sets a disk's sync latency, in microseconds.
     SlowDisk(HostId, u64),
-    /// Gives a host's daemon the processor only once in so many microseconds; 0 ends that.
+    /// Schedules a host's daemon only once per the given microseconds; 0 restores normal scheduling.
     Busy(HostId, u64),
-    /// Leaves so many bytes free on a host's disk, until [`Action::MendDisk`]. With `true`, growing files can also use
-    /// the blocks that they have allocated ahead.
+    /// Fills a host's disk until the given bytes remain, until [`Action::RepairDisk`]. With `true`, growing files can
+    /// still use their preallocated blocks.
     FillDisk(HostId, u64, bool),
-    /// Makes so many further syncs of a host's disk fail.
+    /// Makes the next N syncs of a host's disk fail.
     FailSyncs(HostId, u32),
-    /// Makes so many further writes to a host's disk fail.
+    /// Makes the next N writes to a host's disk fail.
     FailWrites(HostId, u32),
-    /// Gives a host's disk the normal space and speed again.
+    /// Restores a disk's normal capacity and speed.
     RepairDisk(HostId),
-    /// Ends one machine of a host with its supervisor: the one with this number modulo the number of running machines.
+    /// Kills one machine and its supervisor, chosen by this number modulo the number of running machines.
     EndMachine(HostId, u64),
-    /// Makes so many further starts of machines on a host fail.
+    /// Makes the next N machine starts on a host fail.
     FailStarts(HostId, u32),
-    /// Makes the supervisors of a host hang for so many microseconds. With `true` the host is also cut off until
-    /// [`Action::Bridge`], as when storage and network use the same link.
+    /// Hangs a host's supervisors for the given microseconds. With `true` the host is also isolated until
+    /// [`Action::Bridge`], as when storage and network share a link.
     Hang(HostId, u64, bool),
     /// Makes a host leave the cluster.
     Leave(HostId),
     /// Kills a daemon while a machine with a volume moves.
     Strike(MoveKill),
-    /// Stops a daemon in an orderly way, for so many microseconds.
+    /// Stops a daemon gracefully for the given microseconds.
     Stop(HostId, u64),
-    /// Cuts a host's power for so many microseconds, and its links until [`Action::Bridge`].
+    /// Cuts a host's power for the given microseconds, and its links until [`Action::Bridge`].
     Island(HostId, Loss, u64),
     /// Ends [`Action::Island`], [`Action::Fade`] and [`Action::CutOff`].
     Bridge(HostId),
-    /// Cuts a host's power and flips a bit on its disk, if the other hosts can do without that disk. It boots after so
-    /// many microseconds.
+    /// Cuts a host's power and flips a bit on its disk, if the cluster can tolerate losing that disk. The host boots
+    /// after the given microseconds.
     Rot(HostId, u64),
-    /// Removes a host's disk, if the other hosts can do without it. It boots with an empty one after so many
-    /// microseconds.
+    /// Wipes a host's disk, if the cluster can tolerate losing it. The host boots after the given microseconds.
     LoseDisk(HostId, u64),
 }
 
@@ -343,50 +336,50 @@ pub struct Plan {
     heal_us: Option<u64>,
     /// The pairs of a flapping partition, and the durations of its next phases, in reverse order.
     flaps: (Vec<(HostId, HostId)>, Vec<u64>),
-    /// Disks that will be mended, and when.
+    /// When each faulty disk is repaired.
     repair_at: BTreeMap<HostId, u64>,
-    /// Fading hosts that will be cut off, and when.
+    /// When each fading host is isolated.
     isolate_at: BTreeMap<HostId, u64>,
-    /// Cut-off hosts that will be connected again, and when.
+    /// When each isolated host is reconnected.
     reconnect_at: BTreeMap<HostId, u64>,
     skip: Skip,
     drawn: u64,
 }
 
-/// Possible frequencies of a kind of fault, relative to the others. Some runs are full of one kind and others have
-/// little of it, to find errors that only show without it (swarm testing: Groce et al., ISSTA 2012).
+/// Possible relative frequencies of a fault kind. Some runs have much of one kind and others little, to find bugs that
+/// only appear in its absence (swarm testing: Groce et al., ISSTA 2012).
 const RATES: [u32; 4] = [1, 3, 6, 12];
 
-/// Least and most time between two actions, in microseconds.
+/// Time between two actions, in microseconds.
 const GAP_US: std::ops::Range<u64> = 200_000..2_500_000;
 
 /// Jumps of a leader's wall clock.
 const LEADER_JUMP_HOURS: [i64; 4] = [-3, 2, 5, 11];
 
-/// Largest drift of a clock, in millionths: leases allow for this much.
+/// Maximum clock drift in parts per million. Leases tolerate this much.
 const DRIFT_PPM: i64 = 10_000;
 
 /// Time for which supervisors hang: sometimes longer than a lease lasts.
 const HANG_US: std::ops::Range<u64> = 500_000..16_000_000;
 
-/// Time for which the daemon of a lapse is stopped. Its lease lasts 6 s from the last renewal, which is up to 2 s old.
+/// How long the daemon is suspended in a lapse. Its lease lasts 6 s from the last renewal, which is up to 2 s old.
 const LAPSE_US: std::ops::Range<u64> = 4_800_000..6_800_000;
 
-/// Duration of each sync of the other disks in a lapse, and the time that they stay slow after it.
+/// Sync latency of the other disks during a lapse, and how long they stay slow afterwards.
 const LAPSE_SYNC_US: std::ops::Range<u64> = 100_000..500_000;
 const LAPSE_TAIL_US: u64 = 1_000_000;
 
-/// Time for which all packets to a host are late before its links are cut, their delay, and the time for which the
-/// links stay cut. The host's last lease is then older than its late arrival suggests. With a delay above 0.75 s it
-/// would also ask for the lease in another way.
+/// A fade's three parameters: how long packets are delayed before the links are cut, the delay, and how long the links
+/// stay cut. The host's last lease is then older than its late arrival suggests. With a delay above 0.75 s, the host
+/// would also request the lease by another path.
 const FADE_US: std::ops::Range<u64> = 3_000_000..8_000_000;
 const FADE_DELAY_US: std::ops::Range<u64> = 450_000..700_000;
 const FADE_ISOLATION_US: std::ops::Range<u64> = 6_000_000..12_000_000;
 
-/// Time for which a host is cut off after its return. A node that is alone with its ledger replica uses it after 15 s.
+/// How long a host stays isolated after it reboots. An isolated node starts using its own ledger replica after 15 s.
 const ISLAND_US: std::ops::Range<u64> = 1_000_000..25_000_000;
 
-/// Longest downtime of a daemon that was asked to stop: longer than a lease, shorter than its planned absence.
+/// Longest downtime after a graceful stop: longer than a lease, shorter than the announced absence.
 const STOPPED_US_MAX: u64 = 9_000_000;
 
 /// Duration of each phase of a flapping partition.
@@ -413,12 +406,12 @@ impl Plan {
         }
     }
 
-    /// Leaves these actions out. They are drawn nevertheless, so that the other actions stay the same.
+    /// Skips these actions. They are still drawn, so that the other actions stay the same.
     pub fn skipping(self, skip: Skip) -> Self {
         Plan { skip, ..self }
     }
 
-    /// Whether it may draw this kind.
+    /// Whether this kind is enabled.
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.has(fault)
     }
@@ -433,7 +426,7 @@ impl Plan {
         self.drawn
     }
 
-    /// The drift of a host's clock, in millionths.
+    /// Draws a host's clock drift, in parts per million.
     pub fn drift_ppm(&mut self) -> i64 {
         if self.faults.has(Fault::Drift) { self.rng.random_range(-DRIFT_PPM..=DRIFT_PPM) } else { 0 }
     }
@@ -443,7 +436,7 @@ impl Plan {
         self.rng.random_range(1_000..6_000_000)
     }
 
-    /// Notes until when a host is cut off. Returns `false` if such faults are disabled.
+    /// Schedules the reconnection of an isolated host. Returns `false` if such faults are disabled.
     pub fn isolate_until(&mut self, host: HostId, until_us: u64) -> bool {
         let enabled = self.faults.has(Fault::Island);
         if enabled {
@@ -484,7 +477,7 @@ impl Plan {
         actions
     }
 
-    /// The next phase of a flapping partition. It is cut and healed in turns, each for its own time.
+    /// The next phase of a flapping partition, which alternates between cut and healed.
     fn flap(&mut self, now_us: u64) -> Option<Action> {
         let (pairs, lengths) = &mut self.flaps;
         self.heal_us = Some(now_us + lengths.pop()?);
@@ -579,7 +572,7 @@ impl Plan {
         }
     }
 
-    /// Draws links as bad as the enabled faults allow.
+    /// Draws link conditions within what the enabled faults allow.
     fn link_conditions(&mut self) -> LinkConditions {
         let (faults, rng) = (&self.faults, &mut self.rng);
         let mut rate = |fault, max: f64| {

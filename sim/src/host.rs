@@ -27,12 +27,11 @@ use crate::power::PowerSupply;
 use crate::random;
 use crate::trace::Trace;
 
-/// Shortest standstill of a daemon that matters while its supervisors hang. After a shorter one, as for a sync, the
-/// daemon itself still kills in time the machines that the supervisor should have frozen: it begins 250 ms before the
-/// deadline.
+/// The shortest daemon stall that matters while its supervisors hang. After a shorter one, such as a sync, the daemon
+/// still has time to kill the machines that a supervisor should have frozen: it starts 250 ms before the deadline.
 const STALL_MIN_US: u64 = 200_000;
-/// Time in microseconds, after a stopped clock resumes, in which the host may still trust an expired lease: the rest of
-/// the lease, measured by a slow clock. A lease held for a planned absence may last longer.
+/// How long, in microseconds, a host may still trust an expired lease after its stopped clock resumes: the rest of the
+/// lease, measured by a slow clock. A lease held for a planned absence may last longer.
 const STALE_LEASE_US: u64 = slow_clock_us(LEASE_TTL);
 const fn slow_clock_us(time: Duration) -> u64 {
     time.as_micros() as u64 * 102 / 100
@@ -44,15 +43,12 @@ const BEHIND_MAX: Duration = Duration::from_millis(3);
 /// The parts of the world that a host uses.
 #[derive(Debug, Clone)]
 pub struct WorldEnv {
-    /// Seed of the run.
     pub seed: u64,
     /// How many hosts there are.
     pub hosts: u64,
-    /// Start of the calm, in microseconds.
+    /// Start of the fault-free (calm) phase, in microseconds.
     pub calm_us: u64,
-    /// The network.
     pub net: Net,
-    /// The trace.
     pub trace: Trace,
     /// The software that runs on hosts.
     pub software: Arc<dyn Software>,
@@ -63,18 +59,17 @@ pub struct WorldEnv {
 pub enum BootEnd {
     /// The power is cut.
     PowerCut(Loss),
-    /// The power has been cut, by the disk's armed cut.
+    /// The disk's armed power cut has already triggered.
     CutByDisk,
     /// The daemon's process dies.
     Daemon,
 }
 
-/// The result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepOutcome {
-    /// The host goes on, or is down anyway.
+    /// The host keeps running, or was already down.
     Continue,
-    /// The armed cut of its disk has cut the power.
+    /// The disk's armed power cut triggered.
     CutByDisk,
     /// The daemon has exited by itself.
     Exited(ExitAction),
@@ -89,9 +84,9 @@ struct Incarnation {
     supply: PowerSupply,
     exit: Exit,
     fault_trigger: FaultTrigger,
-    /// The host does nothing before this time: it is stopped, or waits for its disk.
+    /// The host is suspended, or waiting for its disk, until this time.
     held_until_us: u64,
-    /// Total time that it had waited for its disk by the last step, in microseconds.
+    /// Total disk wait time as of the last step, in microseconds.
     stalled_us: u64,
 }
 
@@ -105,21 +100,20 @@ pub struct Host {
     wall_offset_us: i64,
     boots: u64,
     current: Option<Incarnation>,
-    /// The clock of the last daemon, as long as the host has had power since: `CLOCK_BOOTTIME` goes on without a
-    /// daemon.
+    /// The last daemon's clock, if the host has had power since: `CLOCK_BOOTTIME` keeps running without a daemon.
     last_clock: Option<HostClock>,
-    /// Time of the next boot, in microseconds, while it is down.
+    /// While the host is down, the time of its next boot, in microseconds.
     reboot_us: u64,
-    /// Until then the host may trust an expired lease, because its clock stood still.
+    /// Until this time the host may trust an expired lease, because its clock was stopped.
     stale_until_us: u64,
-    /// Until then its supervisors hang.
+    /// The supervisors hang until this time.
     hangs_until_us: Option<u64>,
-    /// Time that its daemon waits for the processor after each step: packets and timers are handled late by so much.
+    /// CPU starvation after each step. Packets and timers are handled this much late.
     busy_us: u64,
 }
 
 impl Host {
-    /// A host that boots at once.
+    /// Creates a host that boots immediately.
     pub fn new(id: HostId, seed: u64, drift_ppm: i64) -> Self {
         let disk = HostDisk::new(random::stream(seed, "disk", &[id.0]));
         let kernel = Kernel::default();
@@ -139,17 +133,15 @@ impl Host {
         }
     }
 
-    /// Its number.
     pub fn id(&self) -> HostId {
         self.id
     }
 
-    /// Its disk.
     pub fn disk(&self) -> &HostDisk {
         &self.disk
     }
 
-    /// Whether its daemon runs.
+    /// Whether the daemon is running.
     pub fn is_up(&self) -> bool {
         self.current.is_some()
     }
@@ -159,7 +151,6 @@ impl Host {
         self.current.is_none() && self.reboot_us <= now_us
     }
 
-    /// Boots it.
     pub fn boot(&mut self, now_us: u64, env: &WorldEnv) {
         self.boots += 1;
         let names = [self.id.0, self.boots];
@@ -222,7 +213,7 @@ impl Host {
         });
     }
 
-    /// Runs it up to world time `to_us`.
+    /// Runs the host up to world time `to_us`.
     pub fn step(&mut self, from_us: u64, to_us: u64, trace: &Trace) -> StepOutcome {
         let Some(current) = &mut self.current else { return StepOutcome::Continue };
         if current.held_until_us > from_us {
@@ -253,12 +244,12 @@ impl Host {
         current.exit.requested().map_or(StepOutcome::Continue, StepOutcome::Exited)
     }
 
-    /// Whether it has power, with or without a daemon.
+    /// Whether the host has power, with or without a daemon.
     pub fn has_power(&self) -> bool {
         self.current.is_some() || self.last_clock.is_some()
     }
 
-    /// Ends the boot, or cuts the power of a host whose daemon is down. It comes back at `back_us`.
+    /// Ends the current boot, or cuts the power of a host whose daemon is down. The host boots again at `reboot_us`.
     pub fn end(&mut self, now_us: u64, end: BootEnd, reboot_us: u64, env: &WorldEnv) {
         if !self.has_power() {
             return;
@@ -293,12 +284,12 @@ impl Host {
         env.trace.event(now_us, self.id, &format_args!("ends: {end:?}, back at {reboot_us}, disk {digest}"));
     }
 
-    /// The harm that its software asks for.
+    /// Takes the fault that the software has requested, if any.
     pub fn take_requested_fault(&self) -> Option<TargetedFault> {
         self.current.as_ref()?.fault_trigger.take()
     }
 
-    /// Stops it until `until_us`, with or without its clocks. Returns `false` when it is down.
+    /// Suspends the host until `until_us`, optionally with its clocks. Returns `false` if it is down.
     pub fn suspend(&mut self, now_us: u64, until_us: u64, stop_clocks: bool) -> bool {
         if let Some(current) = &mut self.current {
             let begin = current.held_until_us.max(now_us);
@@ -313,7 +304,7 @@ impl Host {
         self.current.is_some()
     }
 
-    /// Extends the time in which this host may be mistaken, to the end of the longest lease that its supervisors hold.
+    /// Extends the stale-lease window to the end of the longest lease that the supervisors hold.
     fn extend_stale_window(&mut self, now_us: u64) {
         if let Some(current) = self.current.as_ref().filter(|_| self.may_trust_stale_lease(now_us)) {
             let left = self.kernel.longest_lease(current.clock.boottime_at(now_us));
@@ -321,7 +312,7 @@ impl Host {
         }
     }
 
-    /// Makes its supervisors hang until `until_us`. Returns `false` when it has no power, and so no supervisors.
+    /// Hangs the supervisors until `until_us`. Returns `false` if the host has no power, and so no supervisors.
     pub fn hang(&mut self, until_us: u64) -> bool {
         if self.has_power() {
             self.kernel.hang();
@@ -330,8 +321,8 @@ impl Host {
         self.has_power()
     }
 
-    /// Ends the hanging of its supervisors when it is time. While they hang, only the daemon stops machines whose lease
-    /// has ended. If the daemon is down or stopped as well, nothing does: this is a documented limit.
+    /// Resumes hung supervisors when due. While they hang, only the daemon stops machines whose lease has expired. If
+    /// the daemon is also down or suspended, nothing does: this is a documented limitation.
     pub fn supervise(&mut self, now_us: u64) {
         let Some(until_us) = self.hangs_until_us else { return };
         let is_stalled = self.current.as_ref().is_none_or(|current| current.held_until_us > now_us + STALL_MIN_US);
@@ -345,14 +336,14 @@ impl Host {
         }
     }
 
-    /// Gives it an empty disk and removes all its machines. It must be down.
+    /// Wipes the disk and removes all machines. The host must be down.
     pub fn wipe(&mut self) {
         self.disk.wipe();
         self.kernel.wipe();
         (self.hangs_until_us, self.stale_until_us) = (None, 0);
     }
 
-    /// Whether its machines may run under an expired lease: the documented limit of a clock that stopped altogether.
+    /// Whether machines here may run under an expired lease, which is the documented limitation of a stopped clock.
     pub fn may_trust_stale_lease(&self, now_us: u64) -> bool {
         now_us < self.stale_until_us
     }
@@ -363,19 +354,19 @@ impl Host {
         self.kernel.leased_epoch(machine, clock.boottime_at(now_us))
     }
 
-    /// The machines that run on it at this time, without frozen ones.
+    /// The machines running at this time, excluding frozen ones.
     pub fn running(&self, now_us: u64) -> Vec<RunningMachine> {
         let clock = self.current.as_ref().map(|current| &current.clock).or(self.last_clock.as_ref());
         clock.map(|clock| self.kernel.running(clock.boottime_at(now_us))).unwrap_or_default()
     }
 
-    /// Copies of machines that it has destroyed since the last call.
+    /// Machine copies destroyed since the last call.
     pub fn destroyed(&self) -> Vec<DestroyedCopy> {
         let copy = |(machine, epoch)| DestroyedCopy { host: self.id, machine, epoch };
         self.kernel.take_destroyed().into_iter().map(copy).collect()
     }
 
-    /// Sets its wall clock, wrong by so many microseconds.
+    /// Offsets the wall clock.
     pub fn set_wall(&mut self, offset_us: i64) {
         self.wall_offset_us = offset_us;
         if let Some(current) = &self.current {
@@ -383,37 +374,37 @@ impl Host {
         }
     }
 
-    /// Sets the time that each sync of its disk takes.
+    /// Sets the disk's sync latency.
     pub fn set_sync(&mut self, sync_us: u64) {
         self.disk.set_sync_latency(sync_us);
     }
 
-    /// Gives its daemon the processor only once in so many microseconds.
+    /// Schedules the daemon only once every `late_us` microseconds.
     pub fn set_busy(&mut self, late_us: u64) {
         self.busy_us = late_us;
     }
 
-    /// Gives its disk the normal space and speed again.
+    /// Restores the disk's normal capacity and speed.
     pub fn repair_disk(&mut self) {
         self.disk.clear_faults();
     }
 
-    /// Counts of events of its machines.
+    /// Machine event counters.
     pub fn machine_counts(&self) -> Counts {
         self.kernel.counts()
     }
 
-    /// Ends one of its running machines together with its supervisor. Returns `false` when there is none.
+    /// Kills one running machine and its supervisor. Returns `false` if there is none.
     pub fn kill_machine(&mut self, number: u64) -> bool {
         self.kernel.kill_one(number)
     }
 
-    /// Makes so many further starts of machines fail.
+    /// Makes the next `starts` machine starts fail.
     pub fn fail_starts(&mut self, starts: u32) {
         self.kernel.fail_starts(starts);
     }
 
-    /// Ends all faults: the host boots at once if it is down, and its wall clock is right.
+    /// Clears all faults: the host boots immediately if it is down, and its wall clock is corrected.
     pub fn clear_faults(&mut self, now_us: u64) {
         self.disk.disarm();
         self.repair_disk();
@@ -422,7 +413,7 @@ impl Host {
         self.hangs_until_us = self.hangs_until_us.map(|_| now_us);
         self.set_wall(0);
         self.reboot_us = self.reboot_us.min(now_us);
-        // No fault holds a host into the calm, so that it can only be waiting for its disk.
+        // No suspension extends into the calm phase, so the host can only be waiting for its disk.
         if let Some(current) = &mut self.current {
             current.held_until_us = current.held_until_us.min(now_us);
         }

@@ -1,14 +1,14 @@
-//! Replaces the functions of libc through which a run would depend on the real host. Only the binary contains this: a
-//! library must not do it.
+//! Overrides the libc functions through which a run could depend on the real host. Only the binary contains this; a
+//! library must not.
 //!
-//! Outside a step each call is passed on to libc. Inside a step, entropy and clocks come from
-//! [`smartnode_sim::ambient`]. Calls for anything else of the real host (its clocks, threads, processes, sockets, files
-//! and directories) end the process and print the caller. On the way no lock is held and no memory is allocated.
+//! Outside a step, each call is forwarded to libc. Inside a step, entropy and clocks come from
+//! [`smartnode_sim::ambient`], and any other use of the real host (its clocks, threads, processes, sockets, files and
+//! directories) aborts the process and prints the caller. The overrides take no locks and allocate no memory.
 //!
-//! This catches calls of std and the libraries to the libc functions in the table below. It does not catch other
-//! functions, calls inside libc (`fopen` opens a file unnoticed), and system calls made without libc. `vfork` cannot be
-//! in the table: its child would return through a frame that its parent still needs. So this is a safety net below the
-//! lints of `clippy.toml`, which reject the usual ways to get here, and the determinism tests.
+//! This catches calls from std and other libraries to the functions listed below. It does not catch other functions,
+//! calls inside libc (`fopen` opens a file unnoticed), or raw system calls. `vfork` cannot be listed: its child would
+//! return through a frame that its parent still needs. So this is only a safety net behind the lints in `clippy.toml`,
+//! which reject the usual offenders, and the determinism tests.
 #![expect(unsafe_code, reason = "these are libc's own symbols, with libc's own signatures")]
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_uint, c_void};
@@ -51,17 +51,16 @@ impl LibcSymbol {
     }
 }
 
-/// Defines functions that replace those of libc. The code in braces runs first. Unless it returns, libc's own function
-/// follows.
+/// Defines overrides of libc functions. The block runs first; unless it returns, the real function is called.
 macro_rules! interposed {
     ($(fn $name:ident($($argument:ident: $kind:ty),*) -> $result:ty $first:block)*) => {$(
         /// # Safety
-        /// As libc's function of this name.
+        /// Same as the libc function of this name.
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $name($($argument: $kind),*) -> $result {
             static NEXT: LibcSymbol = LibcSymbol::new(concat!(stringify!($name), "\0"));
-            // SAFETY: libc's symbol of this name has this signature. What the arguments point to is as libc demands it, by
-            // the caller's promise, and nothing else is read or written here.
+            // SAFETY: libc's symbol of this name has this signature. The caller guarantees that the arguments meet
+            // libc's requirements, and nothing else is read or written here.
             unsafe {
                 $first
                 transmute::<*mut c_void, unsafe extern "C" fn($($kind),*) -> $result>(NEXT.get())($($argument),*)
@@ -70,8 +69,8 @@ macro_rules! interposed {
     )*};
 }
 
-// For functions with variable arguments, as many are declared as the kernel takes: the supported targets pass both
-// kinds alike.
+// Variadic functions are declared with as many arguments as the kernel takes: the supported targets pass fixed and
+// variadic arguments alike.
 interposed! {
     fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
         if ambient::is_stepping() && ambient::fill(std::slice::from_raw_parts_mut(buffer.cast(), length)) {
@@ -123,7 +122,7 @@ interposed! {
     fn opendir(path: *const c_char) -> *mut c_void { forbid(DIRECTORY); }
 }
 
-/// The time inside a step, for clocks that exist there.
+/// The simulated time, for clocks that are available inside a step.
 fn time_of(clock: clockid_t) -> Option<timespec> {
     let now = match clock {
         libc::CLOCK_MONOTONIC | libc::CLOCK_MONOTONIC_RAW | libc::CLOCK_MONOTONIC_COARSE => ambient::monotonic(),
@@ -141,7 +140,7 @@ fn time_of(clock: clockid_t) -> Option<timespec> {
 /// # Safety
 /// `path` is a C string, or null.
 unsafe fn check_path(path: *const c_char) {
-    // SAFETY: the caller promises a C string where there is any.
+    // SAFETY: the caller guarantees that a non-null `path` is a C string.
     let path = (!path.is_null()).then(|| unsafe { CStr::from_ptr(path) });
     if path.is_some_and(|path| !path.is_empty() && !ambient::may_read(path)) {
         forbid(FILE);

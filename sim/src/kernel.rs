@@ -1,16 +1,16 @@
-//! The parts of a host's kernel that machines need: a fake of [`Runtime`] whose machines are records.
+//! A fake [`Runtime`] whose machines are plain records.
 //!
-//! Like the real runtime it outlives the daemon: machines and their supervisors' lease deadlines belong to the host
-//! ([`Kernel`]), and a new daemon ([`FakeRuntime`]) finds them. A power cut ends machines and keeps their disks. No
-//! timer freezes a machine: each read of its state checks the deadline, even while the daemon is stopped.
+//! Like the real runtime it outlives the daemon: machines and lease deadlines belong to the host ([`Kernel`]), and a
+//! new daemon ([`FakeRuntime`]) finds them. A power cut stops machines and keeps their disks. No timer freezes a
+//! machine: each read of its state checks the deadline, even while the daemon is stopped.
 //!
-//! A running machine writes to its disk all the time, and each write is durable before its program continues. The
-//! content of a disk is the epoch in which it was created and the number of writes.
+//! A running machine writes to its disk continuously, and each write is durable at once. A disk's content is its
+//! creation epoch and a write count.
 //!
-//! Supervisors may hang, all of a host at once: their orders wait, and no machine is frozen at its deadline until they
-//! continue. The daemon can kill them.
+//! All supervisors of a host may hang together: their commands queue up, and no machine is frozen at its deadline until
+//! they resume. The daemon can kill them.
 //!
-//! Absent: programs. A started machine runs until it is stopped, and no command can be executed in it.
+//! Processes are not simulated. A machine runs until it is stopped, and exec is unsupported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -36,18 +36,14 @@ use crate::trace::Recorder;
 
 mod guests;
 
-/// Time that the start of a machine takes.
 const START_LATENCY: Duration = Duration::from_millis(30);
-/// Time that stopping one takes.
 const STOP_LATENCY: Duration = Duration::from_millis(20);
-/// Time-out for a supervisor's answer, as in the real runtime.
+/// Timeout for a supervisor's response, as in the real runtime.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a supervisor that hangs is killed together with its machine, as in the real runtime.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a waiting request checks for its answer.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An order to a supervisor.
 #[derive(Debug, Clone, Copy)]
 enum SupervisorCommand {
     Freeze,
@@ -56,23 +52,20 @@ enum SupervisorCommand {
     Shorten(Duration),
 }
 
-/// The content of a machine's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskContent {
     /// The epoch in which the disk was created, empty.
     pub created_epoch: u64,
-    /// Number of writes on it.
     pub writes: u64,
 }
 
-/// A disk that arrives by a move.
+/// The disk of an incoming migration.
 #[derive(Debug, Clone, Copy)]
 struct StagedDisk {
     content: DiskContent,
     prepared: bool,
 }
 
-/// A disk that was set aside.
 #[derive(Debug)]
 struct QuarantineEntry {
     launch: Launch,
@@ -109,18 +102,18 @@ struct Machine {
     deadline: Option<Duration>,
     started_ms: Option<u64>,
     reason: Option<String>,
-    /// Its supervisor was killed.
+    /// The supervisor was killed.
     lost: bool,
-    /// Orders that its supervisor has not read yet, because it hangs.
+    /// Commands queued while the supervisor hangs.
     pending: Vec<SupervisorCommand>,
     stage: Stage,
-    /// Tells this run from all others on its host.
+    /// Distinguishes this run from all others on the host.
     run: u64,
 }
 
 impl Machine {
-    /// Applies its supervisor's work up to `now`, on `CLOCK_BOOTTIME`, unless it `hangs`. Returns whether that froze
-    /// it.
+    /// Advances the machine to `now` (`CLOCK_BOOTTIME`). Returns whether the supervisor froze it, which a hung one
+    /// never does.
     fn advance(&mut self, now: Duration, hangs: bool) -> bool {
         let expires = self.deadline.is_some_and(|deadline| now + LEASE_FREEZE_MARGIN >= deadline);
         let freezes = self.up && self.launch.spec.exclusive && expires && !self.frozen.by_lease && !hangs;
@@ -137,7 +130,7 @@ impl Machine {
         self.is_running() && self.stage == Stage::Active
     }
 
-    /// Carries out an order to the supervisor. Returns whether it thawed the machine.
+    /// Returns whether the command thawed the machine.
     fn apply(&mut self, command: SupervisorCommand, now: Duration) -> bool {
         let frozen = self.frozen.by_lease;
         match command {
@@ -191,20 +184,16 @@ impl Machine {
     }
 }
 
-/// A machine that runs at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunningMachine {
-    /// The machine.
     pub id: MachineId,
-    /// Its epoch.
     pub epoch: u64,
     /// Whether it may run on one node only.
     pub exclusive: bool,
-    /// The content of its disk.
     pub disk: DiskContent,
 }
 
-/// Counts of events of a host's machines.
+/// Machine event counters for one host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counts {
     /// Frozen by their supervisors.
@@ -215,9 +204,9 @@ pub struct Counts {
     pub fenced: u64,
     /// Starts that failed because of a fault.
     pub failed_starts: u64,
-    /// Guests that went on at the destination of a live move.
+    /// Guests that resumed at the destination of a live migration.
     pub guests_arrived: u64,
-    /// Guests that went on at its source after SWITCH.
+    /// Guests that resumed at the source after SWITCH.
     pub guests_returned: u64,
     /// Runs that were prepared.
     runs: u64,
@@ -230,11 +219,10 @@ pub struct Kernel {
     machines: Arc<Mutex<BTreeMap<MachineId, Machine>>>,
     staged: Arc<Mutex<BTreeMap<MoveId, StagedDisk>>>,
     quarantined: Arc<Mutex<BTreeMap<String, QuarantineEntry>>>,
-    /// Copies destroyed for good since the last call: machine and epoch.
+    /// Machine and epoch of the copies destroyed since the last `take_destroyed`.
     destroyed: Arc<Mutex<Vec<(MachineId, u64)>>>,
-    /// Number of further starts that fail.
+    /// Number of upcoming starts that will fail.
     failing_starts: Arc<AtomicU32>,
-    /// Whether the supervisors hang.
     hangs: Arc<AtomicBool>,
 }
 
@@ -256,12 +244,11 @@ impl Kernel {
         count(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Counts of events here.
     pub fn counts(&self) -> Counts {
         *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Copies destroyed for good since the last call: machine, and the epoch in which it was last started or prepared.
+    /// Drains the list of destroyed copies: the machine, and the epoch in which it was last started or prepared.
     pub fn take_destroyed(&self) -> Vec<(MachineId, u64)> {
         std::mem::take(&mut *self.destroyed.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -294,7 +281,7 @@ impl Kernel {
         last.map_or(Duration::ZERO, |deadline| deadline.saturating_sub(boottime))
     }
 
-    /// Ends one running machine together with its supervisor. Returns `false` when there is none.
+    /// Kills one running machine and its supervisor. Returns `false` if there is none.
     pub fn kill_one(&self, number: u64) -> bool {
         let mut machines = self.machines();
         let mut up: Vec<&mut Machine> = machines.values_mut().filter(|machine| machine.up).collect();
@@ -304,22 +291,20 @@ impl Kernel {
         true
     }
 
-    /// Makes so many further starts fail.
+    /// Makes the next `starts` starts fail.
     pub fn fail_starts(&self, starts: u32) {
         self.failing_starts.store(starts, Ordering::Relaxed);
     }
 
-    /// Whether the supervisors hang.
     pub fn hangs(&self) -> bool {
         self.hangs.load(Ordering::Relaxed)
     }
 
-    /// Makes the supervisors hang.
     pub fn hang(&self) {
         self.hangs.store(true, Ordering::Relaxed);
     }
 
-    /// Lets the supervisors continue at `boottime`, with the orders that have waited.
+    /// Resumes the supervisors at `boottime` and applies their queued commands.
     pub fn unhang(&self, boottime: Duration) {
         self.hangs.store(false, Ordering::Relaxed);
         for machine in self.machines().values_mut().filter(|machine| machine.up) {
@@ -351,7 +336,7 @@ impl Kernel {
         self.quarantined.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Cuts the power: all machines end. Their disks stay, and so do disks of moves that are prepared.
+    /// Stops all machines. Their disks and prepared migration disks survive.
     pub fn power_cut(&self) {
         self.hangs.store(false, Ordering::Relaxed);
         self.staged().retain(|_, staged| staged.prepared);
@@ -361,20 +346,20 @@ impl Kernel {
             .for_each(|machine| machine.terminate("the host lost power"));
     }
 
-    /// The runtime of one daemon.
+    /// Creates the runtime for one daemon process.
     pub fn attach(&self, clock: Arc<dyn Clock>, supply: PowerSupply, recorder: Option<Recorder>) -> Arc<FakeRuntime> {
         let (changed, _) = watch::channel(0);
         Arc::new(FakeRuntime { kernel: self.clone(), clock, supply, recorder, changed })
     }
 }
 
-/// Access of one daemon to its host's machines.
+/// One daemon's handle to its host's machines.
 #[derive(Debug)]
 pub struct FakeRuntime {
     kernel: Kernel,
     clock: Arc<dyn Clock>,
     supply: PowerSupply,
-    /// Writes events of machines into the trace.
+    /// Writes machine events to the trace.
     recorder: Option<Recorder>,
     changed: watch::Sender<u64>,
 }
@@ -408,7 +393,7 @@ impl FakeRuntime {
         Ok(done)
     }
 
-    /// Sends an order to the supervisor of a running machine, and waits for its answer.
+    /// Sends a command to a running machine's supervisor and waits for the response.
     async fn call_supervisor(
         &self,
         id: MachineId,
@@ -432,7 +417,7 @@ impl FakeRuntime {
         Ok(thawed)
     }
 
-    /// Waits while the supervisors hang, at most for `patience`.
+    /// Waits while the supervisors hang, for at most `timeout`.
     async fn wait_for_supervisor(&self, timeout: Duration) {
         let mut waited = Duration::ZERO;
         while self.kernel.hangs() && waited < timeout {
@@ -446,10 +431,8 @@ impl FakeRuntime {
         self.with(id, |machine| Ok(machine.disk)).ok()
     }
 
-    /// Stores a pass of a disk that arrives by a move. After the last pass it is prepared, and survives a power cut.
-    ///
-    /// # Errors
-    /// When the power is cut.
+    /// Stores one pass of an incoming disk. After the last pass the disk is prepared and survives a power cut. Fails
+    /// without power.
     pub fn stage(&self, id: MoveId, content: DiskContent, prepared: bool) -> std::io::Result<()> {
         if !self.supply.is_on() {
             return Err(std::io::ErrorKind::BrokenPipe.into());
@@ -471,7 +454,7 @@ impl FakeRuntime {
             let (Some(machine), true) = (machine, staged.get(&id).is_some_and(|staged| staged.prepared)) else {
                 return Ok(false);
             };
-            // What a guest has written since it went on here is in its volumes, and not in a layer.
+            // Writes since the guest resumed here are in its volumes, not in a layer.
             let (is_guest, own) = (machine.launch.spec.options.is_vm(), machine.disk);
             let is_behind = |it: &StagedDisk| {
                 is_guest && it.content.created_epoch == own.created_epoch && it.content.writes < own.writes
@@ -504,12 +487,12 @@ impl FakeRuntime {
         self.kernel.machines().values().any(|machine| machine.up && machine.launch.tenant == *tenant)
     }
 
-    /// The spec with which a machine was started, and later changes to it.
+    /// The spec that a machine was started with, including later changes.
     pub fn spec(&self, id: MachineId) -> Option<MachineSpec> {
         self.with(id, |machine| Ok(machine.launch.spec.clone())).ok()
     }
 
-    /// The state of a machine, in words.
+    /// Formats a machine's state for diagnostics.
     pub fn describe(&self, id: MachineId) -> String {
         let now = self.clock.boottime();
         match self.kernel.machines().get(&id) {
@@ -521,7 +504,7 @@ impl FakeRuntime {
         }
     }
 
-    /// Removes a machine from the list, and ends it.
+    /// Removes a machine from the list, which stops it.
     async fn take(&self, id: MachineId) -> Result<Option<Machine>, RuntimeError> {
         if self.with(id, |machine| Ok(machine.up)).unwrap_or(false) {
             self.wait_for_supervisor(KILL_TIMEOUT).await;

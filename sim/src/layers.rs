@@ -19,26 +19,24 @@ use tokio::time::sleep;
 
 use crate::kernel::{DiskContent, FakeRuntime};
 
-/// Time that the destination's disk takes for a pass.
+/// Time that the destination takes to write one pass.
 const PASS_DURATION: Duration = Duration::from_millis(60);
-/// Size of a layer, for which its destination is asked to reserve space.
+/// Space that the destination reserves for a layer.
 const LAYER_BYTES: u64 = 16;
 
-/// Access of one daemon to the layers of its host.
+/// One daemon's handle to its host's layers.
 #[derive(Debug)]
 pub struct FakeLayers {
-    /// The kernel that runs this host's machines.
     kernel: Arc<FakeRuntime>,
 }
 
 impl FakeLayers {
-    /// The layers of the host of this kernel.
     pub fn new(kernel: Arc<FakeRuntime>) -> Self {
         FakeLayers { kernel }
     }
 }
 
-/// Encodes the content itself where the real digest of it would stand.
+/// Encodes the content itself in place of a real digest.
 fn digest(content: DiskContent) -> Digest {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&content.created_epoch.to_le_bytes());
@@ -55,7 +53,6 @@ fn not_found(path: &str) -> StagingError {
     StagingError::Io { path: path.to_owned(), source: std::io::ErrorKind::NotFound.into() }
 }
 
-/// A layer being sent.
 struct LayerSender {
     kernel: Arc<FakeRuntime>,
     stream: Stream,

@@ -10,13 +10,13 @@ pub const SYNC_US: u64 = 400;
 pub const HEADROOM_BYTES: u64 = 8 << 20;
 /// Largest small file, as on the real disk.
 pub const SMALL_FILE_BYTES_MAX: usize = 16 << 20;
-/// Most hosts in one world. Their addresses, from one /8 network, would suffice for more.
+/// Maximum hosts in one world. The /8 address range would allow more.
 pub const HOSTS_MAX: u64 = 10_000;
-/// Most nodes of a crowd: far more than are supported.
+/// Maximum nodes in a membership simulation: far more than are supported.
 pub const CROWD_MAX: usize = 10_000;
 /// Longest run, in simulated time.
 pub const RUN_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Largest error to which a scenario can set a wall clock: a year, in which certificates expire.
+/// Maximum wall clock skew in a scenario: one year, enough for certificates to expire.
 pub const WALL_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Length of a step. No packet is faster than this, so nothing sent in a step can arrive in it.
 pub const QUANTUM_US: u64 = 2_000;
@@ -24,23 +24,23 @@ pub const QUANTUM_US: u64 = 2_000;
 pub const PACKETS_TO_SOCKET_MAX: usize = 4_096;
 /// Largest UDP payload that the simulated links carry (an Ethernet frame's).
 pub const PACKET_BYTES_MAX: usize = 1_472;
-/// Most violations that are kept of a run. The first one usually tells the cause.
+/// Maximum violations recorded per run. The first usually shows the cause.
 pub const VIOLATIONS_MAX: usize = 20;
-/// Most actions of a run's plan that have a number.
+/// Maximum numbered actions in a run's plan.
 pub const ACTIONS_MAX: u64 = 100_000;
-/// Default limit of a run's operations: more than any run has time for.
+/// Default limit on operations per run: more than any run has time for.
 pub const OPERATIONS_MAX: u64 = 1_000_000;
-/// Failures that a swarm lists: those with the lowest seeds.
+/// Maximum failures that a swarm lists, lowest seeds first.
 pub const FAILURES_LISTED_MAX: usize = 20;
-/// Most runs of one swarm.
+/// Maximum runs per swarm.
 pub const SEEDS_MAX: u64 = 10_000_000;
-/// Most runs at once.
+/// Maximum concurrent runs.
 pub const JOBS_MAX: u64 = 256;
-/// Most lines of a scenario.
+/// Maximum lines in a scenario file.
 pub const SCENARIO_LINES_MAX: usize = 10_000;
-/// Most bytes of a scenario.
+/// Maximum size of a scenario file.
 pub const SCENARIO_BYTES_MAX: usize = 1 << 20;
-/// Most hosts of a scenario.
+/// Maximum hosts in a scenario.
 pub const SCENARIO_NODES_MAX: u64 = 100;
-/// Names of machines that a replay remembers, to list them when the requested one is not found.
+/// Maximum machine names that a replay lists when the requested one is not found.
 pub const NAMES_MAX: usize = 200;

@@ -60,7 +60,7 @@ pub struct LinkConditions {
     pub reorder: f64,
     /// Time from host to host, in microseconds; at least one quantum.
     pub latency_us: Range<u64>,
-    /// Bandwidth at which a host can send, in bytes a second.
+    /// Outgoing bandwidth of each host.
     pub uplink_bytes_per_s: u64,
 }
 
@@ -107,7 +107,6 @@ struct Links {
     trace: Trace,
 }
 
-/// Counts of what happened to packets.
 #[derive(Debug, Clone, Copy, Default)]
 struct PacketCounts {
     lost: u64,
@@ -115,7 +114,7 @@ struct PacketCounts {
     reordered: u64,
 }
 
-/// The network, as the world controls it.
+/// The simulator's control handle for the network.
 #[derive(Debug, Clone)]
 pub struct Net {
     links: Arc<Mutex<Links>>,
@@ -151,7 +150,6 @@ impl Net {
         tally([("packets-lost", lost), ("packets-doubled", duplicated), ("packets-held", reordered)])
     }
 
-    /// Changes how all links behave.
     pub fn set_conditions(&self, conditions: LinkConditions) {
         assert!(
             conditions.latency_us.start >= QUANTUM_US,
@@ -160,7 +158,7 @@ impl Net {
         self.links().conditions = conditions;
     }
 
-    /// Puts a host behind NAT for good.
+    /// Puts a host behind NAT permanently.
     pub fn enable_nat(&self, host: HostId) {
         self.links().routers.enable_nat(address(host));
     }
@@ -175,7 +173,7 @@ impl Net {
         self.links().inbound_delay_us.insert(host, extra_us);
     }
 
-    /// Ends [`Net::island`] and [`Net::fade`].
+    /// Undoes [`Net::isolate`] and [`Net::delay_inbound`].
     pub fn reconnect(&self, host: HostId) {
         let mut links = self.links();
         links.isolated.remove(&host);
@@ -187,7 +185,7 @@ impl Net {
         self.links().cut.insert((from, to));
     }
 
-    /// Ends [`Net::cut`] and [`Net::slow`].
+    /// Undoes [`Net::cut`] and [`Net::slow`].
     pub fn heal(&self) {
         let mut links = self.links();
         links.cut.clear();
@@ -199,7 +197,7 @@ impl Net {
         self.links().slow.insert((from, to), extra_us);
     }
 
-    /// The network card of one boot.
+    /// Creates the NIC for one boot of a host.
     pub fn attach(&self, host: HostId, clock: HostClock, supply: PowerSupply) -> Arc<Nic> {
         Arc::new(Nic { host, net: self.clone(), clock, supply })
     }
@@ -271,7 +269,7 @@ impl Links {
     }
 }
 
-/// The network card of one boot.
+/// A host's NIC, valid for one boot.
 #[derive(Debug)]
 pub struct Nic {
     host: HostId,
@@ -311,7 +309,6 @@ impl Udp for Nic {
     }
 }
 
-/// A bound socket.
 #[derive(Debug)]
 struct Socket {
     host: HostId,

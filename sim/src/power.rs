@@ -1,10 +1,10 @@
-//! The power of one host. Everything that a boot holds (disk handles, sockets) checks its supply before each operation,
-//! so that no task of a crashed boot still has an effect while it is being dropped.
+//! Simulated host power. Every resource of a boot (disk handles, sockets) checks its supply before each operation, so
+//! tasks of a crashed boot have no effect while they are being dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The power switch of a host. Each flick, on or off, ends all earlier supplies.
+/// A host's power switch. Switching on or off invalidates all earlier supplies.
 #[derive(Debug, Default)]
 pub struct PowerSwitch {
     current: Arc<AtomicU64>,
@@ -17,13 +17,12 @@ impl PowerSwitch {
         PowerSupply { current: self.current.clone(), generation }
     }
 
-    /// Turns the power off.
     pub fn off(&self) {
         self.current.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The power of one boot.
+/// Power for one boot.
 #[derive(Debug, Clone)]
 pub struct PowerSupply {
     current: Arc<AtomicU64>,

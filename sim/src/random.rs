@@ -23,7 +23,7 @@ pub fn stream(seed: u64, label: &str, numbers: &[u64]) -> StdRng {
     StdRng::from_seed(key(seed, label, numbers))
 }
 
-/// One number from a stream's name, as a seed for code that needs one of its own.
+/// Derives a seed from a stream's name, for code that has its own generator.
 pub fn derive_seed(seed: u64, label: &str, numbers: &[u64]) -> u64 {
     let key = key(seed, label, numbers);
     u64::from_le_bytes([key[0], key[1], key[2], key[3], key[4], key[5], key[6], key[7]])

@@ -1,19 +1,18 @@
-//! Routers with NAT of the strictest kind: another port for each peer, which only that peer may answer, and only for a while.
-//! The router of host 10.x.y.z has the address 11.x.y.z.
+//! Symmetric NAT: each peer gets its own public port, which accepts replies only from that peer and only until the flow
+//! expires. The router of host 10.x.y.z has the address 11.x.y.z.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// A router forgets a flow in which its host has sent nothing for so long, in microseconds.
+/// A flow expires after its host has sent nothing for this long.
 const FLOW_TTL_US: u64 = 30_000_000;
 
-/// All routers.
 #[derive(Debug, Default)]
 pub struct Routers {
     behind_nat: BTreeSet<IpAddr>,
     /// The public address of each flow from a host to a peer.
     flows: BTreeMap<(SocketAddr, SocketAddr), SocketAddr>,
-    /// The flow at each public address, and when its host has last sent.
+    /// Host, peer and last send time of the flow at each public address.
     mappings: BTreeMap<SocketAddr, (SocketAddr, SocketAddr, u64)>,
 }
 
@@ -23,7 +22,7 @@ impl Routers {
         self.behind_nat.insert(host);
     }
 
-    /// The source and the destination with which a packet arrives; none when a router drops it.
+    /// Returns a packet's translated source and destination, or `None` if a router drops it.
     pub fn translate(&mut self, now_us: u64, mut from: SocketAddr, to: SocketAddr) -> Option<(SocketAddr, SocketAddr)> {
         if let (IpAddr::V4(own), true) = (from.ip(), self.behind_nat.contains(&from.ip())) {
             let ([_, b, c, d], port) = (own.octets(), 1_024 + self.flows.len() as u16);

@@ -1,4 +1,4 @@
-//! Networks of simulated hosts. Their machines send frames all the time, some of them with a false sender or to another
+//! Virtual switches of simulated hosts. Machines send frames continuously, some with a spoofed sender or to another
 //! network.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +27,11 @@ use crate::random;
 
 /// Interval at which a machine of each network sends a frame, on each host.
 const SEND_INTERVAL: Duration = Duration::from_millis(400);
-/// Probability that a frame has a false sender, and that it may go to another network.
+/// Probabilities that a frame has a spoofed sender, and that it may target another network.
 const SPOOF_CHANCE: f64 = 0.2;
 const STRAY_CHANCE: f64 = 0.2;
 
-/// All ports that were ever connected anywhere: targets and false senders are drawn from them. Clones share it.
+/// Every port ever connected on any host, from which targets and spoofed senders are drawn. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct OverlayNet(Arc<OverlayState>);
 
@@ -52,7 +52,7 @@ impl OverlayNet {
     }
 }
 
-/// Makes the switches of one boot.
+/// Creates the switches for one boot.
 #[derive(Debug)]
 pub struct FakeSwitches {
     boot: Boot,
@@ -60,7 +60,6 @@ pub struct FakeSwitches {
 }
 
 impl FakeSwitches {
-    /// Switches of a boot that share the `air` with all others.
     pub fn new(boot: &Boot, net: &OverlayNet) -> Self {
         FakeSwitches { boot: boot.clone(), net: net.clone() }
     }
@@ -86,7 +85,7 @@ impl FakeSwitch {
         *self.local_ports() = ports;
     }
 
-    /// A frame from a machine here; `None` without machines.
+    /// A frame from a local machine, or `None` if there are no machines.
     fn random_frame(&self, rng: &mut StdRng) -> Option<Vec<u8>> {
         let pick = |ports: &[Port], rng: &mut StdRng| Some(ports.get(rng.random_range(0..ports.len().max(1)))?.clone());
         let local_ports: Vec<Port> = self.local_ports().values().cloned().collect();
@@ -97,8 +96,7 @@ impl FakeSwitch {
             ports.iter().filter(|((vni, _), _)| strays || *vni == self.vni).map(|(_, port)| port.clone()).collect()
         };
         let target = pick(&candidates, rng)?;
-        // A false sender is on another host: between machines of one host the rules of the bridge decide, which
-        // simulated hosts lack.
+        // Spoof only senders on other hosts: within a host the bridge's rules apply, and they are not simulated.
         let others: Vec<Port> = candidates.iter().filter(|port| !local_ports.contains(port)).cloned().collect();
         let claimed = if spoofs { pick(&others, rng).unwrap_or_else(|| sender.clone()) } else { sender.clone() };
         Some(frame(&claimed, &target, &origin_payload(self.vni, sender.machine)))

@@ -1,8 +1,8 @@
-//! The story of a run for a reader: events in order, those that a filter lets through, as text or as JSON lines.
+//! A readable timeline of a run: filtered events in order, as text or JSON lines.
 //!
-//! A filter by node keeps the events of that node and those that name it. A filter by machine follows the machine's
-//! name and its id, which the event of its creation links. Violations always show. Packets show only on request, since
-//! there are thousands a second.
+//! A node filter keeps that node's events and those that mention it. A machine filter follows both name and id, which
+//! the creation event links. Violations are always shown. Packets are shown only on request, since there are thousands
+//! per second.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -14,10 +14,9 @@ use crate::ids::HostId;
 use crate::limits::NAMES_MAX;
 use crate::trace::{Record, TraceSink};
 
-/// Shortest prefix of an id that stands for the id.
+/// Shortest id prefix that matches an id.
 pub const PREFIX_MIN: usize = 8;
 
-/// The selection that a reader asks for.
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
     /// Only events that concern this node.
@@ -55,7 +54,7 @@ impl MachineSearch {
     }
 }
 
-/// Writes a run's story.
+/// Writes a run's events.
 #[derive(Debug)]
 pub struct Timeline<W> {
     out: W,
@@ -77,7 +76,7 @@ fn matches_alias(word: &str, alias: &str) -> bool {
 }
 
 impl<W: Write> Timeline<W> {
-    /// A timeline of the events that `filter` selects, written to `out`, and the result of the search for its machine.
+    /// Returns a timeline that writes to `out`, and a handle that reports whether the filter's machine was found.
     pub fn new(out: W, filter: Filter) -> (Self, MachineSearch) {
         let search = MachineSearch::default();
         let aliases = filter.machine.iter().cloned().collect();

@@ -11,7 +11,6 @@ use crate::clock::HostClock;
 use crate::ids::HostId;
 use crate::limits::VIOLATIONS_MAX;
 
-/// The fate of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PacketOutcome {
     /// It arrives at this world time, in microseconds.
@@ -29,22 +28,18 @@ pub enum PacketOutcome {
 /// One record of the trace.
 #[derive(Debug, Clone, Copy)]
 pub enum Record<'a> {
-    /// A packet.
     Packet {
-        /// Its sender.
         from: HostId,
-        /// Its receiver.
         to: HostId,
         /// Whether and when it arrives.
         outcome: PacketOutcome,
-        /// Its ciphertext.
+        /// The ciphertext.
         bytes: &'a [u8],
     },
-    /// Something happened at a host; host 0 is the world.
+    /// An event on a host. Host 0 is the simulator itself.
     Event(HostId, &'a str),
-    /// A line of the script was carried out or judged.
+    /// A script step was executed or checked.
     Script {
-        /// The line.
         line: &'a str,
         /// Whether the action took effect, or the expectation held.
         passed: bool,
@@ -77,18 +72,11 @@ impl Record<'_> {
     }
 }
 
-/// Where records go besides the digest.
+/// Receives every trace record.
 pub trait TraceSink: Send {
-    /// Takes a record of this world time, in microseconds.
-    ///
-    /// # Errors
-    /// When it has no space left.
+    /// Writes a record at world time `at_us`.
     fn write(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()>;
 
-    /// Writes out everything that is buffered.
-    ///
-    /// # Errors
-    /// When it has no space left.
     fn flush(&mut self) -> io::Result<()>;
 }
 
@@ -131,7 +119,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty record, handed to `sink` too.
+    /// Creates an empty trace that also writes to `sink`.
     pub fn new(sink: Option<Box<dyn TraceSink>>) -> Self {
         let state = TraceState {
             hasher: blake3::Hasher::new(),
@@ -177,7 +165,7 @@ impl Trace {
         }
     }
 
-    /// Whether the sink has failed: the run need not go on.
+    /// Whether the sink has failed, so the run can stop.
     pub fn is_broken(&self) -> bool {
         self.state().sink_error.is_some()
     }
@@ -244,7 +232,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Records for one boot of one host.
+    /// Creates the recorder for one boot of one host.
     pub fn new(trace: Trace, host: HostId, clock: HostClock) -> Self {
         Recorder { trace, host, clock }
     }

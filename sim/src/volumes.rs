@@ -1,8 +1,8 @@
-//! Volumes of simulated hosts. A content is two numbers: when it was created, and how often a machine attached it.
+//! Volumes of simulated hosts. A volume's content is two numbers: when it was created, and how often it was attached.
 //!
-//! Like real volumes they belong to the host, and outlive its daemon and power cuts. A copy receives a round
-//! completely or not at all. A rotting disk damages copies, too: truncated ones are noticed when they are opened,
-//! altered ones only by a comparison with the volume's home. A full disk takes no round.
+//! Like real volumes they belong to the host, and survive daemon restarts and power cuts. A copy applies a sync
+//! atomically. Bit rot also damages copies: truncation is noticed on open, corruption only by comparison with the
+//! primary. A full disk rejects syncs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -29,22 +29,20 @@ mod database;
 mod integrity;
 mod sets;
 
-/// Time that a host takes for a round.
 const SYNC_DURATION: Duration = Duration::from_millis(20);
-/// Longest time that a copy waits for the next round.
+/// How long a copy waits for the next sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(900);
-/// Bits of a content that count how often a machine attached it. The bits above tell when it was created.
+/// The low bits of a content value count attachments. The high bits identify its creation.
 const COUNTER_BITS: u32 = 32;
 
-/// Bytes that a round needs on a copy's disk.
+/// Disk space that a sync needs on a copy.
 const SYNC_BYTES: u64 = 4096;
 
-/// Damage that a disk has done to a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Damage {
     Truncated,
     Corrupted,
-    /// Changed blocks that the node has found.
+    /// Corruption that the node has detected.
     Detected,
 }
 
@@ -63,7 +61,7 @@ impl StoredVolume {
     }
 }
 
-/// A volume set aside on a host, under an id of its own.
+/// A quarantined volume, stored under its own id.
 #[derive(Debug, Clone)]
 struct RetainedEntry {
     volume: VolumeId,
@@ -85,12 +83,12 @@ struct AllVolumes {
     created: u64,
     /// Nodes whose disks were lost.
     lost: BTreeSet<NodeId>,
-    /// How often each situation befell a copy.
+    /// Hit count of each coverage situation.
     coverage: BTreeMap<&'static str, u64>,
 }
 
 impl AllVolumes {
-    /// Whether the disk of another node has an undamaged content of this volume.
+    /// Whether another node has undamaged data for this volume.
     fn is_good_elsewhere(&self, volume: VolumeId, node: NodeId) -> bool {
         let others = self.disks.iter().filter(|(other, _)| **other != node && !self.lost.contains(other));
         let mut stored = others.filter_map(|(_, disk)| disk.get(&volume));
@@ -116,7 +114,7 @@ impl VolumeStore {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Describes a volume whose home in the ledger lacks writes of machines. That is allowed after the death of a node.
+    /// Reports a volume whose primary is missing writes. That is allowed after a node has died.
     pub fn check_latest_writes(&self, state: &State) -> Option<String> {
         let all = self.lock();
         state.volumes.values().filter(|volume| !volume.deleted).find_map(|volume| {
@@ -129,12 +127,12 @@ impl VolumeStore {
 }
 
 impl VolumeStore {
-    /// Damages the copies on a rotting disk, every second one in a way that only a comparison reveals. The last good
-    /// content of a volume is spared, since nothing could repair it.
+    /// Damages the copies on a node, alternating between truncation and silent corruption. A volume's last good copy is
+    /// spared, since nothing could repair it.
     pub fn inject_bit_rot(&self, node: NodeId) {
         let mut all = self.lock();
         let local = all.disks.get(&node).into_iter().flatten().filter(|(volume, _)| !all.observer.covers(**volume));
-        // At its home a volume keeps the stamp of an earlier epoch until a machine attaches it.
+        // A primary keeps the stamp of an earlier epoch until a machine attaches the volume.
         let is_copy = |stored: &StoredVolume| stored.stamp.is_some_and(|stamp| stamp.epoch == stored.epoch);
         let copies = local.filter(|(volume, stored)| is_copy(stored) && all.is_good_elsewhere(**volume, node));
         let copies: Vec<VolumeId> = copies.map(|(volume, _)| *volume).collect();
@@ -144,8 +142,7 @@ impl VolumeStore {
         }
     }
 
-    /// Notes that a disk is lost with all that was on it. If no other disk has an undamaged content of a volume, its
-    /// damaged copies count as undamaged.
+    /// Records the loss of a disk. If no other disk has good data for a volume, its damaged copies count as undamaged.
     pub fn lose_disk(&self, node: NodeId) {
         let mut all = self.lock();
         all.lost.insert(node);
@@ -158,7 +155,7 @@ impl VolumeStore {
         }
     }
 
-    /// Describes a damaged copy that counts as complete on a live node: the volume's home should have found it.
+    /// Reports a damaged copy on a live node that still counts as complete. The primary should have detected it.
     pub fn check_copies(&self, state: &State, alive: impl Fn(NodeId) -> bool) -> Option<String> {
         let all = self.lock();
         let volumes = state.volumes.values().filter(|volume| !volume.deleted);
@@ -173,14 +170,14 @@ impl VolumeStore {
         Some(format!("I9: the copy of volume {} on {} is damaged, and counts", volume.name, node.short()))
     }
 
-    /// How often each situation befell a copy.
+    /// Hit count of each coverage situation.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         self.lock().coverage.iter().map(|(situation, count)| ((*situation).to_owned(), *count)).collect()
     }
 }
 
 impl AllVolumes {
-    /// All contents of a volume, except the one attached to its place on this node.
+    /// The volume's content on all other nodes and in all retained volumes.
     fn other_contents(&self, volume: VolumeId, node: NodeId) -> Vec<u64> {
         let stored = self.disks.iter().filter(|(other, _)| **other != node).filter_map(|(_, disk)| disk.get(&volume));
         let retained =
@@ -189,7 +186,7 @@ impl AllVolumes {
     }
 }
 
-/// Access of one daemon to the volumes of its node.
+/// One daemon's handle to its node's volumes.
 pub struct FakeVolumes {
     store: VolumeStore,
     me: NodeId,
@@ -202,7 +199,6 @@ pub struct FakeVolumes {
 }
 
 impl FakeVolumes {
-    /// The volumes of this node.
     pub fn new(store: VolumeStore, me: NodeId, recorder: Recorder, machines: Arc<FakeRuntime>) -> Self {
         let (attached, copies, receivers) = Default::default();
         FakeVolumes { store, me, recorder, machines, attached, copies, receivers }

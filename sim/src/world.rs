@@ -1,9 +1,9 @@
-//! The world: virtual time, hosts stepped in order, faults drawn from the seed, then a calm in which the cluster must
-//! recover.
+//! The simulated world: virtual time, hosts stepped in order, seeded faults, and a final fault-free phase ("calm") in
+//! which the cluster must recover.
 //!
-//! Time advances in quanta of 2 ms. In each, every running host is stepped to the quantum's end, in the order of their
-//! numbers. A packet takes at least one quantum, so the order has no influence. Safety is checked throughout. In the
-//! calm at the end no fault happens, and the software must keep what it promises for such times (its verdict).
+//! Time advances in quanta of 2 ms. In each, every running host is stepped to the quantum's end, in host order. A
+//! packet takes at least one quantum, so the order has no effect. Safety is checked throughout, and liveness after the
+//! fault-free phase.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -33,7 +33,6 @@ const EXIT_RESTART_US: u64 = 1_000_000;
 pub struct Config {
     /// Seed of every random choice in the run.
     pub seed: u64,
-    /// Number of hosts.
     pub hosts: u64,
     /// Length in simulated time.
     pub length: Duration,
@@ -43,7 +42,7 @@ pub struct Config {
     pub calm: Duration,
     /// The faults that may happen.
     pub faults: Faults,
-    /// Drawn actions that are left out.
+    /// Generated actions to leave out.
     pub skip: Skip,
 }
 
@@ -56,21 +55,14 @@ pub enum RunError {
     /// A number is out of bounds.
     #[error("{name} is {value}, allowed are {allowed}")]
     OutOfBounds {
-        /// Name of the number.
         name: &'static str,
-        /// Its value.
         value: String,
         /// The allowed range.
         allowed: String,
     },
     /// The trace is incomplete.
     #[error("the trace of seed {seed} could not be written")]
-    Trace {
-        /// Seed of the run.
-        seed: u64,
-        /// The cause.
-        source: io::Error,
-    },
+    Trace { seed: u64, source: io::Error },
 }
 
 /// A run in progress.
@@ -83,7 +75,7 @@ pub struct World {
     tally: BTreeMap<String, u64>,
     now_us: u64,
     script: VecDeque<ScriptStep>,
-    /// The leader that the last deed of the script named.
+    /// The leader that the script last targeted.
     last_leader: Option<HostId>,
 }
 
@@ -100,9 +92,6 @@ fn check_range<T: PartialOrd + std::fmt::Debug>(name: &'static str, value: T, mi
 
 impl Config {
     /// Checks that such a run is possible.
-    ///
-    /// # Errors
-    /// When a number is out of bounds.
     pub fn check(&self) -> Result<(), RunError> {
         check_range("the number of nodes", self.hosts, 1, HOSTS_MAX)?;
         check_range("the length of the run", self.length, self.warm_up + self.calm, RUN_MAX)
@@ -145,9 +134,6 @@ impl World {
     }
 
     /// Runs to the end.
-    ///
-    /// # Errors
-    /// When the trace could not be written.
     pub fn run(mut self) -> Result<Report, RunError> {
         let trace = self.env.trace.clone();
         ambient::at_abort(move || trace.try_flush());
@@ -160,14 +146,14 @@ impl World {
             self.run_script();
             self.step();
         }
-        // Otherwise an action scripted for the last quantum would fall into the calm.
+        // Otherwise an action scripted for the last quantum would run in the fault-free phase.
         self.run_script();
         self.clear_faults();
         while self.now_us < end_us && !self.env.trace.is_broken() {
             self.run_script();
             self.step();
         }
-        // Otherwise an expectation for the last quantum would never be judged.
+        // Otherwise an expectation for the last quantum would never be checked.
         self.run_script();
         self.finish()
     }
@@ -199,7 +185,7 @@ impl World {
                     self.count("exits");
                 }
                 StepOutcome::Exited(ExitAction::Stopped(down_us)) => {
-                    // In the calm every host is up.
+                    // Every host is up in the fault-free phase.
                     let latest_us = self.env.calm_us.max(to_us + EXIT_RESTART_US);
                     host.end(to_us, BootEnd::Daemon, latest_us.min(to_us + down_us), &self.env);
                     self.count("stopped");
@@ -220,7 +206,7 @@ impl World {
         self.check();
     }
 
-    /// Inflicts the harm that a host's software has asked for.
+    /// Injects a fault that a host's workload has requested.
     fn inject(&mut self, index: usize, now_us: u64, TargetedFault { kind: harm, situation, length_us }: TargetedFault) {
         let (id, until_us) = (self.hosts[index].id(), now_us + length_us);
         let enabled = match harm {
@@ -261,7 +247,7 @@ impl World {
         }
     }
 
-    /// Carries out and judges the lines of the script that are due.
+    /// Runs the script steps that are due.
     fn run_script(&mut self) {
         while let Some(step) = self.script.pop_front_if(|step| step.at_us <= self.now_us) {
             let up = self.up();
@@ -317,7 +303,7 @@ impl World {
         self.observe(|software| software.leader(&up))
     }
 
-    /// Asks the software from outside any host: the observer draws entropy from a stream of its own.
+    /// Queries the software from outside any host, with a separate entropy stream.
     fn observe<T>(&self, query: impl FnOnce(&dyn Software) -> T) -> T {
         let mut observer = Ambient::new(0, random::stream(self.config.seed, "observer", &[self.now_us]));
         within(&mut observer, self.now_us, || query(&*self.env.software))
@@ -438,7 +424,7 @@ impl World {
         }
     }
 
-    /// Ends a host, which comes back with an empty disk.
+    /// Powers off a host, which comes back with an empty disk.
     fn wipe(&mut self, id: HostId, now_us: u64, down_us: u64) {
         let host = &mut self.hosts[id.0 as usize - 1];
         host.end(now_us, BootEnd::PowerCut(Loss::DropAll), now_us + down_us, &self.env);

@@ -1,6 +1,5 @@
-//! JavaScript apps beside workerd, Deno and Bun: the time until a new process answers, requests a second on one core,
-//! and memory of idle ones. Also two features of smartnode alone: reloading an app during development, and a thousand
-//! deployed apps without requests.
+//! JavaScript apps compared with workerd, Deno and Bun: cold start time, requests per second on one core, and idle
+//! memory. Also two smartnode-only features: reloading during development, and a thousand idle deployed apps.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -23,22 +22,21 @@ const STARTS: u16 = 20;
 const ROUNDS: usize = 3;
 const ROUND_DURATION: Duration = Duration::from_secs(3);
 const CLIENTS: usize = 16;
-/// Number of idle apps that share their program's memory.
+/// Number of idle apps that share the binary's memory.
 const APPS: u16 = 8;
 /// Ports of the warm app, and the first ones of the started and of the idle apps. No port is used twice.
 const PORTS: [u16; 3] = [9000, 9100, 9200];
-/// Port of the app that is reloaded.
 const RELOAD_PORT: u16 = 9300;
 const CHANGES: usize = 10;
-/// Pause between two requests to an app that starts.
+/// Delay between requests to a starting app.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
-/// Deployed apps without requests, and how many of them get one in the end: two cores have capacity for 20 instances.
+/// Idle deployed apps, and how many are woken at the end: two cores have capacity for 20 instances.
 const DEPLOYED: usize = 1_000;
 const WOKEN: usize = 10;
 /// Time for which the daemon's CPU time is counted.
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// The answer at a port of the loopback address.
+/// Sends a GET request to a loopback port.
 fn get(port: u16, host: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
@@ -48,7 +46,7 @@ fn get(port: u16, host: &str) -> io::Result<String> {
     Ok(response)
 }
 
-/// Starts an app, and returns the milliseconds until it has answered.
+/// Starts an app and returns the milliseconds until its first response.
 fn start_app(cluster: &Cluster, mut command: Command, port: u16) -> Result<(Process, f64)> {
     cluster.in_network(Some(0), || {
         let started_at = Instant::now();
@@ -84,7 +82,7 @@ fn measure_runtime(cluster: &Cluster, app: &App, runtime: Runtime) -> Result<Sam
     Ok([cold, warm, memory])
 }
 
-/// Milliseconds from a change of an app's source until the change answers.
+/// Milliseconds from a source change until the new code responds.
 fn measure_reload(cluster: &Cluster, app: &App) -> Result<Vec<f64>> {
     let main = app.sources.join("main.js");
     let source = std::fs::read_to_string(&main)?;

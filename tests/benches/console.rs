@@ -1,4 +1,4 @@
-//! The console: its first view, what open pages cost a node, and a long list.
+//! Console benchmarks: first page load, the cost of open pages to a node, and scrolling a long list.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -19,12 +19,12 @@ const RUNNING: usize = 1_000;
 const LISTED: usize = 10_000;
 const PAGES: usize = 1_000;
 const WINDOW: Duration = Duration::from_secs(30);
-/// What an overview that nobody touches asks for in a minute, beside its events.
+/// Requests that an idle overview page sends per minute, besides its event stream.
 const POLLED_PATHS: [&str; 4] = ["/v1/status", "/v1/nodes?limit=1000", "/v1/status", "/v1/history?since=1h"];
-/// Notes when the overview has its answer and its nodes, and is drawn.
+/// Script that records when the overview has rendered its status and nodes.
 const WATCH: &str = "new MutationObserver((_, it) => document.querySelector('.zones .node') && \
     (it.disconnect(), setTimeout(() => { window.shown = performance.now() }))).observe(document, { childList: true, subtree: true })";
-/// Scrolls a window further in each frame, and gives the times between frames.
+/// Script that scrolls one screen per frame and returns the frame times.
 const SCROLL: &str = "(async () => { const took = []; for (let last = await new Promise(requestAnimationFrame); took.length < 300;) { \
     document.querySelector('main').scrollTop += 800; const now = await new Promise(requestAnimationFrame); took.push(now - last); last = now } \
     return took })()";
@@ -84,7 +84,7 @@ fn sleep_until(due: Instant) {
     std::thread::sleep(due.saturating_duration_since(Instant::now()));
 }
 
-/// Percent of a core that the node takes more, while it has the sessions, streams and requests of many pages.
+/// Extra CPU, in percent of a core, that the sessions, streams and requests of many open pages cost the node.
 fn open_pages(token: &str, daemon: u32) -> Result<Vec<f64>> {
     let percent = |work: &dyn Fn() -> Result<()>| -> Result<f64> {
         let (before, start) = (usage(daemon)?.1, Instant::now());
@@ -118,7 +118,7 @@ fn open_pages(token: &str, daemon: u32) -> Result<Vec<f64>> {
     Ok(vec![percent(&poll_pages)? - baseline])
 }
 
-/// Measures them on three nodes.
+/// Measures the console on three nodes.
 pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, max)| setrlimit(Resource::RLIMIT_NOFILE, max, max))?;
     let cluster = Cluster::new(3, "bpage");

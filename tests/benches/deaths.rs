@@ -1,4 +1,4 @@
-//! SIGKILL for all processes of a node: the time until the other nodes know of it, and until its machine answers
+//! Kills all processes of a node, and measures the time until the other nodes detect it and until its machine serves
 //! elsewhere.
 
 use std::net::SocketAddr;
@@ -23,10 +23,9 @@ const FAILOVERS: usize = 12;
 /// Number of times that the database's host is killed, and the database's port.
 const DATABASE_KILLS: usize = 5;
 const PORT: u16 = 5432;
-/// Time-out of a query to a database that does not answer.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The time until all nine other nodes report it as dead.
+/// Time until all nine other nodes report the node as dead.
 pub fn detection(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::Median, 2500.0), Goal::at_most_peer(Statistic::Median)];
     let title = "SIGKILL of all of a node to confirmed dead on the nine others";
@@ -69,7 +68,7 @@ fn serf_deaths(log: &ProgressLog) -> Result<Vec<f64>> {
     Ok(samples)
 }
 
-/// The time until its machine, which is not exclusive, answers a client outside from another node.
+/// Time until a dead node's non-exclusive machine serves an external client from another node.
 pub fn failover(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::P95, 5000.0)];
     let title = "the same kill to the node's machine (not exclusive) serving elsewhere";
@@ -115,7 +114,7 @@ pub fn database(log: &ProgressLog) -> Result<Vec<Row>> {
     for _ in 0..DATABASE_KILLS {
         let primary = owner(&cluster.inspect(0, "db").context("it is there")?).context("it has a node")?;
         let observer = cluster.other_than(&[primary]);
-        // Waits for two more copies: the first one may have begun before the rows were there.
+        // Wait for two more syncs: the first may have started before the rows were written.
         for _ in 0..2 {
             last = until_copied(&cluster, observer, "data", last).0;
         }

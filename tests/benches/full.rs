@@ -1,4 +1,4 @@
-//! A cluster whose guarantees are all given away, through a day of bursts: how much of it is used, and what a database notices.
+//! A fully reserved cluster under a simulated day of bursty load: its utilization, and the effect on a database.
 
 use anyhow::{Context, Result};
 use smartnode_tests::report::{Goal, Row, Statistic};
@@ -9,22 +9,21 @@ use crate::neighbour::{PORT, measure_p99, small_nodes};
 
 /// Minutes of the database alone, and in the full cluster.
 const ROUNDS: [usize; 2] = [2, 4];
-/// Machines beside the database on each node.
+/// Machines per node, besides the database.
 const MACHINES_PER_NODE: u64 = 3;
-/// A machine's day takes two minutes, and begins at its own hour. It asks for nothing at night and for four times its guarantee at
-/// noon, and fills 90 % of its memory. The arguments are its guarantees, and its hour.
+/// Simulates a day in two minutes: idle at night, four times the CPU guarantee at noon, and 90 % of the memory filled.
+/// The arguments are the machine's guarantees and its starting hour.
 const DAY_SCRIPT: &str = r#"($cores, $bytes, $hour) = @ARGV; push(@held, "x" x 1e6) while @held < 0.9 * $bytes / 1e6;
     while (1) { $busy = 4 * $cores * (0.5 + 0.5 * sin(6.283 * (time / 120 + $hour / 24))) ** 3; $until = (times)[0] + 0.02;
     $n++ while (times)[0] + 0 * grep(1, 1 .. 999) < $until; $rest = 0.02 / ($busy + 0.005) - 0.02; select(undef, undef, undef, $rest) if $rest > 0 }"#;
 
-/// Ticks in which this host has worked, and all of them.
+/// Busy and total CPU ticks of this host.
 fn ticks() -> Result<(f64, f64)> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let all: Vec<f64> = text.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<_, _>>()?;
     Ok((all.iter().sum::<f64>() - all[3] - all[4], all.iter().sum()))
 }
 
-/// The whole story.
 pub fn day(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_least(Statistic::Median, 80.0)];
     let mut cpu = Row::new("full-cpu", "share of the cores that a full cluster uses", "%", &aims);
@@ -35,13 +34,13 @@ pub fn day(log: &ProgressLog) -> Result<Vec<Row>> {
     cluster.pack_postgres(0);
     cluster.create_postgres(0, "db", PORT, &words("--node n1 --cpu 0.5 --memory 256MiB --volume data:/data"));
     cluster.fill_postgres(0, PORT, 5);
-    // The best minute counts: the first one may still wait for what the filling has written.
+    // Use the best minute: the first may still be slowed by writeback from loading the data.
     let alone = (0..ROUNDS[0]).try_fold(f64::MAX, |best, _| measure_p99(cluster).map(|p99| p99.min(best)))?;
     let node = cluster.get(0, "/v1/nodes/n1").context("a node")?;
     let [millis, bytes] =
         ["cpu_millis", "memory_bytes"].map(|name| node["capacity"][name].as_u64().unwrap_or_default());
     cluster.run_ok("image from-host perl /usr/bin/perl");
-    // The nodes share this host's cores, which are given away once.
+    // The nodes share this host's cores, so reserve them only once.
     let cores = format!("{:.3}", (millis - 500) as f64 / 1e3 / (3 * MACHINES_PER_NODE) as f64);
     for number in 0..3 * MACHINES_PER_NODE {
         let share = ((bytes - if number % 3 == 0 { 256 << 20 } else { 0 }) / MACHINES_PER_NODE).to_string();

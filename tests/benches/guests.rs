@@ -1,4 +1,4 @@
-//! Live moves of a virtual machine, as a client in its network meets them.
+//! Live migration of a VM, as seen by a client on its network.
 
 use anyhow::{Context, Result, ensure};
 use smartnode_tests::Cluster;
@@ -10,7 +10,7 @@ use crate::ProgressLog;
 
 const MOVES: usize = 20;
 
-/// The outage by the nodes' own measure, and the longest wait of a client.
+/// Measures the outage that the nodes report, and a client's longest wait.
 pub fn moves(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "outage of a virtual machine's live move, from its pause to its destination's confirmation";
     let mut reported = Row::new("move-live", title, "ms", &[Goal::at_most(Statistic::P95, 130.0)]);

@@ -36,7 +36,6 @@ pub fn usage(pid: u32) -> Result<(f64, f64)> {
     Ok((kib / 1024.0, ticks / per_second))
 }
 
-/// Waits for this time.
 pub fn pause(reason: &str, duration: Duration) {
     poll::stays(reason, duration, || true);
 }
@@ -74,7 +73,7 @@ pub fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
     Ok(vec![memory, cpu])
 }
 
-/// Processes that use a whole core each. They end when this is dropped.
+/// Processes that each use a whole core. Killed on drop.
 struct Burners(Vec<Child>);
 
 impl Burners {

@@ -1,5 +1,5 @@
-//! HTTP through a front door, beside nginx and haproxy. Each forwards to a server on its own host, and gets requests
-//! from the same clients.
+//! HTTP through the ingress, compared with nginx and haproxy. Each forwards to a server on its own host and gets
+//! requests from the same clients.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ fn request(_: usize, _: usize) -> Request {
     ("GET", "/".into(), String::new())
 }
 
-/// A port of the host, once it answers.
+/// Waits until the host's port responds.
 fn endpoint(cluster: &Cluster, port: u16) -> Result<Endpoint> {
     let host = cluster.lab.host(0);
     let endpoint = Endpoint::new(host, SocketAddr::new(host.address, port), "")?;
@@ -30,7 +30,7 @@ fn endpoint(cluster: &Cluster, port: u16) -> Result<Endpoint> {
     Ok(endpoint)
 }
 
-/// Requests a second, and the slowest answers.
+/// Measures throughput and tail latency.
 pub fn requests(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "HTTP requests through a front door to a machine of its node, 16 clients";
     let mut rate = Row::new("door", title, "1/s", &[]);

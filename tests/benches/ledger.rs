@@ -1,8 +1,8 @@
-//! The ledger under load, beside etcd: acknowledged writes, the death of the leader, and local reads.
+//! The ledger under load, compared with etcd: acknowledged writes, leader failure, and local reads.
 //!
 //! Both have three members in namespaces, with data directories on the same disk. Both sync before they acknowledge,
-//! and the same clients send requests over HTTP inside the hosts' namespaces. Rounds of both alternate, so that other
-//! load on the host affects both.
+//! and the same clients send HTTP requests inside the hosts' namespaces. Their rounds alternate, so that other load on
+//! the host affects both.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -84,7 +84,7 @@ pub fn cluster_with_machines(machines: usize, tag: &str) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// (syncs of all nodes' ledgers, entries applied)
+/// Returns the total ledger syncs of all nodes, and the number of applied entries.
 fn ledger_counters(endpoints: &[Endpoint]) -> Result<(f64, f64)> {
     let (mut syncs, mut applied) = (0.0, 0.0);
     for endpoint in endpoints {

@@ -1,5 +1,5 @@
-//! Clients in a closed loop over keep-alive HTTP/1.1: each sends a request, waits for the answer, and sends the next
-//! one. The same code serves smartnode and its peers, inside the namespace of the host under test.
+//! Closed-loop load generator over keep-alive HTTP/1.1: each client sends its next request after the previous response.
+//! The same code drives smartnode and its peers, inside the namespace of the host under test.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -13,11 +13,9 @@ use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::timeout;
 
-/// Largest answer that a client accepts.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// Time-out for an answer, after which it counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Pause between two requests when answers may be lost.
+/// Delay between requests when responses may be lost.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The port to which clients connect, and the headers that they send.
@@ -38,7 +36,7 @@ impl Endpoint {
         Ok(Endpoint { namespace, address, headers: headers.to_owned() })
     }
 
-    /// Opens so many connections. A thread can be in one network only, so a temporary one opens them.
+    /// Opens `count` connections. A thread can be in only one network namespace, so a temporary thread opens them.
     fn connect(&self, count: usize) -> Result<Vec<std::net::TcpStream>> {
         let network = File::open(format!("/run/netns/{}", self.namespace))?;
         let address = self.address;
@@ -56,7 +54,6 @@ impl Endpoint {
     }
 }
 
-/// One connection.
 struct Client {
     stream: TcpStream,
     headers: String,
@@ -75,7 +72,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request, and returns the body of a successful answer.
+    /// Sends a request and returns the body of a successful response.
     async fn send(&mut self, (method, path, body): &Request) -> Result<String> {
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: localhost\r\n{}Content-Type: application/json\r\n\
@@ -106,17 +103,16 @@ impl Client {
     }
 }
 
-/// The result of a load.
 #[derive(Debug, Default)]
 pub struct LoadResult {
-    /// Answers a second.
+    /// Responses per second.
     pub per_second: f64,
-    /// Milliseconds from request to answer, sorted.
+    /// Sorted latencies in milliseconds.
     pub ms: Vec<f64>,
 }
 
 impl LoadResult {
-    /// The time within which so many percent of the answers arrived.
+    /// The latency at this percentile, in milliseconds.
     pub fn percentile(&self, percent: usize) -> f64 {
         let rank = (percent * self.ms.len()).div_ceil(100).max(1);
         self.ms.get(rank - 1).copied().unwrap_or_default()
@@ -128,7 +124,7 @@ fn on_one_thread<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     LocalSet::new().block_on(&runtime, work)
 }
 
-/// Sends one request to a port.
+/// Sends one request on a new connection.
 pub fn send(endpoint: &Endpoint, request: &Request) -> Result<String> {
     on_one_thread(async {
         let stream = endpoint.connect(1)?.pop().context("a connection")?;
@@ -136,8 +132,8 @@ pub fn send(endpoint: &Endpoint, request: &Request) -> Result<String> {
     })
 }
 
-/// Runs `clients` for so long, spread over the ports. `question(client, number)` returns the next request of a client.
-/// Any failed request ends the measurement, since a rate with failures in it would not be comparable.
+/// Runs `clients` for `duration`, spread over the endpoints. `request(client, number)` returns a client's next request.
+/// Any failure aborts the measurement, since a rate that includes failures would not be comparable.
 pub fn closed_loop(
     endpoints: &[Endpoint],
     clients: usize,
@@ -178,9 +174,8 @@ pub fn closed_loop(
     })
 }
 
-/// Sends a request every 50 ms, each on a connection of its own and without cancelling the earlier ones, until one
-/// succeeds. Returns the milliseconds since `begun`. A request that is lost with a leader may wait for seconds, which
-/// should not count.
+/// Sends a request every 50 ms, each on its own connection and without cancelling earlier ones, until one succeeds.
+/// Returns the milliseconds since `start`. A request lost with a leader may hang for seconds, which should not count.
 pub fn poll_until_ok(endpoint: &Endpoint, request: &Request, start: Instant) -> Result<f64> {
     on_one_thread(async {
         let mut pending = JoinSet::new();

@@ -31,7 +31,7 @@ pub fn create(log: &ProgressLog) -> Result<Vec<Row>> {
         let args = ["machine", "create", &name, "--image", IMAGE, "--network", "none", "--", "/bin/sh", "-c", IDLE];
         let start = Instant::now();
         cluster.cli(0, &args).ok();
-        // `--wait` would wait longer, until the program has shown that it stays up.
+        // `--wait` would take longer, because it checks that the process stays up.
         let machine = cluster.get(0, &format!("/v1/tenants/default/machines/{name}?wait=running"));
         row.ours.push(ms_since(start));
         let machine = machine.context("the node does not answer")?;

@@ -39,11 +39,10 @@ use anyhow::{Context, Result, bail};
 use smartnode_tests::poll;
 use smartnode_tests::report::{self, Results, Row, Summary};
 
-/// Prints the progress.
+/// Prints progress lines with the elapsed time.
 pub struct ProgressLog(Instant);
 
 impl ProgressLog {
-    /// Prints one line.
     pub fn info(&self, message: &str) {
         eprintln!("{:7.1}s  {message}", self.0.elapsed().as_secs_f64());
     }
@@ -166,7 +165,7 @@ fn samples_directory() -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// The host in one line.
+/// Describes the host in one line.
 fn host() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);

@@ -1,4 +1,4 @@
-//! Cold moves, from the last answer at the source to the first one at the destination, and many moves at once.
+//! Cold moves: the time from the last response at the source to the first at the destination, and many moves at once.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -36,7 +36,7 @@ pub fn counter(cluster: &Cluster) -> u16 {
     PORT
 }
 
-/// The machine's owner, once the machine answers a client outside.
+/// Waits until the machine serves an external client, and returns its owner.
 pub fn serving_node(cluster: &Cluster, client: &ExternalClient, observer: usize) -> Result<usize> {
     let now = Instant::now();
     until("the machine serves", || client.first(now));
@@ -90,7 +90,7 @@ fn measure_ours(log: &ProgressLog, row: &mut Row, total: &mut Row, moves: usize,
     Ok(())
 }
 
-/// Moves the counter to the next node. Returns the milliseconds without an answer, and those that the command took.
+/// Moves the counter to the next node. Returns the outage and the command's duration, in milliseconds.
 pub fn move_once(cluster: &Cluster, client: &ExternalClient) -> Result<(f64, f64)> {
     let from = serving_node(cluster, client, 0)?;
     let (to, start) = (format!("n{}", (from + 1) % 3 + 1), Instant::now());
@@ -135,7 +135,7 @@ pub fn drain(log: &ProgressLog) -> Result<Vec<Row>> {
     Ok(vec![row])
 }
 
-/// Moves of an LXD container with so much data on its disk.
+/// Measures moves of an LXD container with `layer_mib` of data on its disk.
 pub fn lxd_moves(log: &ProgressLog, layer_mib: usize) -> Result<Vec<f64>> {
     let mut lxd = Lxd::start(2, &format!("lm{layer_mib}"))?;
     lxd.join(1)?;

@@ -1,4 +1,5 @@
-//! A database beside a tenant that takes, within its rights and with ordinary programs, all that it can get.
+//! Noisy neighbour: a database next to a tenant that uses all the resources it can, within its permissions and with
+//! ordinary tools.
 
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
@@ -45,7 +46,7 @@ pub fn measure_p99(cluster: &Cluster) -> Result<f64> {
     let mut client = cluster.pgbench(0, PORT);
     client.args(words("--client 4 --rate 100 --time 60 --log")).current_dir(logs.path());
     let client = client.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    // It stands for a program on another computer, which does not wait for this one's cores.
+    // The client stands in for a process on another computer, which would not compete for these cores.
     cluster.run_on(0, "renice", &["-n", "-20", "-p", &client.id().to_string()]).ok();
     let output = client.wait_with_output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -55,7 +56,7 @@ pub fn measure_p99(cluster: &Cluster) -> Result<f64> {
     Ok(*latencies.get(latencies.len() * 99 / 100).context("transactions")? as f64 / 1_000.0)
 }
 
-/// Asks for more and more, and for what is the other tenant's, until `is_over`.
+/// Keeps requesting more resources, including the other tenant's, until `is_over`.
 fn hog_resources(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -> Result<()> {
     let head = format!("GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\r\n", greedy.token);
     let _streams: Vec<_> = (0..200).map(|_| http::open(&cluster.lab.host(0).admin_socket(), &head)).collect();
@@ -82,13 +83,13 @@ fn hog_resources(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -
     Ok(())
 }
 
-/// The cores that this thread may use. It gets them all back at the end.
+/// This thread's original CPU affinity, restored on drop.
 pub struct Cores(CpuSet);
 
 impl Cores {
     const THIS_THREAD: Pid = Pid::from_raw(0);
 
-    /// Keeps this thread and what it starts from now on to the first half of them, or the second.
+    /// Pins this thread and its future children to the first or second half of the cores.
     fn pin_to_half(&self, half: usize) -> Result<()> {
         let all: Vec<usize> = (0..CpuSet::count()).filter(|core| self.0.is_set(*core) == Ok(true)).collect();
         let mut chosen = CpuSet::new();
@@ -104,7 +105,7 @@ impl Drop for Cores {
     }
 }
 
-/// Three nodes, of which the first is a front door. With `cores`, it has half of them to itself, as a host has its own.
+/// Three nodes, the first with ingress. With `cores`, the first gets half of them exclusively, like a separate host.
 pub fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
     let mut cluster = Cluster::hosts(3, "bgreed");
     let all_kib: u64 =
@@ -123,7 +124,6 @@ pub fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// The whole story.
 pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     let title =
         "p99 of a database's transactions beside a tenant that takes all it can get, in that of the database alone";

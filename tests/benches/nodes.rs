@@ -11,7 +11,6 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time-out of every measured condition.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Milliseconds since this time.
 pub fn ms_since(start: Instant) -> f64 {
     start.elapsed().as_secs_f64() * 1e3
 }
@@ -21,21 +20,21 @@ pub fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
     poll::until_every(POLL_INTERVAL, WAIT_TIMEOUT, condition, || what.to_owned()).0
 }
 
-/// All nodes, according to one of them; `None` when it does not answer.
+/// All nodes as listed by node `at`, or `None` if it does not respond.
 pub fn list(cluster: &Cluster, at: usize) -> Option<Vec<Value>> {
     let text = http::get(&cluster.lab.host(at).admin_socket(), "/v1/nodes")?;
     let list: Value = serde_json::from_str(&text).ok()?;
     list["items"].as_array().cloned()
 }
 
-/// Whether `asked` reports this liveness of node `of`.
+/// Whether `observer` reports this liveness for `target`.
 pub fn reports(cluster: &Cluster, observer: usize, target: usize, liveness: &str) -> bool {
     let name = format!("n{}", target + 1);
     let matches = |node: &Value| node["name"] == *name && node["liveness"] == liveness;
     list(cluster, observer).is_some_and(|nodes| nodes.iter().any(matches))
 }
 
-/// Waits until every host in `asked` reports this liveness.
+/// Waits until all `observers` report this liveness for `target`.
 pub fn until_all_report(cluster: &Cluster, observers: &[usize], target: usize, liveness: &str) {
     for at in observers {
         until(&format!("n{} says that n{} is {liveness}", at + 1, target + 1), || {
@@ -44,7 +43,7 @@ pub fn until_all_report(cluster: &Cluster, observers: &[usize], target: usize, l
     }
 }
 
-/// Whether a node accepts machines: `asked` reports it as alive and with capacity, and the node itself is ready.
+/// Whether `target` accepts machines: `observer` reports it alive with free capacity, and it is ready.
 pub fn is_schedulable(cluster: &Cluster, observer: usize, target: usize) -> bool {
     let name = format!("n{}", target + 1);
     let matches = |node: &Value| {

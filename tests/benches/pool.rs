@@ -1,5 +1,5 @@
-//! The resources that machines of one host get: their shares when all need everything, unused capacity at once, and the
-//! small cost of an idle machine.
+//! Resource sharing on one host: CPU shares under contention, how fast idle capacity is lent, and the cost of an idle
+//! machine.
 
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt;
@@ -23,10 +23,9 @@ const ROUNDS: usize = 5;
 const ROUND_DURATION: Duration = Duration::from_secs(4);
 /// Number of times that a neighbour becomes idle.
 const BURSTS: usize = 10;
-/// Time over which CPU usage is measured to see whether a machine has all cores: many ticks of the kernel, which counts
-/// in ticks.
+/// Window for deciding whether a machine has all cores. It spans many kernel ticks, the unit of CPU accounting.
 const WINDOW: Duration = Duration::from_millis(40);
-/// Part of all cores that counts as all, since the host needs some itself.
+/// Fraction of the cores that counts as all, since the host needs some itself.
 const FULL_FRACTION: f64 = 0.9;
 const IDLE_MACHINES: usize = 200;
 
@@ -136,7 +135,7 @@ pub fn pss_mib(pid: i32) -> Result<f64> {
     Ok(kib.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
 }
 
-/// Processes that run a program, whatever name they show.
+/// Processes that run this binary, whatever name they show.
 fn pids_of(binary: &Path) -> Result<Vec<i32>> {
     let file = std::fs::metadata(binary)?;
     let matches = |pid: &i32| {

@@ -1,4 +1,4 @@
-//! Nodes behind NAT, and a VPN client beside wireguard-go.
+//! Nodes behind NAT, and a VPN client compared with wireguard-go.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::idle::pause;
 
 const ROUNDS: usize = 5;
 const IPERF_ARGS: &str = "--time 3 --json --client";
-/// Time in which tries of direct connections become rare, and for which an idle node is watched.
+/// Time until direct connection attempts have backed off.
 const SETTLE_TIME: Duration = Duration::from_secs(80);
 const WINDOW: Duration = Duration::from_secs(60);
 
@@ -23,7 +23,7 @@ fn gbits(reply: CommandOutput) -> Result<f64> {
     Ok(reply.ok().json()["end"]["sum_received"]["bits_per_second"].as_f64().context("iperf3 tells no rate")? / 1e9)
 }
 
-/// A rented server, and two workers behind routers of this kind.
+/// A public server and two workers behind this kind of NAT.
 fn nat_cluster(tag: &str, nat: Nat) -> (Cluster, [Routers; 2]) {
     let mut cluster = Cluster::hosts(3, tag);
     let routers = [1, 2].map(|at| cluster.put_behind_nat(at, &[nat], Duration::ZERO));
@@ -31,7 +31,7 @@ fn nat_cluster(tag: &str, nat: Nat) -> (Cluster, [Routers; 2]) {
     (cluster, routers)
 }
 
-/// Streams between machines of the two workers, once the path between them is this `way`.
+/// Measures streams between the workers' machines once their path is of the kind `path`.
 fn streams(cluster: &Cluster, path: &str) -> Result<Vec<f64>> {
     cluster.pack_tools("default");
     cluster.serve("one", "machine create --node n2");
@@ -107,7 +107,6 @@ fn stock_wireguard(cluster: &Cluster) -> Result<Vec<f64>> {
     measured
 }
 
-/// All rows.
 pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     let mut row = Row::new("vpn", "a download of a wireguard-go client from a machine on its gateway", "Gbit/s", &[]);
     let mut cluster = Cluster::hosts(2, "bvpn");

@@ -15,10 +15,9 @@ const SEEDS: u64 = 10;
 const ROUNDS: u64 = 3;
 /// The first seed. No test runs these seeds.
 const FIRST_SEED: u64 = 900_000;
-/// Number of sixty-second runs in the aim, and number of runs that are measured instead.
+/// The target is stated for this many 60 s runs. Fewer are measured, and the result is scaled.
 const TARGET_RUNS: f64 = 1_000.0;
 const MEASURED_RUNS: u64 = 100;
-/// Number of nodes in the membership run.
 const MEMBERSHIP_NODES: &str = "1000";
 
 /// The simulator, as built by `make swarm`.

@@ -1,5 +1,5 @@
-//! The ledger on hosts with a tenth of the speed: each daemon runs in one of ten slots, and never at the same time as
-//! another. So every message waits for the next turn of its receiver.
+//! The ledger on hosts at a tenth of the speed: each daemon runs in one of ten time slots, never together with another.
+//! Every message therefore waits for its receiver's next slot.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,11 +19,10 @@ use crate::load;
 const CLIENTS: usize = 16;
 const ROUNDS: usize = 3;
 const ROUND_DURATION: Duration = Duration::from_secs(20);
-/// A turn has ten slots.
 const SLOT: Duration = Duration::from_millis(10);
 const SLOTS: usize = 10;
 
-/// Processes that run in turns. When this is dropped, all run again.
+/// Time-slices processes with SIGSTOP and SIGCONT. All resume on drop.
 struct TimeSlicer {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -46,7 +45,7 @@ impl Drop for TimeSlicer {
     }
 }
 
-/// Runs each process only in its own slot of every turn.
+/// Runs each process only in its own slot of every cycle.
 fn poll_slots(pids: &[u32], stop: &AtomicBool) {
     let send = |pid: &u32, signal: Signal| {
         let _ = kill(Pid::from_raw(*pid as i32), signal);

@@ -1,4 +1,4 @@
-//! Tenants: what their tokens cost, and deployments among many.
+//! Tenant benchmarks: the cost of token checks, and deployments among many projects.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ fn ms_since(start: Instant) -> f64 {
     start.elapsed().as_secs_f64() * 1_000.0
 }
 
-/// The check of a token, and a client among silent connections.
+/// Measures token validation, and a client's latency while many idle connections are open.
 pub fn tokens(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "what a request takes longer with one of 1,000 API tokens than as root at the same socket";
     let mut check = Row::new("token", title, "us", &[Goal::at_most(Statistic::Median, 20.0)]);

@@ -112,7 +112,7 @@ pub fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
     pause("the kernel has written everything", Duration::from_secs(10));
     let without = percent()?;
     cluster.cli(0, &["volume", "copies", "files", "1", "--every", "5s"]).ok();
-    // The first round sends everything, and the second one the writes since then.
+    // The first sync sends everything, and the second the writes since then.
     let mut last = until_copied(&cluster, 0, "files", 0).0;
     last = until_copied(&cluster, 0, "files", last).0;
     let with = percent()?;

@@ -1,4 +1,4 @@
-//! Headless Chromium on a host of a cluster, driven as a person would, over its DevTools protocol on two pipes.
+//! Headless Chromium on a cluster host, driven through the DevTools protocol over two pipes.
 #![expect(clippy::disallowed_methods, reason = "writes pictures, and a setting of its host")]
 
 use std::cell::{Cell, RefCell};
@@ -13,9 +13,10 @@ use serde_json::{Value, json};
 
 use crate::{Cluster, poll};
 
-/// If this variable is set, [`Browser::picture`] writes into `docs/console/`.
+/// If this variable is set, [`Browser::screenshot`] writes to `docs/console/`.
 const SCREENSHOTS_VAR: &str = "SMARTNODE_WRITE_SCREENS";
-/// Hosts of a cluster need root, for which Chromium has no sandbox. It resolves only `wiki.test`, to loopback, and asks nobody by itself.
+/// Cluster hosts need root, for which Chromium has no sandbox. It resolves only `wiki.test`, to loopback, and makes no
+/// background requests.
 const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --no-proxy-server \
     --disable-background-networking --disable-component-update --disable-sync --disable-crash-reporter \
     --disable-dev-shm-usage --remote-debugging-pipe \
@@ -26,7 +27,7 @@ pub struct Browser {
     process: RefCell<(Child, BufReader<ChildStdout>)>,
     next_id: Cell<u64>,
     session: Option<Value>,
-    /// Exceptions, breaches of the page's policy, dialogs, files that did not load, and requests to other hosts.
+    /// Exceptions, CSP violations, dialogs, failed loads, and requests to other hosts.
     errors: RefCell<Vec<String>>,
 }
 
@@ -49,12 +50,9 @@ fn page_error(event: &Value) -> Option<String> {
 }
 
 impl Browser {
-    /// Starts one on a host.
-    ///
-    /// # Panics
-    /// When there is no Chromium.
+    /// Starts a browser on a host. Panics if Chromium is not installed.
     pub fn start(cluster: &Cluster, at: usize) -> Self {
-        // Chromium gives up all requests when its host gets an address, as a new host does for IPv6 after some seconds.
+        // Chromium aborts all requests when its host gets an address, as a new host does for IPv6 after a few seconds.
         cluster.in_network(Some(at), || drop(std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1")));
         let (mut shell, home) = (cluster.command_on(at, "/bin/sh"), cluster.path(&format!("browser-{at}")));
         let script =
@@ -91,10 +89,7 @@ impl Browser {
         self.call("Page.bringToFront", json!({}));
     }
 
-    /// The result of a method of the protocol; null if it has failed, as while a page is being left.
-    ///
-    /// # Panics
-    /// When the browser has ended.
+    /// Calls a DevTools method. Returns null on failure, such as during navigation. Panics if the browser has exited.
     pub fn call(&self, method: &str, params: Value) -> Value {
         const NO_RESPONSE: &str = "Chromium does not answer: scripts/setup browser installs it";
         let (id, (child, responses)) = (self.next_id.replace(self.next_id.get() + 1), &mut *self.process.borrow_mut());
@@ -114,38 +109,33 @@ impl Browser {
         }
     }
 
-    /// The value of a script in the page; null if it throws.
+    /// Evaluates a script in the page. Returns null if it throws.
     pub fn eval(&self, script: &str) -> Value {
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
-    /// The text of the page.
     pub fn text(&self) -> String {
         self.eval("document.body.innerText").as_str().unwrap_or_default().to_owned()
     }
 
-    /// Runs a script until its value is true.
-    ///
-    /// # Panics
-    /// With the page's text, when it never is; and when the page has a fault.
+    /// Polls a script until it returns true. Panics with the page's text on timeout, and on any page error.
     pub fn until(&self, script: &str) {
         let holds = || (self.eval(script) == true || !self.errors.borrow().is_empty()).then_some(());
         poll::until_every(Duration::from_millis(50), deadline(), holds, || format!("{script}, in:\n{}", self.text()));
         assert!(self.errors.borrow().is_empty(), "{:#?}", self.errors.borrow());
     }
 
-    /// Waits until the page says this.
+    /// Waits until the page contains `text`.
     pub fn wait_text(&self, text: &str) {
         self.until(&format!("document.body.innerText.includes({})", json!(text)));
     }
 
-    /// Waits until it does not.
+    /// Waits until the page no longer contains `text`.
     pub fn wait_no_text(&self, text: &str) {
         self.until(&format!("!document.body.innerText.includes({})", json!(text)));
     }
 
-    /// Loads an address.
     pub fn open(&self, url: &str) {
         self.call("Page.navigate", json!({ "url": url.trim() }));
     }
@@ -159,7 +149,7 @@ impl Browser {
         self.eval(&format!("new Promise((done) => {script}).then(() => new Promise(requestAnimationFrame))"));
     }
 
-    /// Presses the button or the link whose text begins so, as soon as that is possible.
+    /// Clicks the button or link whose text starts with `label`, as soon as it is enabled.
     pub fn click(&self, label: &str) {
         let all = "[...document.querySelectorAll(':is(button, a):not([aria-disabled])')].reverse()";
         self.until(&format!("!{all}.find((it) => it.innerText.startsWith({})).click()", json!(label)));
@@ -175,7 +165,7 @@ impl Browser {
         self.type_text(text);
     }
 
-    /// Types where the keyboard is.
+    /// Types into the focused element.
     pub fn type_text(&self, text: &str) {
         self.call("Input.insertText", json!({ "text": text }));
     }
@@ -196,16 +186,12 @@ impl Browser {
         }
     }
 
-    /// Sets the size of its window.
     pub fn resize(&self, width: u32, height: u32) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", size);
     }
 
-    /// Writes a picture of the page for docs/console.md, if that is asked for.
-    ///
-    /// # Panics
-    /// When it cannot be written.
+    /// Writes a screenshot for docs/console.md, if enabled.
     pub fn screenshot(&self, name: &str) {
         if std::env::var_os(SCREENSHOTS_VAR).is_some() {
             let capture = self.call("Page.captureScreenshot", json!({ "format": "webp", "quality": 80 }));
@@ -218,7 +204,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It ends with its pipe.
+        // Chromium exits when its pipe closes.
         let (child, responses) = self.process.get_mut();
         drop(child.stdin.take());
         let _ = std::io::copy(responses, &mut std::io::sink());
@@ -227,7 +213,7 @@ impl Drop for Browser {
 }
 
 impl Cluster {
-    /// A browser on a host, which `smartnode ui` has logged in there.
+    /// Starts a browser on a host, logged in through `smartnode ui`.
     pub fn console(&self, at: usize) -> Browser {
         let browser = Browser::start(self, at);
         browser.open(&self.cli(at, &["ui", "--print"]).ok().stdout);

@@ -1,8 +1,8 @@
-//! A small S3-compatible server with one versioned bucket. It returns pages as the specification allows: each page
-//! covers so many names, including those of deleted objects, so that pages may be short or empty. It checks signatures,
-//! and can be as strict, outdated or faulty as real servers are.
+//! A small S3-compatible server with one versioned bucket. Each list page covers a fixed number of names, including
+//! deleted ones, so pages may be short or empty, as the specification allows. It checks signatures, and can imitate
+//! strict, outdated or faulty servers.
 //!
-//! The tests of `node/storage` include this file, too.
+//! The tests of `node/storage` also include this file.
 #![expect(
     clippy::disallowed_methods,
     reason = "serves from threads of its own, beside tests with and without a runtime"
@@ -16,9 +16,7 @@ use std::thread;
 
 use ring::{digest, hmac};
 
-/// Name of the bucket.
 pub const BUCKET: &str = "bucket";
-/// Its region.
 pub const REGION: &str = "eu-1";
 /// Id and secret of the only access key.
 pub const ACCESS: (&str, &str) = ("me", "hidden");
@@ -28,9 +26,9 @@ pub const ACCESS: (&str, &str) = ("me", "hidden");
 pub struct ServerOptions {
     /// Number of names that a page of a list covers.
     pub page_size: usize,
-    /// One in so many requests is refused because of too much load; 0 for none.
+    /// Every nth request fails with `SlowDown`; 0 disables this.
     pub fails_every: usize,
-    /// The server only supports the first version of lists, which continues by name.
+    /// The server supports only ListObjects v1, which paginates by marker.
     pub list_v1_only: bool,
     /// The bucket has Object Lock and a default retention: every new object needs a checksum.
     pub is_locked: bool,
@@ -68,7 +66,7 @@ pub struct Bucket {
     requests: usize,
 }
 
-/// A server, which runs until the program ends.
+/// Runs until the process exits.
 #[derive(Debug)]
 pub struct Server {
     /// `http://HOST:PORT`.
@@ -134,7 +132,7 @@ impl Request {
         self.headers.get(name).map_or("", String::as_str)
     }
 
-    /// Whether the access key has signed the whole request, by version 4 of signatures.
+    /// Verifies that the whole request is signed with AWS Signature Version 4.
     fn is_signed(&self) -> bool {
         let part = |name: &str| {
             let (_, rest) = self.header("authorization").split_once(&format!("{name}="))?;
@@ -172,7 +170,7 @@ impl Bucket {
         self.objects.iter().filter(|(_, content)| content.is_some()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The refusal of a new object, if the server does not accept it.
+    /// The error response for an upload that the server rejects.
     fn check_upload(&self, request: &Request) -> Option<Response> {
         let sums = ["x-amz-checksum-sha256", "content-md5"].map(|name| request.headers.contains_key(name));
         match (self.options, sums) {
@@ -274,10 +272,7 @@ impl Bucket {
 }
 
 impl Server {
-    /// Serves the connections of this listener, which may belong to another network.
-    ///
-    /// # Panics
-    /// When the listener has no address.
+    /// Serves this listener, which may belong to another network namespace.
     pub fn start(listener: TcpListener, options: ServerOptions) -> Self {
         let endpoint = format!("http://{}", listener.local_addr().expect("it listens"));
         let bucket = Bucket { options, objects: BTreeMap::new(), versions: Vec::new(), requests: 0 };
@@ -293,15 +288,11 @@ impl Server {
     }
 
     /// The bucket, locked for the caller.
-    ///
-    /// # Panics
-    /// When a request made the server panic.
     pub fn bucket(&self) -> MutexGuard<'_, Bucket> {
         self.bucket.lock().expect("no request panics")
     }
 }
 
-/// Answers one request.
 fn serve_request(bucket: &Mutex<Bucket>, mut stream: TcpStream) -> io::Result<()> {
     let request = Request::read(&stream)?;
     let (status, content) = bucket.lock().expect("no request panics").handle(&request);

@@ -22,10 +22,8 @@ pub fn enable_benchmark_mode() {
     BENCHMARK_MODE.store(true, Ordering::Relaxed);
 }
 
-/// The program under test: `smartnode` from the same target directory as the test.
-///
-/// # Panics
-/// When it has not been built (nextest builds it with the workspace).
+/// The binary under test: `smartnode` from the test's target directory. Panics if it is not built (nextest builds it
+/// with the workspace).
 pub fn smartnode() -> PathBuf {
     let mut directory = std::env::current_exe().expect("a test has a path");
     directory.pop();
@@ -37,10 +35,8 @@ pub fn smartnode() -> PathBuf {
     binary
 }
 
-/// The output of a command.
 #[derive(Debug)]
 pub struct CommandOutput {
-    /// Exit code.
     pub code: i32,
     /// Standard output: the data.
     pub stdout: String,
@@ -49,17 +45,13 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// The output of a program that has ended.
     pub fn from_output(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let code = output.status.code().unwrap_or(-1);
         CommandOutput { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
     }
 
-    /// Asserts failure with this code, and that standard error contains these words.
-    ///
-    /// # Panics
-    /// When one of that is not true.
+    /// Asserts the exit code, and that stderr contains all `fragments`.
     pub fn expect(&self, code: i32, fragments: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");
         for fragment in fragments {
@@ -68,26 +60,17 @@ impl CommandOutput {
         assert!(!self.stderr.contains("panicked"), "{self:?}");
     }
 
-    /// Checks that it has failed, with these words.
-    ///
-    /// # Panics
-    /// When it has not.
+    /// Asserts failure with `fragment` in stderr.
     pub fn expect_failure(&self, fragment: &str) {
         assert!(self.code != 0 && self.stderr.contains(fragment), "no failure with {fragment:?} in {self:?}");
     }
 
-    /// The data as JSON.
-    ///
-    /// # Panics
-    /// When it is not JSON. The message has the command's output.
+    /// Parses stdout as JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error} in {self:?}"))
     }
 
     /// Asserts success.
-    ///
-    /// # Panics
-    /// When the command failed.
     pub fn ok(self) -> Self {
         assert_eq!(self.code, 0, "{self:?}");
         self
@@ -96,7 +79,6 @@ impl CommandOutput {
 
 /// A cluster whose nodes are called n1, n2, ... and numbered from 0.
 pub struct Cluster {
-    /// The hosts.
     pub lab: Lab,
     directory: TempDir,
     stale_reads: AtomicBool,
@@ -106,9 +88,6 @@ pub struct Cluster {
 
 impl Cluster {
     /// Hosts without daemons.
-    ///
-    /// # Panics
-    /// When the hosts cannot be created.
     pub fn hosts(count: usize, tag: &str) -> Self {
         Cluster::with_isolation(count, tag, Isolation::Namespaces)
     }
@@ -128,9 +107,6 @@ impl Cluster {
     }
 
     /// Sets the load average per core that a host's daemon sees. Hosts start idle, whatever the real load is.
-    ///
-    /// # Panics
-    /// When the files cannot be written.
     pub fn set_load(&mut self, at: usize, tasks_per_core: usize) {
         let directory = self.path(&format!("load-{at}"));
         std::fs::create_dir_all(directory.join("pressure")).expect("create the load directory");
@@ -151,20 +127,14 @@ impl Cluster {
         self.tenant.as_deref().unwrap_or("default")
     }
 
-    /// A cluster of `count` nodes. From three on it waits until any one node may fail.
-    ///
-    /// # Panics
-    /// When it does not start.
+    /// Forms a cluster of `count` nodes. With three or more, waits until it tolerates one failure.
     pub fn new(count: usize, tag: &str) -> Self {
         let mut cluster = Cluster::hosts(count, tag);
         cluster.form();
         cluster
     }
 
-    /// A cluster of `count` nodes whose first one is a front door.
-    ///
-    /// # Panics
-    /// When it does not start.
+    /// Forms a cluster of `count` nodes with ingress on the first.
     pub fn with_ingress(count: usize, tag: &str) -> Self {
         let mut cluster = Cluster::hosts(count, tag);
         cluster.lab.start_daemon(0, &["init", "--front-door"]).expect("a daemon");
@@ -174,9 +144,6 @@ impl Cluster {
     }
 
     /// Forms one cluster of all hosts.
-    ///
-    /// # Panics
-    /// When it does not start.
     pub fn form(&mut self) {
         self.init();
         self.join_all();
@@ -197,10 +164,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until any one node may fail.
-    ///
-    /// # Panics
-    /// When that is not so by the deadline.
+    /// Waits until the cluster tolerates one node failure.
     pub fn wait_tolerance(&self, at: usize) {
         self.cli(at, &["status", "--wait-tolerance", "1"]).ok();
     }
@@ -211,27 +175,18 @@ impl Cluster {
     }
 
     /// `init` on the first host.
-    ///
-    /// # Panics
-    /// When it does not become ready.
     pub fn init(&mut self) {
         self.lab.start_daemon(0, &["init"]).expect("a daemon");
         self.wait_ready(0);
     }
 
     /// A token for `uses` voters.
-    ///
-    /// # Panics
-    /// When the command fails.
     pub fn token(&self, uses: u32) -> String {
         let created = self.cli(0, &["token", "create", "--uses", &uses.to_string(), "-o", "json"]).ok().json();
         created["token"].as_str().expect("a token").to_owned()
     }
 
     /// `join` to the first host, in the background.
-    ///
-    /// # Panics
-    /// When the daemon cannot be started.
     pub fn join(&mut self, at: usize, token: &str) {
         let peer = format!("{}:7420", self.lab.host(0).address);
         let timeout = format!("{}s", deadline().as_secs());
@@ -239,9 +194,6 @@ impl Cluster {
     }
 
     /// `start` from the data directory.
-    ///
-    /// # Panics
-    /// When the daemon cannot be started.
     pub fn start(&mut self, at: usize) {
         self.lab.start_daemon(at, &["start"]).expect("a daemon");
     }
@@ -296,18 +248,12 @@ impl Cluster {
     }
 
     /// Like [`Cluster::cli`], but needs no quorum and may miss recent writes.
-    ///
-    /// # Panics
-    /// When the CLI cannot be started.
     pub fn cli_stale(&self, at: usize, arguments: &[&str]) -> CommandOutput {
         let output = self.client(at, arguments).stdin(Stdio::null()).output().expect("the CLI runs");
         CommandOutput::from_output(&output)
     }
 
-    /// Runs the CLI on the first host while a client outside of the cluster repeats `ask`, which must never fail.
-    ///
-    /// # Panics
-    /// When it fails, or the CLI cannot be started.
+    /// Runs the CLI on the first host while an external client repeats `probe`. Panics if any probe fails.
     pub fn cli_without_downtime(
         &self,
         arguments: &[&str],
@@ -344,9 +290,6 @@ impl Cluster {
     }
 
     /// Runs a program in a host's network.
-    ///
-    /// # Panics
-    /// When it cannot be started.
     pub fn run_on(&self, at: usize, program: &str, arguments: &[&str]) -> CommandOutput {
         let output = self.command_on(at, program).args(arguments).output().expect("the program runs");
         CommandOutput::from_output(&output)
@@ -377,10 +320,7 @@ impl Cluster {
         std::fs::read_to_string(&self.lab.host(at).log).unwrap_or_default()
     }
 
-    /// Waits until a host's daemon answers.
-    ///
-    /// # Panics
-    /// When it does not by the deadline. The message has its log.
+    /// Waits until a host's daemon responds. Panics with its log if it exits.
     pub fn wait_ready(&mut self, at: usize) {
         let what = format!("n{} is ready", at + 1);
         poll::until(&what, || {
@@ -391,35 +331,26 @@ impl Cluster {
         });
     }
 
-    /// Number of nodes that are alive according to a host; `None` when it does not answer.
+    /// Number of live nodes according to a host, or `None` if it does not respond.
     pub fn alive(&self, at: usize) -> Option<usize> {
         let nodes = self.get_stale(at, "/v1/nodes")?;
         Some(nodes["items"].as_array()?.iter().filter(|node| node["liveness"] == "alive").count())
     }
 
     /// Waits until a host sees exactly `count` nodes alive.
-    ///
-    /// # Panics
-    /// When it does not by the deadline.
     pub fn wait_alive(&self, at: usize, count: usize) -> Duration {
         let message = || format!("n{} sees {count} nodes alive, not {:?}", at + 1, self.get_stale(at, "/v1/nodes"));
         poll::until_or(|| (self.alive(at) == Some(count)).then_some(()), message).1
     }
 
     /// Waits until every one of the first `count` hosts sees all of them alive.
-    ///
-    /// # Panics
-    /// When they do not by the deadline.
     pub fn wait_members(&self, count: usize) {
         for at in 0..count {
             self.wait_alive(at, count);
         }
     }
 
-    /// The leader's position, according to a host.
-    ///
-    /// # Panics
-    /// When there is none by the deadline.
+    /// Waits for a leader and returns its index, according to host `at`.
     pub fn leader(&self, at: usize) -> usize {
         let current = || {
             let status = self.get_stale(at, "/v1/status")?;
@@ -429,18 +360,12 @@ impl Cluster {
     }
 
     /// A host that is not one of `others`.
-    ///
-    /// # Panics
-    /// When there is none.
     pub fn other_than(&self, others: &[usize]) -> usize {
         let mut all = 0..self.lab.hosts().len();
         all.find(|at| !others.contains(at)).expect("more hosts than those")
     }
 
-    /// Runs a daemon that should end by itself. Returns its exit code and its log.
-    ///
-    /// # Panics
-    /// When it has not ended by the deadline.
+    /// Runs a daemon that should exit by itself. Returns its exit code and new log output.
     pub fn daemon_fails(&mut self, at: usize, arguments: &[&str]) -> CommandOutput {
         let log_start = self.log(at).len();
         self.lab.start_daemon(at, arguments).expect("a daemon");
@@ -452,28 +377,19 @@ impl Cluster {
     }
 
     /// Runs a join that should fail, with additional environment. Returns its exit code and output.
-    ///
-    /// # Panics
-    /// When it cannot be started.
     pub fn join_fails(&self, at: usize, token: &str, environment: [(OsString, OsString); 2]) -> CommandOutput {
         let (peer, host) = (format!("{}:7420", self.lab.host(0).address), self.lab.host(at));
         let mut join = self.client(at, &["join", &peer, "--token", token, "--name", &host.name, "--data-dir"]);
         CommandOutput::from_output(&join.arg(&host.data_dir).envs(environment).output().expect("the program runs"))
     }
 
-    /// Stops a daemon by command, which announces its absence, and waits for its end.
-    ///
-    /// # Panics
-    /// When it does not end.
+    /// Runs `stop`, which announces the downtime, and waits for the daemon to exit.
     pub fn stop(&mut self, at: usize) {
         self.cli_stale(at, &["stop"]).ok();
         assert_eq!(self.wait_exit(at), 0);
     }
 
-    /// Waits until a started daemon has ended by itself, and returns its exit code.
-    ///
-    /// # Panics
-    /// When it still runs by the deadline.
+    /// Waits until a daemon exits by itself and returns its exit code.
     pub fn wait_exit(&mut self, at: usize) -> i32 {
         let what = format!("the daemon of n{} ends", at + 1);
         let (status, _) = poll::until(&what, || self.lab.daemon_exit_status(at));
@@ -482,9 +398,6 @@ impl Cluster {
     }
 
     /// Cuts a host off from all others, both ways.
-    ///
-    /// # Panics
-    /// When nft fails.
     pub fn isolate(&self, at: usize) {
         self.assert_private();
         for other in (0..self.lab.hosts().len()).filter(|other| *other != at) {
@@ -494,9 +407,6 @@ impl Cluster {
     }
 
     /// Ends all cuts.
-    ///
-    /// # Panics
-    /// When nft fails.
     pub fn heal(&self) {
         self.assert_private();
         for at in 0..self.lab.hosts().len() {

@@ -1,4 +1,4 @@
-//! Rust code as the tests of the project's rules read it: modules of tokens, without comments and test code. Pure.
+//! Tokenizes Rust code for the project's lint tests: modules without comments and test code. Pure.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,10 @@ pub type Path<'a> = Vec<&'a str>;
 /// A module, without its submodules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Module<'a> {
-    /// Its path, empty for the root.
+    /// Empty for the root.
     pub path: Path<'a>,
-    /// Its file, below the package's `src`.
+    /// Relative to the package's `src`.
     pub file: &'a str,
-    /// Its tokens.
     pub code: Vec<&'a str>,
 }
 

@@ -1,6 +1,5 @@
-//! Files that do not belong to the project: programs of releases, and public files of others. They are in a directory
-//! beside the project, or are built from its history. `scripts/test` leaves out tests whose files are missing, and
-//! lists them.
+//! External files: binaries of earlier releases, and third-party public files. They are in a directory next to the
+//! project, or are built from its history. `scripts/test` skips and lists tests whose files are missing.
 #![expect(clippy::disallowed_methods, reason = "reads files beside the project")]
 
 use std::fs::{self, Permissions};
@@ -12,20 +11,14 @@ fn project() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// A directory beside the project.
-///
-/// # Panics
-/// When it is missing.
+/// A directory in `../shared`. Panics if it is missing.
 pub fn shared_dir(name: &str) -> PathBuf {
     let folder = project().join("../shared").join(name);
     assert!(folder.is_dir(), "{} is missing: this test has nothing to read", folder.display());
     folder
 }
 
-/// Writes the program of a release, named by its commit, to `program`.
-///
-/// # Panics
-/// When there is no such program.
+/// Writes the binary of a release, identified by its commit, to `target`.
 pub fn unpack_release(release: &str, target: &Path) {
     let packed = project().join("../shared/releases").join(release).join("smartnode.xz");
     let built = project().join("target/releases").join(release).join("smartnode");

@@ -1,4 +1,4 @@
-//! Virtual machines in tests: the small guest of `scripts/guests/tiny`, and a client that notices when it stands.
+//! VM test helpers: the small guest of `scripts/guests/tiny`, and a client that detects its pauses.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -12,18 +12,15 @@ use crate::{Cluster, CommandOutput, poll};
 
 /// Time-out for a guest to boot under emulation on a busy host.
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
-/// Talks to the echo of a guest every 10 ms over one connection. It says how long each answer took that was late, and ends with
-/// the connection.
+/// Sends a byte to a guest's echo port every 10 ms over one connection. Prints the latency of slow responses, and exits
+/// when the connection closes.
 const ECHO_CLIENT: &str = r#"$| = 1; socket(S, 2, 1, 0); setsockopt(S, 6, 1, 1);
     connect(S, pack("SnC4x8", 2, 7, split(/\./, $ARGV[0]))) or die "no connection: $!\n"; print "connected\n";
     sub now { open(my $up, "/proc/uptime"); 1000 * (split " ", <$up>)[0] }
     while (1) { $began = now(); syswrite(S, "x"); sysread(S, $_, 1) or die "the connection has ended\n";
     $took = now() - $began; printf "late %d\n", $took if $took > 50; select(undef, undef, undef, 0.01) }"#;
 
-/// The disk of the small guest.
-///
-/// # Panics
-/// When it has not been made.
+/// The small guest's disk image. Panics if it has not been built.
 pub fn tiny_disk() -> PathBuf {
     let disk = root().join("target/guests/tiny.raw");
     assert!(disk.exists(), "there is no {}: scripts/setup virtual makes it", disk.display());
@@ -31,10 +28,7 @@ pub fn tiny_disk() -> PathBuf {
 }
 
 impl Cluster {
-    /// The small guest in a file of this name, as `qemu-img convert` makes it with these options.
-    ///
-    /// # Panics
-    /// When that fails.
+    /// Converts the small guest's disk with `qemu-img convert` and returns the new path.
     pub fn convert_tiny_disk(&self, name: &str, options: &str) -> String {
         let mut convert = Command::new("qemu-img");
         convert.args(["convert", "-f", "raw"]).args(words(options)).arg(tiny_disk()).arg(self.path(name));
@@ -42,10 +36,7 @@ impl Cluster {
         self.path(name).display().to_string()
     }
 
-    /// Runs a line in the shell of a guest, once its agent answers. Returns the output.
-    ///
-    /// # Panics
-    /// When it has not succeeded within [`BOOT`].
+    /// Runs a shell command in a guest, retrying until it succeeds or [`BOOT_TIMEOUT`] passes. Returns its output.
     pub fn in_guest(&self, at: usize, name: &str, line: &str) -> String {
         let run = || self.exec(at, name, &["/bin/sh", "-c", line]);
         let message = || format!("{:?}\n{}", run(), self.cli(at, &["machine", "logs", name, "--tail", "40"]).stdout);
@@ -59,10 +50,7 @@ impl Cluster {
         .stdout
     }
 
-    /// Starts the machine `caller` on the first node, and waits until it is connected to the echo of a guest.
-    ///
-    /// # Panics
-    /// When it does not connect.
+    /// Starts the machine `caller` on the first node and waits until it is connected to the guest's echo port.
     pub fn start_echo_client(&self, guest: &str) {
         let machine = self.inspect(0, guest).expect("the guest is known");
         let address = machine["interfaces"][0]["addresses"][0].as_str().expect("an address").to_owned();
@@ -74,7 +62,7 @@ impl Cluster {
         });
     }
 
-    /// What the caller has said.
+    /// The echo client's output so far.
     pub fn echo_log(&self) -> String {
         let logs = self.cli(0, &["machine", "logs", "caller"]);
         logs.stdout + &logs.stderr

@@ -12,15 +12,12 @@ use nix::sched::{CloneFlags, setns};
 
 use crate::cluster::Cluster;
 
-/// A disk of a few MiB for a host's data directory. The lab unmounts it after the node, whose key on it names what to clean up.
+/// A disk of a few MiB for a host's data directory. The lab unmounts it last, because the node key on it identifies
+/// what to clean up.
 #[derive(Debug)]
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts a small disk.
-    ///
-    /// # Panics
-    /// When the mount fails.
     pub fn mount(at: &Path, mebibytes: u32) -> Self {
         let size = format!("size={mebibytes}m,mode=700");
         mount(Some("tmpfs"), at, Some("tmpfs"), MsFlags::empty(), Some(size.as_str())).expect("root mounts a tmpfs");
@@ -32,9 +29,6 @@ impl SmallDisk {
     }
 
     /// Fills the disk.
-    ///
-    /// # Panics
-    /// When the file cannot be created.
     pub fn fill(&self) {
         let mut file = File::create(self.filler_path()).expect("a file");
         // Pages first, then the rest of the last one.
@@ -44,9 +38,6 @@ impl SmallDisk {
     }
 
     /// Frees the space again.
-    ///
-    /// # Panics
-    /// When the file cannot be removed.
     pub fn free_space(&self) {
         std::fs::remove_file(self.filler_path()).expect("it was filled");
     }
@@ -91,10 +82,7 @@ impl Cluster {
         })
     }
 
-    /// Environment with which a program's wall clock is `seconds` ahead of the true one.
-    ///
-    /// # Panics
-    /// When there is no C compiler.
+    /// Environment that shifts a process's wall clock ahead by `seconds`. Needs a C compiler.
     pub fn clock_ahead(&self, seconds: i64) -> [(OsString, OsString); 2] {
         let (source, object) = (self.path("clock.c"), self.path("clock.so"));
         std::fs::write(&source, CLOCK_SHIM).expect("a file");

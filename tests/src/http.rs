@@ -7,30 +7,21 @@ use std::path::Path;
 use fabric::testing::deadline;
 use serde_json::Value;
 
-/// An answer of the admin port.
 #[derive(Debug)]
 pub struct Response {
-    /// HTTP status.
     pub status: u16,
     /// Header lines.
     pub head: String,
-    /// The body.
     pub body: String,
 }
 
 impl Response {
     /// The body as JSON.
-    ///
-    /// # Panics
-    /// When it is not JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error} in {self:?}"))
     }
 
-    /// Reads an answer to the end of the connection.
-    ///
-    /// # Panics
-    /// When no HTTP answer arrives by the deadline.
+    /// Reads a response until the connection closes. Panics on timeout.
     pub fn read(stream: &mut UnixStream) -> Response {
         Response::try_read(stream).unwrap_or_else(|error| panic!("no answer: {error}"))
     }
@@ -38,7 +29,7 @@ impl Response {
     fn try_read(stream: &mut UnixStream) -> io::Result<Response> {
         stream.set_read_timeout(Some(deadline()))?;
         let mut bytes = Vec::new();
-        // A port that refuses a body may reset the connection after its answer.
+        // A server that rejects a body may reset the connection after its response.
         let end = stream.read_to_end(&mut bytes);
         let text = String::from_utf8_lossy(&bytes).into_owned();
         let Some((head, body)) = text.split_once("\r\n\r\n") else {
@@ -50,9 +41,6 @@ impl Response {
 }
 
 /// Opens a connection and sends `head`.
-///
-/// # Panics
-/// When the connection fails.
 pub fn open(socket: &Path, head: &str) -> UnixStream {
     let mut stream = UnixStream::connect(socket).unwrap_or_else(|error| panic!("{}: {error}", socket.display()));
     stream.write_all(head.as_bytes()).expect("the port reads");
@@ -60,17 +48,11 @@ pub fn open(socket: &Path, head: &str) -> UnixStream {
 }
 
 /// Sends one request with a JSON body. `headers` are whole lines.
-///
-/// # Panics
-/// When the connection fails, or no answer arrives.
 pub fn request(socket: &Path, method: &str, path: &str, headers: &[&str], body: &str) -> Response {
     try_request(socket, method, path, headers, body).unwrap_or_else(|error| panic!("{}: {error}", socket.display()))
 }
 
-/// Like [`ask`], for a daemon that may be about to exit.
-///
-/// # Errors
-/// When the connection fails or ends without an answer.
+/// Like [`request`], but returns an error instead of panicking, for a daemon that may be about to exit.
 pub fn try_request(socket: &Path, method: &str, path: &str, headers: &[&str], body: &str) -> io::Result<Response> {
     let lines: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
     let head = format!(
@@ -83,7 +65,7 @@ pub fn try_request(socket: &Path, method: &str, path: &str, headers: &[&str], bo
     Response::try_read(&mut stream)
 }
 
-/// The body of a `GET` with status 200, if there is such an answer.
+/// The body of a `GET`, if its status is 200.
 pub fn get(socket: &Path, path: &str) -> Option<String> {
     let mut stream = UnixStream::connect(socket).ok()?;
     stream.set_read_timeout(Some(deadline())).ok()?;

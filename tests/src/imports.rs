@@ -1,8 +1,8 @@
-//! Finds the imports between the files of a package, and circles among them. Pure: it works on paths and texts.
+//! Finds the imports between a package's files, and cycles among them. Pure: it works on paths and source text.
 //!
 //! A file imports the names in its `use`s, and those in paths such as `super::x::f`, from the file that defines them. A
-//! `pub use` only re-exports names. Calls of a module's own submodules (`x::f` beside `mod x;`) do not count, since a
-//! module and its submodules are read together.
+//! `pub use` only re-exports. Calls into a module's own submodules (`x::f` next to `mod x;`) do not count, since they
+//! are read together.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ const ITEM_KEYWORDS: [&str; 7] = ["fn", "struct", "enum", "trait", "type", "cons
 struct Mention<'a> {
     module: Path<'a>,
     file: &'a str,
-    /// From the root of the package. A path into another package seems to lead into the module itself.
+    /// From the package root. A path into another package is treated as a path into this module.
     path: Path<'a>,
     /// The name by which the module knows the imported item.
     alias: Option<&'a str>,
@@ -156,7 +156,7 @@ fn absolute<'a>(module: &[&'a str], path: &[&'a str]) -> Path<'a> {
     found
 }
 
-/// Circles of files that import from each other, directly or indirectly. Each circle is listed once.
+/// Import cycles between files, each listed once.
 pub fn cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
     let all: BTreeMap<&str, BTreeSet<&str>> =
         imports.keys().map(|&(file, _)| (file, reachable(imports, file))).collect();
@@ -171,7 +171,7 @@ pub fn cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
     found
 }
 
-/// Imports without which there would be no circle. There are few of them, since imports of many names are kept.
+/// A small set of imports whose removal breaks all cycles. Prefers those that import few names.
 pub fn back_edges<'a>(imports: &Imports<'a>) -> Imports<'a> {
     let mut sorted: Vec<_> = imports.iter().collect();
     sorted.sort_by_key(|(_, names)| Reverse(names.len()));

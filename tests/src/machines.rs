@@ -10,7 +10,7 @@ use smartnode_lab::processes;
 use crate::cluster::{Cluster, CommandOutput, smartnode};
 use crate::poll;
 
-/// Name of the image that [`Cluster::pack`] creates.
+/// Name of the image that [`Cluster::pack_image`] creates.
 pub const IMAGE: &str = "base";
 
 /// A script that writes the time since boot to its disk, twenty times a second.
@@ -32,9 +32,6 @@ pub const HTTP_SERVER: &str = r#"$SIG{TERM} = sub { exit }; $SIG{CHLD} = "IGNORE
 
 impl Cluster {
     /// Packs a shell and a few programs of this host into the image that the tests use.
-    ///
-    /// # Panics
-    /// When it cannot be packed.
     pub fn pack_image(&self, at: usize) {
         let programs = ["/bin/sh", "/bin/sleep", "/bin/cat", "/bin/dd", "/bin/ls", "/usr/bin/env"];
         let args = [&["image", "from-host", IMAGE][..], &programs[..]].concat();
@@ -52,9 +49,6 @@ impl Cluster {
     }
 
     /// Creates a machine that runs a shell script, and waits until it runs.
-    ///
-    /// # Panics
-    /// When it does not by the deadline.
     pub fn create(&self, at: usize, name: &str, flags: &[&str], script: &str) -> Value {
         let head = ["machine", "create", name, "--image", IMAGE, "--wait", "-o", "json"];
         // Most tests need no network. The first release does not create one by default, and has no option for it.
@@ -64,7 +58,7 @@ impl Cluster {
         self.cli(at, &args).ok().json()
     }
 
-    /// A machine as a host reports it; `None` when the host does not answer or knows no such machine.
+    /// A machine as a host reports it, or `None` if the host does not respond or the machine does not exist.
     pub fn inspect(&self, at: usize, name: &str) -> Option<Value> {
         self.get(at, &format!("/v1/tenants/{}/machines/{name}", self.tenant()))
     }
@@ -74,10 +68,7 @@ impl Cluster {
         self.cli(at, &[&["machine", "exec", name, "--"][..], argv].concat())
     }
 
-    /// Waits until a machine meets a condition. Returns the machine and the time that it took.
-    ///
-    /// # Panics
-    /// When the condition is not met in time. The message has the last answer.
+    /// Waits until a machine meets a condition. Returns the machine and the elapsed time.
     pub fn wait_machine(
         &self,
         at: usize,
@@ -95,10 +86,7 @@ impl Cluster {
         )
     }
 
-    /// Waits until a machine runs on a node other than `not`. Returns that node's position and the time that it took.
-    ///
-    /// # Panics
-    /// When it does not by the deadline.
+    /// Waits until a machine runs on a node other than `excluded`. Returns that node's index and the elapsed time.
     pub fn wait_elsewhere(&self, at: usize, name: &str, excluded: usize) -> (usize, Duration) {
         let what = format!("runs elsewhere than on n{}", excluded + 1);
         let (machine, took) =
@@ -107,18 +95,12 @@ impl Cluster {
     }
 
     /// Waits until a machine runs on a node.
-    ///
-    /// # Panics
-    /// When it does not by the deadline.
     pub fn wait_on(&self, at: usize, name: &str, on: usize) -> (Value, Duration) {
         let what = format!("runs on n{}", on + 1);
         self.wait_machine(at, name, &what, |machine| is_running(machine) && owner(machine) == Some(on))
     }
 
     /// Waits for a copy of a volume that is newer than `after`. Returns the copy's time and its node.
-    ///
-    /// # Panics
-    /// When there is none by the deadline.
     pub fn wait_copy(&self, at: usize, volume: &str, after: u64) -> (u64, String) {
         let check = || {
             let volume: Value = self.get(at, &format!("/v1/tenants/{}/volumes/{volume}", self.tenant()))?;
@@ -129,11 +111,8 @@ impl Cluster {
         poll::until(&format!("volume {volume} has a younger copy"), check).0
     }
 
-    /// Waits until a copy has the whole present content of a volume, and returns its node. Rounds that began earlier
-    /// may lack some of it.
-    ///
-    /// # Panics
-    /// When there is none in time.
+    /// Waits until a copy has the volume's current content, and returns its node. Syncs that started earlier may lack
+    /// some of it.
     pub fn wait_synced(&self, at: usize, volume: &str) -> String {
         let (as_of_ms, _) = self.wait_copy(at, volume, 0);
         let (as_of_ms, _) = self.wait_copy(at, volume, as_of_ms);
@@ -166,7 +145,7 @@ impl Cluster {
         found.0
     }
 
-    /// Paths of a machine's disks on a host: the one in use, and those set aside.
+    /// Paths of a machine's disks on a host: the active one and the quarantined ones.
     fn disks(&self, at: usize, id: &str) -> Vec<PathBuf> {
         let data = &self.lab.host(at).data_dir;
         let quarantined = std::fs::read_dir(data.join("quarantine")).into_iter().flatten().flatten();
@@ -176,12 +155,12 @@ impl Cluster {
         [data.join("machines").join(id)].into_iter().chain(quarantined).collect()
     }
 
-    /// Whether a host has set a disk of the machine aside.
+    /// Whether a host has quarantined a disk of the machine.
     pub fn has_quarantined(&self, at: usize, id: &str) -> bool {
         self.disks(at, id).len() > 1
     }
 
-    /// The times that [`BEAT`] has written on a host's disks, in hundredths of a second since boot.
+    /// The timestamps that [`HEARTBEAT`] wrote to a host's disks, in hundredths of a second since boot.
     pub fn heartbeats(&self, at: usize, id: &str) -> Vec<u64> {
         let texts =
             self.disks(at, id).into_iter().filter_map(|disk| std::fs::read_to_string(disk.join("upper/beat")).ok());
@@ -191,19 +170,13 @@ impl Cluster {
         beats
     }
 
-    /// The numbers that [`COUNT`] has written to its disk, read in the machine.
-    ///
-    /// # Panics
-    /// When the command in the machine fails.
+    /// The numbers that [`COUNTER`] has written to its disk, read in the machine.
     pub fn counter_values(&self, at: usize, name: &str) -> Vec<u64> {
         let text = self.exec(at, name, &["/bin/cat", "/count"]).ok().stdout;
         text.lines().map(|line| line.parse().expect("a number a line")).collect()
     }
 
-    /// Asserts that the counter has written each number once, and waits until it is past `least`.
-    ///
-    /// # Panics
-    /// When a number is missing or repeated.
+    /// Asserts that the counter wrote each number once, and waits until it is past `min`.
     pub fn expect_count_past(&self, at: usize, name: &str, min: u64) {
         poll::until(&format!("{name} counts past {min}"), || {
             let numbers = self.counter_values(at, name);
@@ -225,7 +198,7 @@ pub fn is_running(machine: &Value) -> bool {
     machine["status"]["state"] == "running" && machine["placement"]["confirmed"] == true
 }
 
-/// Position of a machine's owner.
+/// Host index of a machine's owner.
 pub fn owner(machine: &Value) -> Option<usize> {
     let number: usize = machine["placement"]["node"].as_str()?.strip_prefix('n')?.parse().ok()?;
     Some(number - 1)

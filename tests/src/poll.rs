@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use fabric::testing::deadline;
 
-/// Pause between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Set when the user interrupts the run.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -16,10 +15,7 @@ pub fn interrupt() {
     INTERRUPTED.store(true, Ordering::Relaxed);
 }
 
-/// Calls [`end`] at the first Ctrl-C or SIGTERM. So all hosts and files are removed before the exit.
-///
-/// # Errors
-/// When signals cannot be heard.
+/// Calls [`interrupt`] on the first Ctrl-C or SIGTERM, so that hosts and files are removed before exit.
 pub fn handle_signals() -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -35,7 +31,7 @@ pub fn handle_signals() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether [`end`] was called.
+/// Whether [`interrupt`] was called.
 pub fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
@@ -49,25 +45,16 @@ pub fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> (T, Duratio
 }
 
 /// Like [`until`], for a bound that the product guarantees or a wait that may exceed the deadline.
-///
-/// # Panics
-/// When `limit` passes.
 pub fn within<T>(what: &str, limit: Duration, condition: impl FnMut() -> Option<T>) -> (T, Duration) {
     until_every(POLL_INTERVAL, limit, condition, || what.to_owned())
 }
 
 /// Like [`until`], with a message that is only computed when it is needed.
-///
-/// # Panics
-/// When the [`deadline`] passes.
 pub fn until_or<T>(condition: impl FnMut() -> Option<T>, message: impl FnOnce() -> String) -> (T, Duration) {
     until_every(POLL_INTERVAL, deadline(), condition, message)
 }
 
 /// Like [`until_or`], with another pause between two checks, for tests that measure the time.
-///
-/// # Panics
-/// When `limit` passes, with that message.
 pub fn until_every<T>(
     pause: Duration,
     limit: Duration,
@@ -88,9 +75,6 @@ pub fn until_every<T>(
 }
 
 /// Checks that `condition` stays true until `limit` has passed.
-///
-/// # Panics
-/// When it becomes false.
 pub fn stays(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while start.elapsed() < limit {

@@ -7,9 +7,8 @@ use std::time::Duration;
 use crate::cluster::Cluster;
 use crate::poll;
 
-/// Directory of its programs and libraries in Debian 12.
+/// Directory of the PostgreSQL binaries and libraries in Debian 12.
 pub const PACKAGE: &str = "/usr/lib/postgresql/15";
-/// Name of the image.
 const IMAGE: &str = "postgres";
 
 /// A script that serves the database in `/data` and creates it first if necessary. An unfinished creation is discarded.
@@ -37,9 +36,6 @@ pub fn is_installed() -> bool {
 
 impl Cluster {
     /// Creates the image of PostgreSQL.
-    ///
-    /// # Panics
-    /// When it is not installed, or cannot be packed.
     pub fn pack_postgres(&self, at: usize) {
         assert!(is_installed(), "PostgreSQL 15 is not installed: scripts/setup databases");
         let files = ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so", "lib/amcheck.so"];
@@ -50,11 +46,8 @@ impl Cluster {
         self.cli(at, &[&["image", "from-host", IMAGE][..], &programs, &files[..], &data].concat()).ok();
     }
 
-    /// Creates a machine that serves a database at a published port, and waits until it answers. Its data is in
+    /// Creates a machine that serves a database on a published port, and waits until it accepts queries. The data is in
     /// `/data`.
-    ///
-    /// # Panics
-    /// When it does not by the deadline.
     pub fn create_postgres(&self, at: usize, name: &str, port: u16, flags: &[&str]) {
         let publish = format!("{port}:5432");
         let network: &[&str] = if flags.contains(&"--network") { &[] } else { &["--network", "none"] };
@@ -88,9 +81,6 @@ impl Cluster {
     }
 
     /// Fills a database with pgbench's tables.
-    ///
-    /// # Panics
-    /// When pgbench fails.
     pub fn fill_postgres(&self, at: usize, port: u16, scale: u32) {
         let output = self.pgbench(at, port).args(["--initialize", "--quiet", "--scale", &scale.to_string()]).output();
         let output = output.expect("pgbench runs");

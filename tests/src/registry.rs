@@ -7,18 +7,15 @@ use std::process::{Child, Stdio};
 use crate::cluster::Cluster;
 use crate::poll;
 
-/// A registry at the loopback address of the first host. It ends with the test.
+/// A registry on the first host's loopback address. Killed on drop.
 pub struct Registry {
     process: Child,
     port: u16,
 }
 
 impl Registry {
-    /// Starts a registry. All registries of a cluster share the pushed images. `login` is the part of its settings
-    /// about authentication.
-    ///
-    /// # Panics
-    /// When it does not answer by the deadline.
+    /// Starts a registry. All registries of a cluster share their storage. `auth` is the authentication section of its
+    /// configuration.
     pub fn start(cluster: &Cluster, port: u16, auth: &str) -> Self {
         let (settings, storage) = (cluster.path(&format!("registry-{port}")), cluster.path("pushed"));
         let text = format!(
@@ -37,9 +34,6 @@ impl Registry {
     }
 
     /// Pushes an image of an OCI layout.
-    ///
-    /// # Panics
-    /// When the push fails.
     pub fn push(&self, cluster: &Cluster, image: &str, name: &str) {
         let (from, to) = (format!("oci:{image}"), format!("docker://127.0.0.1:{}/{name}", self.port));
         cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", "--dest-tls-verify=false", &from, &to]).ok();

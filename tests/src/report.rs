@@ -1,5 +1,5 @@
-//! The results of benchmarks in figures and words. Pure. `make bench` prints them, and docs/figures.md has a section
-//! generated from the committed results, which a test compares.
+//! Formats benchmark results. Pure. `make bench` prints them, and a test checks that the generated section of
+//! docs/figures.md matches the committed results.
 
 use std::fmt::Write;
 
@@ -14,13 +14,9 @@ pub const END: &str = "<!-- end of benchmarks -->";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Statistic {
-    /// The median.
     Median,
-    /// The 95th percentile.
     P95,
-    /// The 99th percentile.
     P99,
-    /// The maximum.
     Max,
 }
 
@@ -28,9 +24,7 @@ pub enum Statistic {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Bound {
-    /// At most this.
     AtMost(f64),
-    /// At least this.
     AtLeast(f64),
     /// At most the same statistic of the first peer, in the same run.
     AtMostPeer,
@@ -38,22 +32,18 @@ pub enum Bound {
     AtLeastPeer,
 }
 
-/// One aim of a row.
+/// A performance target for a row.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Goal {
-    /// The statistic that it is about.
     pub statistic: Statistic,
-    /// The target.
     pub bound: Bound,
 }
 
 impl Goal {
-    /// At most this much.
     pub fn at_most(statistic: Statistic, value: f64) -> Self {
         Goal { statistic, bound: Bound::AtMost(value) }
     }
 
-    /// At least this much.
     pub fn at_least(statistic: Statistic, value: f64) -> Self {
         Goal { statistic, bound: Bound::AtLeast(value) }
     }
@@ -73,37 +63,29 @@ impl Goal {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Peer<T> {
-    /// It was measured.
     Measured {
-        /// Its name and version.
+        /// Name and version.
         name: String,
-        /// Its samples, or their summary.
+        /// Raw samples, or their summary.
         got: T,
     },
-    /// It could not be measured.
-    Missing {
-        /// Its name.
-        name: String,
-        /// The reason.
-        reason: String,
-    },
+    /// The peer could not be measured.
+    Missing { name: String, reason: String },
 }
 
 /// One row with its raw samples.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Row<T = Vec<f64>> {
-    /// Its name.
     pub id: String,
     /// The `ROW=` that measures it; the runner fills it in.
     pub group: String,
-    /// Its position among the rows of its group, in order of measurement; the runner fills it in.
+    /// Position within the group, in order of measurement; the runner fills it in.
     #[serde(default)]
     pub place: usize,
     /// The measured quantity.
     pub what: String,
     /// `ms`, `MiB`, `1/s`, ...
     pub unit: String,
-    /// Its aims.
     pub aims: Vec<Goal>,
     /// The samples of smartnode, or their summary.
     pub ours: T,
@@ -118,15 +100,12 @@ pub struct Row<T = Vec<f64>> {
 pub struct Summary {
     /// Number of samples.
     pub count: usize,
-    /// The minimum.
     pub min: f64,
-    /// The median.
     pub median: f64,
     /// 95th percentile, nearest rank.
     pub p95: f64,
     /// 99th percentile.
     pub p99: f64,
-    /// The maximum.
     pub max: f64,
 }
 
@@ -142,7 +121,6 @@ impl Summary {
         Summary { count: sorted.len(), min: rank(0), median: rank(50), p95: rank(95), p99: rank(99), max: rank(100) }
     }
 
-    /// One of its figures.
     pub fn get(&self, statistic: Statistic) -> f64 {
         match statistic {
             Statistic::Median => self.median,
@@ -170,7 +148,6 @@ impl Row {
         });
     }
 
-    /// Adds a note.
     pub fn note(&mut self, text: impl Into<String>) {
         self.notes.push(text.into());
     }
@@ -221,7 +198,7 @@ impl Row<Summary> {
             }
     }
 
-    /// The aims in words, each with its result.
+    /// Describes each goal and whether it was met.
     pub fn verdict(&self) -> String {
         let parts = self.aims.iter().map(|aim| {
             let name = self.peers.first().map_or("a peer", |peer| match peer {
@@ -327,7 +304,7 @@ pub fn text(rows: &[Row<Summary>]) -> String {
     text
 }
 
-/// The generated section of docs/figures.md, with its marks.
+/// The generated section of docs/figures.md, including its markers.
 pub fn section(results: &Results) -> String {
     if results.rows.is_empty() {
         return format!("{BEGIN}\n\nNo run is recorded yet.\n\n{END}\n");
@@ -359,7 +336,7 @@ pub fn section(results: &Results) -> String {
     text
 }
 
-/// A page with a new generated section; `None` when the page has no marks.
+/// Replaces the generated section of a page. Returns `None` if it has no markers.
 pub fn replace_section(page: &str, results: &Results) -> Option<String> {
     let (before, rest) = page.split_once(BEGIN)?;
     let (_, after) = rest.split_once(END)?;

@@ -1,4 +1,4 @@
-//! Routers with NAT in front of test hosts. Every home has the same private network, and its host the same address.
+//! NAT routers in front of test hosts. Every private network uses the same subnet and host address.
 #![expect(clippy::disallowed_methods, reason = "drives namespaces and timers, as the world around a node does")]
 
 use std::io::IoSlice;
@@ -17,26 +17,23 @@ use crate::{Cluster, CommandOutput};
 /// How a router translates (RFC 4787).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Nat {
-    /// A host keeps its port, and anybody may send to that of the fabric.
+    /// Preserves the port, and forwards the fabric port from any sender.
     FullCone,
-    /// A host keeps its port, and only those to whom it has sent may answer: most routers at home.
+    /// Preserves the port, and admits only replies. Typical of home routers.
     PortRestricted,
-    /// Another port for each peer: offices, and mobile networks.
+    /// Uses a different port for each peer. Typical of offices and mobile networks.
     Symmetric,
 }
 
-/// The routers before one host. Dropping this removes them.
+/// The routers in front of one host. Removed on drop.
 #[derive(Debug)]
 pub struct Routers {
-    /// Their namespaces, the outermost first.
+    /// Namespace names, outermost first.
     names: Vec<String>,
     link: Option<Runtime>,
 }
 
-/// Runs a script of `sh -e`.
-///
-/// # Panics
-/// When it fails.
+/// Runs a script with `sh -e` and asserts success.
 pub fn shell(script: &str) -> String {
     CommandOutput::from_output(&Command::new("sh").args(["-ec", script]).output().expect("sh runs")).ok().stdout
 }
@@ -56,7 +53,7 @@ async fn delay(from: Arc<Tap>, to: Arc<Tap>, by: Duration) {
     }
 }
 
-/// A line between two interfaces of two namespaces, with this round-trip time.
+/// Links two interfaces in two namespaces with the given round-trip time.
 fn delayed_link(ends: [(&str, &str); 2], round_trip: Duration) -> Runtime {
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
     let inside = runtime.enter();
@@ -73,12 +70,12 @@ fn delayed_link(ends: [(&str, &str); 2], round_trip: Duration) -> Runtime {
 }
 
 impl Routers {
-    /// Narrows the line of the outermost router, whose other end is at this switch.
+    /// Sets the MTU of the link between the outermost router and `switch`.
     pub fn set_mtu(&self, switch: &str, at: usize, mtu: u16) {
         shell(&format!("ip -n {} link set wan mtu {mtu}; ip -n {switch} link set w{at} mtu {mtu}", self.names[0]));
     }
 
-    /// Gives the outermost router another public address, as a provider does at night.
+    /// Changes the outermost router's public address, as an ISP's nightly reconnect does.
     pub fn readdress(&self, last: u8) {
         let name = &self.names[0];
         shell(&format!("ip -n {name} -4 address flush dev wan; ip -n {name} address add 10.77.0.{last}/24 dev wan"));
@@ -95,10 +92,8 @@ impl Drop for Routers {
 }
 
 impl Cluster {
-    /// Puts a host without a daemon behind routers, the outermost first. That one has the address 10.77.0.(101 + `at`).
-    ///
-    /// # Panics
-    /// When the kernel refuses.
+    /// Puts a host without a daemon behind routers, outermost first. The outermost has the address 10.77.0.(101 +
+    /// `at`).
     pub fn put_behind_nat(&mut self, at: usize, kinds: &[Nat], round_trip: Duration) -> Routers {
         let (switch, host) = (self.lab.switch(), self.lab.host(at).namespace().expect("a namespace").to_owned());
         let names: Vec<String> = (0..kinds.len()).map(|n| format!("{host}r{n}")).collect();

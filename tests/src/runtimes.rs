@@ -10,25 +10,18 @@ use serde_json::json;
 
 use crate::{Cluster, http, smartnode};
 
-/// A runtime of apps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Runtime {
     /// smartnode's own.
     Ours,
-    /// That of Cloudflare Workers.
+    /// The runtime of Cloudflare Workers.
     Workerd,
-    /// Deno.
     Deno,
-    /// Bun.
     Bun,
 }
 
-/// Creates the services of more apps on the first node, as `app deploy` does, with the code of an existing app that is
-/// only reachable through front doors. Each has its own domain, `NAME.example.org`, and no instance before its first
-/// request.
-///
-/// # Panics
-/// When the node refuses a service.
+/// Clones an existing ingress-only app under each name, as `app deploy` would. Each clone has the domain
+/// `NAME.example.org` and no instance before its first request.
 pub fn deploy_clones(cluster: &Cluster, app: &str, names: impl Iterator<Item = String>) {
     let socket = cluster.lab.host(0).admin_socket();
     let mut spec = cluster.get(0, &format!("/v1/tenants/default/services/{app}")).expect("the app")["spec"].take();
@@ -46,7 +39,7 @@ pub fn deploy_clones(cluster: &Cluster, app: &str, names: impl Iterator<Item = S
 /// An app on a host, and the files made from it.
 #[derive(Debug)]
 pub struct App {
-    /// The folder of its sources.
+    /// Source directory.
     pub sources: PathBuf,
     /// The packed app, as it is deployed.
     pub packed: PathBuf,
@@ -56,9 +49,6 @@ pub struct App {
 
 impl App {
     /// The greeting app that `smartnode app init` creates.
-    ///
-    /// # Errors
-    /// When it cannot be written.
     pub fn new(cluster: &Cluster) -> Result<Self> {
         let [sources, exported, packed] = ["app", "exported", "app.json"].map(|name| cluster.path(name));
         let path = sources.to_str().context("a path")?;
@@ -74,7 +64,7 @@ impl Runtime {
     /// The other runtimes.
     pub const PEERS: [Runtime; 3] = [Runtime::Workerd, Runtime::Deno, Runtime::Bun];
 
-    /// Its name in tables.
+    /// Name shown in the results.
     pub fn name(self) -> &'static str {
         match self {
             Runtime::Ours => "smartnode",
@@ -84,10 +74,7 @@ impl Runtime {
         }
     }
 
-    /// Its program. `scripts/setup runtimes` installs the others.
-    ///
-    /// # Errors
-    /// When it is not installed.
+    /// Path of the runtime's binary. `scripts/setup runtimes` installs the peers.
     pub fn binary(self) -> Result<PathBuf> {
         let path = match self {
             Runtime::Ours => return Ok(smartnode()),
@@ -101,11 +88,7 @@ impl Runtime {
         Ok(binary)
     }
 
-    /// Its process on the first host, which serves the app at a port of the loopback address. With `core` it may use
-    /// only that one.
-    ///
-    /// # Errors
-    /// When it is not installed.
+    /// The command that serves the app on a loopback port of the first host, pinned to `core` if given.
     pub fn command(self, cluster: &Cluster, app: &App, port: u16, core: Option<usize>) -> Result<Command> {
         let binary = self.binary()?;
         let mut command = match core {

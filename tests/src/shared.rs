@@ -40,9 +40,6 @@ pub struct SharedCluster {
 
 impl SharedCluster {
     /// Creates a tenant in the cluster of this test run, starting the cluster if necessary.
-    ///
-    /// # Panics
-    /// When the cluster does not start.
     pub fn attach() -> Self {
         let run_id = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
         let mut helper: Option<Child> = None;

@@ -23,25 +23,20 @@ const PROGRAMS: [&str; 9] = [
     "/usr/bin/yes",
 ];
 
-/// Somebody who has an `admin`'s token of a tenant, and asks the first node.
+/// A client that uses a tenant's `admin` token on the first node.
 pub struct Tenant<'a> {
     cluster: &'a Cluster,
-    /// The tenant's name.
     pub name: &'a str,
-    /// The token.
     pub token: String,
 }
 
-/// Words at their spaces.
+/// Splits a command line at whitespace.
 pub fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
 impl<'a> Tenant<'a> {
     /// Creates a tenant with these flags, with the image `base` and a token.
-    ///
-    /// # Panics
-    /// When that is refused.
     pub fn create(cluster: &'a Cluster, name: &'a str, flags: &str) -> Self {
         cluster.cli(0, &words(&format!("tenant create {name} {flags}"))).ok();
         cluster.cli(0, &[&["--tenant", name, "image", "from-host", "base"][..], &PROGRAMS].concat()).ok();
@@ -63,10 +58,7 @@ impl<'a> Tenant<'a> {
         command
     }
 
-    /// Runs a command line, and after it a script of the shell unless that is empty.
-    ///
-    /// # Panics
-    /// When the program cannot be started.
+    /// Runs a CLI command, appending `-- /bin/sh -c SCRIPT` unless `script` is empty.
     pub fn script(&self, line: &str, script: &str) -> CommandOutput {
         let shell = if script.is_empty() { vec![] } else { vec!["--", "/bin/sh", "-c", script] };
         CommandOutput::from_output(&self.command(&[words(line), shell].concat()).output().expect("the CLI runs"))
@@ -83,7 +75,7 @@ impl<'a> Tenant<'a> {
         self.script(&format!("machine create {name} --image base {network} {flags}"), script)
     }
 
-    /// The status of one of its machines, as an operator sees it.
+    /// The status of one of the tenant's machines, as an operator sees it.
     pub fn status(&self, machine: &str) -> Value {
         let path = format!("/v1/tenants/{}/machines/{machine}", self.name);
         self.cluster.get(0, &path).map(|mut machine| machine["status"].take()).unwrap_or_default()

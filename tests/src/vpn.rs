@@ -8,7 +8,7 @@ use crate::{Cluster, poll};
 /// A tunnel that is up until this is dropped.
 #[derive(Debug)]
 pub struct Tunnel {
-    /// Name of its interface.
+    /// Interface name.
     pub name: String,
     process: Child,
 }
@@ -29,9 +29,6 @@ pub fn setting<'a>(configuration: &'a str, key: &str) -> Vec<&'a str> {
 
 impl Cluster {
     /// Brings up the tunnel of a configuration on a host. The host's name servers stay as they are.
-    ///
-    /// # Panics
-    /// When `wg-quick` or `wg` refuses the configuration.
     pub fn connect_vpn(&self, at: usize, configuration: &str) -> Tunnel {
         let name = format!("wg{}n{at}", std::process::id());
         let mut command = self.command_on(at, "wireguard-go");

@@ -1,4 +1,4 @@
-//! A small web server outside the cluster, which plays a sink or a provider of logins.
+//! A small web server outside the cluster that acts as a sink or login provider.
 #![expect(clippy::disallowed_methods, reason = "serves from threads of its own")]
 
 use std::collections::BTreeMap;
@@ -11,19 +11,18 @@ use serde_json::Value;
 
 use crate::Cluster;
 
-/// A request that the server has got.
+/// A received request.
 #[derive(Debug, Clone, Default)]
 pub struct WebRequest {
-    /// With its query.
+    /// Includes the query.
     pub path: String,
-    /// By their names in lower case.
+    /// Keyed by lower-case name.
     pub headers: BTreeMap<String, String>,
-    /// Its body.
     pub body: String,
 }
 
 impl WebRequest {
-    /// Its body as JSON; null if it is none.
+    /// The body as JSON, or null if it is invalid.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_default()
     }
@@ -31,10 +30,9 @@ impl WebRequest {
 
 type Handler = dyn Fn(&WebRequest) -> (u16, String) + Send + Sync;
 
-/// A server, which runs until the program ends.
+/// Runs until the process exits.
 #[derive(Debug, Clone)]
 pub struct WebServer {
-    /// Where it listens.
     pub address: SocketAddr,
     accepted: Arc<Mutex<Vec<WebRequest>>>,
 }
@@ -53,10 +51,8 @@ fn read(reader: &mut impl BufRead) -> io::Result<WebRequest> {
 }
 
 impl WebServer {
-    /// On the loopback address of a host, or without one at the switch, which all hosts reach. `answer` gives a status and a body.
-    ///
-    /// # Panics
-    /// When it cannot listen.
+    /// Listens on a host's loopback address or, if `at` is `None`, on the switch, which all hosts can reach. `handler`
+    /// returns the status and body.
     pub fn start(
         cluster: &Cluster,
         at: Option<usize>,
@@ -88,17 +84,17 @@ impl WebServer {
         }
     }
 
-    /// The address of a path.
+    /// The URL of a path on this server.
     pub fn url(&self, path: &str) -> String {
         format!("http://{}{path}", self.address)
     }
 
-    /// The requests that it has answered with 200.
+    /// The requests that got status 200.
     pub fn accepted(&self) -> Vec<WebRequest> {
         self.accepted.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Their number.
+    /// Number of accepted requests.
     pub fn count(&self) -> usize {
         self.accepted.lock().unwrap_or_else(PoisonError::into_inner).len()
     }

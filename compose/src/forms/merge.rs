@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Items, Key, Shape};
 use crate::yaml::{Map, MergeTag, Node, Value};
 
-/// Joins two values in their long form.
+/// Merges two values in long form.
 pub fn merge(shape: &Shape, former: Node, node: Node) -> Node {
     if node.mark == MergeTag::Override {
         return node;
@@ -16,7 +16,7 @@ pub fn merge(shape: &Shape, former: Node, node: Node) -> Node {
             let (base, overlay) = (Node { value: base, ..former }, Node { value: overlay, ..node });
             return merge(shape, base, overlay);
         }
-        // A program without a value is that of the image again. Anywhere else, no value changes nothing.
+        // A null command resets to the image's default. Elsewhere, null changes nothing.
         (Shape::Command, _, Value::Null) => Value::Null,
         (_, base, Value::Null) => base,
         (Shape::Keys(keys), Value::Map(base), Value::Map(overlay)) => {

@@ -1,6 +1,6 @@
-//! The keys of compose files as one table ([`service`], [`project`]): for each key the shape of its value, and how far
-//! the cluster supports it. [`take`] checks values against the table and brings them into their long form, [`merge`]
-//! joins two files by it, and [`print`] takes from it the order in which Docker Compose prints keys.
+//! The compose schema as one table ([`service`], [`project`]): each key's value shape and support level. [`normalize`]
+//! validates values against the table and expands them to long form, [`merge`] uses it to merge two files, and
+//! [`print`] to order keys as Docker Compose does.
 
 pub mod merge;
 pub mod print;
@@ -20,9 +20,9 @@ pub type Key = (&'static str, Shape, Support);
 /// How far the cluster supports a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// Supported. The plan warns of single values that are not.
+    /// The plan may still warn about individual values.
     Supported,
-    /// Ignored without a warning: on a cluster, nobody misses the key's effect.
+    /// Ignored without a warning, since the key is irrelevant on a cluster.
     Ignored,
     /// Ignored with a warning, which gives this reason or alternative.
     Warn(&'static str),
@@ -36,31 +36,26 @@ pub type ExpandFn = fn(Node, &ParseContext<'_>) -> Result<Node>;
 /// The shape of a value.
 #[derive(Debug, Clone, Copy)]
 pub enum Shape {
-    /// Any value.
     Any,
-    /// A text.
     Text,
     /// One of these words.
     Word(&'static [&'static str]),
-    /// A path of this host.
+    /// A path on this host.
     Path,
-    /// Yes or no.
     Flag,
-    /// A whole number.
     Count,
-    /// A number.
     Number,
     /// Bytes, as in `512m`.
     Size,
-    /// A time, as in `1m30s`.
+    /// A duration, such as `1m30s`.
     Span,
-    /// Access rights, as in `0440`.
+    /// A file mode, such as `0440`.
     Mode,
-    /// A program and its arguments. When files are merged, the later command replaces the former one as a whole.
+    /// A command and its arguments. When files are merged, the later command replaces the earlier one entirely.
     Command,
     /// A mapping from names to texts, or a list of `NAME=TEXT`.
     Pairs,
-    /// Like `Pairs`, and a name without a text takes its value from the environment of this program.
+    /// Like `Pairs`, but a name without a value takes it from the process environment.
     Environment,
     /// A mapping from names to values of this shape.
     Named(&'static Shape),
@@ -69,7 +64,6 @@ pub enum Shape {
     /// A mapping with these keys and a `driver`. When files are merged, a mapping with another driver replaces the
     /// former one as a whole.
     WithDriver(&'static [Key]),
-    /// A list.
     List(&'static Items),
     /// The first shape if the value is a mapping, else the second one.
     Either(&'static Shape, &'static Shape),
@@ -80,7 +74,7 @@ pub enum Shape {
 /// The items of a list, and how two lists are merged.
 #[derive(Debug, Clone, Copy)]
 pub struct Items {
-    /// Gives the long form of an item. A short one may stand for several, such as a range of ports.
+    /// Expands an item to long form. One short item may yield several, such as a port range.
     pub expand: fn(Node, &ParseContext<'_>) -> Result<Vec<Node>>,
     /// The shape of an item's long form.
     pub item: Shape,
@@ -97,7 +91,7 @@ pub fn as_is(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     Ok(vec![node])
 }
 
-/// Id of an item that is a text: the text itself.
+/// Identifies a string item by its text.
 pub fn text_id(node: &Node) -> Option<String> {
     node.text().map(str::to_owned)
 }
@@ -112,14 +106,14 @@ pub fn no_id(_: &Node) -> Option<String> {
 pub struct ParseContext<'a> {
     /// The folder that relative paths start from.
     pub folder: &'a str,
-    /// The environment of this program, and the variables of files such as `.env`.
+    /// The process environment, and variables from files such as `.env`.
     pub variables: &'a Variables,
     /// The project's memory budget.
     pub budget: &'a Budget,
 }
 
 impl ParseContext<'_> {
-    /// The absolute path for one that a file names. `~` is the user's home.
+    /// Makes a path from a compose file absolute, expanding `~`.
     pub fn path(&self, path: &str) -> Result<String> {
         let home = self.variables.get("HOME").filter(|_| path == "~" || path.starts_with("~/"));
         self.budget.charge(home.map_or(self.folder.len(), String::len))?;
@@ -130,10 +124,7 @@ impl ParseContext<'_> {
     }
 }
 
-/// Checks a value against its shape, and brings it into its long form with absolute paths.
-///
-/// # Errors
-/// The first value that does not have the expected shape.
+/// Validates a value against its shape, and expands it to long form with absolute paths.
 pub fn normalize(shape: &Shape, node: Node, context: &ParseContext<'_>) -> Result<Node> {
     // There is nothing to check in a value that is empty or marked `!reset`.
     if node.mark == MergeTag::Reset || node.value == Value::Null {
@@ -240,7 +231,7 @@ fn normalize_list(items: &Items, location: &Location, value: Value, context: &Pa
     Ok(unique)
 }
 
-/// Reads `Pairs` or `Environment` in either form. `lone` gives the text for a name without one.
+/// Reads `Pairs` or `Environment` in either form. `fallback` supplies the value of a name that has none.
 fn pairs(location: &Location, value: Value, fallback: &dyn Fn(&str) -> Option<String>) -> Result<Map> {
     let to_node =
         |location: &Location, text: Option<String>| Node::new(location, text.map_or(Value::Null, Value::Text));

@@ -8,19 +8,12 @@ use crate::yaml::{Node, Value};
 /// A value whose keys are in the order of printing.
 #[derive(Debug, Clone, PartialEq)]
 pub enum OrderedValue {
-    /// None.
     Null,
-    /// Yes or no.
     Flag(bool),
-    /// A whole number.
     Count(i64),
-    /// A number.
     Number(f64),
-    /// A text.
     Text(String),
-    /// Items.
     List(Vec<OrderedValue>),
-    /// Entries.
     Map(Vec<(String, OrderedValue)>),
 }
 
@@ -85,7 +78,7 @@ fn print_number(number: f64) -> OrderedValue {
     }
 }
 
-/// Reads a text without quotes as YAML does, where no shape says what it is.
+/// Infers the type of an unquoted scalar as YAML does, where no shape defines it.
 fn infer_scalar(text: &str) -> OrderedValue {
     let is_decimal = |text: &str| text.trim_start_matches('-').starts_with(|first: char| first.is_ascii_digit());
     match text {

@@ -312,7 +312,7 @@ mod tests {
     use super::super::project::FILE;
     use super::*;
 
-    /// The keys of a part of the specification's schema, which lies beside the repository.
+    /// The keys in one part of the compose-spec schema, which is stored next to the repository.
     #[expect(clippy::disallowed_methods, reason = "this test reads the schema")]
     fn schema_keys(part: &str) -> BTreeSet<String> {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/compose/spec/compose-spec.schema.json");

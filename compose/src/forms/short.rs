@@ -7,7 +7,7 @@ use crate::budget::MAP_BYTES;
 use crate::problem::{ComposeError, Location, Result};
 use crate::yaml::{Map, MergeTag, Node, Value};
 
-/// Most ports that a service can publish.
+/// Maximum number of ports that a service can publish.
 pub const PORTS_MAX: usize = 256;
 
 fn entry(location: &Location, key: &str, value: Value) -> (String, Node) {
@@ -18,7 +18,7 @@ fn text(location: &Location, key: &str, text: &str) -> (String, Node) {
     entry(location, key, Value::Text(text.to_owned()))
 }
 
-/// A mapping that replaces a text, at the same place and with the same mark.
+/// Builds the mapping that replaces a scalar node, keeping its location and tag.
 fn to_mapping(node: &Node, entries: impl IntoIterator<Item = (String, Node)>) -> Node {
     Node { location: node.location.clone(), mark: node.mark, value: Value::Map(entries.into_iter().collect()) }
 }
@@ -44,7 +44,7 @@ pub fn one_or_more(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     }
 }
 
-/// Turns a list of names into a mapping from these names to nothing.
+/// Turns a list of names into a mapping with null values.
 pub fn names(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     let Value::List(list) = &node.value else { return Ok(node) };
     let each = |item: &Node| match item.text() {
@@ -87,7 +87,6 @@ pub fn build(node: Node, site: &ParseContext<'_>) -> Result<Node> {
     Ok(node)
 }
 
-/// Mutable access to the value of a key.
 fn value_mut<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Value> {
     match &mut node.value {
         Value::Map(map) => map.get_mut(key).map(|node| &mut node.value),
@@ -243,7 +242,7 @@ pub fn mount(node: Node, context: &ParseContext<'_>) -> Result<Vec<Node>> {
     }])
 }
 
-/// Whether a path is one of Windows: it begins with a drive letter or backslashes.
+/// Whether a path starts with a drive letter or uses a backslash prefix.
 pub fn is_windows_path(path: &str) -> bool {
     let mut letters = path.chars();
     let drive = letters.next().is_some_and(|first| first.is_ascii_alphabetic()) && letters.next() == Some(':');
@@ -252,7 +251,7 @@ pub fn is_windows_path(path: &str) -> bool {
 
 fn parse_mount(location: &Location, line: &str) -> Result<Map> {
     let mut parts: Vec<&str> = line.splitn(5, ':').collect();
-    // The colon behind a drive letter separates no fields, as in `C:\data:/data`.
+    // The colon after a drive letter is not a separator, as in `C:\data:/data`.
     if matches!(parts[..], [drive, _, target, ..] if drive.len() == 1 && target.starts_with('/')) {
         let drive_end = parts[0].len() + 1 + parts[1].len();
         drop(parts.splice(..2, [&line[..drive_end]]));
@@ -303,7 +302,7 @@ pub fn ports(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
             .hint("write it as 80, 8080:80, 127.0.0.1:8080:80, 53:53/udp or 8000-8009:8000-8009")
     };
     let (rest, protocol) = line.split_once('/').unwrap_or((line, "tcp"));
-    // `proxy` exists on this cluster alone: TCP with a PROXY protocol header, which carries the client's address.
+    // `proxy` is a smartnode extension: TCP with a PROXY protocol header, which carries the client's address.
     if !matches!(protocol, "tcp" | "udp" | "sctp" | "proxy") {
         return Err(invalid());
     }

@@ -1,4 +1,4 @@
-//! Scalars: sizes, times, yes and no, as Docker Compose reads and prints them.
+//! Scalars: sizes, durations and booleans, as Docker Compose parses and prints them.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::{ParseContext, Shape};
 use crate::problem::{ComposeError, Location, Result};
 use crate::yaml::{Node, Value};
 
-/// Longest time, seconds: a hundred years.
+/// Maximum duration: 100 years.
 const SECONDS_MAX: f64 = 3_155_760_000.0;
 
 /// Reads a scalar of the given shape.
@@ -74,7 +74,7 @@ pub fn size(text: &str) -> Option<i64> {
     (bytes < i64::MAX as f64).then_some(bytes as i64)
 }
 
-/// Reads a time such as `1h5m30s20ms`. A number alone is in seconds.
+/// Parses a duration such as `1h5m30s20ms`. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Some(Duration::from_secs(seconds.into()));
@@ -99,7 +99,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     (!text.is_empty() && seconds < SECONDS_MAX).then(|| Duration::from_secs_f64(seconds))
 }
 
-/// The form in which Docker Compose prints a time: `1h0m30s`, `1.5s`, `20ms`.
+/// Formats a duration as Docker Compose does: `1h0m30s`, `1.5s`, `20ms`.
 fn format_duration(duration: Duration) -> String {
     let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos());
     let with_unit = |number: f64, unit: &str| format!("{number}{unit}");
@@ -119,16 +119,15 @@ fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Reads access rights, which are octal with or without a leading zero.
+/// Parses an octal file mode, with or without a leading zero.
 fn mode(text: &str) -> Option<u32> {
     u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().filter(|mode| *mode <= 0o7777)
 }
 
-/// Reads a program with its arguments: a list, or a text that is split into words as a shell does, without variables,
-/// patterns or anything else of a shell.
+/// Parses a command: a list, or a string that is split with shell quoting rules but without any expansion.
 ///
 /// # Errors
-/// For other values, and for a quote that is not closed.
+/// For other values, and for an unclosed quote.
 pub fn command(location: &Location, value: Value) -> Result<Vec<Node>> {
     match value {
         Value::List(list) => {

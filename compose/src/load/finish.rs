@@ -1,5 +1,5 @@
-//! The last steps for merged files: select services by profile, read their files of variables and labels, and write out
-//! defaults and implied dependencies.
+//! Final steps after merging: select services by profile, read env and label files, and add defaults and implied
+//! dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,8 +79,8 @@ fn select_by_profile(services: &mut Map, profiles: &[String], named: &[String]) 
     left_out
 }
 
-/// Adds the variables of `env_file` to `environment`, whose own entries take precedence. One without a value, which is
-/// not set here either, is removed from the service whatever the files say.
+/// Merges `env_file` into `environment`, whose own entries take precedence. An entry without a value that is also unset
+/// on this host stays unset, regardless of the files.
 fn load_env_files(disk: &dyn Files, service: &mut Node, project_vars: &Variables, budget: &Budget) -> Result<()> {
     let Some(files) = service.map_mut().remove("env_file") else { return Ok(()) };
     let own: Variables = texts(service, "environment");
@@ -143,8 +143,8 @@ fn add_missing(service: &mut Node, key: &str, more: Map) {
     }
 }
 
-/// Writes out what a service implies: that it joins the default network, and that it starts after the services whose
-/// links, volumes or namespaces it uses.
+/// Adds a service's implied settings: the default network, and dependencies on services whose links, volumes or
+/// namespaces it uses.
 fn add_implied(service: &mut Node) {
     let location = service.location.clone();
     let mode = service.text_of("network_mode").unwrap_or("default");
@@ -205,7 +205,7 @@ fn check(root: &Node, name: &str, service: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Checks that dependencies exist and make no circle. Optional dependencies that are missing are removed.
+/// Checks that dependencies exist and form no cycle. Missing optional dependencies are removed.
 fn check_dependencies(services: &mut Map, left_out: &BTreeMap<String, Vec<String>>) -> Result<()> {
     let names: BTreeSet<String> = services.keys().cloned().collect();
     let mut graph = DependencyGraph::new();

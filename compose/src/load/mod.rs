@@ -1,6 +1,5 @@
-//! Resolves files into one project, in the order of Docker Compose: parse each file, replace its variables, bring
-//! values into their long forms, apply `extends` and `include`, merge the files, select by profile, and write out what
-//! is implied.
+//! Resolves files into one project, in the same order as Docker Compose: parse, interpolate variables, expand to long
+//! form, apply `extends` and `include`, merge, select by profile, and add implied settings.
 
 mod finish;
 pub mod order;
@@ -29,7 +28,6 @@ const CHAIN_MAX: usize = 32;
 /// A resolved project: every value has its long form and its type.
 #[derive(Debug, Clone)]
 pub struct Project {
-    /// The project's name.
     pub name: String,
     /// The folder that relative paths start from.
     pub folder: String,
@@ -39,7 +37,7 @@ pub struct Project {
     pub left_out: BTreeMap<String, Vec<String>>,
     /// Warnings and notes for the user.
     pub remarks: Vec<Diagnostic>,
-    /// The environment of this program, and the variables of files such as `.env`.
+    /// The process environment, and variables from files such as `.env`.
     pub variables: Variables,
 }
 
@@ -78,9 +76,6 @@ impl Project {
 }
 
 /// Resolves a project.
-///
-/// # Errors
-/// The first mistake in the files.
 pub fn load(disk: &dyn Files, sources: Sources) -> Result<Project> {
     let Sources { files, folder, name, profiles, services, mut variables } = sources;
     let budget = &Budget::default();
@@ -105,8 +100,8 @@ pub fn load(disk: &dyn Files, sources: Sources) -> Result<Project> {
     finish::finish(disk, project, &profiles, &services, budget)
 }
 
-/// The project's name: the key `name` of the last file that has one, else the folder's name. Letters that names do not have
-/// are left out, so that `MyShop` is `myshop`; only a name that is typed has to be right.
+/// The project's name: the `name` key of the last file that has one, or else the folder name. It is normalized
+/// (`MyShop` becomes `myshop`); only an explicitly passed name must already be valid.
 fn project_name(parsed: &[(String, Vec<Node>)], folder: &str, variables: &Variables) -> Result<String> {
     let mut documents = parsed.iter().flat_map(|(_, documents)| documents).rev();
     let Some(node) = documents.find_map(|document| document.get("name")) else {
@@ -136,7 +131,7 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    /// Merges files. `above` has the chain of files that include them, to detect circles.
+    /// Merges files. `chain` lists the including files, to detect cycles.
     fn merge_files(
         &mut self,
         parsed: Vec<(String, Vec<Node>)>,
@@ -173,8 +168,8 @@ impl Loader<'_> {
         Ok(document)
     }
 
-    /// Merges a service over the one that it extends. `path` is its file, and `above` has the chain of services that
-    /// extend it, to detect circles.
+    /// Merges a service over the one that it extends. `path` is its file, and `chain` lists the services that extend
+    /// it, to detect cycles.
     fn extend(
         &mut self,
         services: &mut Map,
@@ -283,7 +278,7 @@ impl Loader<'_> {
         Ok(layer)
     }
 
-    /// The variables for included files: the known ones, and those of the included project's own files of variables.
+    /// The variables for included files: the current ones, plus those from the included project's env files.
     fn variables(&self, include: &Node, folder: &str, context: &ParseContext<'_>) -> Result<Variables> {
         let named = include.texts_of("env_file");
         let mut paths: Vec<String> = named.iter().map(|path| context.path(path)).collect::<Result<_>>()?;
@@ -319,7 +314,7 @@ fn services_of(layer: &mut Node) -> &mut Map {
     layer.map_mut().entry("services".into()).or_insert_with(|| Node::new(&location, Value::Null)).map_mut()
 }
 
-/// Writes out the defaults of a build: the project's folder as context, and its `Dockerfile`.
+/// Adds build defaults: the project folder as context, and its `Dockerfile`.
 fn add_build_defaults(service: &mut Node, context: &ParseContext<'_>) -> Result<()> {
     let Some(build) = service.get("build") else { return Ok(()) };
     context.budget.charge(context.folder.len())?;

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Services, each with its dependencies.
 pub type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 
-/// Sorts all names so that each one follows its dependencies; names without an order between them are sorted
-/// alphabetically. Dependencies that do not exist are ignored.
+/// Sorts names topologically, breaking ties alphabetically. Unknown dependencies are ignored.
 ///
 /// # Errors
-/// The names of a circle, the first one again at the end.
+/// The names in a cycle, with the first repeated at the end.
 pub fn topological_order(graph: &DependencyGraph) -> Result<Vec<String>, Vec<String>> {
     let mut remaining: DependencyGraph = graph.clone();
     for deps in remaining.values_mut() {
@@ -35,8 +34,7 @@ pub fn topological_order(graph: &DependencyGraph) -> Result<Vec<String>, Vec<Str
     if remaining.is_empty() { Ok(ordered) } else { Err(find_cycle(&remaining)) }
 }
 
-/// Finds a circle. Each remaining name depends on another remaining one, so following dependencies from any of them
-/// ends in a circle.
+/// Every remaining name depends on another remaining one, so following dependencies from any of them reaches a cycle.
 fn find_cycle(remaining: &DependencyGraph) -> Vec<String> {
     let mut path: Vec<&String> = remaining.keys().take(1).collect();
     while let Some(next) = path.last().and_then(|last| remaining.get(*last)).and_then(BTreeSet::first) {

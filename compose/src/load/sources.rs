@@ -27,9 +27,9 @@ pub struct LoadOptions {
     pub folder: Option<String>,
     /// Services that the user named.
     pub services: Vec<String>,
-    /// The working directory, absolute.
+    /// Absolute working directory.
     pub cwd: String,
-    /// The environment of this program.
+    /// The process environment.
     pub environment: Variables,
 }
 
@@ -49,7 +49,7 @@ impl LoadOptions {
 /// The files, variables and flags that make up a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
-    /// Its files, each after those that it overrides.
+    /// Compose files. Later ones override earlier ones.
     pub files: Vec<String>,
     /// The folder that relative paths start from.
     pub folder: String,
@@ -66,7 +66,7 @@ pub struct Sources {
 /// Finds the files and variables of a project.
 ///
 /// # Errors
-/// When there is no compose file, or a file of variables is missing or malformed.
+/// If there is no compose file, or an env file is missing or malformed.
 pub fn find(disk: &dyn Files, options: LoadOptions) -> Result<Sources> {
     let LoadOptions { files, env_files, profiles, name, folder, services, cwd, environment } = options;
     let folder = folder.map(|folder| files::join(&cwd, &folder));

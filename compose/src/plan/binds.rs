@@ -9,7 +9,7 @@ use crate::forms::short::is_windows_path;
 
 /// Limit for the files in a machine's spec together, in bytes.
 pub const FILES_BYTES_MAX: usize = 160 << 10;
-/// Folders of hosts whose files nobody misses on another host.
+/// Temporary host folders, whose contents are never copied.
 pub const SCRATCH: [&str; 2] = ["/tmp", "/var/tmp"];
 /// Files that set the time zone of a host. A machine without them uses UTC.
 const TIME_ZONE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
@@ -20,12 +20,12 @@ pub enum BindSource {
     Volume(Volume),
     /// The content of a file.
     File(Vec<u8>),
-    /// It is not needed.
+    /// The mount is not needed.
     Skip,
 }
 
 impl ServiceContext<'_> {
-    /// Chooses what replaces a path of this host, which the service `owner` names.
+    /// Chooses the replacement for a host path that the service `owner` mounts.
     pub fn resolve_bind(&self, source: &str, target: &str, owner: &str) -> Result<BindSource, String> {
         if is_windows_path(source) {
             return Err(format!("{source} is a path of Windows: name one of this host, such as ./data"));
@@ -86,7 +86,7 @@ impl ServiceContext<'_> {
         })
     }
 
-    /// The name of the volume for a folder. It is the same for all services, which find the same files there.
+    /// The volume name for a folder. All services use the same name, so they share the files.
     fn folder_volume_name(&self, source: &str, display_path: &str) -> String {
         let project = &self.project.name;
         // The path of the project itself differs between hosts.

@@ -1,4 +1,4 @@
-//! Images that are built from a folder before services start. The user's own build program does it.
+//! Images that the user's local build tool builds before services start.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::names::sanitize;
 use crate::load::Project;
 use crate::yaml::Node;
 
-/// Programs that build images, the preferred one first. All of them take the same options.
+/// Image build tools, in order of preference. All accept the same options.
 pub const BUILDERS: [&str; 3] = ["buildah", "podman", "docker"];
 
 /// An image to be built.

@@ -1,10 +1,10 @@
-//! Reports keys that the cluster ignores or refuses, each at its place in the files.
+//! Reports keys that the cluster ignores or rejects, with their locations.
 
 use crate::forms::{Shape, Support};
 use crate::problem::{Diagnostic, Level};
 use crate::yaml::{Node, Value};
 
-/// Adds a remark for each unsupported key below a value.
+/// Adds a diagnostic for each unsupported key below a value.
 pub fn check_support(shape: &Shape, node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) {
     match (shape, &node.value) {
         (Shape::Short(_, shape), _) => check_support(shape, node, path, diagnostics),
@@ -38,7 +38,7 @@ fn report(support: &Support, node: &Node, path: &str, diagnostics: &mut Vec<Diag
     diagnostics.push(Diagnostic::at(level, &node.location, path, message));
 }
 
-/// Whether a value asks for something: `false` and empty lists do not.
+/// Whether a value enables anything. `false` and empty collections do not.
 fn has_effect(node: &Node) -> bool {
     match &node.value {
         Value::Null | Value::Flag(false) => false,

@@ -1,15 +1,15 @@
-//! Advice for services that want to reach the host that they run on. Machines see nothing of it, and most of what such
-//! services do is there without them.
+//! Advice for services that need access to their host. Machines have none, and the cluster has built-in replacements
+//! for most such services.
 
 use crate::files::basename;
 
 /// Sockets of Docker and similar engines.
 const SOCKETS: [&str; 4] = ["docker.sock", "podman.sock", "containerd.sock", "crio.sock"];
-/// Paths that have a meaning on their own host alone.
+/// Paths that are meaningful only on their own host.
 const HOST_ONLY_PATHS: [&str; 9] =
     ["/boot", "/dev", "/lib/modules", "/proc", "/run", "/sys", "/tmp/.X11-unix", "/var/lib/docker", "/var/run"];
 
-/// What replaces a program that works with the host or its engine, by words in the names of images.
+/// Alternatives to tools that access the host or its container engine, keyed by substrings of the image name.
 const ADVICE: [(&[&str], &str); 6] = [
     (
         &["traefik", "nginx-proxy", "docker-proxy", "acme-companion", "letsencrypt"],
@@ -37,14 +37,13 @@ const ADVICE: [(&[&str], &str); 6] = [
     ),
 ];
 
-/// What does the same as this image.
 fn alternative_for(image: &str) -> Option<&'static str> {
-    // The registry and the owner say nothing about the program.
+    // Ignore the registry and the owner.
     let name = basename(image).split(['@', ':']).next().unwrap_or_default().to_ascii_lowercase();
     ADVICE.iter().find(|(keywords, _)| keywords.iter().any(|word| name.contains(word))).map(|(_, advice)| *advice)
 }
 
-/// Why a service with this image cannot mount a path of a host, and what to do; none for paths that it can.
+/// Why a service with this image cannot mount a host path, and what to do instead. `None` if the mount is allowed.
 pub fn mount_error(source: &str, image: &str) -> Option<String> {
     if SOCKETS.contains(&basename(source)) {
         let fallback = "take this line out; most programs only use it for extras";

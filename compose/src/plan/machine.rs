@@ -22,7 +22,7 @@ const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
 const HOST_NAME_BYTES_MAX: usize = 64;
 /// Labels that the plan sets itself.
 pub const RESERVED_LABELS: [&str; 4] = ["project", "service", "aliases", "compose"];
-/// Most labels of a machine, and the longest key and value.
+/// Maximum label count, key length and value length.
 const LABELS_MAX: (usize, usize, usize) = (32 - RESERVED_LABELS.len(), 63, 255);
 
 /// The spec of a machine. Fields have the names of the admin API.
@@ -164,19 +164,16 @@ pub struct Health {
     pub report_only: bool,
 }
 
-/// A field of a machine that takes the value of one key of a service as it is.
+/// A machine field that is copied directly from one service key.
 pub enum MachineField {
-    /// Yes or no.
     Flag(fn(&mut Machine) -> &mut bool),
-    /// A text.
     Text(fn(&mut Machine) -> &mut String),
-    /// A list of texts.
     Texts(fn(&mut Machine) -> &mut Vec<String>),
-    /// Texts by their names.
+    /// A string map.
     Pairs(fn(&mut Machine) -> &mut BTreeMap<String, String>),
     /// A size in bytes.
     Bytes(fn(&mut Machine) -> &mut Option<u64>),
-    /// A time in milliseconds.
+    /// A duration in milliseconds.
     Span(fn(&mut Machine) -> &mut Option<u64>),
 }
 
@@ -216,7 +213,7 @@ impl MachineField {
     }
 }
 
-/// The time in a key, in milliseconds.
+/// A key's duration in milliseconds.
 pub fn millis(node: &Node, key: &str) -> Option<u64> {
     let span = node.text_of(key).and_then(values::parse_duration)?;
     u64::try_from(span.as_millis()).ok()
@@ -235,12 +232,11 @@ fn cores(node: &Node, key: &str) -> Option<u32> {
     }
 }
 
-/// A service that is being planned, with its surroundings.
+/// A service that is being planned, with its project and files.
 #[derive(Clone, Copy)]
 pub struct ServiceContext<'a> {
     /// Access to the files that the service names.
     pub disk: &'a dyn Files,
-    /// The project that the service belongs to.
     pub project: &'a Project,
     /// The service's name in the files.
     pub key: &'a String,
@@ -249,12 +245,12 @@ pub struct ServiceContext<'a> {
 }
 
 impl ServiceContext<'_> {
-    /// The full path of one of the service's keys, for remarks.
+    /// The full path of one of the service's keys, for diagnostics.
     pub fn path(&self, key: &str) -> String {
         format!("services.{}.{key}", self.key)
     }
 
-    /// Adds a remark about a key.
+    /// Adds a diagnostic about a key.
     pub fn report(&self, diagnostics: &mut Vec<Diagnostic>, level: Level, key: &str, message: impl Into<String>) {
         let location = self.service.get(key).map_or(&self.service.location, |node| &node.location);
         diagnostics.push(Diagnostic::at(level, location, self.path(key), message));
@@ -289,7 +285,7 @@ impl ServiceContext<'_> {
         machine
     }
 
-    /// Adds the domain to the host name, of which the domain is a part here.
+    /// Appends `domainname` to the host name, since machines have no separate domain name.
     fn set_hostname(&self, machine: &mut Machine, diagnostics: &mut Vec<Diagnostic>) {
         if let Some(domain) = self.service.text_of("domainname") {
             let host = if machine.hostname.is_empty() { self.key } else { &machine.hostname };
@@ -346,8 +342,7 @@ impl ServiceContext<'_> {
         }
     }
 
-    /// The networks to join. The one with the highest priority comes first, since the machine reaches the outside
-    /// through its first network.
+    /// The networks to join, highest priority first, since a machine's egress uses its first network.
     fn networks(&self) -> Vec<Attachment> {
         let number = |node: &Node, key: &str| match node.get(key).map(|node| &node.value) {
             Some(Value::Count(number)) => *number,

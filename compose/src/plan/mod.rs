@@ -33,7 +33,7 @@ use crate::problem::{ComposeError, Diagnostic, Level, Result};
 use crate::yaml::{Node, Value};
 use names::sanitize;
 
-/// The option of Docker's networks that sets their largest packet.
+/// The Docker network option that sets the MTU.
 pub(crate) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// Whether a field has its default value, so that it need not be written out.
@@ -54,13 +54,12 @@ pub struct Plan {
     pub secrets: Vec<Secret>,
     /// Images that are built before services start.
     pub builds: Vec<Build>,
-    /// Services, each behind its dependencies.
+    /// Services, each after its dependencies.
     pub services: Vec<Service>,
     /// Warnings and errors, in the order of the files.
     pub remarks: Vec<Diagnostic>,
 }
 
-/// A network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Network {
     /// The network's name in the cluster.
@@ -74,7 +73,7 @@ pub struct Network {
     /// The network also has an IPv6 subnet.
     #[serde(skip_serializing_if = "is_default")]
     pub ipv6: bool,
-    /// Largest packet, in bytes.
+    /// MTU in bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub mtu: Option<u16>,
     /// Machines in this network cannot reach addresses outside of it.
@@ -82,7 +81,6 @@ pub struct Network {
     pub internal: bool,
 }
 
-/// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Volume {
     /// The volume's name in the cluster. With a `#`, each machine of its service has a volume of its own.
@@ -93,7 +91,7 @@ pub struct Volume {
     /// A folder of this host whose content is copied into the new volume.
     #[serde(skip_serializing_if = "is_default")]
     pub filled_from: Option<String>,
-    /// Size and copies that the files ask for.
+    /// The configured size and copies.
     #[serde(flatten)]
     pub wanted: VolumeOptions,
     /// The folder of this host that services mount as the volume, whether or not it exists.
@@ -130,13 +128,12 @@ impl Volume {
         self.folder.as_deref().is_some_and(|folder| binds::SCRATCH.contains(&folder))
     }
 
-    /// Whether each machine of its service has a volume of its own.
+    /// Whether each machine of the service has its own volume.
     pub fn is_per_machine(&self) -> bool {
         self.name.contains('#')
     }
 }
 
-/// A secret.
 #[derive(Clone, PartialEq, Eq, Serialize)]
 pub struct Secret {
     /// The secret's name in the cluster.
@@ -155,7 +152,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A group of equal machines.
+/// A group of identical machines.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Service {
     /// The service's name in the files.
@@ -170,8 +167,7 @@ pub struct Service {
     /// How machines are replaced when the service changes.
     #[serde(skip_serializing_if = "is_default")]
     pub update: Update,
-    /// An update needs new machines that pass their health check. Without `update_config` it goes on whatever the check
-    /// says, as with Docker Compose.
+    /// Whether an update waits for health checks. Without `update_config` it ignores them, as Docker Compose does.
     #[serde(skip_serializing_if = "is_default")]
     pub heeds_health: bool,
     /// Dependencies, each with the condition that it has to meet before this service starts.
@@ -179,7 +175,7 @@ pub struct Service {
     pub after: BTreeMap<String, WaitCondition>,
     /// When the image is pulled.
     pub pull: Pull,
-    /// Size and copies of volumes that have no name, such as those that the image declares.
+    /// Size and copies of anonymous volumes, such as those that the image declares.
     #[serde(skip_serializing_if = "is_default")]
     pub unnamed: VolumeOptions,
     /// The spec that all machines share.
@@ -207,11 +203,11 @@ pub struct Update {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WaitCondition {
-    /// Its machines run.
+    /// The machines are running.
     Started,
-    /// Its machines are ready.
+    /// The machines are ready.
     Healthy,
-    /// Its machines have exited successfully.
+    /// The machines have exited successfully.
     Completed,
 }
 
@@ -228,8 +224,8 @@ pub enum Pull {
 }
 
 impl Plan {
-    /// Sorts services behind additional ones, while their own dependencies still hold. If that would make a circle, the
-    /// order stays and the result is false.
+    /// Reorders services with `extra` dependencies in addition to their own. Returns false and keeps the order if that
+    /// would form a cycle.
     pub fn reorder(&mut self, extra: &DependencyGraph) -> bool {
         let dependencies = |service: &Service| {
             let more = extra.get(&service.key).into_iter().flatten();
@@ -242,7 +238,7 @@ impl Plan {
         true
     }
 
-    /// Remarks that prevent the project from being started.
+    /// Diagnostics that prevent the project from starting.
     pub fn errors(&self) -> impl Iterator<Item = &Diagnostic> {
         self.remarks.iter().filter(|remark| remark.level == Level::Refused)
     }
@@ -329,7 +325,7 @@ fn parse_dependency((key, node): (&String, &Node)) -> (String, WaitCondition) {
     (key.clone(), until)
 }
 
-/// Services that others wait for until they have completed. They are not restarted after they have succeeded.
+/// Services whose completion others wait for. They are not restarted after they succeed.
 fn one_shot_services(project: &Project) -> BTreeSet<String> {
     let dependencies = project.services().flat_map(|(_, service)| service.entries("depends_on")).map(parse_dependency);
     dependencies.filter(|(_, until)| *until == WaitCondition::Completed).map(|(key, _)| key).collect()

@@ -10,7 +10,6 @@ use crate::files::FileKind;
 use crate::problem::{Diagnostic, Level, Location};
 use crate::yaml::Node;
 
-/// Longest secret, in bytes.
 const SECRET_BYTES_MAX: usize = 64 << 10;
 
 /// The volumes and secrets of all services.
@@ -18,12 +17,11 @@ const SECRET_BYTES_MAX: usize = 64 << 10;
 pub struct StoragePlan {
     volumes: BTreeMap<String, Volume>,
     secrets: BTreeMap<String, Secret>,
-    /// Services that mount a volume writable, each with the place where the files say so.
+    /// Services that mount each volume writable, with the mount's location in the files.
     writers: BTreeMap<String, Vec<(String, Location)>>,
 }
 
 impl StoragePlan {
-    /// The volumes and secrets by name.
     pub fn into_parts(self) -> (Vec<Volume>, Vec<Secret>) {
         (self.volumes.into_values().collect(), self.secrets.into_values().collect())
     }
@@ -101,7 +99,7 @@ impl ServiceContext<'_> {
     ) {
         let target = mount.text_of("target").unwrap_or_default();
         if owner != self.key && machine.volumes.iter().any(|mount| mount.split(':').nth(1) == Some(target)) {
-            // What the service mounts itself comes before what another one has there.
+            // The service's own mounts take precedence over those from `volumes_from`.
             return;
         }
         let mut report = |level, message: String| {
@@ -154,18 +152,18 @@ impl ServiceContext<'_> {
         }
     }
 
-    /// Size and copies of a volume: those of its declaration, those of the mount or, if it has no name, of the service.
+    /// A volume's size and copies: from its declaration, then the mount, then, for unnamed volumes, the service.
     fn volume_options(&self, mount: &Node, volume: &Volume, diagnostics: &mut Vec<Diagnostic>) -> VolumeOptions {
         let options = volume.wanted.or(VolumeOptions::parse(mount, &self.path("volumes"), diagnostics));
         if volume.folder.is_none() && !volume.is_per_machine() {
             return options;
         }
-        // Mistakes there are told once, with the service.
+        // Errors in the service's options are reported once, when the service is planned.
         options.or(VolumeOptions::parse(self.service, "", &mut vec![]))
     }
 
-    /// Plans a volume without a name: each machine has one of its own, and keeps it over changes. `volumes_from` takes
-    /// that of the first machine.
+    /// Plans an anonymous volume. Each machine has its own and keeps it across updates. `volumes_from` uses the first
+    /// machine's.
     fn anonymous_volume(&self, target: &str, owner: &str, machine: &Machine) -> Result<Volume, String> {
         let name = names::per_machine_volume(&names::service_name(self.project, owner), target);
         if machine.volumes.iter().any(|mount| mount.split(':').next() == Some(name.as_str())) {
@@ -314,7 +312,7 @@ fn target_and_options(item: &Node, folder: &str) -> (String, String) {
     (target, options.join(","))
 }
 
-/// A file system in memory, as the field of a machine has it.
+/// Formats a tmpfs mount for a machine spec.
 fn tmpfs_entry(mount: &Node, target: &str) -> String {
     let options = mount.get("tmpfs");
     let option = |key: &str| options.and_then(|options| options.text_of(key)).map(|value| format!("{key}={value}"));

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::load::Project;
 use crate::problem::{Diagnostic, Level};
 
-/// Longest name of a service. The rest is for the number that its machines have behind it.
+/// Maximum length of a service name. Leaves space for the machine number suffix.
 const NAME_BYTES_MAX: usize = 56;
-/// Longest name of volumes that machines have of their own. The rest is for the number, or for the id of a node.
+/// Maximum length of a per-machine volume name. Leaves space for the machine number or node id.
 const PER_MACHINE_BYTES_MAX: usize = 52;
 /// Limit for all aliases of a service together, in bytes.
 const ALIASES_BYTES_MAX: usize = 255;
@@ -18,13 +18,11 @@ pub fn sanitize(text: &str) -> String {
     sanitize_to(text, NAME_BYTES_MAX)
 }
 
-/// The name of the volumes at a path that each machine of a service has of its own: the cluster puts the number of the
-/// machine in place of the `#`.
+/// The name pattern of a service's per-machine volumes at `path`. The cluster replaces `#` with the machine number.
 pub fn per_machine_volume(service: &str, path: &str) -> String {
     format!("{}-#", sanitize_to(&format!("{service}-at-{}", path.trim_matches('/')), PER_MACHINE_BYTES_MAX))
 }
 
-/// A name of so many characters at most.
 fn sanitize_to(text: &str, len_max: usize) -> String {
     let letter = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '-' };
     let name: String = text.chars().map(letter).collect();
@@ -37,8 +35,7 @@ fn sanitize_to(text: &str, len_max: usize) -> String {
     format!("{}-{sum}", name[..name.len().min(prefix_len)].trim_matches('-')).trim_start_matches('-').to_owned()
 }
 
-/// The FNV-1a hash of a text. It is not secure, but the same in every version of this program, which is all that names
-/// need.
+/// The FNV-1a hash. It is not secure, but stable across versions, which is all that names need.
 pub fn fnv1a(text: &str) -> u64 {
     let step = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
@@ -49,7 +46,7 @@ pub fn service_name(project: &Project, key: &str) -> String {
     sanitize(&format!("{}-{key}", project.name))
 }
 
-/// The names in the cluster of all services of the files, including those that are left out.
+/// The cluster names of all services in the files, including those of inactive profiles.
 pub fn service_names(project: &Project) -> BTreeSet<String> {
     let keys = project.services().map(|(key, _)| key).chain(project.left_out.keys());
     keys.map(|key| service_name(project, key)).collect()
@@ -71,7 +68,7 @@ pub fn aliases(project: &Project, diagnostics: &mut Vec<Diagnostic>) -> BTreeMap
         }
     }
     for (key, names) in &mut all {
-        // The service's own name comes first, so that it is there however many others there are.
+        // The service's own name comes first, so that the size limit never drops it.
         let (own, others): (BTreeSet<String>, BTreeSet<String>) =
             std::mem::take(names).into_iter().partition(|name| name == key);
         let mut bytes = 0;
@@ -93,7 +90,7 @@ pub fn aliases(project: &Project, diagnostics: &mut Vec<Diagnostic>) -> BTreeMap
     all
 }
 
-/// Whether a service can be found by a name, which may have several parts: `xmpp.meet.jitsi`.
+/// Whether a name is a valid alias. It may have several labels: `xmpp.meet.jitsi`.
 fn is_valid_alias(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     name.split('.').all(|part| (1..=63).contains(&part.len()) && part.bytes().all(is_allowed))

@@ -11,13 +11,12 @@ use crate::yaml::Node;
 
 /// Smallest and largest volume, in bytes.
 const SIZES: RangeInclusive<u64> = 16 << 20..=15 << 40;
-/// Most copies of a volume.
 const COPIES_MAX: u64 = 4;
 
-/// Size and copies of a volume, as far as the files say.
+/// A volume's size and copies, where the files set them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct VolumeOptions {
-    /// Bytes of its file system.
+    /// File system size.
     #[serde(skip_serializing_if = "is_default")]
     pub size_bytes: Option<u64>,
     /// Copies on other nodes.
@@ -49,12 +48,12 @@ impl VolumeOptions {
         }
     }
 
-    /// Takes from `other` what is not said here.
+    /// Fills unset fields from `other`.
     pub fn or(self, other: Self) -> Self {
         VolumeOptions { size_bytes: self.size_bytes.or(other.size_bytes), copies: self.copies.or(other.copies) }
     }
 
-    /// What is enough for both.
+    /// The larger value of each field.
     pub fn max_each(self, other: Self) -> Self {
         VolumeOptions { size_bytes: self.size_bytes.max(other.size_bytes), copies: self.copies.max(other.copies) }
     }

@@ -1,4 +1,4 @@
-//! Files of variables: `.env`, `--env-file` and `env_file`.
+//! Env files: `.env`, `--env-file` and `env_file`.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,8 @@ use super::{Lookup, Variables, interpolate};
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::problem::{ComposeError, Location, Result};
 
-/// Reads a file of variables. Values may refer to other variables: `lookup` is asked first, then earlier lines of the
-/// file. A name without a value takes the value that `lookup` gives.
+/// Parses an env file. References are resolved with `lookup` first, then with earlier lines. A name without a value
+/// takes it from `lookup`.
 ///
 /// # Errors
 /// The first line that defines no variable or exceeds a size limit.
@@ -79,7 +79,7 @@ fn split_name(text: &str) -> std::result::Result<(&str, Option<&str>), String> {
     Ok((name, has_value.then(|| text[end + 1..].trim_start_matches([' ', '\t', '\r']))))
 }
 
-/// Reads a value, and returns it with the text behind its line.
+/// Parses a value. Returns it and the text after its line.
 fn parse_value<'a>(text: &'a str, resolve: Lookup<'_>) -> std::result::Result<(String, &'a str), String> {
     let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''));
     let Some(quote) = quote else {
@@ -120,15 +120,14 @@ fn parse_value<'a>(text: &'a str, resolve: Lookup<'_>) -> std::result::Result<(S
     }
 }
 
-/// Whether a text begins with a single quote that a backslash before it makes a part of the value: `'Let\'s go'`. Where
-/// nothing follows in the line, the quote closes the value: `'C:\data\'`.
+/// Whether the text after a backslash starts with an escaped single quote, as in `'Let\'s go'`. At the end of a line
+/// the quote closes the value instead: `'C:\data\'`.
 fn is_escaped_quote(text: &str) -> bool {
     let next =
         text.strip_prefix('\'').and_then(|rest| rest.chars().find(|next| *next == '\n' || !next.is_whitespace()));
     !matches!(next, None | Some('\n' | '#'))
 }
 
-/// Whether the rest of a line has nothing but a comment.
 fn is_blank_or_comment(rest: &str) -> bool {
     let rest = rest.trim();
     rest.is_empty() || rest.starts_with('#')

@@ -8,14 +8,13 @@ use crate::budget::Budget;
 use crate::problem::{ComposeError, Location, Result};
 use crate::yaml::{Node, Value};
 
-/// Variables by their names.
 pub type Variables = BTreeMap<String, String>;
 /// Gives the value of a variable.
 pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Deepest nesting of variables in defaults of variables.
+/// Maximum nesting depth of variable defaults.
 const DEPTH_MAX: usize = 16;
-/// Most unset variables that get a warning.
+/// Maximum number of warnings about unset variables.
 const UNSET_MAX: usize = 1_000;
 const HINT: &str = "set variables in the environment or in the file .env; for a dollar sign, write $$";
 
@@ -50,10 +49,7 @@ pub fn interpolate_tree(
     }
 }
 
-/// A text with its variables replaced.
-///
-/// # Errors
-/// A message: the mistake in the text, or the required variable that is not set.
+/// Substitutes the variables in a string. Fails on a syntax error or an unset required variable.
 pub fn interpolate(
     text: &str,
     lookup: Lookup<'_>,

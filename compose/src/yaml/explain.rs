@@ -1,5 +1,5 @@
-//! Explains errors of the YAML parser to the author of a file. The parser reports where it cannot continue, which may
-//! be a line behind the cause.
+//! Turns YAML parser errors into helpful messages. The parser reports where it stopped, which may be one line after the
+//! cause.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use granit_parser::{ErrorKind, ScanError};
 
 use crate::problem::{ComposeError, Location};
 
-/// Turns an error of the parser into a problem with its cause and a hint.
+/// Converts a parser error, adding the likely cause and a hint.
 pub fn explain(file: &Arc<str>, text: &str, error: &ScanError) -> ComposeError {
     let lines: Vec<&str> = text.lines().collect();
     let (line, column) = (error.marker().line().max(1), error.marker().col() + 1);

@@ -1,4 +1,4 @@
-//! Files as people have them: each test has one that Docker Compose takes, and what it makes of it.
+//! Docker Compose compatibility: each test has a real-world file pattern and the result that Docker Compose gives.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Reads compose files of other projects: those of the reference parser, and public ones. They lie beside the
+//! Reads third-party compose files: the reference parser's test data and public projects. They are stored next to the
 //! repository.
 #![expect(clippy::disallowed_methods, reason = "this test reads files")]
 

@@ -1,4 +1,4 @@
-//! A record with later fields as a field of another one, in an archive: see [`Whole`].
+//! Archives an extensible record nested in another record: see [`WithExtension`].
 
 use rkyv::Place;
 use rkyv::rancor::{Fallible, Source};
@@ -9,14 +9,14 @@ use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
 use super::{Extensible, decode, encode};
 use crate::wire::Readable;
 
-/// `#[rkyv(with = Whole)]` archives a field as its frames, and so with its later fields. Without it they would be lost,
-/// because an archive holds the first format alone.
+/// `#[rkyv(with = WithExtension)]` archives a field as its encoded frames. This preserves the extension fields, which a
+/// plain archive omits.
 #[derive(Debug)]
 pub struct WithExtension;
 
 impl<T: Extensible> ArchiveWith<T> for WithExtension {
     type Archived = ArchivedVec<u8>;
-    /// The resolver of the frames, and their length, which is known since they were serialized.
+    /// The resolver and the length of the serialized frames.
     type Resolver = (VecResolver, usize);
 
     fn resolve_with(_: &T, (resolver, length): Self::Resolver, out: Place<Self::Archived>) {

@@ -1,21 +1,23 @@
-//! Checks of chitchat's messages before chitchat sees them. Pure.
+//! Validates and filters messages before they reach chitchat. No IO.
 //!
-//! chitchat trusts its peers. It would keep every node that a digest names, so its memory would grow for ever; it would
-//! unpack a compressed delta whatever its size; and it would keep every earlier generation of a node for a quarter of
-//! an hour, so that nodes that restart in a loop make every message longer until its arithmetic overflows. This module
-//! therefore reads the messages first, in chitchat's own format (version 0, chitchat 0.11):
+//! chitchat trusts its peers. It stores every node listed in a digest, so memory could grow without bound. It
+//! decompresses deltas of any size. It also keeps old generations of a node for 15 minutes, so nodes in a restart loop
+//! would grow every message until its arithmetic overflows. This module therefore parses each message first (format
+//! version 0, chitchat 0.11):
 //!
 //! ```text
-//! magic u16, version u8, kind u8 (0 SYN: digest, cluster; 1 SYN-ACK: digest, delta; 2 ACK: delta; 3 BAD CLUSTER)
-//! digest: count u16, then each: name (length u16, text), generation u64, address (4|6, bytes), port u16,
-//!         heartbeat u64, last collected version u64, newest version u64
-//! delta:  blocks: 0 end | 1 compressed (length u16, bytes) | 2 plain (length u16, bytes)
+//! magic u16, version u8,
+//! kind u8 (0 SYN: digest, cluster; 1 SYN-ACK: digest, delta; 2 ACK: delta; 3 BAD CLUSTER)
+//! digest: count u16, then the entries
+//! entry: name (length u16, text), generation u64, address (4|6, bytes), port u16,
+//! heartbeat u64, last collected version u64, newest version u64
+//! delta: blocks: 0 end | 1 compressed (length u16, bytes) | 2 plain (length u16, bytes)
 //! ```
 //!
-//! chitchat knows a node by its generation (its boot stamp) and an "address" that is really the start of its id, so
-//! that nothing here depends on where nodes listen. Only the newest generation of each node passes, in either
-//! direction. chitchat would offer a peer every earlier generation that the peer's digest lacks, so this module adds
-//! these to the digest, as if the peer had them.
+//! chitchat identifies a node by its generation (boot stamp) and an "address", which is really a node id prefix, so
+//! nothing here depends on listen addresses. Only the newest generation of each node passes, in either direction.
+//! chitchat would offer a peer every old generation missing from the peer's digest, so this module adds them to the
+//! digest as if the peer had them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -25,14 +27,12 @@ use thiserror::Error;
 use crate::ids::NodeId;
 use crate::limits::CELL_NODES_MAX;
 
-/// Largest message: a full digest and a delta of chitchat's own bound (64 KiB), with room.
+/// Fits a full digest and chitchat's largest delta (64 KiB), with a margin.
 pub(super) const MESSAGE_BYTES_MAX: usize = 128 * 1024;
-/// Most digest entries in a message.
 const ENTRIES_MAX: usize = 4 * CELL_NODES_MAX;
-/// Most blocks in a delta, each of which unpacks to at most 64 KiB.
+/// Maximum blocks per delta. Each decompresses to at most 64 KiB.
 const BLOCKS_MAX: usize = 64;
 
-/// Why a message was refused.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(super) enum EnvelopeError {
     #[error("{0} bytes, at most {MESSAGE_BYTES_MAX} are allowed")]
@@ -49,7 +49,7 @@ pub(super) enum EnvelopeError {
     Trailing,
 }
 
-/// The start of a node's id, in the form of the address that chitchat expects.
+/// A node id prefix, which chitchat sees as a socket address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot([u8; 18]);
 
@@ -76,17 +76,15 @@ impl Slot {
 pub(super) struct Generations(BTreeMap<Slot, u64>);
 
 impl Generations {
-    /// Notes a generation. False when a newer one is known.
+    /// Records a generation. Returns false if a newer one is known.
     pub fn record(&mut self, slot: Slot, generation: u64) -> bool {
         let newest = self.0.entry(slot).or_insert(generation);
         *newest = (*newest).max(generation);
         *newest == generation
     }
-    /// The newest one that was noted.
     pub fn newest(&self, slot: Slot) -> Option<u64> {
         self.0.get(&slot).copied()
     }
-    /// Forgets the nodes for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(Slot) -> bool) {
         self.0.retain(|slot, _| keep(*slot));
     }
@@ -150,7 +148,7 @@ fn digest(
         let (ip, port) = (<[u8; 16]>::try_from(ip).ok(), input.u16()?);
         input.bytes(24)?;
         let entry = &start[..start.len() - input.0.len()];
-        // Only slots, our own form of addresses, are read. Anything else does not come from a node of this program.
+        // smartnode only sends addresses that encode a `Slot`, so other entries are dropped.
         let slot = ip.filter(|_| name == 0).and_then(|ip| Slot::from_address(SocketAddr::new(IpAddr::from(ip), port)));
         if let Some(slot) = slot.filter(|slot| admits(*slot, generation)) {
             generations.record(slot, generation);
@@ -166,7 +164,8 @@ fn digest(
     Ok(())
 }
 
-/// The digest entry of a peer that has every version of a generation, with a heartbeat of zero, which brings no news.
+/// Appends a digest entry that claims every version of a generation. The heartbeat is zero, so it is not treated as an
+/// update.
 fn push_up_to_date_entry(out: &mut Vec<u8>, slot: Slot, generation: u64) {
     let [ip @ .., high, low] = slot.0;
     out.extend_from_slice(&[0, 0]);
@@ -268,7 +267,7 @@ mod tests {
         let message = syn(&[entry(node(1), 5), entry(node(1), 7), entry(node(2), 3)]);
         let want = syn(&[entry(node(1), 7), entry(node(2), 3)]);
         assert_eq!(sanitize(&message, &mut generations, &BTreeSet::new(), all), Ok(want));
-        // Nor does it pass later.
+        // Old generations are also dropped from subsequent messages.
         assert_eq!(sanitize(&syn(&[entry(node(1), 6)]), &mut generations, &BTreeSet::new(), all), Ok(syn(&[])));
         // A refused entry does not count as the newest generation.
         let sanitized =

@@ -1,15 +1,14 @@
-//! Gossip: what each node tells all others about itself, sent by chitchat over the fabric's one-way messages.
+//! Gossip: distributes each node's state with chitchat, over the fabric's one-way messages.
 //!
-//! Each node has one value, its [`NodeState`], at most 4 KiB, signed by its key; a reader accepts the newest one that
-//! the node itself signed (`statement`). A second value, signed alike, holds what does not fit into the first
-//! (`supplement`). No peer can stop or crash a reader: messages are checked before chitchat sees them (`envelope`,
-//! `socket`), and values before any other code does. Should chitchat break all the same, it is replaced, and the node
-//! whose message broke it is ignored for a while (`run`).
+//! Each node publishes a signed [`NodeState`] of at most 4 KiB; receivers accept the newest one signed by that node
+//! (`statement`). A second signed value holds additional fields (`supplement`). A peer cannot stall or crash a
+//! receiver: messages are validated before they reach chitchat (`envelope`, `socket`), and values before any other code
+//! uses them. If chitchat crashes anyway, it is restarted and the sender of the last message is temporarily banned
+//! (`run`).
 //!
-//! Gossip is not an authority. Membership alone decides which nodes are alive (chitchat's own failure detector only
-//! serves to forget nodes that have long been dead), the ledger holds what all nodes agree on, and a state may be
-//! seconds old. A member that lies in chitchat's own bookkeeping (heartbeats, versions) can delay another node's news;
-//! it cannot forge it.
+//! Gossip is not authoritative. Membership decides which nodes are alive (chitchat's failure detector only evicts
+//! long-dead nodes), the ledger holds the agreed state, and a gossiped state may be seconds old. A member that
+//! falsifies chitchat metadata (heartbeats, versions) can delay another node's updates but cannot forge them.
 
 mod envelope;
 mod socket;
@@ -47,38 +46,34 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const KEY: &str = "state";
 /// A silent node is forgotten after this, so that messages shrink again.
 const DEAD_GRACE: Duration = Duration::from_secs(15 * 60);
-/// chitchat calls a node dead after about this many intervals. It may be slow, since only membership decides which
+/// chitchat marks a node dead after about this many intervals. Slow detection is fine, since membership decides which
 /// nodes are alive.
 const PHI: f64 = 60.0;
-/// A chitchat that broke is replaced after this time.
+/// Delay before restarting chitchat after a crash.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// Largest number of members unknown to chitchat that are greeted in one tick.
+/// Maximum members unknown to chitchat that are contacted per tick.
 const NEW_CONTACTS_MAX: usize = 3;
-/// Messages received and not yet handled; further ones are dropped.
+/// Capacity of the receive queue; further messages are dropped.
 const MESSAGES_MAX: usize = 256;
-/// Each boot has this many sequence numbers for its statements before those of the next boot begin.
+/// Statement sequence numbers reserved for each boot stamp.
 const STATEMENTS_PER_STAMP: u64 = 1 << 20;
 
 /// Counters since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GossipCounters {
-    /// Messages received.
     pub messages_in: u64,
-    /// Messages sent.
     pub messages_out: u64,
-    /// Bytes received.
     pub bytes_in: u64,
-    /// Bytes sent.
     pub bytes_out: u64,
     /// Messages refused: malformed, too large, too many, or not from a member.
     pub messages_refused: u64,
-    /// Messages not sent: the receiver is no member, or too many were under way.
+    /// Messages not sent because the receiver is not a member or too many were in flight.
     pub dropped: u64,
     /// States refused: malformed, forged, or older than the known one.
     pub states_refused: u64,
-    /// States of a later version, passed on unread.
+    /// States in a newer format, forwarded without decoding.
     pub states_unsupported: u64,
-    /// Times chitchat was replaced.
+    /// Number of chitchat restarts.
     pub restarts: u64,
 }
 
@@ -97,7 +92,7 @@ pub struct GossipConfig {
 /// forgotten.
 pub type States = BTreeMap<NodeId, Arc<NodeState>>;
 
-/// The running gossip. Clones share it; it stops when the last one is dropped.
+/// Handle to the gossip task, which stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Gossip {
     publish: Arc<watch::Sender<Option<NodeState>>>,
@@ -107,12 +102,12 @@ pub struct Gossip {
     shared: Arc<Shared>,
 }
 
-/// Takes gossip's messages from the transport. Call it before the transport starts, and give the receiver to
+/// Registers the gossip message handler. Call it before the transport starts, and pass the receiver to
 /// [`Gossip::start`].
 pub fn messages(streams: &mut StreamRouter) -> mpsc::Receiver<(NodeId, Bytes)> {
     let (inbox, incoming) = mpsc::channel(MESSAGES_MAX);
     streams.on_message(GOSSIP, move |peer, body| {
-        // Too large, or the queue is full. A lost message does no harm, since chitchat repeats itself.
+        // Drop the message if it is too large or the queue is full. chitchat resends its data anyway.
         if body.len() <= envelope::MESSAGE_BYTES_MAX {
             let _ = inbox.try_send((peer.id, Bytes::from(body)));
         }
@@ -175,7 +170,7 @@ impl Gossip {
         self.states.clone()
     }
 
-    /// Publishes what does not fit into this node's state.
+    /// Publishes this node's supplement to all nodes.
     pub fn publish_supplement(&self, supplement: Supplement) {
         self.publish_supplement.send_if_modified(|current| std::mem::replace(current, supplement) != *current);
     }
@@ -185,7 +180,6 @@ impl Gossip {
         self.supplements.borrow().clone()
     }
 
-    /// The counters since the start.
     pub fn counters(&self) -> GossipCounters {
         self.shared.counters()
     }
@@ -193,11 +187,10 @@ impl Gossip {
 
 /// Why a run of chitchat ended.
 enum RunExit {
-    /// The last user of gossip is gone, or the transport is closed.
+    /// The last handle was dropped, or the transport is closed.
     Stop,
-    /// chitchat broke.
     Crashed,
-    /// chitchat must start again, with this generation.
+    /// chitchat must restart with this generation.
     Restart(u64),
 }
 
@@ -216,7 +209,7 @@ struct Task {
     supplements_tx: watch::Sender<Arc<Supplements>>,
     /// chitchat's version of each value that was read.
     last_versions: BTreeMap<(Slot, u64), u64>,
-    /// The last member that was greeted, so that each gets its turn.
+    /// Round-robin cursor over the members.
     last_contacted: NodeId,
     clock: Arc<dyn Clock>,
 }
@@ -238,7 +231,7 @@ impl Task {
         }
     }
 
-    /// Runs one chitchat, from start to end.
+    /// Runs one chitchat instance until it exits.
     async fn run_once(&mut self) -> RunExit {
         self.last_versions.clear();
         self.shared.set_own_generation(self.generation);
@@ -267,13 +260,12 @@ impl Task {
                 }
                 Ok(()) = self.own_supplement.changed() => self.publish_supplement(&handle).await,
                 exit = &mut exit => {
-                    // chitchat ends in an orderly way when the transport is closed.
+                    // chitchat exits cleanly when the transport is closed.
                     let closed = self.shared.inbox.lock().await.is_closed();
                     return if closed || exit.is_ok() { RunExit::Stop } else { RunExit::Crashed };
                 }
                 () = updates.notified() => self.read_updates(&handle).await,
-                // A node that knows no other yet greets the first members at once. Nodes that already gossip wait for
-                // their tick.
+                // A node without gossip peers contacts new members immediately. Other nodes wait for the next tick.
                 changed = self.members.changed() => {
                     if changed.is_err() {
                         return RunExit::Stop;
@@ -395,7 +387,7 @@ impl Task {
                 self.shared.count(|counters| counters.states_unsupported += 1);
                 false
             }
-            // A late statement of an earlier generation is no fault.
+            // A delayed statement from an old generation is not an error.
             Err(StatementError::Stale { .. }) if self.shared.newest(Slot::of(node)) != Some(generation) => false,
             Err(error) => {
                 self.shared.count(|counters| counters.states_refused += 1);
@@ -406,7 +398,7 @@ impl Task {
     }
 
     fn receive_supplement(&mut self, node: NodeId, generation: u64, text: Option<&str>) -> bool {
-        // A supplement of an earlier generation no longer holds.
+        // Supplements from old generations are obsolete.
         if self.shared.newest(Slot::of(node)).is_some_and(|newest| newest > generation) {
             return false;
         }
@@ -417,7 +409,7 @@ impl Task {
         })
     }
 
-    /// Greets members that chitchat does not know yet.
+    /// Starts gossiping with members that are unknown to chitchat.
     async fn contact_new_members(&mut self, handle: &ChitchatHandle) {
         let members = self.members.borrow_and_update().clone();
         let known_slots: Vec<Slot> = handle
@@ -438,8 +430,8 @@ impl Task {
         self.shared.prune();
     }
 
-    /// The generation with which to start again, if that is needed: when peers know a later generation of this node, or
-    /// when so many earlier generations of other nodes are kept here that they crowd out living nodes.
+    /// Returns a new generation if chitchat must restart: either peers have a newer generation of this node, or old
+    /// generations of other nodes are crowding out live ones.
     async fn restart_generation(&self, handle: &ChitchatHandle) -> Option<u64> {
         let own = self.shared.newest(Slot::of(self.node)).filter(|newest| *newest > self.generation);
         if let Some(newest) = own {

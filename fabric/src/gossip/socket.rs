@@ -1,8 +1,8 @@
-//! chitchat's transport and socket over the fabric's one-way messages.
+//! Implements chitchat's transport and socket over the fabric's one-way messages.
 //!
-//! Where chitchat expects addresses it gets slots (the start of a node's id), which this module translates back into
-//! members. It exchanges messages only with members that are not down. Sending never blocks chitchat: each message has
-//! a task and a deadline, and only so many may be under way.
+//! chitchat uses slots (node id prefixes) as addresses, which this module maps back to members. Messages are exchanged
+//! only with members that are not down. Sending never blocks chitchat: each message gets its own task and timeout, and
+//! the number in flight is limited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,18 +23,18 @@ use crate::membership::Members;
 use crate::membership::link::{GOSSIP_SEND_TIMEOUT, MessageSender};
 use crate::seams::Clock;
 
-/// Messages being sent at once.
+/// Maximum concurrent sends.
 const SENDS_MAX: usize = 64;
 /// Messages accepted from one peer in one [`RATE_PERIOD`]. A peer needs about four a second.
 const RATE_MAX: u32 = 64;
 /// See [`RATE_MAX`].
 const RATE_PERIOD: Duration = Duration::from_secs(1);
-/// Messages of a peer that broke chitchat are ignored for this long.
+/// How long to ignore a peer whose message crashed chitchat.
 const BAN_DURATION: Duration = Duration::from_secs(300);
 /// Generations are boot stamps in milliseconds; a generation this far ahead of this node's clock is refused.
 const FUTURE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// State shared by the sockets of successive chitchats.
+/// State that survives chitchat restarts.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub node: NodeId,
@@ -109,25 +109,24 @@ impl Shared {
     pub fn newest(&self, slot: Slot) -> Option<u64> {
         self.state().generations.newest(slot)
     }
-    /// Notes this node's own generation.
     pub fn set_own_generation(&self, generation: u64) {
         self.state().generations.record(Slot::of(self.node), generation);
     }
-    /// Notes which generations chitchat holds.
+    /// Takes all generations stored in chitchat and records the superseded ones.
     pub fn update_old_generations(&self, stored: BTreeSet<(Slot, u64)>) {
         let mut guard = self.state();
         let state = &mut *guard;
         state.old = stored;
         state.old.retain(|(slot, old)| state.generations.newest(*slot).is_some_and(|newest| newest > *old));
     }
-    /// Call this when chitchat broke: ignores the sender of the message that it was handling for a while.
+    /// Temporarily bans the sender of the last message. Called after chitchat crashes.
     pub fn ban_last(&self) -> Option<NodeId> {
         let mut state = self.state();
         let last = state.last_sender.take()?;
         state.banned.insert(last, Instant::now() + BAN_DURATION);
         Some(last)
     }
-    /// Forgets former members, and bans and rates that are over.
+    /// Removes former members, expired bans and expired rate windows.
     pub fn prune(&self) {
         let owned = |slot| self.owner(slot).is_some();
         let mut state = self.state();
@@ -159,8 +158,8 @@ impl Shared {
         if rate.1 > RATE_MAX {
             return Err(anyhow!("too many messages"));
         }
-        // A node whose clock was ahead when it started has told membership the same boot stamp, so membership's value
-        // counts, too.
+        // A node that started with its clock ahead reports the same boot stamp to membership, so allow for that value
+        // too.
         let admits = |slot, generation| {
             let Some(node) = self.owner(slot) else { return false };
             let boot = if node == self.node { self.boot } else { self.incarnation(&node) };

@@ -1,10 +1,9 @@
-//! A node's statement about itself, signed by the node, as the text that chitchat carries; and the reader that checks
-//! it.
+//! Signs and verifies statements: a node's own state, encoded as text for chitchat. No IO.
 //!
-//! Pure. A statement is accepted when it is not too large, names the node under whose key it is filed, is signed by the
-//! key whose blake3 is that node's id, and is newer than the last one of that node. Any other is refused and counted;
-//! it cannot stop or crash a reader, and the last accepted statement stays. A statement of a later version of this
-//! program is not used, yet chitchat passes it on untouched.
+//! A statement is accepted if it is within the size limit, describes the node it is stored under, is signed by the key
+//! whose blake3 hash is that node's id, and is newer than the node's previous statement. Other statements are rejected
+//! and counted, and the last accepted one stays in effect. Statements in a newer format are ignored, but chitchat
+//! forwards them unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +18,8 @@ use crate::model::NodeState;
 use crate::wire::{self, WireError};
 use crate::{model, records};
 
-/// The signature covers this context and the frame of the state, so that no signature made for another purpose fits.
+/// Signed together with the state frame, for domain separation.
 const CONTEXT: &[u8] = b"smartnode gossip state v1";
-/// Longest version text of a node.
 const VERSION_BYTES_MAX: usize = 64;
 
 /// A framed state and its signature.
@@ -31,12 +29,11 @@ pub(super) struct StatementV1 {
     state: Vec<u8>,
     /// Raw Ed25519 key of the node.
     public_key: [u8; 32],
-    /// Over [`CONTEXT`] and `state`.
+    /// Covers [`CONTEXT`] and `state`.
     signature: Vec<u8>,
 }
 records!(StatementV1 = (50, 1));
 
-/// Why a statement was refused.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(super) enum StatementError {
     #[error("{0} bytes, at most {GOSSIP_STATE_BYTES_MAX} are allowed")]
@@ -73,7 +70,7 @@ pub(super) fn seal(key: &NodeKey, state: &NodeState) -> Result<String, Statement
     }
 }
 
-/// Reads a statement that is filed under `node`.
+/// Decodes and verifies a statement stored under `node`.
 pub(super) fn open(node: NodeId, text: &str) -> Result<NodeState, StatementError> {
     if text.len() > 2 * GOSSIP_STATE_BYTES_MAX {
         return Err(StatementError::Oversized(text.len().div_ceil(2)));
@@ -117,7 +114,7 @@ pub(super) struct StateCache {
 }
 
 impl StateCache {
-    /// Takes a statement filed under `node`. Returns true when it is newer than the known one.
+    /// Verifies and caches a statement of `node`. Returns true if it is newer than the cached one.
     pub fn offer(&mut self, node: NodeId, text: &str) -> Result<bool, StatementError> {
         let state = open(node, text)?;
         if let Some(cached) = self.states.get(&node) {
@@ -133,7 +130,7 @@ impl StateCache {
         Ok(true)
     }
 
-    /// Forgets nodes for which `keep` is false. Returns true when there were any.
+    /// Removes nodes for which `keep` is false. Returns true if any were removed.
     pub fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) -> bool {
         let before = self.states.len();
         self.states.retain(|node, _| keep(node));

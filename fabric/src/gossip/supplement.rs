@@ -1,9 +1,9 @@
-//! The supplement: what a node tells all others beside its state, which has no room for later fields. It lists the
-//! node's machines that run and are not ready to serve, so that services and published ports prefer other machines;
-//! says how much the tasks of its host wait; names the node's machines and volumes that have problems; and has facts of its host.
+//! The supplement: a second gossip value, needed because the node state cannot be extended. It carries running machines
+//! that are not ready (so that services and published ports prefer others), host pressure, unhealthy machines and
+//! volumes, and host facts. No IO.
 //!
-//! Pure. Nodes of earlier versions pass it on unread. A node that has nothing to tell publishes none. A node without
-//! problems and facts uses the first format, which every version reads.
+//! Older nodes forward it without decoding it. A node with nothing to report publishes none. A node without conditions
+//! or host facts uses the V1 format, which every version reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,29 +17,27 @@ use crate::model::{HostFacts, Hypervisor, NatInfo, NodeCondition, Pressure};
 use crate::wire::Record;
 use crate::{records, wire};
 
-/// Its key in chitchat. It begins with the key of states, so subscribers to states are notified of it, too.
+/// The chitchat key. The state key is a prefix of it, so state subscribers are notified too.
 pub(super) const KEY: &str = "state-supplement";
-/// The signature covers this context and the frame of the record, so that no signature made for another purpose fits.
+/// Signed together with the record frame, for domain separation.
 const CONTEXT: &[u8] = b"smartnode gossip supplement v1";
-/// A supplement names at most this many machines that are not ready; further ones count as ready.
+/// Maximum unready machines listed; further ones count as ready.
 const UNREADY_MAX: usize = 64;
-/// A supplement names at most this many machines with problems.
 const UNHEALTHY_MACHINES_MAX: usize = 32;
-/// A supplement names at most this many volumes with problems.
 const UNHEALTHY_VOLUMES_MAX: usize = 16;
-/// Largest statement: the machines and volumes, the facts of the host, the key and signature, and the frames.
+/// Maximum encoded size: machine and volume ids, host facts, key, signature and framing.
 const BYTES_MAX: usize = 16 * (UNREADY_MAX + UNHEALTHY_MACHINES_MAX + UNHEALTHY_VOLUMES_MAX) + 1_152;
 
 /// Information that a node publishes in addition to its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Supplement {
-    /// Its machines that run and are not ready to serve.
+    /// Running machines that are not ready to serve.
     pub unready: BTreeSet<MachineId>,
-    /// How much the tasks of its host wait; none where the kernel does not measure it.
+    /// Host pressure stall information; `None` if the kernel does not provide it.
     pub pressure: Option<Pressure>,
-    /// Its machines and volumes with problems. Nodes of feature level 3 do not understand a supplement that has some.
+    /// Unhealthy machines and volumes. Nodes at feature level 3 cannot decode a supplement that sets this.
     pub condition: NodeCondition,
-    /// Facts of its host. The same holds for them.
+    /// Nodes at feature level 3 cannot decode a supplement that sets this.
     pub host: HostFacts,
 }
 
@@ -52,10 +50,10 @@ pub(super) struct SupplementV1 {
     pressure: Option<Pressure>,
     /// Raw Ed25519 key of the node.
     public_key: [u8; 32],
-    /// Over [`CONTEXT`] and the frame of this with an empty signature.
+    /// Covers [`CONTEXT`] and this record's frame with an empty signature.
     signature: Vec<u8>,
 }
-/// The same, with machines and volumes that have problems.
+/// [`SupplementV1`] plus the node condition and host facts.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(super) struct SupplementV2 {
     sequence: u64,
@@ -69,7 +67,7 @@ pub(super) struct SupplementV2 {
     host: HostFacts,
     /// Raw Ed25519 key of the node.
     public_key: [u8; 32],
-    /// Over [`CONTEXT`] and the frame of this with an empty signature.
+    /// Covers [`CONTEXT`] and this record's frame with an empty signature.
     signature: Vec<u8>,
 }
 records!(SupplementV1 = (51, 1), SupplementV2 = (51, 2));
@@ -126,7 +124,7 @@ pub(super) fn seal(key: &NodeKey, sequence: u64, supplement: &Supplement) -> Str
     hex(&wire::encode(&record))
 }
 
-/// Reads a supplement that is filed under `node`. Returns its sequence number, too.
+/// Decodes and verifies a supplement stored under `node`. Also returns its sequence number.
 fn open(node: NodeId, text: &str) -> Result<(u64, Supplement), StatementError> {
     if text.len() > 2 * BYTES_MAX {
         return Err(StatementError::Oversized(text.len().div_ceil(2)));
@@ -171,33 +169,33 @@ struct LatestSupplement {
 }
 
 impl Supplements {
-    /// Whether this node has said that its machine is not ready. Only the node that runs the machine is believed.
+    /// Whether `node` reports the machine as not ready. Only the node that runs the machine is trusted.
     pub fn is_unready(&self, node: NodeId, machine: MachineId) -> bool {
         self.0.get(&node).is_some_and(|cached| cached.supplement.unready.contains(&machine))
     }
 
-    /// How much the tasks of a node's host wait; none when the node does not say so.
+    /// The host pressure reported by `node`, if any.
     pub fn pressure(&self, node: NodeId) -> Option<Pressure> {
         self.0.get(&node)?.supplement.pressure
     }
 
-    /// A node's machines and volumes with problems; none when the node does not say so.
+    /// The condition reported by `node`, if any.
     pub fn condition(&self, node: NodeId) -> Option<&NodeCondition> {
         Some(&self.0.get(&node)?.supplement.condition)
     }
 
-    /// The facts of a node's host; none when the node tells nothing.
+    /// The host facts reported by `node`, if any.
     pub fn host(&self, node: NodeId) -> Option<&HostFacts> {
         Some(&self.0.get(&node)?.supplement.host)
     }
 
-    /// The nodes that say that they are behind NAT.
+    /// The nodes that report being behind NAT.
     pub fn behind_nat(&self) -> impl Iterator<Item = (NodeId, &NatInfo)> {
         self.0.iter().filter_map(|(node, cached)| Some((*node, cached.supplement.host.nat.as_ref()?)))
     }
 
-    /// Takes the supplement that is filed under `node` in its present generation; none means that the node publishes
-    /// none. Returns true when something has changed.
+    /// Verifies and caches the supplement from the current generation of `node`; `None` removes it. Returns true if
+    /// anything changed.
     pub(super) fn offer(&mut self, node: NodeId, text: Option<&str>) -> Result<bool, StatementError> {
         let Some(text) = text else { return Ok(self.0.remove(&node).is_some()) };
         let cached = self.0.get(&node);
@@ -212,7 +210,7 @@ impl Supplements {
         Ok(before.map(|before| before.supplement).unwrap_or_default() != self.0[&node].supplement)
     }
 
-    /// Forgets nodes for which `keep` is false. Returns true when there were any.
+    /// Removes nodes for which `keep` is false. Returns true if any were removed.
     pub(super) fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) -> bool {
         let before = self.0.len();
         self.0.retain(|node, _| keep(node));
@@ -282,7 +280,7 @@ mod tests {
         let mut forged: SupplementV2 = wire::decode(&unhex(&text).unwrap()).unwrap();
         (forged.machines, forged.sequence) = (vec![], 2);
         assert_eq!(cache.offer(a.id(), Some(&hex(&wire::encode(&forged)))), Err(StatementError::Forged));
-        // Without problems it uses the first format again, which every version reads.
+        // A healthy node returns to the V1 format, which every version reads.
         let healthy = seal(&a, 3, &unready(&[1]));
         assert!(wire::decode::<SupplementV1>(&unhex(&healthy).unwrap()).is_ok());
         assert_eq!(cache.offer(a.id(), Some(&healthy)), Ok(true));

@@ -1,4 +1,4 @@
-//! Gossip of several nodes over in-memory links in paused time, with liars among them.
+//! Multi-node gossip tests over in-memory links with paused time, including malicious members.
 
 use std::sync::Mutex;
 
@@ -26,7 +26,7 @@ const WALL_MS: u64 = 1_700_000_000_000;
 
 type Inbox = mpsc::Sender<(NodeId, Bytes)>;
 
-/// All nodes, and the largest message of late.
+/// Every node's inbox, and the size of the largest recent message.
 #[derive(Debug, Default)]
 struct Hub {
     inboxes: Mutex<BTreeMap<NodeId, Inbox>>,
@@ -67,7 +67,7 @@ impl Fabric {
             udp: Arc::new(HostUdp),
         };
         let member = Member { address: ([10, 0, 0, 1], 1).into(), incarnation: 1, state: State::Alive, since_ms: 0 };
-        // Each node finds itself among its members here, which does no harm.
+        // The member list includes the node itself, which is harmless.
         let members: Members = keys.iter().map(|n| (key(*n).id(), member)).collect();
         Fabric { hub: Arc::default(), members: watch::Sender::new(Arc::new(members)), seams, _directory: directory }
     }
@@ -86,7 +86,7 @@ impl Fabric {
         gossip
     }
 
-    /// A member whose chitchat says `text` where its state should be.
+    /// Starts a member that publishes `text` instead of a valid state.
     async fn start_malicious(&self, n: u8, text: &str) -> ChitchatHandle {
         let (link, incoming) = self.connect(n);
         let id = ChitchatId::new("", WALL_MS, Slot::of(key(n).id()).address());

@@ -17,7 +17,7 @@ use crate::seams::{Entropy, random_bytes};
 
 /// Lifetime in a CA certificate. CAs are rotated by the list of trusted CAs, not by this date.
 const CA_TTL: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-/// Last time that a certificate may name: within year 9999.
+/// Latest timestamp that a certificate may contain, before the end of year 9999.
 const TIME_MAX: Duration = Duration::from_secs(253_000_000_000);
 
 /// A CA's key and its self-signed certificate.
@@ -70,7 +70,7 @@ fn set_validity(params: &mut CertificateParams, now: Duration, ttl: Duration) {
 }
 
 impl CaKey {
-    /// Draws a new CA. `now` is wall time since the Unix epoch.
+    /// Generates a new CA. `now` is wall time since the Unix epoch.
     pub fn generate(entropy: &dyn Entropy, now: Duration) -> Self {
         let pair = Pair::from_seed(random_bytes(entropy));
         let mut params = Self::params(&pair);
@@ -79,10 +79,10 @@ impl CaKey {
         CaKey { pair, certificate }
     }
 
-    /// Restores the CA from the form in which the ledger keeps it.
+    /// Restores a CA stored in the ledger.
     ///
     /// # Errors
-    /// When one part is malformed or they do not belong together.
+    /// Fails if either part is malformed or the key does not match the certificate.
     pub fn from_parts(certificate: Vec<u8>, key_pkcs8: &[u8]) -> Result<Self, IdentityError> {
         let pair = Pair::from_pkcs8(key_pkcs8)?;
         if certificate::parse(&certificate)?.public_key != pair.public_key() {
@@ -91,7 +91,7 @@ impl CaKey {
         Ok(CaKey { pair, certificate })
     }
 
-    /// Names and uses of the CA. The name holds a part of the key's hash, so that people can tell two CAs apart.
+    /// The common name includes a key hash prefix so that operators can distinguish CAs.
     fn params(pair: &Pair) -> CertificateParams {
         let mut params = CertificateParams::default();
         let name = format!("smartnode CA {}", Digest::of(&pair.public_key()).short());
@@ -113,7 +113,7 @@ impl CaKey {
         self.pair.pkcs8()
     }
 
-    /// blake3 of the certificate: what a join token holds.
+    /// blake3 hash of the certificate, as pinned in join tokens.
     pub fn fingerprint(&self) -> Digest {
         Digest::of(&self.certificate)
     }

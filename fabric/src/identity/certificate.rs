@@ -1,4 +1,4 @@
-//! Strict parsing of certificates: both ends run this program, so anything unusual is refused.
+//! Strict certificate parsing. Both ends run smartnode, so anything unusual is rejected.
 
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -25,14 +25,12 @@ pub(super) struct ParsedCertificate {
     pub(super) not_before: i64,
     /// Seconds since the Unix epoch.
     pub(super) not_after: i64,
-    /// The bytes that are signed.
     pub(super) signed_bytes: Vec<u8>,
-    /// Their signature.
     pub(super) signature: Vec<u8>,
 }
 
-/// The name under which a node is dialled, and the first name in its certificate. The node's id takes two labels, since
-/// a label holds at most 63 characters.
+/// A node's TLS server name, which is the first DNS name in its certificate. The id is split into two labels because a
+/// label holds at most 63 characters.
 pub(crate) fn server_name(node: NodeId) -> String {
     let hex = node.to_string();
     format!("{}.{}.node.smartnode", &hex[..32], &hex[32..])
@@ -46,13 +44,12 @@ pub(super) fn role_name(role: Role) -> String {
     }
 }
 
-/// The node that a server name stands for; none when the name does not have the form of [`server_name`].
+/// The inverse of [`server_name`]. Returns `None` for any other name.
 pub(crate) fn parse_server_name(name: &str) -> Option<NodeId> {
     let (head, tail) = name.strip_suffix(".node.smartnode")?.split_once('.')?;
     format!("{head}{tail}").parse().ok().filter(|_| head.len() == 32)
 }
 
-/// Reads a certificate.
 pub(super) fn parse(der: &[u8]) -> Result<ParsedCertificate, IdentityError> {
     if der.len() > CERTIFICATE_BYTES_MAX {
         return Err(IdentityError::Malformed("it is too large"));
@@ -99,8 +96,7 @@ pub(super) fn parse(der: &[u8]) -> Result<ParsedCertificate, IdentityError> {
 }
 
 impl ParsedCertificate {
-    /// The node and role that the certificate names. Both names must be exactly those that follow from the key and a
-    /// role.
+    /// Returns the certificate's node and role. Both DNS names must exactly match those derived from the key and role.
     pub(super) fn subject(&self) -> Result<(NodeId, Role), IdentityError> {
         let node = NodeId::from_public_key(&self.public_key);
         let [name, role] = &self.names[..] else { return Err(IdentityError::Malformed("it names no node")) };

@@ -1,5 +1,4 @@
-//! A node's credentials, which it shows to its peers: its key, its certificate, and the certificate of the CA that
-//! issued it.
+//! The credentials that a node presents to peers: its key, its certificate and the issuing CA's certificate.
 
 use std::time::Duration;
 
@@ -34,12 +33,10 @@ records!(CertificateV1 = (32, 1), RotatedCertificatesV1 = (638, 1));
 /// A node's key with its certificate.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    /// The node's key.
     pub key: NodeKey,
     /// The node's certificate, DER.
     pub cert_der: Vec<u8>,
-    /// Certificate of the CA that issued it, DER. Peers get it, too, so that a joining node can compare its
-    /// fingerprint.
+    /// The issuing CA's certificate, DER. Sent to peers so that a joining node can check its fingerprint.
     pub ca: Vec<u8>,
     /// During a CA rotation, the certificate of the new CA for the same key.
     pub next: Option<Box<Credentials>>,
@@ -78,10 +75,10 @@ impl Credentials {
         })
     }
 
-    /// The certificate in `node.crt` with the node's key; none when there is none yet.
+    /// Loads `node.crt`. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// When the file cannot be read, is damaged, or is not of this key.
+    /// Fails if the file is unreadable, corrupt or for a different key.
     pub fn load(disk: &dyn Disk, key: NodeKey) -> Result<Option<Self>, IdentityError> {
         let content = disk.read(FILE).map_err(|source| IdentityError::Disk { file: FILE, source })?;
         let Some(content) = content else { return Ok(None) };
@@ -107,9 +104,6 @@ impl Credentials {
     }
 
     /// Writes `node.crt`; the key has its own file.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn save(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
         let stored = |it: &Credentials| CertificateV1 { certificate: it.cert_der.clone(), ca: it.ca.clone() };
         let (current, next) = (stored(self), self.next.as_deref().map(stored));
@@ -121,7 +115,6 @@ impl Credentials {
         disk.write(FILE, &content).map_err(|source| IdentityError::Disk { file: FILE, source })
     }
 
-    /// The node.
     pub fn id(&self) -> NodeId {
         self.key.id()
     }
@@ -131,12 +124,12 @@ impl Credentials {
         self.role
     }
 
-    /// Wall time since the Unix epoch at which the certificate runs out.
+    /// Expiry as wall time since the Unix epoch.
     pub fn expires(&self) -> Duration {
         Duration::from_secs(u64::try_from(self.not_after).unwrap_or(0))
     }
 
-    /// Whether less than a third of the certificate's life is left at `now` (wall time since the Unix epoch).
+    /// Whether less than a third of the certificate's lifetime remains at `now` (wall time since the Unix epoch).
     pub fn renewal_due(&self, now: Duration) -> bool {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         self.not_after.saturating_sub(now) < (self.not_after - self.not_before) / 3

@@ -1,4 +1,4 @@
-//! Ed25519 keys, drawn from the entropy seam and kept as 32-byte seeds.
+//! Ed25519 keys, generated from the injected entropy source and stored as 32-byte seeds.
 
 use std::fmt;
 use std::sync::Arc;
@@ -80,15 +80,11 @@ impl fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// Draws a new key.
     pub fn generate(entropy: &dyn Entropy) -> Self {
         NodeKey(Arc::new(Pair::from_seed(random_bytes(entropy))))
     }
 
-    /// The key in `node.key`, or none when there is none yet.
-    ///
-    /// # Errors
-    /// When the file cannot be read or is damaged.
+    /// Loads `node.key`. Returns `None` if it does not exist.
     pub fn load(disk: &dyn Disk) -> Result<Option<Self>, IdentityError> {
         let content = disk.read(FILE).map_err(|source| IdentityError::Disk { file: FILE, source })?;
         let Some(content) = content else { return Ok(None) };
@@ -98,18 +94,12 @@ impl NodeKey {
     }
 
     /// Writes `node.key` (mode 0600).
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn save(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
         let content = wire::encode(&NodeKeyV1 { seed: self.0.seed });
         disk.write(FILE, &content).map_err(|source| IdentityError::Disk { file: FILE, source })
     }
 
-    /// The key in `node.key`; draws and saves one when there is none.
-    ///
-    /// # Errors
-    /// When the disk fails or the file is damaged.
+    /// Loads `node.key`, or generates and saves a key if it does not exist.
     pub fn load_or_generate(disk: &dyn Disk, entropy: &dyn Entropy) -> Result<Self, IdentityError> {
         if let Some(key) = Self::load(disk)? {
             return Ok(key);
@@ -139,7 +129,7 @@ impl NodeKey {
         self.0.pkcs8()
     }
 
-    /// 32 secret bytes for another purpose. They are the same at every start. `context` names the purpose.
+    /// Derives a 32-byte secret that is stable across restarts. `context` identifies its purpose.
     pub(crate) fn derive(&self, context: &str) -> [u8; 32] {
         blake3::derive_key(context, &self.0.seed)
     }

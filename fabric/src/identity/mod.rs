@@ -1,9 +1,9 @@
-//! Identity: a node's key and certificate, the cluster's CA, and the CAs and nodes that this node trusts.
+//! Node keys and certificates, the cluster CA, and the trust store.
 //!
-//! A node is authenticated by a certificate that chains to a trusted CA, names the blake3 of its own public key, and
-//! belongs to no removed node. There is no list of admitted nodes: it would be out of date after a join and in a
-//! partition, while a tombstone is signed and can be passed on by any node. Nothing here reads a clock: the caller
-//! passes the time.
+//! A node authenticates with a certificate that chains to a trusted CA, contains the blake3 hash of its own public key,
+//! and has not been revoked by a tombstone. There is no allowlist of nodes: it would be stale after a join or during a
+//! partition, whereas a signed tombstone can be forwarded by any node. This module never reads a clock; callers pass
+//! the time.
 
 mod ca;
 mod certificate;
@@ -29,60 +29,47 @@ pub(crate) use certificate::{parse_server_name as wanted_node, server_name};
 /// Why a key or certificate was refused.
 #[derive(Debug, Error)]
 pub enum IdentityError {
-    /// Not a certificate of this fabric.
+    /// Not a valid node certificate.
     #[error("not a node certificate: {0}")]
     Malformed(&'static str),
-    /// No trusted CA has signed it.
+    /// Not signed by a trusted CA.
     #[error("certificate not trusted: it was issued by another cluster, or the CA was rotated")]
     Untrusted,
-    /// It names another node than the expected one, or than the one that its own key gives.
+    /// The certificate's node id differs from the expected one, or from the id derived from its key.
     #[error("certificate of node {found:?}, expected node {want:?}")]
-    WrongNode {
-        /// The node that the certificate names.
-        found: NodeId,
-        /// The expected node.
-        want: NodeId,
-    },
-    /// Its node was removed.
+    WrongNode { found: NodeId, want: NodeId },
     #[error("node {0:?} was removed from the cluster")]
     Removed(NodeId),
-    /// A worker answers a join. It cannot admit nodes, and must not be shown the token.
+    /// The join target is a worker, which cannot admit nodes and must not see the token.
     #[error("a worker answers there, which admits nobody: join by the address of a voter")]
     Worker,
-    /// It has run out.
     #[error("certificate expired {} ago: it must be renewed (or this node's clock is ahead)", format_duration(.0))]
     Expired(Duration),
-    /// The token was made by another cluster than that of the answering node.
+    /// The token belongs to a different cluster than the peer.
     #[error(
         "this token is of another cluster: it names CA {want:?}, the peer shows CA {found:?} (after a CA rotation, create a new token)"
     )]
     ForeignToken {
         /// Fingerprint in the token.
         want: Digest,
-        /// Fingerprint that the peer shows.
+        /// Fingerprint presented by the peer.
         found: Digest,
     },
-    /// A tombstone's signature is not a trusted CA's.
+    /// The tombstone is not signed by a trusted CA.
     #[error("tombstone of node {0:?} is not signed by a trusted CA")]
     ForgedTombstone(NodeId),
-    /// A limit was exceeded.
     #[error("{0}")]
     LimitExceeded(&'static str),
     /// A stored record cannot be read.
     #[error("{file} is damaged")]
     Damaged {
-        /// Name of the file.
         file: &'static str,
-        /// The error.
         #[source]
         source: WireError,
     },
-    /// The disk failed.
     #[error("cannot access {file}")]
     Disk {
-        /// Name of the file.
         file: &'static str,
-        /// Why.
         #[source]
         source: std::io::Error,
     },

@@ -20,10 +20,9 @@ use crate::wire;
 /// The file's name in the data directory.
 pub const FILE: &str = "trust";
 
-/// The tag of a certificate in PEM.
 const PEM_TAG: &str = "CERTIFICATE";
 
-/// The trust that transport, node and gossip share. It is locked only for moments, never across an await.
+/// The trust store shared by transport, node and gossip. Never hold the lock across an await.
 pub type SharedTrust = Arc<RwLock<Trust>>;
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -49,9 +48,6 @@ pub struct Trust {
 
 impl Trust {
     /// Trusts the CAs whose certificates (DER) are given.
-    ///
-    /// # Errors
-    /// When one is malformed, or there are more than `CAS_MAX`.
     pub fn new(cas: impl IntoIterator<Item = Vec<u8>>) -> Result<Self, IdentityError> {
         let mut trust = Trust::default();
         for ca in cas {
@@ -60,10 +56,10 @@ impl Trust {
         Ok(trust)
     }
 
-    /// Trusts one more CA (DER). One that is known already changes nothing.
+    /// Adds a trusted CA (DER). Idempotent.
     ///
     /// # Errors
-    /// When it is malformed or there are `CAS_MAX` already.
+    /// Fails if the certificate is malformed or `CAS_MAX` is reached.
     pub fn add_ca(&mut self, der: Vec<u8>) -> Result<(), IdentityError> {
         // This check comes first, because a node that follows the ledger adds the same CAs with each entry.
         let fingerprint = Digest::of(&der);
@@ -119,9 +115,6 @@ impl Trust {
     }
 
     /// Trusts the CAs of a PEM file, as [`Trust::to_pem`] writes it.
-    ///
-    /// # Errors
-    /// When there is none in it, one is malformed, or there are more than `CAS_MAX`.
     pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
         let blocks = pem::parse_many(text).map_err(|_| IdentityError::Malformed("it is no PEM text"))?;
         let trust = Trust::new(blocks.into_iter().filter(|block| block.tag() == PEM_TAG).map(pem::Pem::into_contents))?;
@@ -139,24 +132,19 @@ impl Trust {
         self.cas.iter().map(|ca| &ca.der[..])
     }
 
-    /// Tombstones by node.
     pub fn tombstones(&self) -> &BTreeMap<NodeId, Tombstone> {
         &self.tombstones
     }
 
-    /// Whether the node was removed.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.tombstones.contains_key(&node)
     }
 
-    /// The node that presents this certificate, if it has not expired at `now` (wall time since the Unix epoch).
+    /// Verifies a certificate at `now` (wall time since the Unix epoch) and returns its peer.
     ///
-    /// The beginning of its validity does not matter: it was signed, so that time has passed. If it did matter, nodes
-    /// whose clocks were ahead for a while, and that renewed their certificates meanwhile, would be cut off after their
-    /// clocks are right again, for as long as they had been ahead.
-    ///
-    /// # Errors
-    /// Says what is wrong with it.
+    /// `not_before` is ignored: the certificate has been signed, so its issue time has passed. Otherwise nodes that
+    /// renewed while their clocks were ahead would be locked out after the correction, for as long as the clocks had
+    /// been ahead.
     pub fn verify(&self, der: &[u8], now: Duration) -> Result<Peer, IdentityError> {
         let (peer, parsed) = self.authenticate(der)?;
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
@@ -166,10 +154,7 @@ impl Trust {
         }
     }
 
-    /// Like [`Trust::verify`], but accepts an expired certificate: enough to ask for a renewal, and for nothing else.
-    ///
-    /// # Errors
-    /// Says what is wrong with it.
+    /// Like [`Trust::verify`], but accepts an expired certificate. Use only to authorize renewals.
     pub fn verify_allow_expired(&self, der: &[u8]) -> Result<Peer, IdentityError> {
         self.authenticate(der).map(|(peer, _)| peer)
     }
@@ -187,13 +172,13 @@ impl Trust {
         Ok((Peer { id, role }, parsed))
     }
 
-    /// Adds the tombstones that are not known yet and returns how many those were.
+    /// Adds new tombstones and returns how many were added.
     ///
-    /// Beyond `TOMBSTONES_MAX` only the latest removals are kept: the certificates of the nodes removed earlier have
-    /// long expired, and a renewal asks the ledger.
+    /// Beyond `TOMBSTONES_MAX`, the oldest are evicted: those nodes' certificates expired long ago, and renewals are
+    /// checked against the ledger.
     ///
     /// # Errors
-    /// At the first one that no trusted CA has signed; those before it are kept.
+    /// Stops at the first tombstone not signed by a trusted CA. Earlier ones are kept.
     pub fn merge(&mut self, tombstones: impl IntoIterator<Item = Tombstone>) -> Result<usize, IdentityError> {
         let mut added = 0;
         for tombstone in tombstones {
@@ -227,10 +212,7 @@ impl Trust {
         Digest(*hasher.finalize().as_bytes())
     }
 
-    /// Reads `trust`; none when there is none yet. Everything in it is verified again.
-    ///
-    /// # Errors
-    /// When the file cannot be read or is damaged.
+    /// Loads and re-verifies the `trust` file. Returns `None` if it does not exist.
     pub fn load(disk: &dyn Disk) -> Result<Option<Self>, IdentityError> {
         let content = disk.read(FILE).map_err(|source| IdentityError::Disk { file: FILE, source })?;
         let Some(content) = content else { return Ok(None) };
@@ -240,10 +222,7 @@ impl Trust {
         Ok(Some(trust))
     }
 
-    /// Writes `trust`. Call it before any node is told that the removal is done.
-    ///
-    /// # Errors
-    /// When the disk fails.
+    /// Writes the `trust` file. Must be called before a removal is acknowledged to any node.
     pub fn save(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
         let cas = self.cas().map(<[u8]>::to_vec).collect();
         let content = wire::encode(&TrustV1 { cas, tombstones: self.tombstones.values().cloned().collect() });

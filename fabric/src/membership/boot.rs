@@ -11,8 +11,8 @@ use crate::wire;
 /// Name of the file in the data directory that holds the last stamp.
 pub const FILE: &str = "boot";
 
-/// The last stamp. It is stored in a frame with a checksum, not as a plain number: with one flipped bit a number is
-/// still a number, and all nodes refuse a node whose stamp lies in the far future.
+/// The last boot stamp. It is checksummed because a bit flip could move it far into the future, and all peers would
+/// then reject the node.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BootV1 {
     /// Unix milliseconds, or more when the clock had gone back.
@@ -21,12 +21,11 @@ pub struct BootV1 {
 
 records!(BootV1 = (37, 1));
 
-/// Draws the stamp of this start: the wall clock in milliseconds, or the last stamp plus one when the clock went back.
-/// The stamp is on disk when this function returns, so that no peer ever sees a stamp twice. Call it once per start of
-/// the daemon.
+/// Returns a new boot stamp: the wall clock in milliseconds, or the last stamp plus one if the clock went back. The
+/// stamp is persisted first, so peers never see one twice. Call once per daemon start.
 ///
 /// # Errors
-/// When the disk fails, or the file is damaged (with a guessed stamp, other nodes might ignore this one).
+/// Fails on IO errors or a corrupt file, since peers might ignore a node with a guessed stamp.
 pub fn boot_stamp(disk: &dyn Disk, clock: &dyn Clock) -> io::Result<u64> {
     let last = match disk.read(FILE)? {
         None => 0,

@@ -20,13 +20,13 @@ use super::{Change, Counters, Member, State};
 use crate::ids::NodeId;
 use crate::limits::NODES_MAX;
 
-/// Most pending timers. Beyond this, only foca's timers for forgetting dead nodes are dropped.
+/// Maximum pending timers. Only foca's `RemoveDown` timers are dropped beyond this.
 const TIMERS_MAX: usize = 1 << 16;
 
 /// The time of an input.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Now {
-    /// Monotonic, since any origin that stays the same.
+    /// Monotonic time since an arbitrary fixed origin.
     pub elapsed: Duration,
     /// Unix milliseconds.
     pub wall_ms: u64,
@@ -41,20 +41,18 @@ pub enum Input {
     AddPeer(NodeId, SocketAddr),
     /// This node's new address.
     SetAddress(SocketAddr),
-    /// The incarnation by which members know this node.
+    /// Rejoin with an incarnation above this one, which members have recorded for this node.
     Supersede(u64),
     /// The node was removed from the cluster.
     Remove(NodeId),
-    /// Say goodbye, then fall silent.
+    /// Announce the departure and stop sending.
     Leave,
 }
 
 /// A datagram to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
-    /// The receiver.
     pub to: NodeId,
-    /// The receiver's address.
     pub address: SocketAddr,
     /// At most `DATAGRAM_BYTES_MAX`.
     pub bytes: Bytes,
@@ -63,17 +61,17 @@ pub struct Outgoing {
 #[derive(Debug)]
 enum Timer {
     Foca(foca::Timer<Identity>),
-    /// A verdict (the end of a suspicion) that was postponed once.
+    /// A suspect-to-down transition that has been postponed once.
     PostponedDown(foca::Timer<Identity>),
-    /// Tell a suspect that it is suspected.
+    /// Notify a suspect of the suspicion.
     NotifySuspect(Identity, foca::Incarnation, u8),
-    /// Look for members.
+    /// Contact known peers that are not members.
     Discover,
-    /// Spread news that came too soon after the last news.
+    /// Gossip updates that were held back by the rate limit.
     Spread,
 }
 
-/// Collects the actions that foca asks for.
+/// Collects the actions requested by foca.
 #[derive(Debug, Default)]
 struct Actions {
     send: Vec<(Identity, Bytes)>,
@@ -190,7 +188,6 @@ impl Core {
     pub fn health(&self) -> u8 {
         self.health.multiplier()
     }
-    /// The counters since the start.
     pub fn counters(&self) -> Counters {
         let refused = self.counters.refused + self.guard.lock().refused;
         Counters { health: self.health.multiplier(), refused, ..self.counters }
@@ -208,7 +205,6 @@ impl Core {
         std::mem::take(&mut self.changes)
     }
 
-    /// Handles one input.
     pub fn handle(&mut self, now: Now, input: Input) {
         match input {
             Input::Datagram(from, bytes) => self.handle_datagram(now, from, &bytes),
@@ -222,7 +218,7 @@ impl Core {
             }
             Input::Supersede(observed) => {
                 let own = self.foca.identity();
-                // Any member can claim any incarnation, and all nodes would refuse this node beyond this one.
+                // Any member can claim any incarnation, and peers would reject this node above this limit.
                 let limit = now.wall_ms.saturating_add(FUTURE_MAX.as_millis() as u64);
                 if (own.incarnation + 1..limit).contains(&observed) {
                     let renewed = Identity { incarnation: observed + 1, ..own.clone() };
@@ -263,8 +259,7 @@ impl Core {
 
     fn fire_one(&mut self, now: Now, timer: Timer, late: bool) {
         match timer {
-            // foca would declare no node dead here, but would still tell the node that it is dead, which would then
-            // rejoin under a new incarnation for nothing.
+            // foca would not mark the node down, but would still notify it that it is down, causing a needless rejoin.
             Timer::Foca(ref timer) | Timer::PostponedDown(ref timer) if self.is_refuted(timer) => {}
             Timer::Foca(expiry @ foca::Timer::ChangeSuspectToDown { .. }) if late => {
                 if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &expiry {
@@ -296,7 +291,7 @@ impl Core {
         }
     }
 
-    /// Whether this is the verdict on a suspicion that has been refuted.
+    /// Whether the timer belongs to a suspicion that has been refuted.
     fn is_refuted(&self, timer: &foca::Timer<Identity>) -> bool {
         let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.is_suspected(member_id, *incarnation)
@@ -328,20 +323,20 @@ impl Core {
         }
     }
 
-    /// Tells a member that sends, and is suspected all the same, of the suspicion. Only its answer or a verdict ends a
-    /// suspicion, and no verdict comes if the accuser has died or changed its identity meanwhile.
+    /// Notifies a member that is sending but still suspected. A suspicion only ends by refutation or timeout, and the
+    /// timeout never fires if the suspecting node has died or changed identity.
     fn remind_suspect(&mut self, now: Now, node: NodeId) {
         let is_suspect =
             |member: &&FocaMember<Identity>| member.id().node == node && member.state() == foca::State::Suspect;
         let Some(member) = self.foca.iter_members().find(is_suspect).cloned() else { return };
-        // A member that answers without refuting must not keep both sides sending.
+        // Rate-limited, so that a member that replies without refuting cannot cause an endless exchange.
         if now.elapsed >= self.remind_at {
             self.remind_at = now.elapsed + PROBE_PERIOD;
             self.send_updates(&member.id().clone(), Message::Ping(0), &[member]);
         }
     }
 
-    /// Carries out the actions that foca asked for in a call, and publishes the changes.
+    /// Runs the actions from a foca call and publishes member changes.
     fn apply_actions(&mut self, now: Now, result: Result<(), foca::Error>, sync_all: bool) {
         if let Err(error) = result {
             self.counters.refused += 1;
@@ -362,8 +357,7 @@ impl Core {
         }
         let counter = {
             let mut guard = self.guard.lock();
-            // Most statements tell nothing new. Looking at all members for each would be most of the work in a large
-            // fabric.
+            // Most updates change nothing. Scanning all members for each would dominate CPU time in a large cluster.
             let updates =
                 guard.updates.drain(..).filter(|(id, state)| !is_published(&self.members, id, State::from(*state)));
             touched.extend(updates.map(|(id, _)| id.node));
@@ -390,7 +384,7 @@ impl Core {
         self.tune();
     }
 
-    /// Publishes foca's present view of all nodes.
+    /// Publishes foca's current view of all nodes.
     fn sync_all_members(&mut self, now: Now) {
         let members: Vec<FocaMember<Identity>> = self.foca.iter_membership_state().cloned().collect();
         let mut all: BTreeSet<NodeId> = members.iter().map(|member| member.id().node).collect();
@@ -402,7 +396,7 @@ impl Core {
         forgotten.into_iter().for_each(|node| self.unpublish_member(node));
     }
 
-    /// Publishes foca's present view of these nodes.
+    /// Publishes foca's current view of these nodes.
     fn sync_members(&mut self, now: Now, mut nodes: BTreeSet<NodeId>) {
         let mut found = Vec::with_capacity(nodes.len());
         for member in self.foca.iter_membership_state() {
@@ -440,8 +434,8 @@ impl Core {
         }
     }
 
-    /// Tells a member that is back which nodes died last: it may have missed the news, and foca's rosters name only
-    /// living nodes.
+    /// Sends recent failures to a rejoined member. It may have missed them, and foca's member lists only include live
+    /// nodes.
     fn send_recent_deaths(&mut self, rejoined: &Identity) {
         let since =
             |member: &FocaMember<Identity>| self.members.get(&member.id().node).map(|published| published.since_ms);
@@ -469,7 +463,7 @@ impl Core {
         }
     }
 
-    /// Sends news to three members, at once or soon.
+    /// Gossips pending updates to three members, subject to the rate limit.
     fn spread(&mut self, now: Now) {
         let free_at = self.spread_last + SPREAD_PERIOD;
         if self.foca.updates_backlog() == 0 || self.spread_at.is_some() {
@@ -489,7 +483,7 @@ impl Core {
         }
     }
 
-    /// A probe by this node has failed: tell the suspect repeatedly, so that it can refute the suspicion.
+    /// Handles a failed probe: notifies the suspect repeatedly so that it can refute the suspicion.
     fn start_suspicion(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation) {
         let previous = self.suspects.insert(suspect.node, (suspect.clone(), counter));
         if previous.is_none_or(|previous| previous != (suspect.clone(), counter)) {
@@ -497,7 +491,7 @@ impl Core {
         }
     }
 
-    /// Sends a ping that carries the suspicion, so that the answer refutes it. (foca tells a suspect only by chance.)
+    /// Sends a ping that carries the suspicion, so that the reply refutes it. foca notifies suspects only by chance.
     fn notify_suspect(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation, remaining: u8) {
         if remaining == 0 || !self.is_suspected(suspect, counter) {
             return;
@@ -508,7 +502,7 @@ impl Core {
         self.arm(now.elapsed + pause, Timer::NotifySuspect(suspect.clone(), counter, remaining - 1));
     }
 
-    /// Sends a message with exactly these statements. foca would choose them itself.
+    /// Sends a message with exactly these member updates, instead of those that foca would pick.
     fn send_updates(&mut self, to: &Identity, message: Message<Identity>, updates: &[FocaMember<Identity>]) {
         let (src, src_incarnation) = (self.foca.identity().clone(), self.own_counter);
         let header = Header { src, src_incarnation, dst: to.clone(), message };
@@ -548,13 +542,12 @@ impl Core {
         self.discovery_timer = self.arm(now.elapsed, Timer::Discover);
     }
 
-    /// Contacts known peers that are not active members. Without any members, it contacts a few, ever more slowly.
-    /// Otherwise it contacts one now and then, so that two parts of a cluster that forgot each other find together
-    /// again.
+    /// Contacts known peers that are not active members. An isolated node contacts several, with backoff. Otherwise it
+    /// periodically contacts one, so that partitions that have forgotten each other can merge.
     fn discover(&mut self, now: Now) {
         let alone = self.foca.num_members() == 0;
-        // Looks at all members if the codec has decoded nodes that never became members. Other missed changes are rare,
-        // and the cost of a look grows with the number of members.
+        // Sync all members if the codec has decoded nodes that never became members. Other missed changes are rare, and
+        // the cost of a full sync grows with the cluster.
         let out_of_sync = self.guard.lock().members.len() != self.members.len();
         self.discovery_count = self.discovery_count.wrapping_add(1);
         if alone || out_of_sync || self.discovery_count.is_multiple_of(FULL_SYNC_EVERY) {
@@ -575,7 +568,7 @@ impl Core {
         }
         let pause = if alone { self.discovery_delay } else { DISCOVERY_DELAY_MAX };
         self.discovery_delay = if alone { (pause * 2).min(DISCOVERY_DELAY_MAX) } else { DISCOVERY_DELAY_MIN };
-        // Up to a quarter longer, so that nodes that woke together do not contact peers at the same moments for ever.
+        // Add up to 25 % jitter so that nodes that started together do not stay in lockstep.
         let jitter = pause.mul_f64(self.rng.random_range(0.0..0.25));
         self.discovery_timer = self.arm(now.elapsed + pause + jitter, Timer::Discover);
     }
@@ -597,8 +590,7 @@ impl Core {
             return;
         }
         let result = self.foca.leave_cluster(&mut self.actions);
-        // Tell more members, since this node sends no more answers after this. The remaining ones have to detect its
-        // silence.
+        // Notify more members, since this node stops responding now. The rest must detect it by probing.
         let gossip_result = self.foca.gossip(&mut self.actions);
         self.apply_actions(now, result.and(gossip_result), true);
         self.has_left = true;
@@ -632,8 +624,8 @@ impl Core {
         key
     }
 
-    /// Starts with these members (id, address, incarnation) known, as after a long time. For simulations of large
-    /// fabrics, even with more nodes than are supported.
+    /// Preloads members (id, address, incarnation) as if the cluster had converged. Used to simulate large clusters,
+    /// even above the supported size.
     pub fn preload(&mut self, now: Now, members: impl ExactSizeIterator<Item = (NodeId, SocketAddr, u64)>) {
         let capacity = members.len().max(NODES_MAX);
         self.guard.lock().members_max = capacity;
@@ -641,7 +633,7 @@ impl Core {
             members.map(|(node, address, incarnation)| FocaMember::alive(Identity { node, address, incarnation }));
         let result = self.foca.apply_many(alive, false, &mut self.actions);
         self.apply_actions(now, result, true);
-        // A map that is built at once has no unused places, which saves gigabytes with thousands of cores.
+        // Rebuilding the map compacts it, which saves gigabytes with thousands of simulated nodes.
         self.members = std::mem::take(&mut self.members).into_iter().collect();
     }
 }

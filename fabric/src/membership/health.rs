@@ -1,17 +1,16 @@
-//! Local health (Lifeguard): how far a node suspects itself before it suspects others.
+//! Local health multiplier, as in Lifeguard.
 //!
-//! To a node that is starved of CPU or network, all others seem to fail. The signs of that are its own timers firing
-//! late, others suspecting it, and failed probes of several different members in a row (one dead member is no sign,
-//! since its probes fail for every node). Each bad probe period raises the multiplier by one, each good one lowers it,
-//! and the time between suspicion and death is scaled by `1 + multiplier`.
+//! A node that is starved of CPU or network sees all other nodes as failing. The symptoms are late timers, being
+//! suspected by others, and failed probes of several different members (a single dead member does not count, since its
+//! probes fail everywhere). Each bad probe period raises the multiplier by one and each good one lowers it. The
+//! suspicion timeout is scaled by `1 + multiplier`.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::ids::NodeId;
 
-/// Highest multiplier.
 pub const MULTIPLIER_MAX: u8 = 8;
-/// The last probes that count.
+/// Number of recent probes considered.
 const PROBE_WINDOW: usize = 8;
 /// Once probes of this many different members have failed lately, the fault is more likely on this node.
 const FAILED_MEMBERS_THRESHOLD: usize = 3;
@@ -30,12 +29,12 @@ impl Health {
         self.multiplier
     }
 
-    /// Notes a bad sign: a timer fired late, or another node suspected this one.
+    /// Records that a timer fired late or another node suspected this one.
     pub fn mark_degraded(&mut self) {
         self.degraded = true;
     }
 
-    /// A probe period has ended; `failed` is the member that did not answer.
+    /// Ends a probe period. `failed` is the member that did not respond.
     pub fn end_period(&mut self, failed: Option<NodeId>) {
         if self.probes.len() == PROBE_WINDOW {
             self.probes.pop_front();

@@ -1,10 +1,9 @@
-//! Identity of nodes for foca, and the guard that checks every datagram before foca uses it.
+//! Node identity for foca, and the guard that validates every datagram.
 //!
-//! foca believes everything that its codec decodes, so the guard is part of the codec. A datagram counts only when its
-//! header names the node that the transport authenticated. The guard replaces a statement by one without effect if it
-//! is about a removed node, would exceed the largest number of members, or names an incarnation in the far future
-//! (which would shut the node out until then). The other statements of the same datagram still count: the sender is not
-//! to blame for gossip about a removed node.
+//! foca trusts everything that its codec decodes, so the guard is part of the codec. A datagram is accepted only if its
+//! header matches the authenticated sender. A member update is replaced by a no-op if it concerns a removed node, would
+//! exceed the member limit, or has an incarnation far in the future (which would lock the node out until then). The
+//! datagram's other updates still apply, since an honest sender may still gossip about a removed node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,7 +22,7 @@ use crate::limits::NODES_MAX;
 /// itself has announced it.
 pub(super) const FUTURE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A node, its address, and the incarnation that tells its runs apart.
+/// A node, its address, and the incarnation that distinguishes its restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     #[serde(with = "raw")]
@@ -83,29 +82,27 @@ pub(super) struct Guard {
     pub own: Identity,
     /// This node's suspicion counter, as of its last sent message. It grows when the node refutes a suspicion.
     pub own_counter: foca::Incarnation,
-    /// Sender of the present datagram, as the transport authenticated it.
+    /// Authenticated sender of the current datagram.
     pub sender: NodeId,
-    /// Wall clock when the present datagram was received, Unix milliseconds.
+    /// Receive time of the current datagram, in Unix milliseconds.
     pub wall_ms: u64,
     /// Members that foca has or is about to have.
     pub members: BTreeSet<NodeId>,
-    /// Largest number of members.
     pub members_max: usize,
     /// Incarnations in the far future that nodes have announced for themselves: their clocks were ahead when they
     /// started, or this node's clock is behind.
     pub future_incarnations: BTreeMap<NodeId, u64>,
     /// Nodes that were removed from the cluster.
     pub removed: BTreeSet<NodeId>,
-    /// Statements that were decoded since the core last took them.
+    /// Member updates decoded since the core last drained them.
     pub updates: Vec<(Identity, foca::State)>,
-    /// Statements replaced so far.
+    /// Number of updates replaced by no-ops.
     pub refused: u64,
 }
 
 impl Guard {
     fn admits(&self, id: &Identity) -> bool {
-        // Statements about this node are always admitted, however many members there are: it could not refute a
-        // suspicion otherwise.
+        // Updates about this node bypass the member limit; otherwise it could not refute a suspicion.
         let (is_member, announced) = match id.node == self.own.node {
             true => (true, Some(self.own.incarnation)),
             false => (self.members.contains(&id.node), self.future_incarnations.get(&id.node).copied()),
@@ -118,7 +115,7 @@ impl Guard {
         incarnation <= self.wall_ms.saturating_add(FUTURE_MAX.as_millis() as u64)
     }
 
-    /// Notes the incarnation that an authenticated node announces for itself.
+    /// Records the incarnation that an authenticated node announces for itself.
     fn record_incarnation(&mut self, id: &Identity) {
         if self.is_plausible(id.incarnation) {
             self.future_incarnations.remove(&id.node);

@@ -1,5 +1,5 @@
-//! The transport as membership and gossip need it, as two small traits, so that their tests need no QUIC; and the real
-//! transport's implementation of both.
+//! The transport traits used by membership and gossip, and their implementations. The traits let tests run without
+//! QUIC.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::transport::Transport;
 
 /// Kind of the one-way messages that gossip sends.
 pub const GOSSIP: Kind = 20;
-/// A gossip message that has not been handed to QUIC within this time is dropped: the next round carries the same news.
+/// Gossip messages not handed to QUIC within this time are dropped; the next round resends the data.
 pub const GOSSIP_SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Unreliable messages of at most `DATAGRAM_BYTES_MAX` to an authenticated peer.
@@ -22,8 +22,8 @@ pub const GOSSIP_SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Incoming messages arrive on a bounded channel of `(authenticated sender, bytes)`; when it is full, the transport
 /// drops them.
 pub trait Datagrams: Debug + Send + Sync {
-    /// Sends or drops the message, and never waits. Dials `address` when there is no connection to `to`; the node that
-    /// answers there must prove to be `to`.
+    /// Sends or drops the message without blocking. Dials `address` if there is no connection; the peer there must
+    /// authenticate as `to`.
     fn send(&self, to: NodeId, address: SocketAddr, bytes: Bytes);
 }
 

@@ -1,13 +1,11 @@
-//! Membership: SWIM (foca) over the transport's datagrams. It is the only authority in the fabric on which nodes are
-//! alive.
+//! Membership: SWIM (foca) over transport datagrams. The only authority on which nodes are alive.
 //!
-//! foca probes and suspects members and spreads the news. This module adds what foca lacks: authenticated senders and
-//! limits (`identity`), a measure of this node's own health (`health`), direct messages to suspects and postponed
-//! verdicts after this node was starved (`core`), recovery from zero members and from partitions (`core`: seeking), and
-//! rejoining under a new incarnation.
+//! foca probes members, suspects them and gossips updates. This module adds sender authentication and limits
+//! (`identity`), local health (`health`), and, in `core`, direct notification of suspects, postponed timeouts after
+//! local starvation, recovery from isolation and partitions, and rejoining under a new incarnation.
 //!
-//! Membership does not decide on ownership: a death makes a node look at the ledger again, and the ledger decides.
-//! `core` is pure; this file is its driver, one task that owns it. Readers get snapshots.
+//! Membership does not decide machine ownership: a node failure only triggers a check of the ledger, which decides.
+//! `core` is pure; this file is the driver task that owns it. Readers get snapshots.
 
 mod boot;
 mod core;
@@ -37,22 +35,21 @@ use crate::ids::NodeId;
 use crate::seams::{Clock, Seams, random_bytes};
 use link::Datagrams;
 
-/// Commands that may wait for the driver. Further `learn` commands are dropped, since they are repeated anyway.
+/// Capacity of the driver's queue. Excess `add_peer` commands are dropped, since callers repeat them.
 const COMMANDS_MAX: usize = 1_024;
-/// A member that restarts again and again is reported only after it has not restarted for this long.
+/// A restart is reported only if the member's previous restart was at least this long ago.
 const RESTART_EVENT_INTERVAL: Duration = Duration::from_secs(10);
 /// Suspicions of one member are reported at most this often.
 const SUSPECT_EVENT_INTERVAL: Duration = Duration::from_secs(60);
-/// Datagrams handled in a row before timers get their turn.
+/// Datagrams handled before timers are checked.
 const BATCH_SIZE: usize = 64;
 
 /// State of a node in the view of membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// The node answers.
     Alive,
-    /// The node did not answer a probe, and has not refuted the suspicion yet. It still counts as a member.
+    /// The node missed a probe and has not yet refuted the suspicion. It still counts as a member.
     Suspect,
     /// Confirmed dead, or has left.
     Down,
@@ -61,13 +58,11 @@ pub enum State {
 /// Another node of the fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Member {
-    /// Where it listens.
     pub address: SocketAddr,
-    /// Its boot stamp, or a little more when it had to rejoin. A greater incarnation is a later run of the node.
+    /// The node's boot stamp, or slightly more after a rejoin. Higher means newer.
     pub incarnation: u64,
-    /// Its state.
     pub state: State,
-    /// Since when it has this state, Unix milliseconds by this node's clock.
+    /// Time of the last state change, in Unix milliseconds by the local clock.
     pub since_ms: u64,
 }
 
@@ -81,50 +76,43 @@ impl Member {
 /// Members by id, without this node. Dead ones stay for an hour.
 pub type Members = BTreeMap<NodeId, Member>;
 
-/// A member came, went, or changed.
+/// A member was added, removed or updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
-    /// The member.
     pub node: NodeId,
-    /// Its earlier state; none when it was unknown.
+    /// `None` if the member was unknown.
     pub from: Option<State>,
-    /// Its new state; none when it was forgotten.
+    /// `None` if the member was forgotten.
     pub to: Option<State>,
-    /// Its incarnation.
     pub incarnation: u64,
 }
 
 /// Counters since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Datagrams received.
     pub datagrams_in: u64,
     /// Datagrams handed to the transport.
     pub datagrams_out: u64,
-    /// Bytes received.
     pub bytes_in: u64,
     /// Bytes handed to the transport.
     pub bytes_out: u64,
-    /// Datagrams, or statements in them, that were refused: malformed, forged, beyond a limit, or about removed nodes.
+    /// Rejected datagrams or member updates: malformed, forged, over a limit, or about removed nodes.
     pub refused: u64,
-    /// Probes of members.
     pub probes: u64,
-    /// Probes without an answer.
     pub probes_failed: u64,
     /// How often this node was declared dead and came back.
     pub rejoins: u64,
-    /// Present local health: 0 (healthy) to [`MULTIPLIER_MAX`].
+    /// Local health multiplier: 0 (healthy) to [`MULTIPLIER_MAX`].
     pub health: u8,
 }
 
 /// Configuration of this node's membership.
 #[derive(Debug, Clone)]
 pub struct MembershipConfig {
-    /// This node.
     pub node: NodeId,
-    /// Address at which peers reach it.
+    /// The address advertised to peers.
     pub address: SocketAddr,
-    /// Its boot stamp.
+    /// The boot stamp.
     pub incarnation: u64,
     /// Known peers, from the ledger or the address book.
     pub peers: Vec<(NodeId, SocketAddr)>,
@@ -135,7 +123,7 @@ enum Command {
     Leave(oneshot::Sender<()>),
 }
 
-/// The running membership. Clones share it; it stops when the last one is dropped.
+/// Handle to the membership task, which stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Membership {
     commands: mpsc::Sender<Command>,
@@ -145,8 +133,8 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Starts the driver on the current tokio runtime. `incoming` are datagrams with their authenticated senders;
-    /// deaths and returns are recorded in `events`.
+    /// Starts the driver on the current tokio runtime. `incoming` carries datagrams with their authenticated senders.
+    /// Member state changes are recorded in `events`.
     pub fn start(
         config: MembershipConfig,
         seams: &Seams,
@@ -191,40 +179,37 @@ impl Membership {
         members.iter().filter(|(_, member)| member.is_active()).map(|(node, member)| (*node, member.address)).collect()
     }
 
-    /// Counts how often other nodes had declared this node dead and it came back.
+    /// Counts how often this node rejoined after being declared dead.
     pub fn rejoins(&self) -> watch::Receiver<u64> {
         self.rejoins.clone()
     }
 
-    /// The counters since the start.
     pub fn counters(&self) -> Counters {
         *self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a peer to contact when this node lacks members. Never waits, and may drop the peer; repeat it now and
-    /// then.
+    /// Adds a peer to contact during discovery. Never blocks and may drop the request, so call it periodically.
     pub fn add_peer(&self, node: NodeId, address: SocketAddr) {
         let _ = self.commands.try_send(Command::Input(Input::AddPeer(node, address)));
     }
 
-    /// This node has a new address: it rejoins under a new incarnation.
+    /// Changes this node's address and rejoins under a new incarnation.
     pub async fn set_address(&self, address: SocketAddr) {
         let _ = self.commands.send(Command::Input(Input::SetAddress(address))).await;
     }
 
-    /// Members know this node by the incarnation `known`, perhaps from an earlier run. The node rejoins under a later
-    /// one, since members would otherwise take it for the earlier run. Does nothing while its own incarnation is later.
+    /// Rejoins with an incarnation above `observed`, which members have recorded for this node, perhaps from an earlier
+    /// run. Does nothing if the current incarnation is already higher.
     pub async fn supersede(&self, observed: u64) {
         let _ = self.commands.send(Command::Input(Input::Supersede(observed))).await;
     }
 
-    /// The node was removed from the cluster (its tombstone is verified): forgets it, and ignores all statements about
-    /// it.
+    /// Forgets a removed node and ignores further updates about it. Its tombstone must already be verified.
     pub async fn remove(&self, node: NodeId) {
         let _ = self.commands.send(Command::Input(Input::Remove(node))).await;
     }
 
-    /// Tells members that this node leaves, then falls silent. Returns when the transport has the goodbyes.
+    /// Announces that this node is leaving and stops sending. Returns once the messages are handed to the transport.
     pub async fn leave(&self) {
         let (done, left) = oneshot::channel();
         if self.commands.send(Command::Leave(done)).await.is_ok() {
@@ -270,7 +255,8 @@ impl Driver {
                 },
                 () = tokio::time::sleep_until(self.start + due) => {}
             }
-            // Waiting datagrams come before timers: a timer might declare a node dead whose answer is among them.
+            // Drain datagrams before firing timers, which might otherwise declare a node dead while its reply is
+            // queued.
             for _ in 0..BATCH_SIZE {
                 let Ok((from, bytes)) = incoming.try_recv() else { break };
                 self.core.handle(self.now(), Input::Datagram(from, bytes));
@@ -306,7 +292,7 @@ impl Driver {
         }
     }
 
-    /// Whether a suspicion is reported: on slow hosts, members are suspected several times a second.
+    /// Rate-limits suspicion events: on slow hosts, members are suspected several times a second.
     fn should_report_suspect(&mut self, node: NodeId) -> bool {
         let now = Instant::now();
         let last = self.suspect_events.get(&node).map(|(at, _)| *at);
@@ -339,7 +325,7 @@ impl Driver {
                 ("node-restarted", "came back in a new life or at a new address")
             }
             (_, Some(State::Alive)) => ("node-up", "is up"),
-            // People need no event when a node dies that this node never knew alive, or when a node is forgotten.
+            // No event for a node that was never seen alive, or for one that is forgotten.
             (_, Some(State::Down)) => return,
             (_, None) => {
                 self.last_restarts.remove(&change.node);

@@ -1,4 +1,4 @@
-//! Membership in virtual time: many cores on an in-memory network that loses, delays, cuts, kills and pauses.
+//! Membership tests in virtual time, with simulated packet loss, delays, partitions, crashes and pauses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -175,7 +175,7 @@ impl World {
         }
     }
 
-    /// How long after `since` each running node learned of the death; panics when one does not know.
+    /// Returns how long after `since` each running node detected the failure. Panics if one has not.
     fn detection_times(&self, dead: usize, since: Duration) -> Vec<Duration> {
         let running = (0..self.hosts.len()).filter(|n| self.hosts[*n].running);
         running.map(|n| *self.deaths.get(&(n, id(dead))).expect("everybody knows") - since).collect()
@@ -235,7 +235,7 @@ fn two_hundred_nodes_detect_failures_within_five_seconds() {
     large_fabric(200);
 }
 
-/// A fabric has up to 500 nodes. A test with a thousand takes a core a minute.
+/// Up to 500 nodes are supported. Simulating 1,000 takes about a minute of CPU time.
 #[test]
 fn large_cluster_detects_failures_within_five_seconds() {
     large_fabric(if is_full_run() { 1_000 } else { 400 });
@@ -330,7 +330,7 @@ fn suspicion_clears_after_the_suspecting_node_rejoins() {
         let mut world = World::joined(2, seed);
         world.hosts[1].partition = 1;
         world.run_until(ms(5_000), |world| world.hosts[0].core.members()[&id(1)].state == State::Suspect);
-        // The suspect has heard none of the doubts, and foca drops the verdict with the accuser's identity.
+        // The suspect received no notification, and foca drops the timeout when the suspecting node changes identity.
         world.run(SUSPICION_TIMEOUT - ms(10 + 10 * seed));
         let (now, observed) = (world.clock(), world.hosts[0].core.incarnation() + 1);
         world.hosts[1].partition = 0;

@@ -1,4 +1,4 @@
-//! Roles of people and programs that use the admin API.
+//! Admin API roles.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,32 +6,30 @@ use std::str::FromStr;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
-/// What a token of the admin API lets its holder do.
+/// The permissions granted by an API token.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AccessRoleV1 {
-    /// Sees what a tenant has.
+    /// Read-only access to a tenant.
     Viewer,
-    /// Also updates, restarts and scales what there is.
+    /// Can also update, restart and scale existing resources.
     Deployer,
-    /// Does everything within the tenant.
+    /// Full access to the tenant's resources.
     Member,
-    /// Also manages members, tokens and the tenants below.
+    /// Can also manage members, tokens and child tenants.
     Admin,
-    /// Does everything in the cluster.
+    /// Full access to the cluster.
     Operator,
-    /// Sees everything in the cluster, except secrets.
+    /// Read-only access to the cluster, except secrets.
     Auditor,
 }
-/// Current version of a role.
 pub type AccessRole = AccessRoleV1;
 
-/// Why a text is not a role.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("invalid role: expected viewer, deployer, member, admin, operator or auditor")]
 pub struct AccessRoleError;
 
 impl AccessRoleV1 {
-    /// All roles: those of tenants from the weakest on, then those of the cluster.
+    /// Tenant roles in order of increasing privilege, then cluster roles.
     pub const ALL: [AccessRoleV1; 6] = [
         AccessRoleV1::Viewer,
         AccessRoleV1::Deployer,
@@ -41,12 +39,10 @@ impl AccessRoleV1 {
         AccessRoleV1::Auditor,
     ];
 
-    /// Whether the role is for the whole cluster, and not for a tenant.
     pub fn is_cluster_wide(self) -> bool {
         matches!(self, AccessRoleV1::Operator | AccessRoleV1::Auditor)
     }
 
-    /// The role as people write it.
     pub fn as_str(self) -> &'static str {
         match self {
             AccessRoleV1::Viewer => "viewer",

@@ -1,4 +1,4 @@
-//! Limits on what a user or peer may ask for. Pure; the same checks guard the API and the state machine.
+//! Request validation, shared by the API and the state machine. No IO.
 
 pub(super) mod rule;
 
@@ -11,10 +11,7 @@ use crate::limits::*;
 
 pub use self::rule::{Invalid, labels};
 
-/// Checks a failure domain; an empty text means none.
-///
-/// # Errors
-/// When it is too long or has characters that a label's key may not have.
+/// Validates a zone name, which uses the same characters as a label key. Empty means no zone.
 pub fn zone(zone: &str) -> Result<(), Invalid> {
     if zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(is_name_byte) {
         return Ok(());
@@ -22,10 +19,7 @@ pub fn zone(zone: &str) -> Result<(), Invalid> {
     Err(invalid("zone", format!("{zone:?}"), "a zone has at most 63 of A-Z, a-z, 0-9, -, _, . and /"))
 }
 
-/// Checks a machine's spec.
-///
-/// # Errors
-/// Names the first field that breaks a rule.
+/// Validates a machine spec and reports the first invalid field.
 pub fn spec(spec: &MachineSpec) -> Result<(), Invalid> {
     if !spec.image.is_valid() {
         return Err(invalid("image", format!("{:?}", spec.image), "a name of an image"));
@@ -70,8 +64,7 @@ fn publish(ports: &[(PortKind, Publish)]) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Whether two published ports of the same number conflict at these addresses of a host. None and the unspecified
-/// addresses mean all.
+/// Whether two bind addresses conflict for the same port. `None` and unspecified addresses match everything.
 pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     let specific = |ip: Option<IpAddr>| ip.map(|ip| ip.to_canonical()).filter(|ip| !ip.is_unspecified());
     match (specific(one), specific(other)) {
@@ -137,10 +130,7 @@ fn attachments(networks: &[Attachment]) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Checks the rules of a firewall.
-///
-/// # Errors
-/// When there are too many, or one could not have been written as text.
+/// Validates the number of firewall rules and each rule.
 pub fn firewall(rules: &[FirewallRule]) -> Result<(), Invalid> {
     at_most("firewall", rules.len(), FIREWALL_RULES_MAX, "rules")?;
     match rules.iter().find(|rule| !rule.is_valid()) {
@@ -161,14 +151,11 @@ const RESERVED: [&str; 9] = [
     "ff00::/8",
     "fd73:6d61:7274::/48", // used by the fabric to connect networks to the outside
 ];
-/// Allowed prefix lengths of networks: room for a gateway and a machine, and not too large to search.
+/// Allowed prefix lengths: large enough for a gateway and a machine, and small enough to search.
 const PREFIXES_V4: std::ops::RangeInclusive<u8> = 8..=30;
 const PREFIXES_V6: std::ops::RangeInclusive<u8> = 32..=126;
 
-/// Checks the parts of a network.
-///
-/// # Errors
-/// Names the first field that breaks a rule.
+/// Validates a network and reports the first invalid field.
 pub fn network(subnets: &[Subnet], mtu: Option<u16>, rules: &[FirewallRule]) -> Result<(), Invalid> {
     let family_count = |v4| subnets.iter().filter(|subnet| subnet.base().is_ipv4() == v4).count();
     if subnets.is_empty() || family_count(true) > 1 || family_count(false) > 1 {

@@ -10,106 +10,85 @@ use thiserror::Error;
 use super::check::labels;
 use super::{Labels, Subnet};
 
-/// Most ranges of ports of one rule.
+/// Maximum port ranges per rule.
 pub const PORT_RANGES_MAX: usize = 16;
 
 /// The action for matching traffic.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActionV1 {
-    /// It passes.
     Allow,
-    /// It is dropped, and counted.
+    /// Drops and counts the packet.
     Deny,
 }
-/// Current version of an action.
 pub type Action = ActionV1;
 
 /// Direction, as the machine sees it.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectionV1 {
-    /// A peer begins the exchange.
+    /// Initiated by a peer.
     In,
-    /// The machine begins the exchange.
+    /// Initiated by the machine.
     Out,
 }
-/// Current version of a direction.
 pub type Direction = DirectionV1;
 
-/// Protocol of the traffic.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProtocolV1 {
     /// Anything over IP.
     Any,
     /// ICMP, and ICMPv6 except for the messages that a link needs to work.
     Icmp,
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
-/// Current version of a protocol.
 pub type Protocol = ProtocolV1;
 
 /// Ports from `first` to `last`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortRangeV1 {
-    /// The first one.
     pub first: u16,
-    /// The last one; not before the first.
+    /// Inclusive, and at least `first`.
     pub last: u16,
 }
-/// Current version of a range of ports.
 pub type PortRange = PortRangeV1;
 
 /// A label that selects machines.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct TagV1 {
-    /// Its key.
     pub key: String,
-    /// Its value.
     pub value: String,
 }
-/// Current version of a tag.
 pub type Tag = TagV1;
 
 /// The other end of the traffic.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub enum PeerV1 {
-    /// Any peer.
     Any,
     /// Peers with an address in this subnet.
     Subnet(Subnet),
     /// Machines of the network with this label.
     Tag(TagV1),
 }
-/// Current version of a peer.
 pub type Peer = PeerV1;
 
-/// One rule. The first matching rule decides; traffic without a matching rule passes. Answers to allowed traffic always
-/// pass.
+/// The first matching rule applies; unmatched traffic is allowed. Replies to allowed traffic are always allowed.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct FirewallRuleV1 {
-    /// The action for matching traffic.
     pub action: Action,
-    /// Direction of the traffic.
     pub direction: Direction,
-    /// Protocol of the traffic.
     pub protocol: Protocol,
     /// Ports of the machine for incoming traffic, of the peer for outgoing traffic; empty means all. Only for TCP and
     /// UDP.
     pub ports: Vec<PortRange>,
-    /// The other end of the traffic.
     pub peer: Peer,
 }
-/// Current version of a rule.
 pub type FirewallRule = FirewallRuleV1;
 
-/// The first packet of an exchange, as rules see it.
+/// The first packet of a flow, which is matched against the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewFlow<'a> {
     /// Direction, as seen by the machine whose rules are checked.
     pub direction: Direction,
-    /// Protocol of the packet.
     pub protocol: Protocol,
     /// The destination port.
     pub port: Option<u16>,
@@ -119,10 +98,8 @@ pub struct NewFlow<'a> {
     pub labels: Option<&'a Labels>,
 }
 
-/// Why a text is not a rule.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 pub enum RuleError {
-    /// The text does not have the form of a rule.
     #[error(
         "{0:?} is no rule: write it as in \"allow in tcp 80,443 from 10.0.0.0/24\" or \"deny out any to tag role=db\""
     )]
@@ -130,10 +107,10 @@ pub enum RuleError {
     /// The ports are malformed, or too many.
     #[error("{0:?} are no ports: write them as in 80,443,8000-8099, at most {PORT_RANGES_MAX} of them")]
     Ports(String),
-    /// There are ports, and the protocol has none.
+    /// Ports were given for a protocol without ports.
     #[error("only tcp and udp have ports")]
     NoPorts,
-    /// The other end is malformed.
+    /// The peer is malformed.
     #[error("{0:?} is nobody: write any, a subnet such as 10.0.0.0/24, or tag KEY=VALUE")]
     Peer(String),
 }
@@ -151,7 +128,6 @@ impl FirewallRuleV1 {
         (has_ports || self.ports.is_empty()) && self.ports.len() <= PORT_RANGES_MAX && ranges && peer
     }
 
-    /// Whether this rule matches.
     pub fn matches(&self, flow: &NewFlow<'_>) -> bool {
         let has_port = |port| self.ports.iter().any(|range| (range.first..=range.last).contains(&port));
         let peer = match &self.peer {

@@ -1,29 +1,28 @@
-//! Virtual machines: their cards, and what hosts have for them. Pure.
+//! Virtual machine types: guest NICs and host hypervisor capabilities.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The address from which a node reaches a guest: for DHCP, health checks and published ports.
 pub const GUEST_PEER: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
-/// First argument of this program in the container of a virtual machine.
+/// The first argument passed to this binary inside a VM's container.
 pub const GUEST_ROLE: &str = "--in-vm";
-/// Name of the abstract socket at which the monitor of a virtual machine listens, in the machine's network namespace.
+/// The abstract socket of a VM's monitor, in the machine's network namespace.
 pub const MONITOR_SOCKET: &[u8] = b"smartnode-monitor";
-/// The program that `exec` names to get the screen of a virtual machine: its input and output are those of VNC.
+/// The `exec` command that connects stdin and stdout to a VM's VNC display.
 pub const SCREEN_COMMAND: &str = "smartnode-screen";
-/// Label of a disk's image: its format as QEMU names it, or `iso`.
+/// Disk image label: the QEMU format name, or `iso`.
 pub const DISK_FORMAT_LABEL: &str = "smartnode.disk.format";
-/// Label of a disk's image: the bytes that a guest sees of it, 0 if unknown.
+/// Disk image label: the virtual size in bytes, or 0 if unknown.
 pub const DISK_BYTES_LABEL: &str = "smartnode.disk.bytes";
-/// The only file of a disk's image.
+/// Name of the single file in a disk image.
 pub const DISK_FILE: &str = "disk";
-/// Bytes of the name of a processor.
+/// Maximum length of a CPU model name.
 pub const PROCESSOR_BYTES_MAX: usize = 80;
 
-/// What a machine is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
-    /// Programs on the kernel of their host.
+    /// Processes that share the host kernel.
     #[default]
     Container,
     /// A virtual machine, with a kernel of its own.
@@ -36,45 +35,38 @@ impl MachineKind {
     }
 }
 
-/// A network card of a virtual machine.
+/// A virtual machine's network interface.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct GuestNic {
-    /// Its hardware address.
     pub mac: [u8; 6],
-    /// Bytes of the largest packet.
     pub mtu: u16,
-    /// Its addresses.
     pub addresses: Vec<NicAddress>,
 }
 
-/// An address of a card.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct NicAddress {
-    /// The address.
     pub ip: IpAddr,
-    /// Bits of its subnet.
+    /// Subnet prefix length.
     pub prefix: u8,
-    /// The way to the outside, which only the first card has.
+    /// The default gateway. Only set on the first NIC.
     pub gateway: Option<IpAddr>,
 }
 
 impl GuestNic {
-    /// Its IPv4 address.
     pub fn v4(&self) -> Option<NicAddress> {
         self.addresses.iter().copied().find(|address| address.ip.is_ipv4())
     }
 }
 
-/// How a host runs virtual machines.
+/// A host's virtualization capabilities.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hypervisor {
     /// Major and minor version of QEMU.
     pub version: (u16, u16),
-    /// KVM has started a kernel. Otherwise the processor is emulated.
+    /// Whether KVM has successfully booted a kernel. Otherwise the CPU is emulated.
     pub has_kvm: bool,
-    /// It has the firmware for UEFI.
     pub has_uefi: bool,
-    /// Vendor and model of its processor.
+    /// CPU vendor and model.
     pub processor: String,
 }
 
@@ -84,7 +76,7 @@ impl Hypervisor {
         if self.has_kvm { "KVM" } else { "emulation" }
     }
 
-    /// Whether its text is one that a node makes.
+    /// Whether `processor` is printable ASCII within the length limit.
     pub fn is_valid(&self) -> bool {
         self.processor.len() <= PROCESSOR_BYTES_MAX && self.processor.bytes().all(|byte| matches!(byte, b' '..=b'~'))
     }

@@ -23,10 +23,9 @@ pub struct ResourcesV1 {
     pub burst_cpu_millis: Option<u32>,
     /// Cap in bytes; none means the node's capacity.
     pub burst_memory_bytes: Option<u64>,
-    /// Most processes and threads.
+    /// Maximum number of processes and threads.
     pub pids_max: u32,
 }
-/// Current version of resources.
 pub type Resources = ResourcesV1;
 
 impl Default for ResourcesV1 {
@@ -41,40 +40,34 @@ impl Default for ResourcesV1 {
     }
 }
 
-/// A port on the hosts of all nodes that leads to a port of the machine, on whichever node the machine runs.
+/// A host port, open on every node, that forwards to a machine port wherever the machine runs.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublishV1 {
-    /// Address of the host; none means all.
+    /// Host address to bind; `None` means all.
     pub ip: Option<IpAddr>,
-    /// Port of the host.
     pub host_port: u16,
-    /// Port of the machine.
     pub machine_port: u16,
 }
-/// Current version of a published port.
 pub type Publish = PublishV1;
 
 /// Traffic that a published port accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortKind {
-    /// Connections.
     #[default]
     Tcp,
-    /// Datagrams.
     Udp,
-    /// Connections, each of which begins with the address of its client (PROXY protocol, version 1).
+    /// TCP with a PROXY protocol v1 header that carries the client address.
     Proxy,
 }
 
 impl PortKind {
-    /// The kind as which a host counts its ports: a host has only one TCP port of each number, with or without PROXY
-    /// protocol.
+    /// The protocol used to detect host port conflicts. `Proxy` counts as TCP.
     pub fn host_protocol(self) -> Self {
         if self == PortKind::Proxy { PortKind::Tcp } else { self }
     }
 
-    /// A port in the form that people write: `80`, `53/udp`.
+    /// Formats a port as `80` or `53/udp`.
     pub fn format_port(self, port: u16) -> String {
         match self {
             PortKind::Tcp | PortKind::Proxy => port.to_string(),
@@ -83,7 +76,7 @@ impl PortKind {
     }
 }
 
-/// When a machine that has ended is started again.
+/// When to restart a machine that has exited.
 #[derive(
     Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize,
 )]
@@ -94,40 +87,35 @@ pub enum Restart {
     Always,
     /// Only when it has failed.
     OnFailure,
-    /// Never.
     Never,
 }
 
-/// A machine as the tenant asks for it.
+/// The desired configuration of a machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct MachineSpecV1 {
     /// Name of an image of the tenant.
     pub image: Name,
-    /// Program and arguments; empty means the image's own.
+    /// Command and arguments; empty uses the image's default.
     pub command: Vec<String>,
     /// Environment, `(name, value)`.
     pub env: Vec<(String, String)>,
     /// Guarantees and caps.
     pub resources: Resources,
-    /// Published ports of plain TCP. Ports of other kinds are among the options: see [`MachineSpecV1::ports`].
+    /// Published plain TCP ports. Other kinds are in `options`: see [`MachineSpecV1::ports`].
     pub publish: Vec<Publish>,
-    /// Tenant's labels.
     pub labels: Labels,
     /// Never runs twice, even in a partition: it runs only while its node holds a lease.
     pub exclusive: bool,
-    /// Restart policy.
     pub restart: Restart,
     /// Runs on this node only.
     pub pinned: Option<NodeId>,
-    /// Its networks.
     pub networks: Vec<Attachment>,
     /// The machine's own firewall rules, which come before those of its networks.
     pub firewall: Vec<FirewallRule>,
-    /// Options that were added after the first format.
+    /// Extension fields.
     #[rkyv(with = Skip)]
     pub options: MachineOptions,
 }
-/// Current version of a machine's spec.
 pub type MachineSpec = MachineSpecV1;
 
 /// Machines of a tenant with the same value of this label form a service: they are spread over nodes, and share ports
@@ -167,22 +155,20 @@ impl MachineSpecV1 {
     }
 }
 
-/// The state that the tenant wants.
+/// The desired state of a machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Desired {
-    /// It is to run.
     Running,
-    /// It is to be stopped, and its disk kept.
+    /// Stopped, with its disk preserved.
     Stopped,
-    /// It is to be deleted: the record leaves the ledger once the owner has destroyed the machine.
+    /// The record is removed from the ledger once the owner has destroyed the machine.
     Deleted,
 }
 
 /// The former owner of a machine; kept until the new owner reports the machine running.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreviousOwnerV1 {
-    /// The former owner.
     pub node: NodeId,
     /// The epoch of its ownership.
     pub epoch: u64,
@@ -191,9 +177,7 @@ pub struct PreviousOwnerV1 {
 /// A move that has been announced and not yet decided.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MoveV1 {
-    /// The move.
     pub id: MoveId,
-    /// Its destination.
     pub to: NodeId,
     /// When it was announced, Unix milliseconds.
     pub since_ms: u64,
@@ -202,9 +186,8 @@ pub struct MoveV1 {
 /// Which node owns a machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacementV1 {
-    /// The owner.
     pub node: NodeId,
-    /// Grows at every change of owner.
+    /// Incremented on every change of owner.
     pub epoch: u64,
     /// When this ownership began, Unix milliseconds.
     pub since_ms: u64,
@@ -214,31 +197,25 @@ pub struct PlacementV1 {
     pub fresh: bool,
     /// The former owner, until `confirmed`.
     pub previous: Option<PreviousOwnerV1>,
-    /// The move that is under way.
+    /// The move in progress.
     pub moving: Option<MoveV1>,
 }
-/// Current version of a placement.
 pub type Placement = PlacementV1;
 
 /// A machine's record in the ledger.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct MachineRecordV1 {
-    /// Its id.
     pub id: MachineId,
-    /// Its tenant.
     pub tenant: Name,
     /// Unique within the tenant.
     pub name: Name,
-    /// The spec that the tenant asked for.
     pub spec: MachineSpec,
     /// Digest of the image, resolved when it was created.
     pub image: Digest,
-    /// Its interfaces, one for each network of its spec, in the same order. Their addresses were assigned when the
-    /// machine was created.
+    /// One interface per network in the spec, in the same order. Addresses are assigned when the machine is created.
     pub interfaces: Vec<Interface>,
-    /// Its desired state.
     pub desired: Desired,
-    /// Grows at every requested restart.
+    /// Incremented on every requested restart.
     pub restarts: u64,
     /// The last epoch that was assigned, so that epochs never repeat.
     pub epoch: u64,
@@ -248,10 +225,10 @@ pub struct MachineRecordV1 {
     pub failures: u32,
     /// Before this time (Unix milliseconds), the machine is neither placed nor tried again.
     pub not_before_ms: u64,
-    /// Why the machine has no node or did not start, in the user's words.
+    /// User-facing reason why the machine is unplaced or failed to start.
     pub wait_reason: Option<String>,
-    /// Exit code (or 128 + signal) of a program that ended by itself and is not to be restarted. The machine is to be
-    /// stopped since then. A program that was killed with its supervisor or because of its lease has not ended.
+    /// Exit code (or 128 + signal) of a process that exited by itself and will not be restarted; the desired state is
+    /// then `Stopped`. Not set if the process was killed with its supervisor or by lease expiry.
     pub exit_code: Option<i32>,
     /// When it was created, Unix milliseconds.
     pub created_ms: u64,
@@ -259,11 +236,10 @@ pub struct MachineRecordV1 {
     pub revision: u64,
 }
 crate::declare_send_sync!(MachineRecordV1);
-/// Current version of a machine record.
 pub type MachineRecord = MachineRecordV1;
 
 impl MachineRecordV1 {
-    /// A new machine: it is to run, and has no owner yet. The ledger assigns its revision.
+    /// Creates an unplaced machine with desired state `Running`. The ledger assigns the revision.
     pub fn new((id, tenant, name): (MachineId, Name, Name), spec: MachineSpec, image: Digest, created_ms: u64) -> Self {
         MachineRecordV1 {
             id,
@@ -304,40 +280,37 @@ pub enum MachineState {
     Pending,
     /// The node fetches the image or prepares the disk.
     Preparing,
-    /// Its process runs.
     Running,
     /// Paused by the fabric: its lease has expired, or it is being moved.
     Frozen,
-    /// Ended; it will be started again after a back-off.
+    /// Exited, and will restart after a backoff.
     Restarting,
     /// Not running, as desired.
     Stopped,
-    /// Ended, and not restarted because of its restart policy.
+    /// Exited, and not restarted because of the restart policy.
     Exited,
-    /// Cannot run; the reason says why.
+    /// Cannot run; see the status reason.
     Failed,
 }
 
 /// A machine's status as its owner reports it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct MachineStatusV1 {
-    /// The machine.
     pub id: MachineId,
     /// The epoch that this status is about.
     pub epoch: u64,
-    /// Its state.
     pub state: MachineState,
     /// Process id on the owner's host.
     pub pid: Option<u32>,
-    /// Start of the present run, Unix milliseconds.
+    /// Start of the current run, Unix milliseconds.
     pub started_ms: Option<u64>,
-    /// How often its restart policy has started it again.
+    /// Number of restarts by the restart policy.
     pub restarts: u32,
     /// Value of [`MachineRecordV1::restarts`] when its last run began.
     pub requested_restarts: u64,
     /// Exit code of the last run, or 128 + signal.
     pub exit_code: Option<i32>,
-    /// Reason of its state, in the user's words.
+    /// User-facing reason for the state.
     pub reason: Option<String>,
     /// CPU time used, microseconds.
     pub cpu_micros: u64,
@@ -345,11 +318,10 @@ pub struct MachineStatusV1 {
     pub memory_bytes: u64,
     /// `guaranteed` or `best-effort` (cgroup v1 has no memory floor).
     pub memory_floor: String,
-    /// Details that were added after the first format.
+    /// Extension fields.
     #[rkyv(with = Skip)]
     pub details: StatusDetails,
 }
-/// Current version of a machine's status.
 pub type MachineStatus = MachineStatusV1;
 
 /// Reason of a machine that was stopped by a shutdown of its host. Released supervisors report exactly this text.
@@ -387,13 +359,13 @@ impl MachineStatusV1 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct ImageSource {
-    /// Its full name in its registry, such as `docker.io/library/nginx:1.27`.
+    /// The full registry reference, such as `docker.io/library/nginx:1.27`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reference: String,
-    /// Digest that the name stood for, such as `sha256:...`. Another digest there now means that the name has moved.
+    /// The digest that the reference resolved to, such as `sha256:...`. Used to detect that the tag has moved.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub named: String,
-    /// Fields of later versions of the program.
+    /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -401,7 +373,6 @@ pub struct ImageSource {
 /// An image that a tenant may name.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ImageRecordV1 {
-    /// Its tenant.
     pub tenant: Name,
     /// Unique within the tenant.
     pub name: Name,
@@ -409,15 +380,13 @@ pub struct ImageRecordV1 {
     pub digest: Digest,
     /// Bytes of all its chunks.
     pub size_bytes: u64,
-    /// When it was made, Unix milliseconds.
+    /// Creation time, Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
-    /// Its origin.
     #[rkyv(with = Skip)]
     pub source: ImageSource,
 }
-/// Current version of an image record.
 pub type ImageRecord = ImageRecordV1;
 
 impl Extensible for ImageRecordV1 {
@@ -430,17 +399,16 @@ impl Extensible for ImageRecordV1 {
     }
 }
 
-/// Limits of a tenant that were added after the first format. Older programs drop fields that they do not know, so each
-/// further field needs a new feature level.
+/// Extension fields of a quota. Older versions drop unknown fields here, so each new field needs a new feature level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct QuotaExtension {
-    /// Bytes of its volumes and snapshots, with their copies.
+    /// Total size of volumes and snapshots, including their copies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_bytes: Option<u64>,
 }
 
-/// The largest total that a tenant may guarantee to its machines; `None` means no limit.
+/// Limits on the total resources guaranteed to a tenant's machines; `None` means unlimited.
 #[derive(
     Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize,
 )]
@@ -450,33 +418,27 @@ pub struct QuotaV1 {
     pub cpu_millis: Option<u64>,
     /// Bytes of memory.
     pub memory_bytes: Option<u64>,
-    /// Machines.
     pub machines: Option<u32>,
-    /// Limits that were added after the first format.
+    /// Extension fields.
     #[rkyv(with = Skip)]
     #[serde(default)]
     pub later: QuotaExtension,
 }
-/// Current version of a quota.
 pub type Quota = QuotaV1;
 
-/// A limit of a tenant to set; none removes the limit.
+/// An update to one quota limit; `None` removes the limit.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitV1 {
     /// Thousandths of a core.
     CpuMillis(Option<u64>),
-    /// Bytes of memory.
     MemoryBytes(Option<u64>),
-    /// Machines.
     Machines(Option<u32>),
     /// Bytes of volumes and snapshots, with their copies.
     VolumeBytes(Option<u64>),
 }
-/// Current version of a limit.
 pub type Limit = LimitV1;
 
 impl QuotaV1 {
-    /// Sets one limit.
     pub fn set(&mut self, limit: Limit) {
         match limit {
             LimitV1::CpuMillis(max) => self.cpu_millis = max,
@@ -490,18 +452,16 @@ impl QuotaV1 {
 /// An owner of machines and images.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct TenantRecordV1 {
-    /// Its name, unique in the cluster.
+    /// Unique in the cluster.
     pub name: Name,
-    /// The tenant above it; tenants form a tree.
+    /// Tenants form a tree.
     pub parent: Option<Name>,
-    /// Its limits.
     pub quota: Quota,
-    /// When it was made, Unix milliseconds.
+    /// Creation time, Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a tenant record.
 pub type TenantRecord = TenantRecordV1;
 
 impl Extensible for TenantRecordV1 {

@@ -1,7 +1,7 @@
-//! The domain model: records of the ledger, and what nodes tell each other.
+//! The domain model: ledger records and the data that nodes exchange.
 //!
-//! Archives never change once released. A record gains fields by its extension ([`crate::extension`]), as a machine's
-//! spec does by [`MachineOptions`]. Values are plain data; [`check`] checks their limits wherever they come in.
+//! Archive layouts never change once released. New fields go into a record's extension ([`crate::extension`]), such as
+//! [`MachineOptions`] for a machine spec. Values are plain data; [`check`] validates them on input.
 
 mod access;
 pub mod check;

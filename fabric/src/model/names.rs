@@ -21,13 +21,11 @@ pub const INTERNAL_DOMAIN: &str = "internal";
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
-/// Why a text is not a name.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{0:?} is not a name: use 1 to 63 of a-z, 0-9 and -, beginning and ending with a letter or digit")]
 pub struct NameError(String);
 
 impl Name {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }

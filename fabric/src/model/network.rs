@@ -1,4 +1,4 @@
-//! Overlay networks: their numbers and subnets, and the addresses of machines in them.
+//! Overlay network identifiers, subnets and addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,16 +9,15 @@ use thiserror::Error;
 
 use crate::ids::{Digest, MachineId};
 
-/// A network's number, unique in the cluster: 24 bits, as in RFC 7348. Zero is not a valid number.
+/// A 24-bit virtual network identifier (RFC 7348), unique in the cluster. Zero is invalid.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 #[rkyv(derive(PartialEq, Eq, PartialOrd, Ord))]
 pub struct Vni(u32);
 
 impl Vni {
-    /// The largest number.
     pub const MAX: u32 = (1 << 24) - 1;
 
-    /// The network number, if `number` is valid.
+    /// Returns `None` if `number` is out of range.
     pub fn new(number: u32) -> Option<Self> {
         (1..=Self::MAX).contains(&number).then_some(Vni(number))
     }
@@ -28,18 +27,17 @@ impl Vni {
         Self::new(self.0).is_some()
     }
 
-    /// The number as an integer.
     pub fn get(self) -> u32 {
         self.0
     }
 
-    /// The number in the form in which it is sent.
+    /// Encodes the VNI in wire format.
     pub fn to_be_bytes(self) -> [u8; 3] {
         let [_, rest @ ..] = self.0.to_be_bytes();
         rest
     }
 
-    /// Reads a number in the form in which it is sent.
+    /// Decodes a VNI from wire format.
     pub fn from_be_bytes(bytes: [u8; 3]) -> Option<Self> {
         let [a, b, c] = bytes;
         Self::new(u32::from_be_bytes([0, a, b, c]))
@@ -65,18 +63,17 @@ impl fmt::Debug for Vni {
     }
 }
 
-/// The hardware address of an interface. Those of the fabric are locally administered (IEEE 802, second bit of the
-/// first byte), so that no network card has the same.
+/// A MAC address. Generated addresses have the IEEE 802 locally administered bit set, so they never collide with a
+/// physical NIC.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[rkyv(derive(PartialEq, Eq, PartialOrd, Ord))]
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// The address of all interfaces of a network.
     pub const BROADCAST: Mac = Mac([0xff; 6]);
 
-    /// Address of a machine's interface in a network, which stays the same on whichever node the machine runs. It has
-    /// five bytes of a hash, so the ledger checks that no two machines of a network share one.
+    /// Derives the MAC of a machine's interface, which is the same on every node. It uses five bytes of a hash, so the
+    /// ledger checks for collisions within a network.
     pub fn of(machine: MachineId, network: Vni) -> Self {
         let mut input = [0; 19];
         input[..16].copy_from_slice(&machine.0);
@@ -85,25 +82,24 @@ impl Mac {
         Mac([0x06, a, b, c, d, e])
     }
 
-    /// Address of a network's gateway, for which every node answers.
+    /// The MAC of a network's gateway, shared by all nodes.
     pub fn for_gateway(network: Vni) -> Self {
         let [a, b, c] = network.to_be_bytes();
         Mac([0x02, 0, 0, a, b, c])
     }
 
-    /// Whether it is the address of a single interface.
     pub fn is_unicast(self) -> bool {
         self.0[0] & 1 == 0
     }
 
-    /// The IPv6 address that follows from it in a subnet of 64 bits (RFC 4291, appendix A).
+    /// The EUI-64 IPv6 address in a /64 subnet (RFC 4291, appendix A).
     pub fn address_in(self, base: Ipv6Addr) -> Ipv6Addr {
         let [a, b, c, d, e, f] = self.0;
         let interface_id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
         Ipv6Addr::from(u128::from(base) >> 64 << 64 | u128::from(interface_id))
     }
 
-    /// The link-local IPv6 address that follows from it.
+    /// The link-local IPv6 address derived from this MAC.
     pub fn link_local(self) -> Ipv6Addr {
         self.address_in(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0))
     }
@@ -128,10 +124,8 @@ pub struct SubnetV1 {
     base: IpAddr,
     prefix: u8,
 }
-/// Current version of a subnet.
 pub type Subnet = SubnetV1;
 
-/// Why a text is not a subnet.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 pub enum SubnetError {
     /// Neither `10.0.0.0/24` nor `fd00:1::/64`.
@@ -140,7 +134,6 @@ pub enum SubnetError {
     /// The prefix is longer than an address of its kind.
     #[error("a prefix of {prefix} bits is too long: at most {max}")]
     Prefix {
-        /// The prefix that was given.
         prefix: u8,
         /// 32 or 128.
         max: u8,
@@ -148,7 +141,6 @@ pub enum SubnetError {
     /// The address has bits outside the prefix.
     #[error("{address} is not the first address of its subnet: did you mean {subnet}?")]
     HostBits {
-        /// The address that was given.
         address: IpAddr,
         /// The subnet that contains the address.
         subnet: Subnet,
@@ -193,7 +185,7 @@ impl SubnetV1 {
         Self::new(self.base, self.prefix).is_ok()
     }
 
-    /// Its first address, which names it.
+    /// The network address.
     pub fn base(&self) -> IpAddr {
         self.base
     }
@@ -203,12 +195,10 @@ impl SubnetV1 {
         self.prefix
     }
 
-    /// Whether the subnet contains an address.
     pub fn contains(&self, address: IpAddr) -> bool {
         address.is_ipv4() == self.base.is_ipv4() && Self::containing(address, self.prefix) == *self
     }
 
-    /// Whether the two subnets share addresses.
     pub fn overlaps(&self, other: &Subnet) -> bool {
         self.contains(other.base) || other.contains(self.base)
     }
@@ -235,13 +225,12 @@ impl SubnetV1 {
         }
     }
 
-    /// The address of the gateway: the first one after the subnet's own.
+    /// The gateway address, which follows the network address.
     pub fn gateway(&self) -> Option<IpAddr> {
         self.nth(1)
     }
 
-    /// Whether a machine may have this address: it is in the subnet, and is neither the first address (which names the
-    /// subnet) nor the gateway's nor the broadcast address of IPv4.
+    /// Whether the address is in the subnet and is not the network, gateway or IPv4 broadcast address.
     pub fn is_assignable(&self, address: IpAddr) -> bool {
         let is_broadcast = address.is_ipv4() && self.last() == address;
         self.contains(address) && self.base != address && self.gateway() != Some(address) && !is_broadcast

@@ -12,7 +12,7 @@ use crate::records;
 /// Sorted labels of a node or machine.
 pub type Labels = BTreeMap<String, String>;
 
-/// The role in which a join token admits a node.
+/// The role granted by a join token.
 #[derive(
     Archive,
     Serialize,
@@ -33,7 +33,8 @@ pub enum Role {
     Voter,
     /// Runs machines and never votes; its root socket has the rights of that node alone.
     Worker,
-    /// Of join tokens only. The node is admitted as a worker that runs nothing, and that votes on entries which it cannot read.
+    /// Only used in join tokens. The node joins as a worker that runs no machines and votes on entries that it cannot
+    /// read.
     Witness,
 }
 
@@ -44,12 +45,9 @@ pub enum Role {
 pub struct CapacityV1 {
     /// Thousandths of a core.
     pub cpu_millis: u32,
-    /// Bytes of memory.
     pub memory_bytes: u64,
-    /// Bytes of disk.
     pub disk_bytes: u64,
 }
-/// Current version of a capacity.
 pub type Capacity = CapacityV1;
 
 /// A node admitted to the cluster.
@@ -61,9 +59,8 @@ pub struct NodeRecordV1 {
     pub name: Name,
     /// Raw Ed25519 public key.
     pub public_key: [u8; 32],
-    /// The role in which it was admitted.
     pub role: Role,
-    /// Failure domain; empty when the operator named none.
+    /// Failure domain; empty if not configured.
     pub zone: String,
     /// Operator's labels.
     pub labels: Labels,
@@ -83,11 +80,10 @@ pub struct NodeRecordV1 {
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a node record.
 pub type NodeRecord = NodeRecordV1;
 
 impl NodeRecordV1 {
-    /// A node with defaults for everything else. The ledger notes when it is admitted.
+    /// Creates a record with default values. The ledger sets the admission time.
     pub fn new((id, public_key): (NodeId, [u8; 32]), name: Name, role: Role) -> Self {
         NodeRecordV1 {
             id,
@@ -107,7 +103,7 @@ impl NodeRecordV1 {
     }
 }
 
-/// The proof that a node was removed. The cluster CA signs it, so that it also holds in a partition.
+/// Proof that a node was removed. Signed by the cluster CA, so it can be verified during a partition.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct TombstoneV1 {
     /// The removed node.
@@ -119,7 +115,6 @@ pub struct TombstoneV1 {
     /// Ed25519 over `"smartnode tombstone v1" || node || removed_ms (u64 little endian)`.
     pub signature: Vec<u8>,
 }
-/// Current version of a tombstone.
 pub type Tombstone = TombstoneV1;
 
 /// A node's role in Raft, as the node itself reports it: a hint for routing, never an authority.
@@ -128,7 +123,6 @@ pub type Tombstone = TombstoneV1;
 )]
 #[serde(rename_all = "lowercase")]
 pub enum RaftRole {
-    /// The leader.
     Leader,
     /// A voter that does not lead.
     Voter,
@@ -139,8 +133,8 @@ pub enum RaftRole {
     Spare,
 }
 
-/// How much the tasks of a host wait: the kernel's pressure stall information (PSI). Each field is the percentage of
-/// the last ten seconds in which at least one task was waiting.
+/// The kernel's pressure stall information (PSI). Each field is the percentage of the last ten seconds in which at
+/// least one task was stalled.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pressure {
     /// Waiting for CPU time. This includes tasks that are held back by the CPU cap of their own machine.
@@ -151,57 +145,56 @@ pub struct Pressure {
     pub io_percent: u8,
 }
 
-/// Problems that a node reports of itself. The node can be asked for the reasons. Empty while there are none.
+/// Problems that a node reports about itself; empty when healthy. Details can be requested from the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeCondition {
-    /// Machines that are to run on the node and have a problem.
+    /// Unhealthy machines that should be running on the node.
     pub machines: BTreeSet<MachineId>,
-    /// The number of further such machines.
+    /// Number of unhealthy machines omitted from `machines`.
     pub more_machines: u32,
-    /// Volumes whose home is the node and whose copies are late.
+    /// Volumes with their primary on this node whose copies are lagging.
     pub volumes: BTreeSet<VolumeId>,
-    /// By how much its clock is ahead of other nodes' clocks, milliseconds; none while the difference is acceptable.
+    /// Clock offset relative to other nodes, in milliseconds; `None` while within tolerance.
     pub clock_ahead_ms: Option<i64>,
-    /// When its certificate expires, Unix milliseconds; none while its renewal is not overdue.
+    /// Certificate expiry, Unix milliseconds; `None` unless renewal is overdue.
     pub certificate_ends_ms: Option<u64>,
 }
 
 /// How a node behind NAT is reached.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NatInfo {
-    /// The address from which its packets come to other nodes.
+    /// The source address observed by other nodes.
     pub address: SocketAddr,
     /// Nodes that relay for it, at most `ANCHORS_MAX`.
     pub anchors: Vec<NodeId>,
-    /// Peers that it does not reach directly, each with its relay; at most `RELAYED_TOLD_MAX`.
+    /// Peers that are not directly reachable, each with its relay; at most `RELAYED_REPORTED_MAX`.
     pub relayed: Vec<(NodeId, NodeId)>,
 }
 
-/// What a node tells of its host.
+/// Information that a node reports about its host.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostFacts {
-    /// Release of the kernel that runs; empty when it is not known.
+    /// The running kernel's release; empty if unknown.
     pub kernel: String,
-    /// Installed packages ask for a reboot.
+    /// Installed packages require a reboot.
     pub is_reboot_due: bool,
-    /// None unless it is behind NAT.
+    /// Set if the node is behind NAT.
     pub nat: Option<NatInfo>,
-    /// None unless it runs virtual machines.
+    /// Set if the host can run virtual machines.
     pub hypervisor: Option<super::Hypervisor>,
 }
 
 /// The state that a node gossips about itself (at most `GOSSIP_STATE_BYTES_MAX` framed and signed).
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NodeStateV1 {
-    /// The node.
     pub node: NodeId,
-    /// Grows with every statement of this node, across restarts. Statements with a smaller number are refused.
+    /// Increases with every published state, across restarts. States with a lower number are rejected.
     pub sequence: u64,
-    /// Address at which it listens.
+    /// The listen address.
     pub address: SocketAddr,
     /// All addresses of its host, at most `HOST_ADDRESSES_MAX`. Machines can reach none of them.
     pub host_addresses: Vec<IpAddr>,
-    /// Version of its program.
+    /// The node's smartnode version.
     pub version: String,
     /// Total resources that it offers.
     pub capacity: Capacity,
@@ -215,7 +208,6 @@ pub struct NodeStateV1 {
     pub machines: [u32; 4],
     /// Digests of images it holds (the most recent ones).
     pub images: Vec<Digest>,
-    /// Its role in Raft.
     pub raft: RaftRole,
     /// The current leader, as far as the node knows.
     pub leader: Option<NodeId>,
@@ -224,7 +216,6 @@ pub struct NodeStateV1 {
     /// Digest of the tombstones that it holds. A peer with another digest fetches the set.
     pub tombstones: Digest,
 }
-/// Current version of a node's gossiped state.
 pub type NodeState = NodeStateV1;
 
 records!(NodeRecordV1 = (10, 1), TombstoneV1 = (11, 1), NodeStateV1 = (12, 1));

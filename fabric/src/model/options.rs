@@ -1,7 +1,7 @@
-//! Options of machines that were added after the first format. Each is one field here, with its check.
+//! Extension fields of a machine spec, and their validation.
 //!
-//! A field with its default value is left out, and older programs keep fields that they do not know (see
-//! [`crate::extension`]). The ledger accepts a field only when every node of the cluster supports it (`FEATURE_LEVEL`).
+//! Fields with default values are omitted, and older versions preserve unknown fields (see [`crate::extension`]). The
+//! ledger accepts a field only when every node supports it (`FEATURE_LEVEL`).
 
 mod domain;
 mod health;
@@ -30,30 +30,29 @@ pub use inline_file::{InlineFile, check_files};
 pub use secret::{SECRET_BYTES_MAX, SecretRef, check_secrets, default_secret_mount};
 pub use syntax::*;
 
-/// Directory in a machine with the sockets of its node.
+/// Directory inside a machine that holds the node's sockets.
 pub const NODE_SOCKETS: &str = "/run/smartnode";
-/// The socket of the machine's key-value store in that directory.
+/// The key-value store socket in [`NODE_SOCKETS`].
 pub const KV_SOCKET: &str = "kv.sock";
 /// Port of the API at the gateways of a machine's networks.
 pub const GATEWAY_PORT: u16 = 7421;
 
-/// Beginning of the reason for which a machine waits, when its program is not in the image and so no node can start it.
+/// Prefix of the wait reason when the executable is missing from the image, so that no node can start the machine.
 pub const NO_EXECUTABLE: &str = "its image has no program";
-/// Bytes of a user with a group.
+/// Maximum length of `USER:GROUP`.
 const USER_BYTES_MAX: usize = 255;
-/// Bytes of a host name: the kernel's own bound.
+/// The kernel's hostname length limit.
 const HOST_NAME_BYTES_MAX: usize = 64;
-/// Longest time that a program may take to stop.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// The fate of a machine whose node dies.
+/// The policy for a machine whose node fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnLoss {
-    /// It starts on another node, with a new disk.
+    /// Restart on another node with a new disk.
     #[default]
     Restart,
-    /// It waits for its node, which has its disk, to come back.
+    /// Wait for the node that holds the disk to return.
     Wait,
 }
 
@@ -67,14 +66,14 @@ impl OnLoss {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Init {
-    /// The fabric's own init, unless the machine's program has to be pid 1: see [`Init::of`].
+    /// The built-in init, unless the command must be pid 1: see [`Init::for_command`].
     #[default]
     Auto,
-    /// The fabric's own init, which reaps orphaned processes and passes signals on.
+    /// The built-in init, which reaps orphans and forwards signals.
     Reaper,
-    /// The program itself.
+    /// The machine's main process.
     Program,
-    /// The program itself, which is systemd. It gets control groups of its own, and `/run` and `/tmp` in memory.
+    /// The main process, which is systemd. It gets its own cgroups, and tmpfs at `/run` and `/tmp`.
     Systemd,
 }
 
@@ -83,7 +82,7 @@ impl Init {
         *self == Init::default()
     }
 
-    /// The init that a program needs: systemd and other init programs only run as pid 1.
+    /// Detects systemd and other init systems, which only run as pid 1.
     pub fn for_command(executable: &str) -> Self {
         match executable {
             "/init" => Init::Program,
@@ -93,97 +92,93 @@ impl Init {
         }
     }
 
-    /// Whether the machine's program is pid 1.
+    /// Whether the machine's main process is pid 1.
     pub fn is_main_process(self) -> bool {
         matches!(self, Init::Program | Init::Systemd)
     }
 }
 
-/// The image with a node's own program, on that node.
+/// A node-local image that contains the node's own binary.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct EngineImage {
-    /// Its digest.
     pub digest: Digest,
-    /// Its unpacked directory.
+    /// The unpacked root directory.
     pub root: String,
 }
 
-/// Further options of a machine's spec.
+/// Extension fields of a machine spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct MachineOptions {
-    /// Directory in which its program starts; empty means that of the image.
+    /// Working directory; empty uses the image's default.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub workdir: String,
-    /// Its fate when its node dies.
+    /// The policy if the machine's node fails.
     #[serde(skip_serializing_if = "OnLoss::is_default")]
     pub on_loss: OnLoss,
-    /// The machine's history, which the ledger keeps. It is not an option, but is stored here because a machine's
-    /// record gains fields only through this map.
+    /// Maintained by the ledger. Not an option, but this map is the only place where a machine record can gain fields.
     #[serde(flatten)]
     pub history: MachineHistory,
-    /// Program and first arguments that replace the image's entry point; an empty list means no entry point.
+    /// Overrides the image's entrypoint; an empty list clears it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
-    /// `USER` or `USER:GROUP`, names or numbers; empty means that of the image.
+    /// `USER` or `USER:GROUP`, by name or id; empty uses the image's default.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// Which process is pid 1.
     #[serde(skip_serializing_if = "Init::is_default")]
     pub init: Init,
-    /// Signal that stops its program; empty means that of the image.
+    /// Empty uses the image's default.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
-    /// How long its program may take to stop before it is killed, milliseconds; none leaves this to the request that
-    /// stops it.
+    /// Grace period before the process is killed; `None` uses the stop request's timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_timeout_ms: Option<u64>,
-    /// How its health is checked.
     #[serde(skip_serializing_if = "HealthCheck::is_default")]
     pub health: HealthCheck,
     /// Bytes of `/dev/shm`; none means 64 MiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shm_bytes: Option<u64>,
-    /// Resource limits of its programs: see [`Ulimit`].
+    /// See [`Ulimit`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ulimits: Vec<String>,
-    /// Kernel settings of the machine's own namespaces: see [`sysctl_of`].
+    /// Namespaced kernel settings: see [`sysctl_namespace`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
-    /// Further entries of its hosts file: see [`HostEntry`].
+    /// Extra `/etc/hosts` entries: see [`HostEntry`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
-    /// The disk is read-only for its programs.
+    /// Mounts the root file system read-only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
-    /// File systems in memory: see [`TmpfsMount`].
+    /// See [`TmpfsMount`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tmpfs: Vec<String>,
     /// Capabilities in addition to the default ones: see [`capability_bits`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cap_add: Vec<String>,
-    /// Default capabilities that are taken away.
+    /// Default capabilities to remove.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cap_drop: Vec<String>,
     /// Devices of the host: see [`Device`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<String>,
-    /// Its programs gain no privileges by set-user-ID files.
+    /// Prevents processes from gaining privileges through setuid files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_new_privileges: bool,
-    /// Its program has a terminal.
+    /// Allocates a terminal.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tty: bool,
-    /// The standard input of its program stays open.
+    /// Keeps stdin open.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stdin: bool,
-    /// Volumes that it uses: see [`VolumeMount`](super::VolumeMount).
+    /// See [`VolumeMount`](super::VolumeMount).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
-    /// Files in memory with their contents: see [`GivenFile`].
+    /// In-memory files and their contents: see [`InlineFile`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
-    /// Secrets by the path at which the machine finds each as a file in memory: see [`SecretUse`].
+    /// Secrets mounted as in-memory files, keyed by path: see [`SecretRef`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, String>,
     /// Published UDP ports.
@@ -192,40 +187,39 @@ pub struct MachineOptions {
     /// Published TCP ports whose connections begin with the address of the client (PROXY protocol).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub publish_proxy: Vec<Publish>,
-    /// Domains and paths that front doors route to the machine: see [`Domain`].
+    /// Domains and paths that the ingress routes to the machine: see [`Domain`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,
-    /// Name of the tenant's key-value store that its programs use at [`KV_SOCKET`]; empty means none.
+    /// The tenant's key-value store to expose at [`KV_SOCKET`]; empty means none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kv: String,
-    /// Its programs may use the API for their own service: they get a token, and reach the API at [`GATEWAY_PORT`].
+    /// Gives the machine a token for its own service, and API access at [`GATEWAY_PORT`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub api: bool,
-    /// Host name that its programs see, with or without a domain; empty means the machine's name.
+    /// Hostname, optionally with a domain; empty uses the machine's name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// Environment variables of the image that its programs don't get.
+    /// Image environment variables to remove.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unset_env: Vec<String>,
-    /// Its entry point is the program of the node that runs it, which is laid over its image with all that it needs.
+    /// Uses the node's own binary as the entrypoint, overlaid on the image with its dependencies.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub engine: bool,
-    /// Where that program is. A node fills this in when it starts the machine; the ledger never has it.
+    /// Location of the binary for `engine`. Set by the node at start; never stored in the ledger.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine_image: Option<EngineImage>,
-    /// Its tenant is guarded, so it sees less of its host and may take less of it. A node sets this, too.
+    /// The tenant is restricted, so the machine has less visibility of the host and tighter limits. Set by the node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub guarded: bool,
-    /// The guarded tenant whose share of its host it uses: its own, or the one at the top. A node sets this, too.
+    /// The restricted tenant whose host share the machine uses: its own or the topmost one. Set by the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share_of: Option<Name>,
-    /// What it is.
     #[serde(skip_serializing_if = "MachineKind::is_default")]
     pub kind: MachineKind,
-    /// A virtual machine boots by UEFI instead of a BIOS.
+    /// Boots a VM with UEFI instead of BIOS.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub uefi: bool,
-    /// A virtual machine sees the processor of its host instead of a model that all hosts have.
+    /// Passes the host CPU through to a VM instead of using a baseline model.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub host_cpu: bool,
     /// CPU model of a virtual machine: `x86-64-v2` (the default) or `x86-64-v3`.
@@ -234,19 +228,19 @@ pub struct MachineOptions {
     /// The guest is Windows, and gets Hyper-V enlightenments under KVM.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub windows: bool,
-    /// A virtual machine has SATA disks and Intel cards, for systems without drivers for virtio.
+    /// Gives a VM SATA disks and Intel NICs, for guests without virtio drivers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_virtio: bool,
-    /// Public keys that cloud-init lets into a virtual machine.
+    /// SSH public keys that cloud-init authorizes in a VM.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<String>,
     /// User data for cloud-init.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cloud_init: String,
-    /// The network cards of a virtual machine. A node fills them in when it starts the machine.
+    /// A VM's NICs. Set by the node at start.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cards: Vec<GuestNic>,
-    /// Fields of later versions of the program.
+    /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -275,10 +269,6 @@ impl MachineOptions {
         }
     }
 
-    /// Checks all options.
-    ///
-    /// # Errors
-    /// Names the first field that breaks a rule.
     pub(super) fn check(&self) -> Result<(), Invalid> {
         let workdir = &self.workdir;
         let absolute = workdir.is_empty() || workdir.starts_with('/');
@@ -291,7 +281,7 @@ impl MachineOptions {
         at_most("options", bytes, OPTIONS_BYTES_MAX, "bytes")
     }
 
-    /// Checks the program, its user and its stop.
+    /// Validates the entrypoint, user, stop settings and health check.
     fn check_process(&self) -> Result<(), Invalid> {
         if self.engine_image.is_some() || (self.engine && self.entrypoint.is_some()) {
             return Err(invalid("engine", true, "the node chooses the entry point of such a machine"));
@@ -319,7 +309,7 @@ impl MachineOptions {
         self.health.check()
     }
 
-    /// Checks the environment that the program finds in the machine.
+    /// Validates the runtime environment: mounts, devices, limits and names.
     fn check_environment(&self) -> Result<(), Invalid> {
         self.check_names()?;
         if self.shm_bytes.is_some_and(|bytes| !(4_096..=(64 << 40)).contains(&bytes)) {

@@ -1,7 +1,7 @@
-//! Services: the number of their machines, the way in which these are replaced, and jobs.
+//! Services: replica counts, update policies and jobs.
 //!
-//! The ledger's record of a service is its [`ServiceRecord`]. The machines of a service are exactly those that this
-//! record names; a label does not make a machine part of a service.
+//! A service's machines are exactly those listed in its [`ServiceRecord`]; a label does not make a machine part of a
+//! service.
 
 mod record;
 mod schedule;
@@ -21,17 +21,14 @@ use crate::records;
 pub use record::*;
 pub use schedule::{Schedule, ScheduleError};
 
-/// Most machines of one service.
+/// Maximum machines per service.
 pub const REPLICAS_MAX: u32 = 1_000;
-/// Largest target of requests a second for one machine.
+/// Maximum scaling target in requests per second per machine.
 const REQUESTS_MAX: u32 = 1_000_000;
-/// Longest name of a metric, in bytes.
 const METRIC_NAME_BYTES_MAX: usize = 128;
-/// Longest path of a metric, in bytes.
 const METRIC_PATH_BYTES_MAX: usize = 255;
 /// Longest schedule, and longest name of a time zone, in bytes.
 const SCHEDULE_BYTES_MAX: usize = 128;
-/// Most retries of a job's run.
 const RETRIES_MAX: u32 = 100;
 /// Longest time in an update policy: a day.
 const POLICY_MS_MAX: u64 = 24 * 3_600_000;
@@ -46,7 +43,6 @@ pub enum UpdateOrderV1 {
     /// The old machine is gone before the new one starts.
     StopFirst,
 }
-/// Current version of an order.
 pub type UpdateOrder = UpdateOrderV1;
 
 /// Reaction to new machines that do not become ready.
@@ -60,7 +56,6 @@ pub enum OnFailureV1 {
     /// The update continues with the next machines.
     Continue,
 }
-/// Current version of what follows.
 pub type OnFailure = OnFailureV1;
 
 /// How the machines of a service are replaced during an update.
@@ -72,15 +67,13 @@ pub struct UpdatePolicyV1 {
     pub order: Option<UpdateOrder>,
     /// Reaction to a new machine that does not become ready.
     pub on_failure: OnFailure,
-    /// A new machine must stay ready for this long before the update goes on, milliseconds.
+    /// How long a new machine must stay ready before the update continues.
     pub monitor_ms: u64,
     /// A new machine that is not ready after this time has failed, milliseconds.
     pub ready_within_ms: u64,
-    /// For this long, a machine that is being replaced can finish its requests, while ports and names already lead to
-    /// others, milliseconds.
+    /// How long a replaced machine may finish its requests after ports and DNS names have switched to other machines.
     pub drain_ms: u64,
 }
-/// Current version of a policy.
 pub type UpdatePolicy = UpdatePolicyV1;
 
 impl Default for UpdatePolicyV1 {
@@ -97,24 +90,22 @@ impl Default for UpdatePolicyV1 {
     }
 }
 
-/// How the number of a service's machines follows its load.
+/// Autoscaling policy.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScalingV1 {
-    /// Fewest machines. With 0, the service has none while no request comes through a front door.
+    /// Minimum replicas. With 0, the service scales to zero while the ingress receives no requests for it.
     pub min: u32,
-    /// Most machines.
     pub max: u32,
-    /// Target of average CPU use, in percent of the cores that the machines are guaranteed.
+    /// Target average CPU usage, as a percentage of the guaranteed CPU.
     pub cpu_percent: u32,
-    /// Target of requests a second that each machine gets through front doors, on average; none ignores requests. Of
-    /// all targets, the one that needs the most machines decides.
+    /// Target average ingress request rate per machine; `None` ignores requests. The target that needs the most
+    /// machines wins.
     pub requests_per_second: Option<u32>,
-    /// Time without a change before the service grows again, milliseconds.
+    /// Cooldown after a change before scaling up again.
     pub grow_after_ms: u64,
-    /// The service shrinks after fewer machines would have been enough for this long, milliseconds.
+    /// How long fewer machines must have been sufficient before scaling down.
     pub shrink_after_ms: u64,
 }
-/// Current version of scaling.
 pub type Scaling = ScalingV1;
 
 impl ScalingV1 {
@@ -125,56 +116,54 @@ impl ScalingV1 {
     }
 }
 
-/// A value that programs publish in Prometheus' text format, such as the length of a queue.
+/// A metric that a workload exposes in Prometheus text format, such as a queue length.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct Metric {
-    /// Its name in that text.
     pub name: String,
-    /// Target: largest average of the value per machine, in thousandths.
+    /// Maximum average value per machine, in thousandths.
     pub target_millis: u64,
-    /// HTTP path of the text.
+    /// HTTP path to scrape.
     pub path: String,
     /// Port of the HTTP server; none means the port that the image exposes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
 }
 
-/// A service whose machine does its work and then ends.
+/// A service whose machine runs to completion.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobV1 {
-    /// Schedule of its runs, in the form that [`Schedule`] parses; none means a single run, at once.
+    /// A cron expression (see [`Schedule`]); `None` runs once, immediately.
     pub schedule: Option<String>,
     /// The time zone of its schedule, such as `Europe/Berlin`; empty means UTC.
     pub time_zone: String,
-    /// A run may begin while the one before is still going on.
+    /// Allows a run to start while the previous one is still active.
     pub overlap: bool,
     /// How often a failed run is retried.
     pub retries: u32,
-    /// Longest time of a run with all its retries, milliseconds. After that it is ended.
+    /// Time limit for a run including retries, after which it is terminated.
     pub deadline_ms: Option<u64>,
 }
-/// Current version of a job.
 pub type Job = JobV1;
 
-/// Fields that services and their records have gained since their first format.
+/// Extension fields of service specs and records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct ServiceOptions {
-    /// Share of requests that front doors give to this service, when other services have the same domains: the range
-    /// from one percentage to another. None means any request.
+    /// The percentage range of ingress requests routed to this service when several share a domain. `None` accepts any
+    /// request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share: Option<[u8; 2]>,
     /// A metric by which the service scales, in addition to CPU.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metric: Option<Metric>,
-    /// The service's own addresses in networks, one for each subnet. Only its record has them: the ledger reserves them.
+    /// The service's own addresses, one per subnet of each network. Reserved by the ledger and only set in the record.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<Vni, Vec<IpAddr>>,
-    /// In updates, a new machine whose program runs takes the place of an old one even if its health check fails.
+    /// During updates, a running new machine replaces an old one even if its health check fails.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignores_health: bool,
-    /// A checksum of what a compose file said of the service when it was last applied, without its machines. `up` changes
-    /// these fields only when the file says something else.
+    /// Checksum of the last applied Compose service settings, excluding the machine spec. `up` only changes those
+    /// settings when the checksum differs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compose_sum: Option<u32>,
     /// The tenant of the token that last changed the service; none for an operator. New machines are subject to that
@@ -184,44 +173,42 @@ pub struct ServiceOptions {
     /// The ledger index at which the service's token was issued. Only records have it, so rollbacks do not restore it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_generation: Option<u64>,
-    /// Fields of later versions of the program.
+    /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
 
-/// A service as its tenant asks for it.
+/// The desired configuration of a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSpecV1 {
     /// The spec of each of its machines.
     #[rkyv(with = WithExtension)]
     pub machine: MachineSpec,
-    /// Number of machines; with scaling, the number to begin with.
+    /// Number of machines; the initial number when autoscaling.
     pub replicas: u32,
     /// One machine on every node, instead of a fixed number.
     pub every_node: bool,
     /// How its machines are replaced during an update.
     pub update: UpdatePolicy,
-    /// Makes the number of machines follow the load.
+    /// Enables autoscaling.
     pub scaling: Option<Scaling>,
-    /// Makes the service a job, whose machines end when their work is done.
+    /// Makes the service a job, whose machines run to completion.
     pub job: Option<Job>,
-    /// Options that were added after the first format.
+    /// Extension fields.
     #[rkyv(with = Skip)]
     pub options: ServiceOptions,
 }
-/// Current version of what is asked of a service.
 pub type ServiceSpec = ServiceSpecV1;
 
 /// A changed spec for a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSpecUpdateV1 {
-    /// The whole new spec, made from the service's present one.
+    /// The complete new spec, derived from the current one.
     #[rkyv(with = WithExtension)]
     pub spec: ServiceSpec,
     /// Resolves the image's name again, even if the name has not changed.
     pub pull: bool,
 }
-/// Current version of an order.
 pub type ServiceSpecUpdate = ServiceSpecUpdateV1;
 
 /// A change of a service.
@@ -229,7 +216,7 @@ pub type ServiceSpecUpdate = ServiceSpecUpdateV1;
 pub enum ServiceChangeV1 {
     /// A new spec.
     Spec(Box<ServiceSpecUpdate>),
-    /// Return to an earlier template: to this one, or to the one before the present.
+    /// Roll back to the given template, or else to the previous one.
     RollBack(Option<u64>),
     /// Continue a paused update.
     Resume,
@@ -238,7 +225,6 @@ pub enum ServiceChangeV1 {
     /// Revoke the service's token and issue a new one.
     RotateToken,
 }
-/// Current version of a change of a service.
 pub type ServiceChange = ServiceChangeV1;
 
 records!(MachineSpecV1 = (25, 1), ServiceSpecV1 = (26, 1));
@@ -277,15 +263,15 @@ impl ServiceSpecV1 {
         }
     }
 
-    /// The order in which its machines are replaced. When two machines cannot exist at the same time, the old one
-    /// always goes first, whatever the policy says: when they have a fixed address, or a single one writes to a volume. Its
-    /// program may be one that does not share its files, such as a database. If each machine has a volume of its own, the
-    /// next one finds it by the number of the old one, which has to be free.
+    /// The effective update order. Regardless of policy, the old machine stops first if two cannot coexist: they have a
+    /// fixed address, or a single replica writes to a volume (it may be a database that cannot share its files). The
+    /// same applies to per-replica volumes, since the new machine needs the old one's number to find its volume.
     pub fn order(&self) -> UpdateOrder {
         self.order_in(true)
     }
 
-    /// As [`ServiceSpecV1::order`], in a cluster in which several machines can write to one volume, or only one can.
+    /// Like [`ServiceSpecV1::order`]. `has_groups` is whether the cluster allows several machines to write to one
+    /// volume.
     pub fn order_in(&self, has_groups: bool) -> UpdateOrder {
         let options = &self.machine.options;
         let writes = options.writes_to(None);
@@ -303,20 +289,18 @@ impl ServiceSpecV1 {
         self.every_node || self.replicas > 1 || self.scaling.is_some()
     }
 
-    /// How the number of machines follows the load, if it does. At least one machine stays when no front door could
-    /// have the first one started again. This is checked here too, because a service can return to earlier machines
-    /// with published ports.
+    /// The effective autoscaling policy. Keeps at least one machine unless the ingress can wake the service. Enforced
+    /// here as well as in validation, because a rollback may restore a template with published ports.
     pub fn effective_scaling(&self) -> Option<Scaling> {
         let floor = u32::from(!self.is_ingress_only());
         self.scaling.map(|scaling| Scaling { min: scaling.min.max(floor), ..scaling })
     }
 
-    /// Whether the service has no machines while there are no requests. Its domains stay reserved for its tenant.
+    /// Whether the service scales to zero when idle. Its domains stay reserved for the tenant.
     pub fn scales_to_zero(&self) -> bool {
         self.effective_scaling().is_some_and(|scaling| scaling.min == 0)
     }
 
-    /// Whether requests reach it through front doors only.
     fn is_ingress_only(&self) -> bool {
         !self.machine.options.domains.is_empty() && self.machine.ports().next().is_none()
     }
@@ -325,19 +309,14 @@ impl ServiceSpecV1 {
         self.machine.networks.iter().any(|network| !network.addresses.is_empty())
     }
 
-    /// Checks the limits. The result is the same on every node, so schedules are not parsed here, but where requests
-    /// come in.
-    ///
-    /// # Errors
-    /// Names the first field that breaks a rule.
+    /// Validates the spec and reports the first invalid field. The result must be the same on every node, so schedules
+    /// are parsed where requests arrive instead.
     pub fn check(&self) -> Result<(), Invalid> {
         self.check_in(true)
     }
 
-    /// As [`ServiceSpecV1::check`], in a cluster in which several machines can write to one volume, or only one can.
-    ///
-    /// # Errors
-    /// As [`ServiceSpecV1::check`].
+    /// Like [`ServiceSpecV1::check`]. `has_groups` is whether the cluster allows several machines to write to one
+    /// volume.
     pub fn check_in(&self, has_groups: bool) -> Result<(), Invalid> {
         check::spec(&self.machine)?;
         let is_replicated = self.is_replicated();

@@ -1,4 +1,4 @@
-//! What keeps tenants apart where they share something: limits, ports that were given, and addresses that are closed.
+//! Tenant isolation policy: resource bounds, port grants and egress filtering.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,51 +8,47 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Name, Publish, Subnet};
 
-/// Something of which a tenant may have only so much. Logs hold the numbers of the variants.
+/// A per-tenant resource limit. Variant numbers are stored in logs.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[rkyv(derive(PartialEq, Eq, PartialOrd, Ord))]
 pub enum BoundV1 {
-    /// Services and jobs, with machines or without.
+    /// Services and jobs, even if they have no machines.
     Services,
-    /// Networks.
     Networks,
     /// Addresses of machines in networks.
     Addresses,
-    /// Domains that it owns.
+    /// Owned domains.
     Domains,
-    /// Certificates, and orders of them.
+    /// Certificates, including pending orders.
     Certificates,
-    /// Secrets.
     Secrets,
-    /// Images.
     Images,
-    /// Bytes of its images.
+    /// Total size of images.
     ImageBytes,
     /// Volumes and snapshots.
     VolumeCount,
     /// Projects and apps.
     Projects,
-    /// Tenants below it.
+    /// Descendant tenants.
     Tenants,
-    /// The sum of the processes that its machines may have.
+    /// Sum of the machines' process limits.
     Processes,
-    /// Bytes of its records in the ledger.
+    /// Total size of the tenant's ledger records.
     LedgerBytes,
-    /// Bytes of the disk of one machine.
+    /// Disk size per machine.
     MachineDiskBytes,
-    /// Its share of each node's disk, which counts when that is nearly full.
+    /// Share of each node's disk, enforced when the disk is nearly full.
     NodeDiskBytes,
-    /// Requests of its tokens at each node in a second.
+    /// API requests per second per node, across the tenant's tokens.
     Requests,
-    /// Bytes in a second between its machines on a node and the outside, in each direction.
+    /// External traffic in bytes per second, per node and direction.
     TrafficBytes,
 }
-/// Current version of a bound.
 pub type Bound = BoundV1;
 
 impl BoundV1 {
-    /// All bounds in their order, each with its name and its usual limit. Replicas of the ledger must agree about these, so
-    /// another limit needs another feature level.
+    /// All bounds in variant order, with names and default limits. Ledger replicas must agree on these, so changing a
+    /// limit needs a new feature level.
     pub const ALL: [(Bound, &'static str, Option<u64>); 17] = [
         (Bound::Services, "services", Some(200)),
         (Bound::Networks, "networks", Some(32)),
@@ -72,56 +68,52 @@ impl BoundV1 {
         (Bound::Requests, "requests", Some(200)),
         (Bound::TrafficBytes, "traffic_bytes", None),
     ];
-    /// So many of them come first and are sums of what the ledger has. Each node keeps the others by itself.
+    /// Number of leading bounds that are computed from the ledger. Each node enforces the rest locally.
     pub const LEDGER_BOUND_COUNT: usize = 13;
 
-    /// The bound with a name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().find(|(_, candidate, _)| *candidate == name).map(|(bound, ..)| *bound)
     }
 
-    /// Its name in the API.
+    /// The name used in the API.
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].1
     }
 
-    /// The limit of guarded tenants and of tokens, unless an operator sets another one.
+    /// The limit for restricted tenants and for tokens, unless an operator overrides it.
     pub fn default_limit(self) -> Option<u64> {
         Self::ALL[self as usize].2
     }
 
-    /// Whether it counts bytes.
     pub fn is_in_bytes(self) -> bool {
         self.name().ends_with("_bytes")
     }
 }
 
-/// Ports that an operator has given to a tenant, for TCP and UDP: `8080`, `8000-8099`, `192.0.2.7:443`.
+/// TCP and UDP ports that an operator has granted to a tenant: `8080`, `8000-8099`, `192.0.2.7:443`.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortGrantV1 {
-    /// The only address at which they are given; none gives them at all addresses together.
+    /// Restricts the grant to one address; `None` grants the wildcard address.
     pub ip: Option<IpAddr>,
-    /// The first port.
     pub first: u16,
-    /// The last one.
+    /// Inclusive.
     pub last: u16,
 }
-/// Current version of such ports.
 pub type PortGrant = PortGrantV1;
 
 impl PortGrantV1 {
-    /// The one port that a machine publishes.
+    /// A grant for exactly this published port.
     pub fn of(port: &Publish) -> Self {
         PortGrant { ip: port.ip, first: port.host_port, last: port.host_port }
     }
 
-    /// Whether it could have been parsed. Programs of a host trust what answers at its loopback addresses.
+    /// Checks the range and address. Loopback is rejected because host processes trust services that listen there.
     pub fn is_valid(&self) -> bool {
         let is_special = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
         0 < self.first && self.first <= self.last && !self.ip.is_some_and(is_special)
     }
 
-    /// Whether a machine may publish a port by it.
+    /// Whether the grant allows publishing `port`.
     pub fn covers(&self, port: &Publish) -> bool {
         self.ip == port.ip.filter(|ip| !ip.is_unspecified()) && (self.first..=self.last).contains(&port.host_port)
     }
@@ -174,25 +166,24 @@ const PRIVATE: [&str; 9] = [
     "fec0::/10",
 ];
 
-/// The addresses beside the nodes that a tenant does not reach, by its machines or through a node.
+/// The addresses, other than those of nodes, that a tenant may not reach from its machines or through a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EgressFilter {
-    /// Closed ranges.
     pub blocked: Vec<Subnet>,
-    /// Ranges that an operator has opened, whether they are among those or not.
+    /// Ranges that an operator has allowed. They override `blocked`.
     pub allowed: Vec<Subnet>,
-    /// Addresses that stay closed even within an opened range.
+    /// Addresses that stay blocked even within an allowed range.
     pub forbidden: Vec<IpAddr>,
 }
 
 impl EgressFilter {
-    /// Closes the private ranges and the operator's `own` ones.
+    /// Blocks the private ranges and the operator's `extra` ranges.
     pub fn new(extra: impl IntoIterator<Item = Subnet>, allowed: Vec<Subnet>) -> Self {
         let blocked = PRIVATE.iter().filter_map(|range| range.parse().ok()).chain(extra).collect();
         EgressFilter { blocked, allowed, forbidden: Vec::new() }
     }
 
-    /// The same with nothing open but what was opened.
+    /// Returns a filter that blocks everything except the allowed ranges.
     pub fn deny_by_default(&self) -> Self {
         EgressFilter {
             blocked: ["0.0.0.0/0", "::/0"].iter().filter_map(|all| all.parse().ok()).collect(),
@@ -200,10 +191,9 @@ impl EgressFilter {
         }
     }
 
-    /// Whether an address is open.
     pub fn allows(&self, address: IpAddr) -> bool {
         let address = match address.to_canonical() {
-            // Translators lead these to the IPv4 address at their end (RFC 6052).
+            // NAT64 maps these to the embedded IPv4 address (RFC 6052).
             IpAddr::V6(v6) if v6.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0] => {
                 Ipv4Addr::from(v6.to_bits() as u32).into()
             }
@@ -214,27 +204,25 @@ impl EgressFilter {
     }
 }
 
-/// What a node needs to know of a tenant whose machines it runs.
+/// The tenant policy that a node needs to run the tenant's machines.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct TenantBoundsV1 {
-    /// The tenant.
     pub tenant: Name,
-    /// The tenant at the top of its tree. All below it have its share of what a node runs short of.
+    /// The root of the tenant's tree. All descendants use the root's share of scarce node resources.
     pub root: Name,
-    /// It, or a tenant above it, is guarded.
+    /// The tenant or one of its ancestors is restricted.
     pub is_restricted: bool,
-    /// Ranges that are opened for it.
+    /// Address ranges explicitly allowed for the tenant.
     pub allowed_ranges: Vec<Subnet>,
     /// See [`BoundV1::MachineDiskBytes`].
     pub machine_disk_bytes: Option<u64>,
-    /// See [`BoundV1::NodeDiskBytes`]; that of `top`.
+    /// The [`BoundV1::NodeDiskBytes`] limit of `root`.
     pub node_disk_bytes: Option<u64>,
     /// See [`BoundV1::TrafficBytes`].
     pub traffic_bytes: Option<u64>,
     /// A budget that stops machines is used up.
     pub is_over_budget: bool,
 }
-/// Current version of these bounds.
 pub type TenantBounds = TenantBoundsV1;
 
 crate::records!(TenantBoundsV1 = (571, 1));

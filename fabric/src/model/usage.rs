@@ -1,32 +1,31 @@
-//! What is counted for bills: the meters, and the record of one hour.
+//! Usage metering for billing: meters and hourly records.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Name;
 
-/// Milliseconds of an hour.
 pub const HOUR_MS: u64 = 3_600_000;
 
-/// Something that is counted. Its number is its place in [`Amounts`].
+/// A billable quantity. The discriminant is its index in [`Amounts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meter {
     /// Time that machines ran, milliseconds.
     Machine,
     /// Guaranteed CPU, microseconds of a core.
     CpuReserved,
-    /// Used CPU, the same.
+    /// Used CPU, microseconds of a core.
     CpuUsed,
     /// Guaranteed memory, MiB times milliseconds.
     MemoryReserved,
-    /// Used memory, the same.
+    /// Used memory, MiB times milliseconds.
     MemoryUsed,
-    /// Size of volumes and snapshots, the same.
+    /// Size of volumes and snapshots, MiB times milliseconds.
     Disk,
-    /// Size of their copies on other nodes, the same.
+    /// Size of volume copies on other nodes, MiB times milliseconds.
     Copies,
     /// Bytes that machines received and sent.
     Traffic,
-    /// Requests that front doors answered.
+    /// Requests served by the ingress.
     Requests,
 }
 
@@ -34,7 +33,7 @@ pub enum Meter {
 pub type Amounts = [u64; 9];
 
 impl Meter {
-    /// All of them, in the order of [`Amounts`].
+    /// All meters, in the order of [`Amounts`].
     pub const ALL: [Meter; 9] = [
         Meter::Machine,
         Meter::CpuReserved,
@@ -61,22 +60,22 @@ impl Meter {
         }
     }
 
-    /// Its name in price lists and reports.
+    /// The name used in price lists and reports.
     pub fn as_str(self) -> &'static str {
         self.definition().0
     }
 
-    /// The unit that has a price.
+    /// The billing unit.
     pub fn unit(self) -> &'static str {
         self.definition().1
     }
 
-    /// An amount in that unit.
+    /// Converts a raw amount to billing units.
     pub fn quantity(self, amount: u64) -> f64 {
         amount as f64 / self.definition().2 as f64
     }
 
-    /// What an amount costs, rounded to the nearest millionth of the currency.
+    /// The cost of an amount, rounded to the nearest millionth of the currency.
     pub fn cost_micros(self, amount: u64, price_micros: u64) -> u64 {
         let per_unit = u128::from(self.definition().2);
         u64::try_from((u128::from(amount) * u128::from(price_micros) + per_unit / 2) / per_unit).unwrap_or(u64::MAX)
@@ -88,7 +87,7 @@ pub fn add_amounts(sum: &mut Amounts, amounts: &Amounts) {
     sum.iter_mut().zip(amounts).for_each(|(sum, amount)| *sum = sum.saturating_add(*amount));
 }
 
-/// What a line of a bill is about.
+/// The kind of resource on an invoice line.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BilledKindV1 {
     /// A machine that belongs to no service.
@@ -97,14 +96,13 @@ pub enum BilledKindV1 {
     Service,
     /// A volume or a snapshot.
     Volume,
-    /// A domain of the front doors.
+    /// An ingress domain.
     Domain,
 }
-/// Current version of it.
 pub type BilledKind = BilledKindV1;
 
 impl BilledKindV1 {
-    /// Its name in reports.
+    /// The name used in reports.
     pub fn as_str(self) -> &'static str {
         match self {
             BilledKindV1::Machine => "machine",
@@ -115,35 +113,33 @@ impl BilledKindV1 {
     }
 }
 
-/// What one node has counted for one thing in one hour.
+/// One hour of usage for one resource, as metered by one node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct UsageRecordV1 {
-    /// A machine with the epoch of its owner, or a volume or a domain with the node that counts.
+    /// A machine and its placement epoch, or a volume or domain and the metering node.
     pub source: String,
     /// Hours since 1970.
     pub hour: u64,
-    /// When the node began it, by the cluster's clock. A tenant that was made later is another one of that name.
+    /// When the node started this record, by the cluster clock. A tenant created after this is a different tenant with
+    /// the same name.
     pub since_ms: u64,
-    /// Who pays.
     pub tenant: Name,
-    /// The kind of its line in the bill.
+    /// The kind of invoice line.
     pub kind: BilledKindV1,
-    /// The name of that line.
+    /// The name on the invoice line.
     pub name: String,
-    /// What was counted.
     pub amounts: [u64; 9],
 }
-/// Current version of a record of usage.
 pub type UsageRecord = UsageRecordV1;
 
 impl UsageRecordV1 {
-    /// The same wherever the record is sent, and however often.
+    /// A stable id for deduplicating resent records.
     pub fn id(&self) -> String {
         format!("{}-{}", self.source, self.hour)
     }
 }
 
-/// A month by UTC, such as 202612.
+/// The UTC month of a timestamp, such as 202612.
 pub fn month_of(at_ms: u64) -> u32 {
     let time = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     let date = jiff::tz::Offset::UTC.to_datetime(time.unwrap_or(jiff::Timestamp::MAX)).date();
@@ -155,14 +151,13 @@ pub fn month_text(month: u32) -> String {
     format!("{:04}-{:02}", month / 100, month % 100)
 }
 
-/// Reads `2026-12`.
+/// Parses a month such as `2026-12`.
 pub fn parse_month(text: &str) -> Option<u32> {
     let (year, month) = text.split_once('-').filter(|(year, month)| (year.len(), month.len()) == (4, 2))?;
     let (year, month) = (year.parse::<u32>().ok()?, month.parse::<u32>().ok()?);
     ((1970..=9998).contains(&year) && (1..=12).contains(&month)).then_some(year * 100 + month)
 }
 
-/// The month after one.
 pub fn next_month(month: u32) -> u32 {
     if month % 100 == 12 { month + 89 } else { month + 1 }
 }

@@ -1,4 +1,4 @@
-//! What the spec of a virtual machine may say, and what it means. Pure.
+//! Validation and derived values for virtual machine specs.
 
 use std::net::IpAddr;
 
@@ -23,7 +23,7 @@ const SSH_KEYS_MAX: usize = 32;
 const SEED_BYTES_MAX: usize = 32 << 10;
 
 impl Hypervisor {
-    /// Ends `processor` on hosts without x86-64-v3. The released gossip record has no field for that.
+    /// Appended to `processor` on hosts without x86-64-v3, because the released gossip record has no field for it.
     pub const V2_ONLY_SUFFIX: &str = " (x86-64-v2)";
 }
 
@@ -36,12 +36,11 @@ impl MachineOptions {
         self.cpu_model == CPU_V3
     }
 
-    /// Whether they are those of a virtual machine.
     pub fn is_vm(&self) -> bool {
         self.kind == MachineKind::Vm
     }
 
-    /// What a host lacks to run the machine, in words that follow its name.
+    /// Explains why a host cannot run the machine, as a phrase that follows the node name.
     pub fn unmet_requirement(&self, hypervisor: Option<&Hypervisor>) -> Option<&'static str> {
         match hypervisor {
             _ if !self.is_vm() => None,
@@ -57,7 +56,7 @@ impl MachineOptions {
         }
     }
 
-    /// The address at which its node reaches a virtual machine that it has started.
+    /// The address at which the node reaches a running VM.
     pub fn guest_address(&self) -> Option<IpAddr> {
         self.cards.iter().find_map(GuestNic::v4).map(|address| address.ip)
     }
@@ -69,7 +68,7 @@ impl MachineSpec {
         self.resources.burst_memory_bytes.unwrap_or(self.resources.memory_bytes) >> 20 << 20
     }
 
-    /// The most memory that a guest may use together with its QEMU.
+    /// The memory limit for the guest plus its QEMU process.
     pub fn guest_cap_bytes(&self) -> u64 {
         let (memory, cpus) = (self.guest_memory_bytes(), u64::from(self.guest_cpus()));
         memory.saturating_add(OVERHEAD_BYTES + memory / PAGE_TABLE_DIVISOR + cpus * OVERHEAD_BYTES_PER_CPU)

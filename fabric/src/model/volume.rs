@@ -21,80 +21,72 @@ use crate::records;
 pub use damage::*;
 pub use external::*;
 
-/// Size of a volume that is created because a machine's spec names it.
+/// Size of a volume created implicitly by a machine spec.
 pub const VOLUME_BYTES_DEFAULT: u64 = 10 << 30;
-/// Smallest and largest size.
 const VOLUME_BYTES_RANGE: std::ops::RangeInclusive<u64> = (16 << 20)..=(15 << 40);
 /// Sizes are multiples of this.
 const VOLUME_STEP: u64 = 1 << 20;
-/// Most copies of a volume on other nodes.
+/// Maximum copies of a volume on other nodes.
 pub const VOLUME_COPIES_MAX: u32 = 4;
-/// Default time between two rounds of copies, milliseconds.
+/// Default interval between syncs to the copies.
 pub const VOLUME_SYNC_INTERVAL_MS: u64 = 10_000;
-/// Most machines that share volumes with one another, directly or through others.
+/// Maximum machines in a placement group, which share volumes directly or transitively.
 pub const GROUP_MACHINES_MAX: usize = 64;
-/// Shortest and longest time between two rounds.
 const SYNC_INTERVAL_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 
-/// The content with which an epoch of a volume begins.
+/// The initial content of a volume epoch.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EpochOriginV1 {
     /// No content: the volume is new.
     Empty,
-    /// The volume's content in this earlier epoch, at its end or at the last moment of it that was copied.
+    /// The content of this earlier epoch, as of its end or its last synced checkpoint.
     Epoch(u64),
-    /// The content of another volume on the same node, at the moment when it is read.
+    /// The content of another volume on the same node, at the time it is read.
     Volume(VolumeId),
 }
-/// Current version of a beginning.
 pub type EpochOrigin = EpochOriginV1;
 
-/// The node that holds a volume's content: its home.
+/// The node that holds a volume's authoritative content.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumePrimaryV1 {
-    /// The node.
     pub node: NodeId,
-    /// Grows by one whenever the node changes, or the content is replaced as a whole.
+    /// Incremented when the node changes or the whole content is replaced.
     pub epoch: u64,
     /// The content with which the epoch begins.
     pub origin: EpochOrigin,
-    /// The former home, which keeps its content until `settled`.
+    /// The previous primary, which keeps its content until `settled`.
     pub from: Option<NodeId>,
-    /// The content is complete and may have been written to, so the content that other nodes have from earlier epochs
-    /// no longer counts.
+    /// The content is complete and may have been modified, so data from earlier epochs on other nodes is obsolete.
     pub settled: bool,
     /// The node has reported that the content is no longer on its disk. Copies replace it, if there are any.
     pub lost: bool,
     /// When the epoch began, Unix milliseconds.
     pub since_ms: u64,
 }
-/// Current version of a volume's home.
 pub type VolumePrimary = VolumePrimaryV1;
 
 /// A complete copy of a volume.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeCopyV1 {
-    /// The node that has it.
     pub node: NodeId,
-    /// The epoch from which its content is.
+    /// The epoch of the copied content.
     pub epoch: u64,
 }
-/// Current version of a copy.
 pub type VolumeCopy = VolumeCopyV1;
 
-/// Shortest and longest time between two scheduled backups, milliseconds.
+/// Allowed interval between scheduled backups, in milliseconds.
 pub const BACKUP_INTERVAL_RANGE: std::ops::RangeInclusive<u64> = 60_000..=31_622_400_000;
-/// Most backups of a volume that are kept.
+/// Maximum backups retained per volume.
 pub const BACKUPS_RETAINED_MAX: u32 = 1_000;
-/// Longest destination of backups, in bytes.
+/// Maximum length of a backup target.
 pub const BACKUP_TARGET_BYTES_MAX: usize = 1_024;
-/// Most bytes of sealed credentials.
+/// Maximum size of the sealed credentials.
 const SEALED_BYTES_MAX: usize = 16 << 10;
 
 /// Scheduled backups of a volume or of the cluster itself, with the result of the last one.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BackupPlanV1 {
-    /// Their destination: a directory, or `s3://BUCKET/PREFIX`.
+    /// A directory or `s3://BUCKET/PREFIX`.
     #[serde(rename = "to")]
     pub target: String,
     /// Time between two backups, milliseconds.
@@ -102,8 +94,7 @@ pub struct BackupPlanV1 {
     pub interval_ms: u64,
     /// Number of latest backups that are kept.
     pub keep: u32,
-    /// The destination with its credentials and the key for writing, encrypted with a key that only nodes with the CA
-    /// key have.
+    /// The target, its credentials and the write key, encrypted so that only holders of the CA key can read them.
     pub sealed: Vec<u8>,
     /// Time of the last backup, Unix milliseconds.
     pub last_ms: Option<u64>,
@@ -113,7 +104,6 @@ pub struct BackupPlanV1 {
     /// Why the last backup failed, or is incomplete.
     pub problem: Option<String>,
 }
-/// Current version of such a plan.
 pub type BackupPlan = BackupPlanV1;
 
 impl std::fmt::Debug for BackupPlanV1 {
@@ -125,37 +115,33 @@ impl std::fmt::Debug for BackupPlanV1 {
 /// A volume's record in the ledger. The age of its copies is not in it; nodes report that.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct VolumeRecordV1 {
-    /// Its id.
     pub id: VolumeId,
-    /// Its tenant.
     pub tenant: Name,
     /// Unique within the tenant.
     pub name: Name,
-    /// Bytes of its file system.
+    /// File system size.
     pub size_bytes: u64,
-    /// Number of copies that other nodes are to have.
+    /// Desired number of copies on other nodes.
     pub copies_wanted: u32,
-    /// Time between two rounds of copies, milliseconds.
+    /// Interval between syncs to the copies.
     pub interval_ms: u64,
     /// The volume of which this is a snapshot. A snapshot is never written to.
     pub snapshot_of: Option<VolumeId>,
-    /// The node with its content; none before a machine has used the volume.
+    /// `None` until a machine first uses the volume.
     pub primary: Option<VolumePrimary>,
     /// Complete copies that are kept up to date.
     pub copies: Vec<VolumeCopy>,
-    /// Its scheduled backups.
     pub backup: Option<Box<BackupPlanV1>>,
     /// The volume was deleted, and its name is free again. The record is removed once no node holds any part of it.
     pub deleted: bool,
-    /// When it was made, Unix milliseconds.
+    /// Creation time, Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
-    /// Fields that records have gained since the first format.
+    /// Extension fields.
     #[rkyv(with = Skip)]
     pub options: VolumeOptions,
 }
-/// Current version of a volume's record.
 pub type VolumeRecord = VolumeRecordV1;
 
 records!(VolumeRecordV1 = (28, 1));
@@ -190,7 +176,7 @@ impl VolumeRecordV1 {
         self.damage()?.repair
     }
 
-    /// A new volume without content, which is to have so many copies. The ledger assigns its revision.
+    /// Creates the record of an empty volume. The ledger assigns the revision.
     pub fn new(
         (id, tenant, name): (VolumeId, Name, Name),
         size_bytes: u64,
@@ -216,16 +202,15 @@ impl VolumeRecordV1 {
     }
 }
 
-/// A volume in a machine: `data:/var/lib/data` or `data:/var/lib/data:ro`. `data:/` makes it the machine's disk, which
-/// holds everything that the machine does not write to other volumes. `data-#:/data` is a volume that each machine of a
-/// service has of its own. For the runtime, what it mounts replaces the name: see [`MountedFrom`].
+/// A volume mount: `data:/var/lib/data` or `data:/var/lib/data:ro`. `data:/` makes the volume the machine's root disk,
+/// which holds everything not written to other volumes. `data-#:/data` is a per-replica volume of a service. For the
+/// runtime, the name is replaced by the resolved [`MountSource`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeMount {
-    /// Name of the volume, or what the runtime mounts.
+    /// The volume name, or the resolved mount source for the runtime.
     pub source: String,
-    /// Where it is mounted in the machine, absolute.
+    /// Absolute mount point in the machine.
     pub path: String,
-    /// It can only be read.
     pub read_only: bool,
     /// The directory of the volume to mount, written as a final `:subpath=a/b`. Empty for the whole volume.
     pub subpath: String,
@@ -240,7 +225,6 @@ fn is_subpath(path: &str) -> bool {
 }
 
 impl VolumeMount {
-    /// Parses a mount; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (text, subpath) = match text.split_once(SUBPATH) {
             Some((_, subpath)) if !is_subpath(subpath) => return None,
@@ -266,7 +250,7 @@ impl VolumeMount {
         self.path == "/"
     }
 
-    /// Name of the volume; none for the runtime, and for volumes that machines have of their own.
+    /// The volume name; `None` for resolved sources and per-replica volumes.
     pub fn volume(&self) -> Option<Name> {
         self.source.parse().ok()
     }
@@ -318,15 +302,12 @@ impl MachineOptions {
     }
 }
 
-/// The size that a volume gets when `bytes` are asked for: the next multiple of the step.
+/// Rounds a requested size up to a multiple of `VOLUME_STEP`.
 pub fn volume_size(bytes: u64) -> u64 {
     bytes.div_ceil(VOLUME_STEP).saturating_mul(VOLUME_STEP)
 }
 
 /// Checks the size and the copies of a volume.
-///
-/// # Errors
-/// Names the first field that breaks a rule.
 pub fn check_volume(size_bytes: u64, copies: u32, interval_ms: u64) -> Result<(), Invalid> {
     let invalid = |field, value: String, rule: &str| Err(Invalid { field, value, rule: rule.to_owned() });
     if !VOLUME_BYTES_RANGE.contains(&size_bytes) || !size_bytes.is_multiple_of(VOLUME_STEP) {
@@ -342,9 +323,6 @@ pub fn check_volume(size_bytes: u64, copies: u32, interval_ms: u64) -> Result<()
 }
 
 /// Checks a plan for scheduled backups.
-///
-/// # Errors
-/// Names the first field that breaks a rule.
 pub fn check_backup(plan: &BackupPlan) -> Result<(), Invalid> {
     let invalid = |field, value: String, rule: &str| Err(Invalid { field, value, rule: rule.to_owned() });
     if plan.target.is_empty() || plan.target.len() > BACKUP_TARGET_BYTES_MAX || plan.sealed.len() > SEALED_BYTES_MAX {
@@ -362,7 +340,7 @@ pub fn check_backup(plan: &BackupPlan) -> Result<(), Invalid> {
 /// Smallest and largest delay after which a scheduled backup counts as late.
 const BACKUP_GRACE_MS: std::ops::RangeInclusive<u64> = 900_000..=43_200_000;
 
-/// The problem of scheduled backups, in words for people: the last one failed, or the next one is late.
+/// Returns a user-facing warning if the last scheduled backup failed or the next one is late.
 pub fn backup_warning(plan: &BackupPlan, now_ms: u64) -> Option<String> {
     let last = plan.last_ms.map_or("none".to_owned(), |last| human::age(now_ms, last));
     if let Some(problem) = &plan.problem {

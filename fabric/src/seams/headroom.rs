@@ -1,8 +1,8 @@
-//! A database file that reserves disk space ahead of its needs.
+//! A database file that preallocates disk space.
 //!
-//! Other programs write to the same file system and may fill it between two checks of its free space. So the blocks
-//! that the file will need next are allocated in advance, and the database can go on for a while on a full disk. If the
-//! file system cannot do that or has no space for it, nothing is reserved.
+//! Other processes may fill the file system between two free space checks. Preallocating the next blocks lets the
+//! database keep working for a while on a full disk. Nothing is reserved if the file system lacks the support or the
+//! space.
 
 use std::fs::File;
 use std::io;
@@ -32,8 +32,8 @@ pub(super) struct Headroom {
 struct Allocated {
     /// The file's blocks are allocated up to here.
     end: u64,
-    /// The disk was full: try again only when the file has grown past this, since each try may take the little space
-    /// that is left.
+    /// After a failed allocation, retry only once the file grows past this offset, since each attempt may consume the
+    /// remaining space.
     retry_at: u64,
 }
 
@@ -47,7 +47,7 @@ impl Headroom {
         let inner = FileBackend::new(file).map_err(io::Error::other)?;
         let length = handle.metadata()?.len();
         let headroom = Headroom { inner, file: handle, bytes, allocated: Mutex::default() };
-        // Holes in the present file are filled, too.
+        // This also fills existing holes in the file.
         headroom.preallocate(&mut headroom.allocated(), length);
         Ok(headroom)
     }

@@ -1,8 +1,8 @@
-//! Seams: the traits at which the simulator replaces the real world.
+//! Traits through which the simulator replaces the real environment.
 //!
-//! Every input on which a decision could depend comes through here: clocks, entropy, disk, UDP. (The kernel's seam is
-//! `smartnode_runtime::Runtime`.) Timers are `tokio::time`, whose clock the simulator controls by pausing the runtime;
-//! a deadline that must survive suspend is computed from [`Clock::boottime`].
+//! Every input that could affect a decision comes through here: clocks, entropy, disk and UDP. (Kernel access goes
+//! through `smartnode_runtime::Runtime`.) Timers use `tokio::time`, which the simulator controls by pausing the
+//! runtime. Deadlines that must survive suspend are computed from [`Clock::boottime`].
 
 use std::fmt::Debug;
 use std::io;
@@ -14,21 +14,19 @@ mod headroom;
 pub mod real;
 mod udp;
 
-/// Time, by two clocks that are never mixed: one that only goes forward, and one that people set.
+/// A monotonic clock and a wall clock. Never mix their values.
 pub trait Clock: Debug + Send + Sync {
     /// `CLOCK_BOOTTIME`: monotonic, includes suspend, has an arbitrary origin. Leases are computed from it.
     fn boottime(&self) -> Duration;
-    /// Time since the Unix epoch, for certificates, stamps and people. It may jump and drift.
+    /// Time since the Unix epoch, for certificates, timestamps and display. It may jump and drift.
     fn wall(&self) -> Duration;
 }
 
-/// Randomness that is good enough for keys.
+/// A cryptographically secure random source.
 pub trait Entropy: Debug + Send + Sync {
-    /// Fills `out`.
     fn fill(&self, out: &mut [u8]);
 }
 
-/// Draws `N` random bytes.
 pub fn random_bytes<const N: usize>(entropy: &dyn Entropy) -> [u8; N] {
     let mut out = [0; N];
     entropy.fill(&mut out);
@@ -44,60 +42,45 @@ pub trait Disk: Debug + Send + Sync {
     /// # Errors
     /// When it cannot be read or exceeds 16 MiB.
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
-    /// Replaces the file: written under a temporary name with mode 0600, synced, renamed, directory synced.
-    ///
-    /// # Errors
-    /// When it cannot be written; the old content is still there then.
+    /// Atomically replaces the file: writes a temporary file with mode 0600, syncs, renames, and syncs the directory.
+    /// On error the old content remains.
     fn write(&self, name: &str, content: &[u8]) -> io::Result<()>;
     /// Removes the file if there is one.
-    ///
-    /// # Errors
-    /// When it is there and cannot be removed.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file and syncs the directory.
-    ///
-    /// # Errors
-    /// When it cannot be renamed.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Whether a file exists.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
     fn exists(&self, name: &str) -> io::Result<bool>;
-    /// Opens a file to be written in place, with mode 0600, and creates it if there is none. To open a database of
-    /// redb, use [`open_database`].
+    /// Opens or creates a file (mode 0600) for in-place writes. For redb, use [`open_database`].
     ///
-    /// Reads return what the disk holds, not data that an earlier process wrote and could not sync. For a file that
-    /// `grows`, disk space is reserved ahead of its needs, if the file system can do that.
+    /// Reads return what is on disk, not cached data that an earlier process failed to sync. If `grows` is set, space
+    /// is preallocated where supported.
     ///
     /// # Errors
-    /// When it cannot be opened, or another process has it open.
+    /// Fails on IO errors, or if another process has the file open.
     fn storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>>;
-    /// How long the next sync will take. Only the simulator's disk returns a time, because simulated time stands still
-    /// during a call. A task whose syncs others need not wait for sleeps for this time first, so that the others go on,
-    /// as they would beside a thread that syncs.
+    /// The simulated duration of the next sync; zero for real disks. Simulated time stands still during a call, so a
+    /// task that syncs in the background sleeps this long first to let other tasks run.
     fn sync_latency(&self) -> Duration {
         Duration::ZERO
     }
-    /// Identifies this directory: no copy of it has the same text while its host is up, and the text changes when the
-    /// host restarts. None in the simulator, where directories are not copied and hosts keep their addresses.
+    /// An id that distinguishes this directory from any copy of it, and changes when the host reboots. `None` in the
+    /// simulator, where directories are not copied and hosts keep their addresses.
     fn instance_id(&self) -> Option<String> {
         None
     }
-    /// Its path, for large files on which no decision depends. None in the simulator.
+    /// The directory's path, for large files that no decision depends on. `None` in the simulator.
     fn path(&self) -> Option<&std::path::Path> {
         None
     }
 }
 
-/// UDP.
 pub trait Udp: Debug + Send + Sync {
     /// Binds a socket for quinn.
     ///
     /// # Errors
     /// When the address is not of this host, or is in use.
     fn bind(&self, listen: SocketAddr) -> io::Result<Arc<dyn quinn::AsyncUdpSocket>>;
-    /// The address of this host from which packets to `towards` are sent; none while there is no route.
+    /// The local address used to reach `destination`; `None` if there is no route.
     fn source(&self, destination: SocketAddr) -> Option<IpAddr> {
         let _ = destination;
         None
@@ -107,13 +90,10 @@ pub trait Udp: Debug + Send + Sync {
 /// All seams of one node.
 #[derive(Debug, Clone)]
 pub struct Seams {
-    /// Time.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
     pub entropy: Arc<dyn Entropy>,
     /// The data directory.
     pub disk: Arc<dyn Disk>,
-    /// The network.
     pub udp: Arc<dyn Udp>,
 }
 

@@ -56,8 +56,8 @@ pub struct HostUdp;
 impl Udp for HostUdp {
     fn bind(&self, listen: SocketAddr) -> io::Result<Arc<dyn quinn::AsyncUdpSocket>> {
         let socket = std::net::UdpSocket::bind(listen)?;
-        // A burst of frames of overlay networks must not cost packets of membership. With the privilege for it, the
-        // buffer exceeds the host's usual limit; otherwise it is as large as that limit allows.
+        // A burst of overlay traffic must not cause membership packets to be dropped. Exceed the host's buffer limit if
+        // privileged; otherwise use the largest size allowed.
         let _ = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER_BYTES)
             .or_else(|_| setsockopt(&socket, RcvBuf, &RECEIVE_BUFFER_BYTES));
         Ok(Arc::new(Socket::new(socket)?))
@@ -81,9 +81,6 @@ pub struct Directory {
 
 impl Directory {
     /// Opens the directory, and creates it if there is none.
-    ///
-    /// # Errors
-    /// When it cannot be created.
     pub fn open(root: &Path) -> io::Result<Self> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(root)?;
         Ok(Directory { root: root.to_owned() })
@@ -112,8 +109,8 @@ impl Directory {
     }
 }
 
-/// A sync takes as long as the disk does. A worker thread of the daemon's runtime hands over its other tasks meanwhile,
-/// so that membership and Raft do not wait for a disk.
+/// Runs blocking IO after handing this worker thread's other tasks over, so that membership and Raft never wait for a
+/// sync.
 fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
@@ -180,8 +177,7 @@ impl Disk for Directory {
     }
 
     fn instance_id(&self) -> Option<String> {
-        // Each start of a host has its own boot id, so copies on two hosts differ. Device and inode tell apart two
-        // directories of one host.
+        // The boot id distinguishes hosts and reboots. Device and inode distinguish directories on one host.
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let root = std::fs::metadata(&self.root).ok()?;
         Some(format!("{} {}:{}", boot_id.trim(), root.dev(), root.ino()))
@@ -202,9 +198,6 @@ impl Disk for Directory {
 }
 
 /// The real implementations, with data in the directory `root`.
-///
-/// # Errors
-/// When the directory cannot be created.
 pub fn seams(root: &Path) -> io::Result<Seams> {
     Ok(Seams {
         clock: Arc::new(KernelClock),

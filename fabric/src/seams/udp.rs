@@ -1,7 +1,7 @@
-//! A UDP socket of the host that waits for incoming packets only.
+//! A UDP socket that normally polls only for readability.
 //!
-//! tokio's own socket also waits for space in the send buffer, which the kernel reports whenever the other end has
-//! taken a packet: a useless wake-up for each packet. This one waits for space only after the buffer was full.
+//! tokio's socket also polls for writability, which causes a useless wakeup for every packet sent. This socket polls
+//! for it only after the send buffer has filled up.
 #![expect(unsafe_code, reason = "tokio takes a descriptor on trust")]
 
 use std::io::{self, IoSliceMut};
@@ -16,7 +16,6 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A UDP socket; see the module's documentation.
 #[derive(Debug)]
 pub(super) struct Socket {
     state: UdpSocketState,
@@ -32,9 +31,6 @@ fn watch(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>
 
 impl Socket {
     /// Needs a tokio runtime with IO.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Socket { state, read_fd: watch(socket, Interest::READABLE)?, full: AtomicBool::new(false) })
@@ -90,7 +86,7 @@ impl AsyncUdpSocket for Socket {
 #[derive(Debug)]
 struct WritePoller {
     socket: Arc<Socket>,
-    /// The socket under a second descriptor, while the send buffer is full.
+    /// A duplicate descriptor polled for writability while the send buffer is full.
     write_fd: Option<AsyncFd<UdpSocket>>,
 }
 

@@ -1,8 +1,8 @@
-//! Tokens of the admin API in the form that people pass on: `snapi1-` and lower-case base32 of id, secret, the beginning
-//! of the cluster's id and a checksum.
+//! Text encoding of API tokens: `snapi1-` followed by lower-case base32 of the id, secret, cluster id prefix and
+//! checksum.
 //!
-//! The ledger stores only [`ApiToken::secret_hash`]. The cluster's id is in the token so that another cluster can tell
-//! its holder what is wrong; the secret alone decides.
+//! The ledger stores only [`ApiToken::secret_hash`]. The cluster id only allows a clear error when the token is sent to
+//! the wrong cluster; authentication depends on the secret alone.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,23 +12,22 @@ use thiserror::Error;
 use super::{decode_base32, digit_value, write_base32};
 use crate::ids::{ClusterId, Digest, TokenId};
 
-/// The beginning of every token, by which programs that search for leaked secrets recognize one.
+/// Lets secret scanners recognize leaked tokens.
 pub const PREFIX: &str = "snapi1-";
 const SECRET_BYTES: usize = 20;
 const CLUSTER_BYTES: usize = 8;
 const CHECK_BYTES: usize = 4;
 const BYTES: usize = 8 + SECRET_BYTES + CLUSTER_BYTES + CHECK_BYTES;
-/// Characters behind the prefix: 40 bytes are exactly 64 characters of 5 bits.
+/// Length after the prefix: 40 bytes are exactly 64 base32 characters.
 pub(super) const CHARS: usize = BYTES * 8 / 5;
 
-/// The right to use the admin API.
+/// Authorizes access to the admin API.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ApiToken {
-    /// Its public half, by which the ledger identifies it.
+    /// The public identifier in the ledger.
     pub id: TokenId,
-    /// Its secret half.
     pub secret: [u8; SECRET_BYTES],
-    /// The beginning of the id of its cluster.
+    /// A prefix of the issuing cluster's id.
     pub cluster: [u8; CLUSTER_BYTES],
 }
 
@@ -38,7 +37,7 @@ impl fmt::Debug for ApiToken {
     }
 }
 
-/// A text that is no token of the admin API. The error never repeats it, since it may be a secret.
+/// An API token parse error. Never includes the input, which may be secret.
 #[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
 #[error("not an API token: one is {PREFIX} and {CHARS} characters. Was it copied whole?")]
 pub struct ApiTokenError;
@@ -49,7 +48,6 @@ fn checksum(body: &[u8]) -> [u8; CHECK_BYTES] {
 }
 
 impl ApiToken {
-    /// A token of a cluster.
     pub fn new(id: TokenId, secret: [u8; SECRET_BYTES], cluster: ClusterId) -> Self {
         let mut token = ApiToken { id, secret, cluster: [0; CLUSTER_BYTES] };
         token.cluster.copy_from_slice(&cluster.0[..CLUSTER_BYTES]);
@@ -61,12 +59,12 @@ impl ApiToken {
         Digest(blake3::derive_key("smartnode api token secret v1", &self.secret))
     }
 
-    /// Whether the token has the secret with this hash. Takes the same time for every wrong secret.
+    /// Compares the secret against a stored hash in constant time.
     pub fn has_secret(&self, hash: Digest) -> bool {
         blake3::Hash::from_bytes(self.secret_hash().0) == blake3::Hash::from_bytes(hash.0)
     }
 
-    /// Whether the token was made by this cluster, if nobody has changed it.
+    /// Whether the token claims to come from `cluster`. This is not authenticated.
     pub fn matches_cluster(&self, cluster: ClusterId) -> bool {
         cluster.0.starts_with(&self.cluster)
     }

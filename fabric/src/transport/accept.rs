@@ -1,5 +1,5 @@
-//! Incoming connections. Handshakes are limited in time and number, in total and for each address, so that half-open
-//! handshakes and floods do not keep out other peers.
+//! Accepts incoming connections. Handshakes have a timeout and are limited in total and per address, so that half-open
+//! handshakes and floods cannot lock out other peers.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         // All relayed connections count as one address, since a relay could invent any number of addresses.
         let from = if socket::is_relayed(from) { Ipv4Addr::UNSPECIFIED.into() } else { from.ip() };
         let Some(permit) = shared.handshakes.try_acquire(from) else {
-            // The client tries again by itself in a second.
+            // The client retransmits after a second.
             incoming.ignore();
             continue;
         };
@@ -38,8 +38,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
             match accept_one(&shared, incoming).await {
                 Some((connection, alpn)) => dispatch(shared, connection, alpn, permit).await,
                 None => {
-                    // QUIC keeps the remains of a handshake for a while, so a broken handshake counts for that long,
-                    // too: a burst of them must not be free.
+                    // QUIC keeps the state of a failed handshake for a while, so hold the permit that long. Otherwise a
+                    // burst of failures would bypass the limit.
                     tokio::time::sleep(HANDSHAKE_LINGER).await;
                     drop(permit);
                 }
@@ -63,11 +63,12 @@ async fn accept_one(shared: &Shared, incoming: Incoming) -> Option<(Connection, 
     Some((connection, alpn))
 }
 
-/// Serves a connection by its protocol.
+/// Dispatches a connection by its ALPN protocol.
 async fn dispatch(shared: Arc<Shared>, connection: Connection, alpn: Alpn, permit: HandshakePermit) {
     let class = match alpn {
         Alpn::Join | Alpn::Renew => {
-            // The connection counts as a handshake until it is served, since strangers may use this protocol.
+            // Hold the handshake permit until the request is served, since unauthenticated clients can use this
+            // protocol.
             join::serve(&shared, connection, alpn == Alpn::Renew).await;
             return drop(permit);
         }

@@ -1,4 +1,4 @@
-//! Messages for joining and for renewing certificates, and the handlers that decide on both.
+//! Join and certificate renewal messages, and their handler types.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,31 +10,26 @@ use crate::model::{Capacity, Labels, Name};
 use crate::records;
 use crate::rpc::{BoxFuture, Peer, Refusal};
 
-/// A request to join.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct JoinRequestV1 {
-    /// The token's public half.
     pub token: TokenId,
-    /// The token's secret half.
     pub secret: [u8; 16],
     /// The joiner's raw Ed25519 public key.
     pub public_key: [u8; 32],
-    /// The name that the joiner asks for.
+    /// The requested node name.
     pub name: Name,
-    /// The address at which it will listen.
+    /// The joiner's listen address.
     pub address: SocketAddr,
-    /// The resources that it offers.
     pub capacity: Capacity,
     /// Failure domain, or empty.
     pub zone: String,
     /// Operator's labels.
     pub labels: Labels,
-    /// Its wall clock, Unix milliseconds.
+    /// The joiner's wall clock, Unix milliseconds.
     pub wall_ms: u64,
-    /// Signature of the node key over the connection's exported value.
+    /// The node key's signature over the connection's TLS exporter value.
     pub proof: Vec<u8>,
 }
-/// Current version of a request to join.
 pub type JoinRequest = JoinRequestV1;
 
 impl std::fmt::Debug for JoinRequestV1 {
@@ -43,10 +38,9 @@ impl std::fmt::Debug for JoinRequestV1 {
     }
 }
 
-/// The answer to a successful join.
+/// The response to a successful join.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct JoinResponseV1 {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The joiner's certificate, DER.
     pub certificate: Vec<u8>,
@@ -58,23 +52,21 @@ pub struct JoinResponseV1 {
     pub node: NodeId,
     /// The name under which it was admitted.
     pub name: Name,
-    /// Members to which it connects first.
+    /// Initial members to connect to.
     pub peers: Vec<(NodeId, SocketAddr)>,
     /// The server's wall clock, Unix milliseconds.
     pub wall_ms: u64,
 }
-/// Current version of the answer to a join.
 pub type JoinResponse = JoinResponseV1;
 
 /// A member's request for a new certificate.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RenewRequestV1 {
-    /// Its raw Ed25519 public key.
+    /// The member's raw Ed25519 public key.
     pub public_key: [u8; 32],
-    /// Signature of the node key over the connection's exported value.
+    /// The node key's signature over the connection's TLS exporter value.
     pub proof: Vec<u8>,
 }
-/// Current version of a request to renew.
 pub type RenewRequest = RenewRequestV1;
 
 /// The new certificate.
@@ -87,7 +79,6 @@ pub struct RenewResponseV1 {
     /// All trusted CAs, DER.
     pub cas: Vec<Vec<u8>>,
 }
-/// Current version of the answer to a renewal.
 pub type RenewResponse = RenewResponseV1;
 
 records!(JoinRequestV1 = (33, 1), JoinResponseV1 = (34, 1), RenewRequestV1 = (35, 1), RenewResponseV1 = (36, 1));

@@ -1,5 +1,4 @@
-//! A certificate that an operator gives to the admin port, for clients that trust public CAs and know nothing of the
-//! cluster.
+//! An operator-supplied certificate for the admin port, for clients that trust public CAs instead of the cluster CA.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,16 +13,13 @@ use thiserror::Error;
 
 use super::tls::NodeCertificate;
 
-/// Why a given certificate is of no use.
 #[derive(Debug, Error)]
 pub enum CustomCertError {
-    /// The text has none.
     #[error("there is no certificate in it")]
     NoCertificate,
-    /// The text is damaged.
     #[error("the PEM cannot be read")]
     Pem(#[from] pem::Error),
-    /// They do not belong together, or are of an unknown kind.
+    /// The certificate and key do not match, or their type is unsupported.
     #[error("certificate and key cannot be used together")]
     Key(#[from] rustls::Error),
 }
@@ -38,10 +34,7 @@ impl fmt::Debug for CustomCertificate {
 }
 
 impl CustomCertificate {
-    /// Reads a certificate, followed by those of its issuers, and its key, all as PEM.
-    ///
-    /// # Errors
-    /// See [`GivenError`].
+    /// Parses a PEM certificate chain (leaf first) and its PEM key.
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, CustomCertError> {
         let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>()?;
         if chain.is_empty() {
@@ -61,7 +54,7 @@ impl CustomCertificate {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = new;
     }
 
-    /// Whether the certificate is for a host: a name, or an IP address.
+    /// Whether the certificate is valid for a hostname or IP address.
     pub fn covers_host(&self, host: &str) -> bool {
         let (key, Ok(name)) = (self.current(), ServerName::try_from(host)) else { return false };
         let parsed = key.cert.first().and_then(|certificate| ParsedCertificate::try_from(certificate).ok());
@@ -69,8 +62,8 @@ impl CustomCertificate {
     }
 }
 
-/// Chooses the certificate of the admin port. Clients that know the cluster's CA name no host and get the node's own; all
-/// others get the one that was given.
+/// Selects the admin port's certificate. Clients that trust the cluster CA send no SNI and get the node certificate;
+/// all others get the custom one.
 #[derive(Debug)]
 pub(super) struct AdminCertificates {
     pub(super) node: Arc<NodeCertificate>,

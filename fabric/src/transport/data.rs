@@ -1,9 +1,9 @@
-//! Datagrams of overlay networks. Each peer has a connection that carries nothing else, because QUIC sends datagrams
-//! before streams, and a tenant's traffic must not delay the fabric's own.
+//! Overlay network datagrams. They use a dedicated connection per peer, because QUIC sends datagrams before streams and
+//! tenant traffic must not delay cluster traffic.
 //!
-//! Sending waits for space: quinn drops the oldest datagram of a full buffer, and TCP inside the overlay would take
-//! that for congestion on the path. Received datagrams are handled by the connection's own task, in order; when it is
-//! too slow, quinn drops the oldest ones, which [`PathState::dropped`] counts.
+//! Sending waits for buffer space: quinn would otherwise drop the oldest datagram, which TCP inside the overlay would
+//! mistake for congestion. The connection's task handles received datagrams in order. If it falls behind, quinn drops
+//! the oldest ones, counted in [`PathState::dropped`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub enum DataError {
     /// The datagram no longer fits into a packet of this path.
     #[error("the datagram is larger than the path takes")]
     TooBig,
-    /// The connection has ended, for this reason.
+    /// The connection was closed for this reason.
     #[error("the data connection has ended: {0}")]
     Closed(String),
 }
@@ -50,11 +50,11 @@ impl From<SendDatagramError> for DataError {
 pub struct PathState {
     /// Smoothed round-trip time.
     pub rtt: Duration,
-    /// Bytes of the largest datagram that fits now.
+    /// Current maximum datagram size.
     pub datagram_bytes: usize,
     /// Packets sent since the connection began.
     pub sent: u64,
-    /// Packets of these that were lost.
+    /// Sent packets that were lost.
     pub lost: u64,
     /// Datagrams that were received and dropped because they were not handled in time.
     pub dropped: u64,
@@ -67,7 +67,7 @@ pub struct PathState {
 pub struct DataPath {
     link: Arc<Link>,
     relay: Arc<Relay>,
-    /// Keeps the pool from closing the connection to make room for others.
+    /// Prevents the pool from evicting the connection.
     _in_use: Arc<LinkGuard>,
 }
 
@@ -87,8 +87,7 @@ impl DataPath {
         self.link.is_live()
     }
 
-    /// Bytes of the largest datagram that fits now. The size grows while the path is being measured, and shrinks when
-    /// the path gets narrower.
+    /// Current maximum datagram size, which follows path MTU discovery.
     pub fn datagram_bytes(&self) -> usize {
         self.link.connection.max_datagram_size().unwrap_or(0)
     }
@@ -98,7 +97,6 @@ impl DataPath {
         self.link.connection.datagram_send_buffer_space()
     }
 
-    /// State of the connection now.
     pub fn state(&self) -> PathState {
         let stats = self.link.connection.stats();
         let datagram_bytes = self.datagram_bytes();
@@ -112,10 +110,7 @@ impl DataPath {
         }
     }
 
-    /// Sends a datagram whose first byte is not [`POKE`], as soon as there is space.
-    ///
-    /// # Errors
-    /// See [`DataError`].
+    /// Waits for buffer space and sends a datagram. Its first byte must not be [`KEEPALIVE`].
     pub async fn send(&self, datagram: Bytes) -> Result<(), DataError> {
         self.link.touch();
         let connection = &self.link.connection;
@@ -128,10 +123,10 @@ impl DataPath {
 }
 
 impl Transport {
-    /// The data connection with a peer: the open one, or a new one.
+    /// Returns the data connection to a peer, dialing if needed.
     ///
     /// # Errors
-    /// [`CallError::Unreachable`] when there is no connection `within` that time.
+    /// [`CallError::Unreachable`] if no connection is established within `timeout`.
     pub async fn data_path(&self, to: NodeId, timeout: Duration) -> Result<DataPath, CallError> {
         let link = dial::connect(&self.shared, to, Class::Data, Instant::now() + timeout).await;
         let link = link.map_err(|cause| CallError::Unreachable { node: to, cause })?;

@@ -23,7 +23,7 @@ use crate::ids::NodeId;
 use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_AFTER, RELAY_NAT_AFTER};
 use crate::rpc::{Peer, Refusal};
 
-/// A connection to a peer: the open one, or a new one. The error is the cause, in words for people.
+/// Returns an open connection to a peer, dialing if needed. The error is a human-readable cause.
 pub(super) async fn connect(
     shared: &Arc<Shared>,
     to: NodeId,
@@ -75,7 +75,7 @@ pub(super) async fn dial_directly(shared: Arc<Shared>, to: NodeId, class: Class,
     finish_dial(&shared, (to, class), attempt, address, result);
 }
 
-/// Dials a peer at its known address and, if it is behind NAT, at those of its router.
+/// Dials a peer at its known address and, if it is behind NAT, at its public addresses.
 async fn connect_direct(
     shared: &Shared,
     to: NodeId,
@@ -88,7 +88,7 @@ async fn connect_direct(
     if candidates.len() == 1 && public.is_none() {
         return handshake(shared, to, Alpn::of(class), advertised).await;
     }
-    // Private networks have equal addresses, so another node may answer at the known one.
+    // Private address ranges overlap, so a different node may be listening at the advertised address.
     let try_address = |address| async move {
         let connection = handshake(shared, to, Alpn::of(class), address).await?;
         let (peer, _) = identify(shared, &connection)?;
@@ -99,7 +99,7 @@ async fn connect_direct(
         .map(|(connection, _)| connection)
 }
 
-/// The first connection that succeeds. Relays are tried when the peer has not answered for a moment.
+/// Races a direct connection against a relayed one that starts after `relay_delay`.
 async fn direct_or_relayed(
     shared: &Shared,
     (to, class): (NodeId, Class),
@@ -114,8 +114,8 @@ async fn direct_or_relayed(
     select_ok([direct.boxed(), relayed.boxed()]).await.map(|(connection, _)| connection)
 }
 
-/// Adds a connection to the pool and serves it. While one from or to a node behind NAT is relayed, direct ones are tried. Both
-/// ends count from the connection's beginning, so their tries meet.
+/// Adds a connection to the pool and serves it. While a connection involving NAT is relayed, direct dials are retried.
+/// Both ends time their attempts from the connection's start, so that they coincide.
 pub(super) fn install(shared: &Arc<Shared>, link: Link) {
     let (to, class, relayed) = (link.peer.id, link.class, link.is_relayed().then(|| link.connection.clone()));
     serving::install(shared, link);

@@ -1,4 +1,4 @@
-//! Settings of quinn. All randomness comes from the entropy seam, and all keys from the node's key.
+//! quinn configuration. All randomness comes from the injected entropy source, and all keys derive from the node key.
 
 use std::io;
 use std::net::SocketAddr;
@@ -37,15 +37,14 @@ fn endpoint_config(seams: &Seams, key: &NodeKey) -> EndpointConfig {
     let entropy = seams.entropy.clone();
     config.cid_generator(move || Box::new(RandomIds(entropy.clone())));
     config.rng_seed(Some(random_bytes(&*seams.entropy)));
-    // A peer has connections of several classes and probes them at the same time. A pause between resets (20 ms in
-    // quinn) would leave all but one of them open. A reset costs an HMAC and is smaller than the packet that it answers
-    // (RFC 9000, 10.3.3).
+    // A peer probes its connections of all classes at once. quinn's default 20 ms reset interval would leave all but
+    // one of them open. A reset costs one HMAC and is smaller than the packet that triggers it (RFC 9000, 10.3.3).
     config.min_reset_interval(Duration::ZERO);
     config
 }
 
-/// Settings of every connection. quinn's keep-alive is off: an unused connection is to end, and a used one is kept
-/// alive by its link. quinn reserves memory for each of the `streams` that the peer may open.
+/// Configuration shared by all connections. quinn's keep-alive is off so that idle connections time out; `Link` keeps
+/// active ones alive. quinn reserves memory for each of the `streams` that the peer may open.
 fn transport_config(streams: u32) -> Arc<quinn::TransportConfig> {
     let mut config = quinn::TransportConfig::default();
     let idle = IdleTimeout::try_from(IDLE_TIMEOUT).expect("the idle timeout is short");
@@ -61,7 +60,6 @@ fn transport_config(streams: u32) -> Arc<quinn::TransportConfig> {
     Arc::new(config)
 }
 
-/// Settings of a connection that this node dials.
 pub(super) fn client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     let entropy = seams.entropy.clone();

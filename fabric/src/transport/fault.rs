@@ -1,10 +1,10 @@
-//! Reasons for which connections end, in words, and whether the peer may have served a request before.
+//! Connection close codes, error messages, and whether the peer may have served a request before closing.
 
 use quinn::{ConnectionError, VarInt};
 
 /// This node is shutting down.
 pub(super) const CLOSE_SHUTDOWN: VarInt = VarInt::from_u32(0);
-/// The peer was never served: its certificate was not valid, the clocks differ, or there was no room.
+/// The peer was never served: invalid certificate, clock skew, or no capacity.
 pub(super) const CLOSE_REFUSED: VarInt = VarInt::from_u32(1);
 /// The peer was removed while it was connected.
 pub(super) const CLOSE_REMOVED: VarInt = VarInt::from_u32(2);
@@ -31,7 +31,7 @@ pub(super) fn never_served(error: &ConnectionError) -> bool {
     }
 }
 
-/// Whether the peer says that this node was removed from the cluster. Believe this only of an authenticated peer.
+/// Whether the peer reports that this node was removed from the cluster. Trust this only from an authenticated peer.
 pub(super) fn indicates_removal(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::ConnectionClosed(close) => u64::from(close.error_code) == ALERT_REVOKED,
@@ -50,7 +50,7 @@ pub(super) fn is_foreign_protocol(error: &ConnectionError) -> bool {
     }
 }
 
-/// The reason in words for people.
+/// A human-readable description of the error.
 pub(super) fn describe(error: &ConnectionError) -> String {
     let sanitize = |reason: &str| {
         let reason = reason.strip_prefix("unexpected error: ").unwrap_or(reason);

@@ -11,10 +11,8 @@ use super::stream::StreamRouter;
 use crate::ids::NodeId;
 use crate::rpc::Router;
 
-/// The handlers of a node.
 #[derive(Default, Clone)]
 pub struct Handlers {
-    /// Requests.
     pub router: Router,
     /// Streams and one-way messages.
     pub streams: StreamRouter,
@@ -34,7 +32,7 @@ impl fmt::Debug for Handlers {
 
 /// Receives datagrams of overlay networks.
 pub trait DataService: Send + Sync {
-    /// Makes the receiver for one connection with this peer, for as long as that lasts.
+    /// Creates the handler for one connection with `peer`.
     fn new_handler(&self, peer: NodeId) -> Box<dyn DatagramHandler>;
 }
 
@@ -42,8 +40,7 @@ pub trait DataService: Send + Sync {
 pub trait DatagramHandler: Send {
     /// Handles one datagram. Must not wait, since nothing else is read from this connection meanwhile.
     fn handle(&mut self, datagram: Bytes);
-    /// Called when all datagrams that had arrived were handled. Returns the time after which to call it again even if
-    /// no further datagram arrives. Zero means that it has more work; the connection is checked for new datagrams
-    /// first.
+    /// Called once all pending datagrams are handled. Returns the delay after which to call it again even without new
+    /// datagrams. Zero means more work is pending; new datagrams are checked first.
     fn on_idle(&mut self) -> Option<Duration>;
 }

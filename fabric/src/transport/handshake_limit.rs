@@ -1,5 +1,4 @@
-//! Number of handshakes under way, in total and for each address, so that a flood from one address does not keep out
-//! others.
+//! Limits concurrent handshakes, in total and per address, so that a flood from one address cannot lock out others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::limits::{HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX};
 
-/// Handshakes under way, by the address from which they come.
+/// Counts in-progress handshakes by source address.
 #[derive(Debug, Default)]
 pub(super) struct HandshakeLimiter(Mutex<BTreeMap<IpAddr, usize>>);
 
-/// One handshake; it counts until this is dropped.
+/// A handshake slot, released on drop.
 pub(super) struct HandshakePermit {
     limiter: Arc<HandshakeLimiter>,
     from: IpAddr,

@@ -1,5 +1,5 @@
-//! Incoming requests and messages of peers: reads them within limits of time and memory, passes them to their handlers,
-//! and answers. `request` describes their format.
+//! Reads inbound requests and messages within time and memory limits, dispatches them and sends responses. See
+//! `request` for the format.
 
 use std::sync::Arc;
 
@@ -38,7 +38,6 @@ impl From<ReadExactError> for BadStream {
     }
 }
 
-/// A request that has arrived.
 pub(super) struct InboundRequest {
     pub(super) tag: Tag,
     pub(super) kind: Kind,
@@ -46,7 +45,7 @@ pub(super) struct InboundRequest {
     _memory: MemoryPermits,
 }
 
-/// Memory for a body: a share of the connection's memory, if the connection is known, and one of the node's.
+/// Memory reserved for a body from the connection's budget, if there is one, and from the node's.
 type MemoryPermits = (Option<OwnedSemaphorePermit>, OwnedSemaphorePermit);
 
 async fn reserve_memory(shared: &Shared, link: Option<&Link>, bytes: usize) -> Option<MemoryPermits> {
@@ -58,7 +57,7 @@ async fn reserve_memory(shared: &Shared, link: Option<&Link>, bytes: usize) -> O
     Some((link_permit, shared.memory.clone().acquire_many_owned(permits).await.ok()?))
 }
 
-/// Reads a request of at most `bytes_max`. A refusal has a reason in words.
+/// Reads a request of at most `bytes_max`.
 async fn read_request(
     shared: &Shared,
     link: Option<&Link>,
@@ -136,7 +135,7 @@ pub(super) async fn serve(shared: Arc<Shared>, link: Arc<Link>, mut send: SendSt
     }
 }
 
-/// A slot for a stream of the peer; free again when dropped.
+/// Acquires one of the peer's stream slots, released on drop.
 fn stream_permit(link: &Link) -> Result<OwnedSemaphorePermit, Refusal> {
     if link.class == Class::Control {
         return Err(Refusal::new("wrong-connection", "streams do not share the connection of Raft and membership")

@@ -1,8 +1,8 @@
-//! Joining a cluster and renewing certificates, each by its own protocol.
+//! The join and certificate renewal protocols.
 //!
 //! A joiner checks the server's certificate chain against the CA fingerprint in its token before it sends the secret.
-//! Both requests carry a proof that the sender has the node key: its signature of a value that TLS exports from this
-//! very connection. So no node can send a request with another node's key, or replay a recorded one.
+//! Both requests prove possession of the node key by signing the connection's TLS exporter value, which prevents
+//! impersonation and replay.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError};
@@ -37,14 +37,13 @@ const KIND_RENEW: Kind = 2;
 const CLOCK_SKEW: &str = "clock-skew";
 const PROOF_LABEL: &[u8] = b"EXPORTER-smartnode-proof-v1";
 
-/// A joiner's description of itself.
+/// Describes the joining node.
 #[derive(Debug, Clone)]
 pub struct Joiner {
-    /// The name that it asks for.
+    /// The requested node name.
     pub name: Name,
-    /// The address at which it will listen.
+    /// The listen address.
     pub address: SocketAddr,
-    /// The resources that it offers.
     pub capacity: Capacity,
     /// Failure domain, or empty.
     pub zone: String,
@@ -55,24 +54,14 @@ pub struct Joiner {
 /// Why a join failed.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// No answer at the address.
     #[error("cannot reach {peer}: {cause}")]
-    Unreachable {
-        /// The address.
-        peer: SocketAddr,
-        /// Why.
-        cause: String,
-    },
-    /// Another program answers there.
+    Unreachable { peer: SocketAddr, cause: String },
+    /// The peer does not support this protocol.
     #[error("{peer} is not a smartnode, or of a version with other protocols")]
-    NotSmartnode {
-        /// The address.
-        peer: SocketAddr,
-    },
+    NotSmartnode { peer: SocketAddr },
     /// The server's certificate does not match the token. The secret was not sent.
     #[error("the peer at {peer} is not trusted")]
     Untrusted {
-        /// The address.
         peer: SocketAddr,
         /// The reason; for a token of another cluster, [`IdentityError::ForeignToken`].
         #[source]
@@ -81,7 +70,6 @@ pub enum JoinError {
     /// The clocks of this node and the cluster differ too much.
     #[error("this node's clock is {} {} the cluster's: set it and try again", human(*skew), if *ahead { "ahead of" } else { "behind" })]
     Clock {
-        /// The difference.
         skew: Duration,
         /// Whether this node's clock is ahead.
         ahead: bool,
@@ -89,23 +77,13 @@ pub enum JoinError {
     /// The cluster refused the join.
     #[error(transparent)]
     Refused(Refusal),
-    /// The request was sent, and no answer came. It is safe to ask again.
+    /// The request was sent but no response arrived. Safe to retry.
     #[error("{peer} did not answer within {after:?}: try again, a join can be repeated")]
-    NoResponse {
-        /// The address.
-        peer: SocketAddr,
-        /// The deadline.
-        after: Duration,
-    },
-    /// The answer is malformed.
+    NoResponse { peer: SocketAddr, after: Duration },
+    /// The response could not be decoded.
     #[error("{peer} answered with {cause}")]
-    Malformed {
-        /// The address.
-        peer: SocketAddr,
-        /// The error.
-        cause: String,
-    },
-    /// This host has no UDP socket for the request.
+    Malformed { peer: SocketAddr, cause: String },
+    /// A local UDP socket could not be opened.
     #[error("cannot open a UDP socket")]
     Socket(#[source] std::io::Error),
 }
@@ -137,12 +115,9 @@ fn millis(wall: Duration) -> u64 {
     u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Asks the member at `peer` to admit this node. It needs no running transport, since it opens its own socket.
+/// Sends a join request to the member at `peer`. Opens its own socket, so no transport needs to be running.
 ///
-/// Repeating it is safe: the same token admits the same node only once.
-///
-/// # Errors
-/// See [`JoinError`].
+/// Safe to retry: a token admits the same node only once.
 pub async fn request_join(
     seams: &Seams,
     peer: SocketAddr,
@@ -159,10 +134,7 @@ pub async fn request_join(
     result
 }
 
-/// Returns which voter answers at `peer`. For a member that only knows addresses at which no node listens any more.
-///
-/// # Errors
-/// See [`JoinError`].
+/// Returns the id of the voter listening at `peer`. Used by a member whose cached peer addresses are all stale.
 pub async fn identify_voter(
     seams: &Seams,
     peer: SocketAddr,
@@ -193,7 +165,7 @@ fn ephemeral_endpoint(seams: &Seams, peer: SocketAddr, key: &NodeKey) -> Result<
 
 fn close_endpoint(endpoint: quinn::Endpoint) {
     endpoint.close(fault::CLOSE_SHUTDOWN, b"done");
-    // The goodbye takes some round trips, for which the caller need not wait.
+    // Closing takes a few round trips, which the caller need not wait for.
     tokio::spawn(async move {
         let _ = timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
     });
@@ -257,8 +229,8 @@ async fn send_join(
     verify_response(peer, token, key, &response, local_ms)
 }
 
-/// Asks for as long as packets come back. A slow peer still acknowledges packets; a dead one is given up early, which
-/// leaves time for the next.
+/// Sends a request and aborts if the peer stops acknowledging packets. A slow peer still acknowledges them; a dead one
+/// fails early, leaving time to try the next.
 async fn call_while_alive(
     connection: &Connection,
     kind: Kind,
@@ -272,7 +244,7 @@ async fn call_while_alive(
     }
 }
 
-/// Why there is no connection, from the verifier's result or the peer's reason.
+/// Builds the error for a failed handshake from the verifier's result or the peer's close reason.
 fn handshake_error(peer: SocketAddr, fault: Option<IdentityError>, error: &ConnectionError) -> JoinError {
     match fault {
         Some(source) => JoinError::Untrusted { peer, source },
@@ -281,7 +253,7 @@ fn handshake_error(peer: SocketAddr, fault: Option<IdentityError>, error: &Conne
     }
 }
 
-/// Turns a refusal because of the clock, which carries the server's time, into its own error.
+/// Converts an error response. A clock skew error carries the server's time and becomes [`JoinError::Clock`].
 fn to_join_error(refusal: Refusal, local_ms: u64) -> JoinError {
     let remote_ms = refusal.value.as_ref().filter(|_| refusal.code == CLOCK_SKEW).and_then(|value| value.parse().ok());
     match remote_ms {
@@ -292,7 +264,7 @@ fn to_join_error(refusal: Refusal, local_ms: u64) -> JoinError {
     }
 }
 
-/// Accepts an answer only when its certificate is for this key and from the token's CA.
+/// Accepts a response only if its certificate is for this key and from the token's CA.
 fn verify_response(
     peer: SocketAddr,
     token: &JoinToken,
@@ -316,7 +288,7 @@ fn verify_response(
     Ok(response)
 }
 
-/// Asks a member for a new certificate.
+/// Requests a new certificate from a member.
 pub(super) async fn renew(shared: &Shared, to: NodeId, time_limit: Duration) -> Result<RenewResponse, CallError> {
     let deadline = Instant::now() + time_limit;
     let unreachable = |cause: String| CallError::Unreachable { node: to, cause };
@@ -331,8 +303,7 @@ pub(super) async fn renew(shared: &Shared, to: NodeId, time_limit: Duration) -> 
     wire::decode(&response).map_err(|error| CallError::Malformed { node: to, cause: error.to_string() })
 }
 
-/// Serves a connection of the join or renewal protocol: one request, one answer. The renewal protocol also carries the
-/// requests of [`apart`].
+/// Serves the single request on a join or renewal connection. The renewal protocol also carries [`unpooled`] requests.
 pub(super) async fn serve(shared: &Shared, connection: Connection, is_renewal: bool) {
     let Ok(_permit) = shared.joins.clone().try_acquire_owned() else {
         return connection.close(fault::CLOSE_REFUSED, b"too many joins at once: try again");
@@ -346,7 +317,7 @@ pub(super) async fn serve(shared: &Shared, connection: Connection, is_renewal: b
         _ => Err(Refusal::new("unknown-request", "this protocol has no such request")),
     };
     request::respond(&mut send, response.as_deref(), HANDSHAKE_TIMEOUT).await;
-    // The client closes when it has the answer.
+    // The client closes the connection once it has the response.
     let _ = timeout(HANDSHAKE_TIMEOUT, connection.closed()).await;
 }
 

@@ -37,14 +37,14 @@ pub(super) struct Link {
     pub(super) certificate: Vec<u8>,
     /// Number of this node's requests and streams on the connection.
     uses: AtomicUsize,
-    /// Something was sent since the last check of the keep-alive, which `spoken` notifies.
+    /// Whether anything was sent since the last keep-alive check. `activity` is notified when this is set.
     has_sent: AtomicBool,
     activity: Notify,
     /// Number of datagrams that were received.
     received_count: AtomicU64,
     /// Slots for streams that the peer holds open on the connection.
     pub(super) streams: Arc<Semaphore>,
-    /// As many slots for streams that serve tenants.
+    /// The same number of slots, shared fairly among tenants.
     pub(super) shares: Arc<Shares<Option<Name>>>,
     /// The connection's share of the memory for requests, so that a peer that announces data without sending it uses up
     /// only its own share.
@@ -105,16 +105,16 @@ impl Link {
         }
     }
 
-    /// Makes the keep-alive check whether the peer answers.
+    /// Marks the link as active, so that the keep-alive checks the peer.
     pub(super) fn touch(&self) {
         if !self.has_sent.swap(true, Ordering::Relaxed) {
             self.activity.notify_one();
         }
     }
 
-    /// How long the peer may acknowledge nothing while it is sent data. Requests on the control connection can be
-    /// repeated on a new one, and other tasks wait for them, as machines wait for frames, so that time is short. A move
-    /// or a session is lost with its connection.
+    /// How long the peer may go without acknowledging sent data. Short for control and data connections, whose traffic
+    /// is urgent and can be resent on a new connection. Longer for the rest, since a move or session is lost with its
+    /// connection.
     fn ack_timeout(&self) -> Duration {
         match self.class {
             Class::Control | Class::Data => ACK_TIMEOUT,
@@ -172,9 +172,9 @@ impl Link {
         }
     }
 
-    /// While data is sent or an answer is awaited: if no packet has come since the last check, sends one that the peer
-    /// has to acknowledge, and closes the connection if nothing comes back. QUIC alone waits three times as long as its
-    /// last measured round trip suggests (RFC 9000, 10.1), which is minutes if the link was congested then.
+    /// Monitors the link while it is in use. If no packet has arrived since the last check, sends a keep-alive, and
+    /// closes the connection if the peer stays silent. QUIC's own timeout is at least three probe timeouts (RFC 9000,
+    /// 10.1), which can be minutes after congestion.
     pub(super) async fn keep_alive<T>(&self) -> T {
         let (mut silence, ack_timeout) = (SilenceTimer::default(), self.ack_timeout());
         let interval = ack_timeout / MISSED_CHECKS_MAX;
@@ -196,7 +196,7 @@ impl Link {
     }
 }
 
-/// Returns when a connection's peer has acknowledged nothing for `SILENCE`, although it was sent packets all the time.
+/// Sends keep-alives and returns once the peer has acknowledged nothing for `ACK_TIMEOUT`.
 pub(super) async fn wait_unresponsive(connection: &Connection) {
     let (mut silence, interval) = (SilenceTimer::default(), ACK_TIMEOUT / MISSED_CHECKS_MAX);
     loop {
@@ -214,7 +214,7 @@ pub(super) async fn wait_unresponsive(connection: &Connection) {
 struct SilenceTimer(Duration);
 
 impl SilenceTimer {
-    /// Notes a check after a `pause`. Returns whether the peer has been silent for `patience`.
+    /// Records a check after `interval`. Returns whether the peer has been silent for `ack_timeout`.
     fn tick(&mut self, has_received: bool, interval: Duration, ack_timeout: Duration) -> bool {
         self.0 = if has_received { Duration::ZERO } else { self.0 + interval };
         self.0 >= ack_timeout

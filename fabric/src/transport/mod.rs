@@ -2,18 +2,16 @@
 //!
 //! Seven protocols share the port:
 //!
-//! - `control` carries membership, gossip, Raft and requests; `bulk` images and moves; `session` streams that people
-//!   hold open; `published` connections to machines' published ports; `data` overlay networks. Both ends of these five
-//!   must be members with valid certificates, and none shares a connection with another, so that none can use up what
-//!   another needs.
+//! - `control` carries membership, gossip, Raft and RPCs; `bulk` images and moves; `session` interactive streams;
+//!   `published` connections to published ports; `data` overlay networks. These five require valid member certificates
+//!   on both ends and use separate connections, so that none can starve another.
 //! - `join` authenticates only the server.
-//! - `renew` also accepts an expired certificate. Requests that must not touch a member's open connections use it, too
-//!   ([`apart`]).
+//! - `renew` also accepts an expired certificate. It also carries requests that must bypass the connection pool
+//!   ([`unpooled`]).
 //!
-//! A peer is dialled at its known address and must prove that it has the expected node id. Connections are opened when
-//! they are needed and closed when they are unused. Where two members cannot reach each other, a third one relays the
-//! packets of their overlay networks ([`relay`]), and all packets of a member behind NAT ([`nat`]). quinn's types stay inside
-//! this module.
+//! A peer is dialed at its known address and must prove that it has the expected node id. Connections are opened on
+//! demand and closed when idle. When two members cannot reach each other, a third relays their overlay packets
+//! ([`relay`]), or all packets if one is behind NAT ([`nat`]). quinn's types stay inside this module.
 
 mod accept;
 mod admission;
@@ -75,8 +73,8 @@ pub fn admin_client_tls(clock: Arc<dyn crate::seams::Clock>, cas: crate::identit
     Arc::new(tls::admin_client(clock, cas))
 }
 
-/// TLS for the first visit to an admin port, by a client that knows only the fingerprint of the cluster's CA. The CA itself
-/// is the second certificate that the node shows.
+/// TLS configuration for a client's first connection to an admin port, when it only has the CA fingerprint. The CA is
+/// the second certificate in the node's chain.
 pub fn admin_pinned_client_tls(
     clock: Arc<dyn crate::seams::Clock>,
     ca: crate::ids::Digest,
@@ -84,7 +82,6 @@ pub fn admin_pinned_client_tls(
     Arc::new(tls::admin_pinned_client(clock, ca))
 }
 
-/// Address of the transport.
 #[derive(Debug, Clone)]
 pub struct TransportConfig {
     /// Address to bind; port 0 chooses a free one.
@@ -97,9 +94,7 @@ pub enum TransportError {
     /// The socket cannot be bound.
     #[error("cannot listen on {listen}")]
     Bind {
-        /// The address.
         listen: SocketAddr,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
@@ -108,12 +103,10 @@ pub enum TransportError {
 /// Datagrams of peers, with their senders.
 pub type Datagrams = mpsc::Receiver<(NodeId, Bytes)>;
 
-/// An open connection, for people and metrics.
+/// Describes an open connection, for status output and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerConnection {
-    /// The peer.
     pub peer: Peer,
-    /// Its address.
     pub address: SocketAddr,
     /// The connection's protocol.
     pub class: Class,
@@ -142,9 +135,6 @@ impl fmt::Debug for Transport {
 
 impl Transport {
     /// Binds the port and begins to serve peers.
-    ///
-    /// # Errors
-    /// When the address cannot be bound.
     pub fn start(
         config: &TransportConfig,
         seams: &Seams,
@@ -189,9 +179,6 @@ impl Transport {
     }
 
     /// The bound address.
-    ///
-    /// # Errors
-    /// When the socket does not report it.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.shared.endpoint.local_addr()
     }
@@ -206,26 +193,24 @@ impl Transport {
         self.shared.certificate.replace(credentials);
     }
 
-    /// TLS for an admin port that other hosts reach. It uses the certificate of [`Transport::set_credentials`], and the
-    /// given one for clients that ask for a host by name.
+    /// TLS configuration for a remote admin port. Serves the certificate from [`Transport::set_credentials`], or
+    /// `custom` to clients that send SNI.
     pub fn admin_tls(&self, custom: Option<Arc<CustomCertificate>>) -> Arc<rustls::ServerConfig> {
         let certificates = custom_cert::AdminCertificates { node: self.shared.certificate.clone(), custom };
         Arc::new(tls::admin_server(self.shared.seams.clock.clone(), Arc::new(certificates)))
     }
 
-    /// Notes a node's address, which the next dial uses.
+    /// Sets the address for future dials to `node`.
     pub fn set_peer_address(&self, node: NodeId, addr: SocketAddr) {
         self.shared.pool().set_peer_address(node, addr);
     }
 
-    /// A peer has moved to another address: closes the connections that were dialled to its former address, which are
-    /// dead.
+    /// Updates a peer's address and closes the dead connections dialed to its old one.
     pub fn relocate(&self, node: NodeId, address: SocketAddr) {
         self.shared.pool().relocate(node, address);
     }
 
-    /// This node has moved to another address: closes the connections that peers dialled to its former address, which
-    /// are dead.
+    /// Closes the dead inbound connections after this node's address has changed.
     pub fn close_inbound(&self) {
         self.shared.pool().close_inbound();
     }
@@ -235,19 +220,20 @@ impl Transport {
         self.shared.pool().address_of(node)
     }
 
-    /// The address at which a node answers: for one behind NAT that from which its packets come.
+    /// The address at which a node is reachable: its observed address if it is behind NAT, otherwise its known one.
     pub fn reachable_address(&self, node: NodeId) -> Option<SocketAddr> {
         let is_behind_nat = self.shared.nat().nodes.contains_key(&node);
         let pool = self.shared.pool();
         pool.observed_address(node).filter(|_| is_behind_nat).or_else(|| pool.address_of(node))
     }
 
-    /// The address from which this node's packets have lately come to peers, if they know it by another one.
+    /// This node's source address as recently observed by peers, if it differs from the advertised one.
     pub fn observed_address(&self) -> Option<SocketAddr> {
         self.shared.nat().observed_address(Instant::now())
     }
 
-    /// Sets which nodes are behind NAT, this one included, and the witnesses, which may tell that as voters do.
+    /// Sets the nodes behind NAT, possibly including this one, and the witnesses, whose address observations are
+    /// trusted like those of voters.
     pub fn set_nat_nodes(&self, nodes: BTreeMap<NodeId, NatInfo>, witnesses: &[NodeId]) {
         let mut nat = self.shared.nat();
         (nat.nodes, nat.witnesses) = (nodes, witnesses.iter().copied().collect());
@@ -258,8 +244,8 @@ impl Transport {
         self.received.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Sends a datagram of at most `DATAGRAM_BYTES_MAX`, or drops it: when it is too large, the peer cannot be reached,
-    /// or too many wait for the connection to be made.
+    /// Sends a datagram of at most `DATAGRAM_BYTES_MAX`. It is dropped if it is too large, the peer is unreachable, or
+    /// the queue overflows while connecting.
     pub fn send_datagram(&self, to: NodeId, datagram: Bytes) {
         if datagram.len() > DATAGRAM_BYTES_MAX {
             tracing::debug!(peer = ?to, bytes = datagram.len(), "a datagram was too large");
@@ -295,11 +281,11 @@ impl Transport {
         self.with_link(to, Class::Control, timeout, deadline, attempt).await
     }
 
-    /// Opens a stream with a header of at most `STREAM_HEADER_BYTES_MAX`, and waits until the peer has accepted it.
-    /// Streams never use the control connection, because long ones would take slots from requests that must not wait.
+    /// Opens a stream with a header of at most `STREAM_HEADER_BYTES_MAX` and waits for the peer to accept it. Streams
+    /// never use the control connection, where they would take slots from urgent requests.
     ///
     /// # Errors
-    /// Those of a call. The peer refuses with `busy` when it already serves `STREAMS_OPEN_MAX` on the connection.
+    /// The peer returns `busy` if it already serves `STREAMS_OPEN_MAX` streams on the connection.
     pub async fn open(
         &self,
         to: NodeId,
@@ -320,24 +306,17 @@ impl Transport {
         self.with_link(to, class, timeout, deadline, attempt).await
     }
 
-    /// Asks a member for a new certificate. The present one may have expired.
-    ///
-    /// # Errors
-    /// Those of a call.
+    /// Requests a new certificate from a member. The current one may have expired.
     pub async fn renew(&self, to: NodeId, timeout: Duration) -> Result<join::RenewResponse, CallError> {
         join::renew(&self.shared, to, timeout).await
     }
 
-    /// Sets the router for requests by [`Transport::ask_at`]. Only the first call has an effect.
+    /// Sets the router for [`Transport::call_at`] requests. Only the first call has an effect.
     pub fn set_unpooled_router(&self, router: Router) {
         let _ = self.shared.unpooled_router.set(router);
     }
 
-    /// Sends a request to the node `to` at an address, which need not be its known address. The node may be this one
-    /// itself.
-    ///
-    /// # Errors
-    /// Those of a call.
+    /// Sends a request to node `to` at an explicit address, bypassing the pool. `to` may be this node's own id.
     pub async fn call_at(
         &self,
         to: NodeId,
@@ -349,7 +328,7 @@ impl Transport {
         unpooled::call(&self.shared, (to, address), kind, body, time_limit).await
     }
 
-    /// Returns once a member with a valid certificate has said that this node was removed from the cluster.
+    /// Returns once an authenticated member reports that this node was removed from the cluster.
     pub async fn wait_removed(&self) {
         let mut receiver = self.shared.self_removed.subscribe();
         // The sender lives as long as `self`.
@@ -417,7 +396,7 @@ impl Transport {
         control.map(|open| (open.peer.id, open.rtt)).collect()
     }
 
-    /// Tells the peers that this node is shutting down, and waits a moment for their acknowledgement.
+    /// Closes all connections and waits briefly for peers to acknowledge.
     pub async fn close(&self) {
         self.shared.pool().close();
         self.shared.endpoint.close(CLOSE_SHUTDOWN, b"the node shuts down");

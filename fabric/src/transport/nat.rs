@@ -1,14 +1,14 @@
-//! Members behind NAT, which can only dial out: *hidden* nodes.
+//! NAT traversal for members that can only dial out.
 //!
-//! A node learns that it is hidden from its peers, which tell it when its packets come from another address than the one that
-//! they know. Its caller gossips that, and keeps data connections open to a few nodes that everybody reaches, its *anchors*. A
-//! hidden node is then dialled in three ways at once:
+//! Peers notify a node when its packets come from an address other than the advertised one. The transport's owner
+//! gossips this and keeps data connections open to a few publicly reachable nodes, its *anchors*. A node behind NAT is
+//! then dialed in three ways at once:
 //!
-//! - at the address from which an open connection with it comes. All connections share one socket, so every kind of NAT lets
-//!   these packets in;
-//! - at its public address. This works once it has dialled this node, too. Both ends of a relayed connection therefore try
-//!   at the same times, until one gets through (RFC 5128, 3.3);
-//! - through its anchors, which relay.
+//! - at the source address of an existing connection. All connections share one socket, so every kind of NAT lets these
+//!   packets in;
+//! - at its public address. This needs both sides to dial, so both ends of a relayed connection retry simultaneously
+//!   until one succeeds (RFC 5128, 3.3);
+//! - through its anchors, which act as relays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,17 +22,15 @@ use crate::limits::DIRECT_RETRY_INTERVAL;
 use crate::model::{NatInfo, Role};
 use crate::rpc::Peer;
 
-/// First byte of a datagram of the control connection that tells its receiver from where its packets come. Earlier versions
-/// ignore it.
+/// First byte of a control datagram that carries the receiver's observed address. Older versions ignore it.
 pub(super) const OBSERVED_ADDRESS: u8 = 2;
-/// A peer is told this often at most.
+/// Minimum interval between address reports to a peer.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// What a peer has told counts for this long.
+/// How long an observed address stays valid.
 const OBSERVATION_TTL: Duration = Duration::from_secs(60);
-/// Longest pause between two tries of a direct connection. Each try costs some KiB.
+/// Maximum backoff between direct connection attempts. Each attempt costs a few KiB.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
-/// The datagram that tells an address.
 pub(super) fn encode_observed(address: SocketAddr) -> Bytes {
     let ip = match address.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -46,25 +44,25 @@ fn decode_observed(datagram: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(IpAddr::from(*ip).to_canonical(), u16::from_be_bytes(port.try_into().ok()?)))
 }
 
-/// The pause after so many tries of a direct connection.
+/// The backoff after `tries` direct connection attempts.
 pub(super) fn retry_delay(tries: u32) -> Duration {
     DIRECT_RETRY_INTERVAL.saturating_mul(1 << tries.min(16)).min(RETRY_DELAY_MAX)
 }
 
-/// What a node knows about NAT.
 #[derive(Debug, Default)]
 pub(super) struct NatState {
-    /// Where a peer has seen this node, that peer, and when.
+    /// This node's observed address, the peer that reported it, and when.
     observation: Option<(SocketAddr, NodeId, Instant)>,
-    /// Hidden nodes, this one included.
+    /// Nodes behind NAT, possibly including this one.
     pub(super) nodes: BTreeMap<NodeId, NatInfo>,
-    /// Nodes that are believed although their certificate is a worker's.
+    /// Nodes whose reports are trusted despite their worker certificates.
     pub(super) witnesses: BTreeSet<NodeId>,
 }
 
 impl NatState {
-    /// Takes a datagram that begins with [`SEEN`]. Some NATs show each peer another port, so one peer's word stays for as long
-    /// as it repeats it. A worker is not believed: it could draw the connections to a voter through itself.
+    /// Handles an [`OBSERVED_ADDRESS`] datagram. Some NATs use a different port per peer, so one peer's report is kept
+    /// as long as that peer repeats it. Workers are not trusted, since one could divert a voter's connections through
+    /// itself.
     pub(super) fn handle_report(&mut self, Peer { id: peer, role }: Peer, datagram: &[u8], now: Instant) {
         let is_trusted = role == Role::Voter || self.witnesses.contains(&peer);
         let Some(address) = decode_observed(datagram).filter(|_| is_trusted) else { return };
@@ -76,17 +74,17 @@ impl NatState {
         }
     }
 
-    /// Where peers have lately seen this node, if that is not the address that they know.
+    /// This node's recently observed address, if it differs from the advertised one.
     pub(super) fn observed_address(&self, now: Instant) -> Option<SocketAddr> {
         self.observation.filter(|(.., at)| now.duration_since(*at) < OBSERVATION_TTL).map(|(address, ..)| address)
     }
 
-    /// Whether one of two nodes is hidden.
+    /// Whether either node is behind NAT.
     pub(super) fn is_between(&self, me: NodeId, peer: NodeId) -> bool {
         self.nodes.contains_key(&me) || self.nodes.contains_key(&peer)
     }
 
-    /// The nodes that relay from `me` to a peer: the peer's anchors, or else its own.
+    /// The relays from `me` to `peer`: the peer's anchors, or else this node's.
     pub(super) fn relays(&self, me: NodeId, peer: NodeId) -> Vec<NodeId> {
         let nat = self.nodes.get(&peer).or_else(|| self.nodes.get(&me));
         nat.iter().flat_map(|it| &it.anchors).copied().filter(|node| ![me, peer].contains(node)).collect()

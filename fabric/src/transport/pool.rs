@@ -1,9 +1,7 @@
-//! The pool of connections, and the choice of the one to use. It has one mutex, which is held only for moments and
-//! never across an await.
+//! The connection pool. Its single mutex is held only briefly and never across an await.
 //!
-//! Both ends may dial at the same time. Then there are two connections for a moment, and both ends prefer the one that
-//! was dialled by the smaller NodeId. The other one carries nothing new and ends by its idle time-out, so that nothing
-//! on it is interrupted.
+//! If both ends dial at once, two connections exist temporarily, and both ends prefer the one dialed by the smaller
+//! `NodeId`. The other gets no new traffic and closes by idle timeout, so nothing in flight is interrupted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -19,7 +17,7 @@ use super::protocols::Class;
 use crate::ids::NodeId;
 use crate::limits::*;
 
-/// Results of the attempts to reach a peer. Tasks that wait for a connection watch them.
+/// Dial results for a peer, watched by tasks that wait for a connection.
 #[derive(Debug, Clone, Default)]
 pub(super) struct DialStatus {
     /// The last attempt that ended without a connection.
@@ -34,7 +32,7 @@ pub(super) struct DialStatus {
 struct Slot {
     dialled: Option<Arc<Link>>,
     accepted: Option<Arc<Link>>,
-    /// A relayed connection that a direct one has replaced. Its streams go on until they end.
+    /// A relayed connection that was replaced by a direct one. Its streams run to completion.
     draining: Option<Arc<Link>>,
     /// Number of the attempt under way.
     dialling: Option<u64>,
@@ -60,11 +58,10 @@ impl Slot {
     }
 }
 
-/// How a task gets a connection.
+/// The result of [`Pool::checkout`].
 pub(super) enum Checkout {
-    /// There is one already.
     Ready(Arc<Link>),
-    /// Another task is dialling: wait for news about this attempt or a later one.
+    /// Another task is dialing: wait for the result of this attempt or a later one.
     Wait(u64, watch::Receiver<DialStatus>),
     /// Dial this address and report with [`Pool::failed`] or [`Pool::install`], then wait as above.
     Dial(u64, SocketAddr, watch::Receiver<DialStatus>),
@@ -122,7 +119,7 @@ impl Pool {
         }
     }
 
-    /// This node has moved. Its packets now come from an address that the peers that dialled it do not expect.
+    /// Call after this node's address has changed: peers that dialed it do not expect packets from the new one.
     pub(super) fn close_inbound(&self) {
         let accepted = self.slots.values().filter_map(|slot| slot.accepted.as_ref());
         let dead = accepted.filter(|link| !link.is_relayed());
@@ -133,7 +130,7 @@ impl Pool {
         self.addresses.get(&node).copied()
     }
 
-    /// The address from which the newest direct connection with a peer comes, if it is on another host than the known one.
+    /// The source address of the newest direct connection with a peer, if its IP differs from the known one.
     pub(super) fn observed_address(&self, node: NodeId) -> Option<SocketAddr> {
         let known_ip = self.address_of(node)?.ip().to_canonical();
         let links = self.slots.range((node, Class::Control)..=(node, Class::Data)).flat_map(|(_, slot)| slot.links());
@@ -181,7 +178,7 @@ impl Pool {
     pub(super) fn retry_direct_if_due(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
         let now = Instant::now();
         let slot = self.slots.get_mut(&(to, class)).filter(|slot| slot.dialling.is_none())?;
-        // The peer could not be reached directly just before the first call.
+        // On the first call, a direct dial has just failed.
         let last_direct_try = slot.last_direct_try.get_or_insert(now);
         if now.duration_since(*last_direct_try) < DIRECT_RETRY_INTERVAL {
             return None;
@@ -213,7 +210,7 @@ impl Pool {
         (status.last_failed >= attempt).then(|| status.cause.clone())
     }
 
-    /// Keeps a datagram until there is a connection, and drops the oldest if there are too many.
+    /// Queues a datagram until a connection exists, dropping the oldest on overflow.
     pub(super) fn queue_datagram(&mut self, to: NodeId, datagram: Bytes) {
         let Some(slot) = self.slots.get_mut(&(to, Class::Control)) else { return };
         if slot.waiting.len() == DATAGRAMS_WAITING_MAX {
@@ -222,7 +219,7 @@ impl Pool {
         slot.waiting.push_back(datagram);
     }
 
-    /// Notes that an attempt has ended without a connection.
+    /// Records a failed dial attempt.
     pub(super) fn dial_failed(&mut self, to: NodeId, class: Class, attempt: u64, cause: String) {
         let Some(slot) = self.slots.get_mut(&(to, class)) else { return };
         if slot.dialling == Some(attempt) {
@@ -248,8 +245,8 @@ impl Pool {
         if !self.addresses.contains_key(&peer) && !link.is_relayed() {
             self.set_peer_address(peer, link.address());
         }
-        // If the peer has restarted, its answer to this packet ends the connections that it no longer knows. That
-        // includes those of other classes, which are not used until a move or an image would fail on them.
+        // If the peer has restarted, it responds to this packet by resetting the stale connections. That includes other
+        // classes, which would otherwise fail the next move or image transfer.
         for class in Class::ALL {
             self.slots.get(&(peer, class)).into_iter().flat_map(Slot::links).for_each(|other| other.send_keepalive());
         }

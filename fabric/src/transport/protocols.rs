@@ -1,23 +1,22 @@
-//! Classes of connections between two members, and the protocols by which the port distinguishes all connections.
+//! Connection classes and their ALPN protocols.
 
 /// The purpose of a connection with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     /// Membership, gossip, Raft, requests: small and urgent. No streams.
     Control,
-    /// Images and moves, both the requests and the data: large, not urgent, and finished at some time.
+    /// Images and moves, both requests and data: large, finite and not urgent.
     Bulk,
-    /// Logs, programs, forwarded ports. They stay open for as long as a person uses them, so they must not delay other
-    /// traffic.
+    /// Logs, exec and port forwarding. These are long-lived, so they must not delay other traffic.
     Session,
-    /// Connections from a published port on one node to a machine on another. Strangers can open any number of them.
+    /// Connections from a published port on one node to a machine on another. External clients can open any number of
+    /// them.
     Published,
     /// Frames of overlay networks. No streams.
     Data,
 }
 
 impl Class {
-    /// All classes.
     pub(super) const ALL: [Class; 5] = [Class::Control, Class::Bulk, Class::Session, Class::Published, Class::Data];
 }
 

@@ -1,12 +1,12 @@
-//! Relaying packets for a peer that cannot be reached directly. Any member that reaches both ends can be the relay.
+//! Relays packets for peers that cannot be reached directly. Any member that reaches both ends can be the relay.
 //!
-//! Relays pass on whole QUIC packets, so the ends authenticate each other as usual, and the relay can neither read nor
-//! change anything. To quinn, a relayed peer has an address that no host uses. The endpoint's socket recognises this
-//! address, and a task ([`run`]) sends the packets as datagrams on the data connection with the relay. The nearest
-//! members are tried first; the one that brings an answer stays the relay. A relay never uses another relay.
+//! Relays forward whole QUIC packets, so the ends authenticate each other as usual and the relay cannot read or modify
+//! anything. quinn sees a relayed peer at a virtual address. The endpoint's socket intercepts that address, and [`run`]
+//! sends the packets as datagrams over the data connection to the relay. The nearest members are tried first, and the
+//! one that delivers a reply remains the relay. Relays are never chained.
 //!
-//! Other connections than those of overlay networks are relayed only from and to nodes behind NAT, by their anchors. Between
-//! other nodes membership probes through other members anyway, and Raft has other paths to a majority.
+//! Connections other than overlay data are relayed only for nodes behind NAT, through their anchors. Between other
+//! nodes, membership already probes indirectly and Raft has other paths to a majority.
 
 use std::sync::{Arc, Weak};
 
@@ -21,7 +21,7 @@ use super::socket::{HALVES, NodeTag, RELAY_FROM, RELAY_TO, RelayPacket, RelayQue
 use crate::ids::NodeId;
 use crate::limits::RELAYS_NEAR;
 
-/// Bytes of a packet that every path of QUIC must take (RFC 9000, 14).
+/// The packet size that every QUIC path must support (RFC 9000, 14).
 const SMALLEST_MTU: usize = 1_200;
 
 /// Sends waiting packets until the endpoint is closed.
@@ -42,8 +42,8 @@ pub(super) async fn run(shared: Weak<Shared>, mut queue: RelayQueue) {
     }
 }
 
-/// The anchors of a node behind NAT. Otherwise the members that answer fastest, and one of the others in turn, since members
-/// nearby may be cut off from the peer, too.
+/// Returns the anchors if NAT is involved. Otherwise returns the members with the lowest RTT plus one other in
+/// rotation, since nearby members may be cut off from the peer too.
 fn relay_candidates(shared: &Shared, except: NodeTag) -> Vec<NodeId> {
     let peer = shared.pool().find_by_tag(&except);
     let anchors = peer.map(|peer| shared.nat().relays(shared.me.id, peer)).unwrap_or_default();
@@ -65,8 +65,8 @@ fn relay_candidates(shared: &Shared, except: NodeTag) -> Vec<NodeId> {
     nodes
 }
 
-/// Sends a packet on the direct data connection with a node. Without one the packet is dropped and a connection is
-/// made; QUIC will send the packet again.
+/// Sends a packet over the direct data connection to a node. If there is none, drops the packet and dials; QUIC will
+/// retransmit.
 fn forward(shared: &Arc<Shared>, to: NodeId, kind: u8, peer_tag: NodeTag, packet: &[u8]) {
     let checkout = shared.pool().checkout(to, Class::Data);
     match checkout {
@@ -76,8 +76,8 @@ fn forward(shared: &Arc<Shared>, to: NodeId, kind: u8, peer_tag: NodeTag, packet
             datagram.put_slice(&peer_tag);
             datagram.put_slice(packet);
             link.touch();
-            // A datagram more in a full buffer would displace this node's own. One that is too large for the path is
-            // dropped, from which the two ends learn the largest size.
+            // Adding to a full buffer would evict this node's own datagrams. Oversized datagrams are dropped, which
+            // lets the two ends discover the path MTU.
             if link.connection.datagram_send_buffer_space() < datagram.len() + HALVES.len() {
                 return;
             }

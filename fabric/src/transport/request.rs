@@ -1,14 +1,13 @@
-//! Format of requests, messages and openings of streams, and the side that sends them. `questions` has the side that
-//! receives them.
+//! The wire format and sending side of requests, messages and stream openings. `inbound` is the receiving side.
 //!
 //! ```text
-//! bidirectional   tag u8 (0 request, 1 stream), kind u16 le, length u32 le, body
-//!       answer    status u8 (0 done, 1 refused), length u32 le, body (a framed refusal when refused)
-//! unidirectional  kind u16 le, length u32 le, body
+//! bidirectional: tag u8 (0 request, 1 stream), kind u16 le, length u32 le, body
+//! response: status u8 (0 ok, 1 refused), length u32 le, body (a framed error if refused)
+//! unidirectional: kind u16 le, length u32 le, body
 //! ```
 //!
-//! Lengths are explicit, because a stream whose writer was dropped looks like one that has ended. A request is served
-//! only when all of it has arrived, so when sending fails, the request was not carried out.
+//! Lengths are explicit because a stream whose writer was dropped looks like a finished one. A request is served only
+//! after it has fully arrived, so a send failure means that it was not executed.
 
 use std::time::Duration;
 
@@ -25,39 +24,38 @@ pub(super) const TAG_REQUEST: u8 = 0;
 pub(super) const TAG_STREAM: u8 = 1;
 const STATUS_OK: u8 = 0;
 const STATUS_REFUSED: u8 = 1;
-/// Bytes of one permit of the memory for requests.
+/// Bytes of request memory per semaphore permit.
 pub(super) const PERMIT_BYTES: usize = 1024;
 /// Permits for `REQUEST_BYTES_IN_FLIGHT_MAX`.
 pub(super) const PERMITS: usize = REQUEST_BYTES_IN_FLIGHT_MAX / PERMIT_BYTES;
-/// Permits for `REQUEST_BYTES_OF_LINK_MAX`.
+/// Permits for `REQUEST_BYTES_PER_LINK_MAX`.
 pub(super) const PERMITS_PER_LINK: usize = REQUEST_BYTES_PER_LINK_MAX / PERMIT_BYTES;
 
 /// The purpose of a bidirectional stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tag {
-    /// One request, one answer.
+    /// One request and one response.
     Request,
     /// A stream of bytes in both directions.
     Stream,
 }
 
-/// Why a request has no answer.
 #[derive(Debug)]
 pub(super) enum RequestError {
-    /// The request was not served. `dead` means that the connection had ended before, so the request can be sent on
-    /// another one.
-    NotSent { cause: String, retryable: bool },
-    /// No answer in time; the request may have been served.
+    /// The request was not served. `retryable` means that the connection was already closed, so another one can be
+    /// tried.
+    NotSent {
+        cause: String,
+        retryable: bool,
+    },
+    /// No response in time; the request may have been served.
     Timeout,
     /// The connection broke; the request may have been served.
     Broken(String),
-    /// The peer refused the request.
     Refused(Refusal),
-    /// The answer is malformed.
     Malformed(String),
 }
 
-/// The same error for a call to a node with this time-out.
 pub(super) fn call_error(node: NodeId, after: Duration, error: RequestError) -> CallError {
     match error {
         RequestError::NotSent { cause, .. } => CallError::Unreachable { node, cause },
@@ -105,7 +103,7 @@ pub(super) async fn open(
         send.write_all(body).await
     };
     match timeout_at(deadline, write).await {
-        // The peer refused before it had read everything. Its answer tells the reason.
+        // The peer rejected the request before reading all of it. The response has the reason.
         Ok(Ok(()) | Err(WriteError::Stopped(_))) => {}
         Ok(Err(WriteError::ConnectionLost(error))) => return Err(not_sent(&error)),
         Ok(Err(error)) => return Err(RequestError::NotSent { cause: error.to_string(), retryable: false }),
@@ -120,7 +118,7 @@ pub(super) async fn open(
     Ok((send, recv))
 }
 
-/// Reads a status with its body. With `whole`, nothing may follow them.
+/// Reads a status and body. If `is_last`, the stream must end after them.
 pub(super) async fn read_response(
     recv: &mut RecvStream,
     deadline: Instant,
@@ -161,7 +159,7 @@ pub(super) async fn expect_end(recv: &mut RecvStream) -> Result<(), ()> {
     }
 }
 
-/// Sends a request and returns its answer.
+/// Sends a request and returns the response.
 pub(super) async fn call(
     connection: &quinn::Connection,
     kind: Kind,
@@ -193,7 +191,7 @@ pub(super) async fn write_response(send: &mut SendStream, response: Result<&[u8]
     send.write_all(body).await
 }
 
-/// A refusal within `REFUSAL_BYTES_MAX`. One that is too long keeps only its code.
+/// Encodes an error within `REFUSAL_BYTES_MAX`. An oversized one keeps only its code.
 fn encode_error(refusal: &Refusal) -> Vec<u8> {
     let texts = [Some(&refusal.code), Some(&refusal.message), refusal.field.as_ref(), refusal.value.as_ref()];
     let bytes: usize = texts.into_iter().chain([refusal.hint.as_ref()]).flatten().map(String::len).sum();
@@ -204,7 +202,7 @@ fn encode_error(refusal: &Refusal) -> Vec<u8> {
     wire::encode(&Refusal::new(&code, "the reason is too long to be sent"))
 }
 
-/// Answers and ends the stream. If the peer does not read the answer in time, the stream is reset.
+/// Sends a response and finishes the stream. Resets the stream if the peer does not read it in time.
 pub(super) async fn respond(send: &mut SendStream, answer: Result<&[u8], &Refusal>, time_limit: Duration) {
     match timeout(time_limit, write_response(send, answer)).await {
         Ok(Ok(())) => drop(send.finish()),

@@ -1,5 +1,4 @@
-//! The life of a member's connection, from its entry in the pool to its end: passes everything that arrives to the
-//! handlers.
+//! Serves a pooled connection until it closes, dispatching everything that arrives to the handlers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use super::{inbound, nat, pool};
 use crate::limits::DATA_BURST;
 use crate::model::Role;
 
-/// Adds a connection to the pool and serves it. If the pool refuses it, the peer is told.
+/// Adds a connection to the pool and serves it, or closes it with a reason if the pool rejects it.
 pub(super) fn install(shared: &Arc<Shared>, link: Link) {
     let link = Arc::new(link);
     let installed = shared.pool().install(&link);
@@ -40,7 +39,7 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>) {
         Class::Data => serve_data(&link, &shared).await,
         _ => serve(&link, &shared).await,
     };
-    // Only a voter is believed that this node was removed: a worker's host is trusted with its own machines only.
+    // Only trust a voter's claim that this node was removed. A worker is trusted only with its own machines.
     if fault::indicates_removal(&reason) && link.peer.role == Role::Voter {
         shared.self_removed.send_replace(true);
     }
@@ -89,7 +88,7 @@ async fn serve_data(link: &Link, shared: &Shared) -> ConnectionError {
     }
 }
 
-/// Tells a peer from where its packets come, if this node knows it by another address.
+/// Reports a peer's observed address to it, if that differs from the advertised one.
 fn report_address(link: &Link, shared: &Shared) {
     let (advertised, observed) = (shared.pool().address_of(link.peer.id), link.address());
     if !link.is_relayed()
@@ -99,15 +98,15 @@ fn report_address(link: &Link, shared: &Shared) {
     }
 }
 
-/// `told` is when the peer's address was last looked at. That happens only when the peer has sent content, so that an unused
-/// connection still ends.
+/// `last_report` is when the peer's address was last checked. Checks only happen when the peer sends content, so that
+/// idle connections still time out.
 fn handle_datagram(link: &Link, shared: &Shared, mut datagram: Bytes, last_report: &mut Option<Instant>) {
     match datagram.first().filter(|_| link.class == Class::Control) {
         Some(&DATAGRAM_CONTENT) => {}
         Some(&nat::OBSERVED_ADDRESS) => return shared.nat().handle_report(link.peer, &datagram, Instant::now()),
         _ => return,
     }
-    // In a connection's first seconds, the known address may still be the one from which it has come.
+    // Early in a connection, the known address may still be the connection's own source address.
     if link.since.elapsed() < nat::REPORT_INTERVAL || last_report.is_none_or(|at| at.elapsed() > nat::REPORT_INTERVAL) {
         *last_report = Some(Instant::now());
         report_address(link, shared);
@@ -118,7 +117,7 @@ fn handle_datagram(link: &Link, shared: &Shared, mut datagram: Bytes, last_repor
     }
 }
 
-/// Passes the datagrams to a receiver until the connection ends, and returns the reason.
+/// Passes datagrams to a handler until the connection closes, and returns the reason.
 async fn receive(link: &Link, shared: &Shared) -> ConnectionError {
     let Some(service) = &shared.data else { return link.connection.closed().await };
     match receive_loop(link, shared, &mut *service.new_handler(link.peer.id)).await {

@@ -40,10 +40,9 @@ pub(super) struct Shared {
     pub(super) data: Option<Arc<dyn DataService>>,
     /// Memory for requests of peers, in units of `request::PERMIT_BYTES`.
     pub(super) memory: Arc<Semaphore>,
-    /// Peers' handshakes under way, by address.
     pub(super) handshakes: Arc<HandshakeLimiter>,
     pub(super) joins: Arc<Semaphore>,
-    /// Whether a member has said that this node was removed.
+    /// Set when a member reports that this node was removed.
     pub(super) self_removed: watch::Sender<bool>,
     pub(super) relay: Arc<Relay>,
     pub(super) nat: Mutex<NatState>,

@@ -1,7 +1,6 @@
-//! The endpoint's socket. It carries packets of the network and also those of relayed peers.
+//! The endpoint's socket, which carries both direct and relayed packets.
 //!
-//! To quinn, a relayed peer has an address that no host uses. Packets to it wait here for the task in `relay`, which
-//! sends them to a relay.
+//! quinn sees a relayed peer at a virtual address. Packets to it are queued here for the task in `relay`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,18 +19,17 @@ use tokio::time::Instant;
 use crate::ids::NodeId;
 use crate::limits::{ADDRESSES_MAX, RELAY_AFTER, RELAY_PACKETS_MAX};
 
-/// First byte of a datagram with a packet to another node, and of one with a packet from another node. The tag of that
-/// node follows.
+/// First byte of a relay datagram, which wraps a packet to or from another node. That node's tag follows.
 pub(super) const RELAY_TO: u8 = 0xf0;
 pub(super) const RELAY_FROM: u8 = 0xf1;
-/// First bytes of the halves of such a datagram. QUIC's smallest packet has 1,200 bytes, which a path with an MTU of 1,280 does not
-/// take inside another one.
+/// First bytes of the two halves of a split relay datagram. A 1,200-byte QUIC packet, the minimum, cannot be tunneled
+/// whole over a path with an MTU of 1,280.
 pub(super) const HALVES: [u8; 2] = [0xf2, 0xf3];
-/// First address of relayed peers, from a reserved range that no host uses (RFC 1112, 4).
+/// Start of the virtual addresses for relayed peers, in a reserved range (RFC 1112, 4).
 const VIRTUAL_BASE: u32 = 0xf000_0000;
 const VIRTUAL_PORT: u16 = 1;
 
-/// The beginning of a node's id, which is enough to distinguish members.
+/// A node id prefix, long enough to distinguish members.
 pub(super) type NodeTag = [u8; 16];
 
 pub(super) fn tag(node: NodeId) -> NodeTag {
@@ -40,7 +38,7 @@ pub(super) fn tag(node: NodeId) -> NodeTag {
     tag
 }
 
-/// Number of the relayed peer that an address stands for.
+/// The relayed peer number encoded in a virtual address.
 fn number(address: SocketAddr) -> Option<usize> {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) if address.port() == VIRTUAL_PORT => {
@@ -55,7 +53,7 @@ pub(super) fn is_relayed(address: SocketAddr) -> bool {
     number(address).is_some()
 }
 
-/// Puts halves together, and returns other datagrams as they are. Halves of two datagrams make a packet that QUIC drops.
+/// Reassembles split datagrams and passes others through. Mismatched halves yield a packet that QUIC drops.
 pub(super) fn reassemble(first: &mut Option<Bytes>, datagram: Bytes) -> Option<Bytes> {
     match datagram.first() {
         Some(kind) if *kind == HALVES[0] => first.replace(datagram).and(None),
@@ -64,7 +62,6 @@ pub(super) fn reassemble(first: &mut Option<Bytes>, datagram: Bytes) -> Option<B
     }
 }
 
-/// A packet to be relayed.
 pub(super) enum RelayPacket {
     /// Sent by this node.
     Local { to: NodeTag, packet: Bytes },
@@ -72,7 +69,7 @@ pub(super) enum RelayPacket {
     Transit { from: NodeId, to: NodeTag, packet: Bytes },
 }
 
-/// Relayed peers. Each has a number, which makes its address.
+/// Assigns each relayed peer a number, which determines its virtual address.
 #[derive(Debug, Default)]
 struct RelayedPeers {
     numbers: BTreeMap<NodeTag, usize>,
@@ -108,11 +105,11 @@ impl fmt::Debug for Relay {
     }
 }
 
-/// The queue of packets for the task that is started once there is an endpoint.
+/// The outbound queue, drained by the relay task once the endpoint exists.
 pub(super) struct RelayQueue(pub(super) mpsc::Receiver<RelayPacket>);
 
 impl Relay {
-    /// Adds relayed packets to those of a socket.
+    /// Wraps a socket to add relay support.
     pub(super) fn wrap(socket: Arc<dyn AsyncUdpSocket>) -> io::Result<(Arc<Self>, Arc<Socket>, RelayQueue)> {
         let (outbound, queue) = mpsc::channel(RELAY_PACKETS_MAX);
         let (inbound, inbound_rx) = mpsc::channel(RELAY_PACKETS_MAX);
@@ -150,7 +147,7 @@ impl Relay {
         self.peer_table().tries
     }
 
-    /// Queues a packet of the endpoint. When too many wait it is dropped, as in any network.
+    /// Queues a packet from the endpoint, or drops it if the queue is full.
     fn send(&self, number: usize, packet: &[u8]) {
         let to = self.peer_table().peers.get(number).map(|(tag, _)| *tag);
         if let Some(to) = to {
@@ -158,8 +155,8 @@ impl Relay {
         }
     }
 
-    /// Handles a datagram from the data connection with `peer` if it is about other nodes, and returns `false` if it is
-    /// not. A packet from another node counts only when `is_member` knows that node.
+    /// Handles a relay datagram from `peer`; returns `false` for any other datagram. Relayed packets are accepted only
+    /// from nodes that pass `is_member`.
     pub(super) fn handle(&self, peer: NodeId, datagram: &Bytes, is_member: impl FnOnce(&NodeTag) -> bool) -> bool {
         let Some((&kind, rest)) = datagram.split_first().filter(|(kind, _)| [RELAY_TO, RELAY_FROM].contains(kind))
         else {
@@ -173,7 +170,7 @@ impl Relay {
             let mut peer_table = self.peer_table();
             if let Some(number) = peer_table.number(other) {
                 let (relay, now) = (&mut peer_table.peers[number].1, Instant::now());
-                // The present relay stays for as long as it brings packets, so that no other node can take its place.
+                // Keep the current relay while it delivers packets, so that no other node can take over.
                 if relay.is_none_or(|(by, at)| by == peer || now.duration_since(at) > RELAY_AFTER) {
                     *relay = Some((peer, now));
                 }

@@ -37,9 +37,7 @@ pub struct StreamWriter {
 /// A stream of bytes in both directions. The halves can be used separately.
 #[derive(Debug)]
 pub struct Stream {
-    /// Data from the peer.
     pub reader: StreamReader,
-    /// Data to the peer.
     pub writer: StreamWriter,
 }
 
@@ -66,10 +64,7 @@ impl StreamWriter {
         }
     }
 
-    /// Ends the stream and waits until the peer has everything.
-    ///
-    /// # Errors
-    /// When the connection or the peer gave up before.
+    /// Finishes the stream and waits until the peer has received everything.
     pub async fn finish(&mut self) -> io::Result<()> {
         self.end()?;
         match self.send.stopped().await {
@@ -132,14 +127,12 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// A peer's request to open a stream. If it is dropped without an answer, the stream is refused.
+/// A peer's request to open a stream. Dropping it rejects the stream.
 #[derive(Debug)]
 pub struct StreamRequest {
     /// The requesting peer.
     pub peer: Peer,
-    /// Class of the connection.
     pub class: Class,
-    /// Kind of the stream.
     pub kind: Kind,
     /// The request; at most `STREAM_HEADER_BYTES_MAX`.
     pub header: Vec<u8>,
@@ -155,16 +148,12 @@ impl StreamRequest {
     }
 
     /// Opens the stream.
-    ///
-    /// # Errors
-    /// When the peer is gone.
     pub async fn accept(mut self) -> io::Result<Stream> {
         let (mut send, recv) = self.halves.take().ok_or(io::ErrorKind::NotConnected)?;
         request::write_response(&mut send, Ok(&[])).await.map_err(io::Error::from)?;
         Ok(Stream::new(send, recv, None))
     }
 
-    /// Refuses the stream.
     pub async fn refuse(mut self, refusal: Refusal) {
         if let Some((mut send, _recv)) = self.halves.take() {
             request::respond(&mut send, Err(&refusal), RESPONSE_WRITE_TIMEOUT).await;
@@ -197,10 +186,10 @@ impl fmt::Debug for StreamRouter {
 }
 
 impl StreamRouter {
-    /// Registers the handler of a kind of stream.
+    /// Registers the handler for a stream kind.
     ///
     /// # Panics
-    /// When the kind has a handler already: two meanings of one number are a defect of the program.
+    /// If the kind already has a handler.
     pub fn on<F, Fut>(&mut self, kind: Kind, handler: F)
     where
         F: Fn(StreamRequest) -> Fut + Send + Sync + 'static,

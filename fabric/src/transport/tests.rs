@@ -224,7 +224,7 @@ impl Node {
     }
 }
 
-/// Waits until `condition` holds; the deadline is far.
+/// Polls `condition` until it holds, and panics at the test deadline.
 async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while started.elapsed() < deadline() {
@@ -298,7 +298,7 @@ async fn an_oversized_body_is_refused_on_both_sides() {
     let huge = vec![0; FRAME_BYTES_MAX + 1];
     assert!(cause(a.echo(&b, &huge).await.unwrap_err()).contains("at most"));
 
-    // When a peer sends too much anyway, the other side refuses it, and the connection goes on.
+    // If a peer sends too much anyway, the receiver rejects it and the connection stays usable.
     a.echo(&b, b"x").await.unwrap();
     let link = a.transport.shared.pool().ready(b.id(), Class::Control).unwrap();
     let result = request::call(&link.connection, ECHO, &huge, Instant::now() + 5 * SECOND).await;
@@ -344,7 +344,7 @@ async fn node_from_another_cluster_is_rejected_with_reason() {
     outsider.add_peer(&a);
     assert!(cause(a.echo(&outsider, b"x").await.unwrap_err()).contains("another cluster"));
     assert!(cause(outsider.echo(&a, b"x").await.unwrap_err()).contains("another cluster"));
-    // The stranger now trusts this cluster's CA, but is not a member: the member refuses it.
+    // The outsider now trusts this cluster's CA, but is still rejected because it is not a member.
     outsider.trust.write().unwrap().add_ca(ours.ca.cert_der().to_vec()).unwrap();
     let refused = cause(outsider.echo(&a, b"x").await.unwrap_err());
     assert!(refused.contains("refused this node") && refused.contains("another cluster"), "{refused}");
@@ -411,7 +411,7 @@ async fn expired_certificate_allows_only_renewal() {
 async fn a_restarted_peer_is_noticed_at_once() {
     let cluster = Cluster::new();
     let a = cluster.node();
-    // A crash is simulated by a runtime that ends with all its tasks, without a goodbye.
+    // Simulate a crash by shutting down the runtime without closing connections.
     let peer_runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let b = {
         let _inside = peer_runtime.enter();

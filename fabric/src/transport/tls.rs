@@ -22,7 +22,7 @@ use crate::ids::Digest;
 use crate::model::Role;
 use crate::seams::Clock;
 
-/// The wall clock seam in the form that rustls and quinn need.
+/// Adapts the injected wall clock for rustls and quinn.
 #[derive(Debug, Clone)]
 pub(super) struct WallClock(pub(super) Arc<dyn Clock>);
 
@@ -83,8 +83,8 @@ impl ResolvesClientCert for NodeCertificate {
     }
 }
 
-/// An error for rustls. Its reason is for people on this node, and is also sent to the peer in the close frame. Removal
-/// has its own alert, since the removed node acts on it.
+/// Converts to a rustls error. The reason is shown locally and sent to the peer in the close frame. Removal has its own
+/// alert, since the removed node acts on it.
 fn tls_error(error: IdentityError) -> rustls::Error {
     match error {
         IdentityError::Removed(_) => rustls::Error::InvalidCertificate(rustls::CertificateError::Revoked),
@@ -169,7 +169,8 @@ impl ClientCertVerifier for PeerVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
-    /// The age is checked after the handshake, when the protocol is known: renewal accepts an expired certificate.
+    /// Expiry is checked after the handshake, once the protocol is known, because renewal accepts an expired
+    /// certificate.
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -236,9 +237,8 @@ impl ServerCertVerifier for JoinVerifier {
 /// Protocol of the admin port inside TLS.
 const ADMIN_ALPN: &[u8] = b"http/1.1";
 
-/// Verifies a node whose admin port a client has dialled by address. No particular node is expected, so any node with
-/// the role of a voter is accepted: a voter may do everything that a token which it is shown allows. A worker may not,
-/// so it must not pass for a voter when it answers at that address.
+/// Verifies an admin port that was dialed by address. Any voter is accepted, since a voter already has every permission
+/// that a token could grant. A worker does not, so it must never receive the token.
 #[derive(Debug)]
 struct AdminVerifier {
     trust: Trust,
@@ -299,7 +299,7 @@ pub(super) fn admin_client(clock: Arc<dyn Clock>, trust: Trust) -> rustls::Clien
     admin_client_with(clock, Arc::new(AdminVerifier { trust, provider: provider() }))
 }
 
-/// The same for a client that knows only the fingerprint of the CA. The node's chain has the CA itself.
+/// Like [`admin_client`], for a client that only has the CA fingerprint. The node's chain includes the CA.
 pub(super) fn admin_pinned_client(clock: Arc<dyn Clock>, ca: Digest) -> rustls::ClientConfig {
     admin_client_with(clock, Arc::new(JoinVerifier::new(ca)))
 }
@@ -356,7 +356,7 @@ mod tests {
         Credentials::new(key, certificate, ca.cert_der().to_vec()).unwrap()
     }
 
-    /// Makes a handshake in memory with a client that trusts a CA, and with one that knows its fingerprint.
+    /// Runs an in-memory handshake with a client that trusts a CA, and with one that pins its fingerprint.
     fn handshake(node: &Credentials, trusted: &CaKey) -> Result<(), rustls::Error> {
         let clock: Arc<dyn Clock> = Arc::new(KernelClock);
         let trust = Trust::new([trusted.cert_der().to_vec()]).unwrap();
@@ -366,7 +366,7 @@ mod tests {
         second
     }
 
-    /// Makes a handshake in memory. Returns the client's result.
+    /// Runs an in-memory handshake and returns the client's result.
     fn handshake_with(node: &Credentials, client: rustls::ClientConfig) -> Result<(), rustls::Error> {
         let server = admin_server(Arc::new(KernelClock), Arc::new(NodeCertificate::new(node)));
         let mut server = rustls::ServerConnection::new(Arc::new(server))?;

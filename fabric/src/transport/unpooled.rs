@@ -1,9 +1,9 @@
-//! Requests to the node that answers at a certain address, outside the pool's connections.
+//! One-off requests to a specific address, bypassing the connection pool.
 //!
-//! When the disk of a host was copied, two daemons have the same identity, and the pool has room for only one of them.
-//! The requests that detect this therefore make a connection of their own, by the protocol for renewals, send a single
-//! request, and leave all open connections as they are. An expired certificate is accepted, because a node that was
-//! away for long checks for copies before it asks for a new certificate.
+//! When a host's disk is cloned, two daemons share one identity, but the pool holds connections to only one of them.
+//! Clone detection therefore opens a separate connection over the renewal protocol, sends one request, and leaves
+//! pooled connections untouched. Expired certificates are accepted, because a node that was offline for a long time
+//! checks for clones before it renews.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(super) async fn call(
     result.map_err(|error| call_error(to, time_limit, error))
 }
 
-/// Serves one such request.
+/// Serves one unpooled request.
 pub(super) async fn serve(
     shared: &Shared,
     connection: &Connection,

@@ -1,7 +1,6 @@
-//! DNS names inside networks (RFC 1035): `MACHINE.TENANT.internal` resolves to a machine, `SERVICE.TENANT.internal` to the
-//! service's own address, and `tasks.SERVICE.TENANT.internal` to all its running machines. The part before the tenant is
-//! enough. Pure; [`server`] listens at a network's gateways and forwards questions for all other names to this host's
-//! resolvers.
+//! Internal DNS (RFC 1035): `MACHINE.TENANT.internal` resolves to a machine, `SERVICE.TENANT.internal` to the service
+//! address, and `tasks.SERVICE.TENANT.internal` to all its running machines. The tenant suffix is optional. This file
+//! has no IO; [`server`] listens on a network's gateways and forwards all other queries to the host's resolvers.
 
 mod resolvers;
 pub mod server;
@@ -19,12 +18,11 @@ use fabric::model::{INTERNAL_DOMAIN, Subnet};
 
 /// How long clients may cache an answer: short, since machines move and services grow within seconds.
 const TTL: Ttl = Ttl::from_secs(5);
-/// Bytes of a UDP answer: the limit when the client names none (RFC 1035, 4.2.1), and the limit in any case (DNS flag day
-/// 2020).
+/// UDP response size limits: the default without EDNS (RFC 1035, 4.2.1), and the overall maximum (DNS flag day 2020).
 const UDP_BYTES_MIN: u16 = 512;
 const UDP_BYTES_MAX: u16 = 1_232;
 
-/// Before the name of a service, this stands for its machines.
+/// The label that, prefixed to a service name, resolves to the service's machines.
 pub const TASKS: &str = "tasks";
 
 /// Names of one tenant's machines and services, each with its addresses.
@@ -35,37 +33,34 @@ pub type HostTable = BTreeMap<String, Vec<IpAddr>>;
 pub struct DnsZone {
     /// The network's tenant.
     pub tenant: String,
-    /// Its subnets: reverse lookups of their addresses are answered only here.
+    /// Reverse lookups in these subnets are never forwarded.
     pub subnets: Vec<Subnet>,
     /// Machines and services in the network.
     pub hosts: HostTable,
-    /// The machine that has an address.
+    /// Machine names by address, for reverse lookups.
     pub owners: BTreeMap<IpAddr, String>,
-    /// Machines and services in the other networks of an asking machine, by the address from which it asks here.
+    /// Names in a client's other networks, keyed by the client's address in this network.
     pub other_networks: BTreeMap<IpAddr, HostTable>,
 }
 
-/// The outcome of a question.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Resolution {
-    /// The answer, as a DNS message.
+    /// An encoded DNS response.
     Local(Vec<u8>),
-    /// The name is none of the network's: this host's resolvers have to be asked.
+    /// The query must be forwarded to the host's resolvers.
     Upstream,
 }
 
-/// The transport by which a question came.
+/// The transport of a query. UDP responses are limited in size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DnsTransport {
-    /// A datagram, into which the answer has to fit.
     Udp,
-    /// A stream.
     Tcp,
 }
 
 impl DnsZone {
-    /// Answers a question from `asker`; none when the message is not a question. `turn` rotates the order of several
-    /// addresses.
+    /// Resolves a query from `client`. Returns `None` if the message is not a query. `rotation` selects the round-robin
+    /// order of the addresses.
     pub fn answer(
         &self,
         client: IpAddr,
@@ -73,7 +68,7 @@ impl DnsZone {
         transport: DnsTransport,
         rotation: usize,
     ) -> Option<Resolution> {
-        // Until the network's names are set, questions stay unanswered: a negative answer would be believed.
+        // Do not respond until the zone is set, since clients would trust a negative response.
         let query =
             Message::from_octets(question).ok().filter(|query| !query.header().qr() && !self.tenant.is_empty())?;
         let reply = |rcode| {
@@ -133,7 +128,7 @@ impl DnsZone {
         finish(&query, answer)
     }
 
-    /// The name of the machine that has an address, if `asker` can reach it.
+    /// The name of the machine at `ip`, if `client` can reach it.
     fn owner(&self, client: IpAddr, ip: IpAddr) -> Option<&String> {
         // Names with a dot stand for several machines.
         let is_owner = |(name, addresses): &(&String, &Vec<IpAddr>)| addresses.contains(&ip) && !name.contains('.');
@@ -141,8 +136,8 @@ impl DnsZone {
         self.owners.get(&ip).or_else(|| in_other_network().map(|(name, _)| name))
     }
 
-    /// The asked name without the tenant's domain, if it has that; empty if it is in another internal domain. Programs with
-    /// resolvers of their own ask for `web` alone, and all programs first look up names with dots as they are.
+    /// Strips the tenant's domain from a name. Returns an empty string for other internal domains. Clients with their
+    /// own resolver query plain `web`, and all clients first try dotted names as they are.
     fn relative_name(&self, labels: &[&str]) -> String {
         match labels {
             [own @ .., tenant, last] if *last == INTERNAL_DOMAIN && *tenant == self.tenant => own.join("."),
@@ -151,7 +146,7 @@ impl DnsZone {
         }
     }
 
-    /// The addresses of a machine or a service at which `asker` can reach it.
+    /// The addresses of a machine or service that `client` can reach.
     fn addresses(&self, client: IpAddr, name: &str) -> Option<&Vec<IpAddr>> {
         self.hosts.get(name).or_else(|| self.other_networks.get(&client)?.get(name))
     }
@@ -170,20 +165,20 @@ fn parse_reverse_name(labels: &[&str]) -> Option<IpAddr> {
     }
 }
 
-/// Bytes that a UDP answer to this question may have.
+/// The maximum size of a UDP response to this query.
 fn udp_size_limit(query: &Message<&[u8]>) -> usize {
     let advertised = query.opt().map_or(UDP_BYTES_MIN, |opt| opt.udp_payload_size());
     advertised.clamp(UDP_BYTES_MIN, UDP_BYTES_MAX).into()
 }
 
-/// Completes an answer; with an EDNS record if the question had one (RFC 6891, 7).
+/// Finishes a response, adding an EDNS record if the query had one (RFC 6891, 7).
 fn finish(query: &Message<&[u8]>, mut answer: AnswerBuilder<Vec<u8>>) -> Option<Resolution> {
     answer.header_mut().set_ra(true);
     if query.opt().is_none() {
         return Some(Resolution::Local(answer.finish()));
     }
     let mut additional = answer.additional();
-    // If the record does not fit, the answer is truncated, and the client asks again by TCP.
+    // If the record does not fit, the response is truncated and the client retries over TCP.
     let _ = additional.opt(|opt| {
         opt.set_udp_payload_size(UDP_BYTES_MAX);
         Ok(())
@@ -191,7 +186,7 @@ fn finish(query: &Message<&[u8]>, mut answer: AnswerBuilder<Vec<u8>>) -> Option<
     Some(Resolution::Local(additional.finish()))
 }
 
-/// The answer to a question for an outside name when no resolver answers.
+/// The response to an external query when no resolver responds.
 fn servfail(question: &[u8]) -> Option<Vec<u8>> {
     let query = Message::from_octets(question).ok()?;
     let answer = MessageBuilder::new_vec().start_answer(&query, Rcode::SERVFAIL).ok()?;

@@ -1,8 +1,8 @@
-//! This host's resolvers: finds them and asks them, so that a silent resolver delays a machine only briefly.
+//! Queries the host's resolvers so that an unresponsive one causes only a short delay.
 //!
-//! When a resolver is late, the next one is asked as well, and the first answer counts. A resolver that was silent is asked
-//! last for a few seconds. When all were silent, they get little time, so that a program which looks up many names does not
-//! wait long for each.
+//! If a resolver is slow, the next one is queried in parallel and the first response wins. A resolver that timed out is
+//! tried last for a few seconds. If all have timed out, a short timeout is used so that a client doing many lookups
+//! does not wait long for each.
 #![expect(clippy::disallowed_methods, reason = "the host's own resolvers, and its file that names them")]
 
 use std::collections::BTreeMap;
@@ -23,24 +23,22 @@ use super::DnsTransport;
 use super::server::{read_message, write_message};
 use crate::limits::{RESOLVE_TIMEOUT, RESOLVERS_MAX};
 
-/// The port of name servers.
 pub(super) const PORT: u16 = 53;
-/// The file that names this host's resolvers (`resolv.conf(5)`).
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// How long a silent resolver is asked last.
+/// How long an unresponsive resolver is tried last.
 const DEMOTION_PERIOD: Duration = Duration::from_secs(5);
-/// Time-out while all resolvers are known to be silent: enough for an answer from their cache.
+/// Timeout while all resolvers are unresponsive; enough for a cached response.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// This host's resolvers, with those that were silent lately.
+/// Client for the host's resolvers.
 #[derive(Debug, Default)]
 pub(super) struct Resolvers {
-    /// Resolvers that did not answer, and since when.
+    /// Resolvers that timed out, and since when.
     unresponsive: Mutex<BTreeMap<SocketAddr, Instant>>,
 }
 
 impl Resolvers {
-    /// Forwards a question to the resolvers; none when no resolver answers.
+    /// Forwards a query. Returns `None` if no resolver responds.
     pub(super) async fn query(&self, question: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
         let (resolvers, time_limit) =
             self.in_order(nameservers(&std::fs::read_to_string(RESOLV_CONF).unwrap_or_default()));
@@ -51,7 +49,7 @@ impl Resolvers {
         self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The resolvers in the order in which to ask them, and the time-out for all together.
+    /// Returns the resolvers in query order, and the overall timeout.
     fn in_order(&self, mut resolvers: Vec<SocketAddr>) -> (Vec<SocketAddr>, Duration) {
         let mut unresponsive = self.unresponsive();
         unresponsive.retain(|_, since| since.elapsed() < DEMOTION_PERIOD);
@@ -97,7 +95,7 @@ impl Resolvers {
         }
         for (resolver, since) in started {
             if since.elapsed() >= stagger {
-                // The first time is kept, not renewed: so the resolver soon gets the full time-out again.
+                // Keep the original timestamp, so that the resolver soon gets the full timeout again.
                 self.unresponsive().entry(resolver).or_insert(since);
             }
         }
@@ -105,7 +103,7 @@ impl Resolvers {
     }
 }
 
-/// Whether an answer is a refusal, so that another resolver may know better.
+/// Whether the response is a failure that another resolver might not return.
 fn is_refusal(answer: &[u8]) -> bool {
     let rcode = Message::from_octets(answer).map(|answer| answer.header().rcode());
     rcode.is_ok_and(|rcode| [Rcode::SERVFAIL, Rcode::REFUSED, Rcode::NOTIMP].contains(&rcode))
@@ -139,7 +137,7 @@ async fn query_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>>
     }
 }
 
-/// The resolvers that a `resolv.conf(5)` names; this host itself if it names none, as the man page says.
+/// Parses the name servers in `resolv.conf(5)`, defaulting to localhost as the man page specifies.
 fn nameservers(text: &str) -> Vec<SocketAddr> {
     let named = text.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
@@ -160,7 +158,7 @@ fn address(text: &str) -> Option<SocketAddr> {
 mod tests {
     use super::*;
 
-    /// A question for the address of `a`.
+    /// An A query for the name `a`.
     const QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
     const TEST_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -170,7 +168,7 @@ mod tests {
         (socket, address)
     }
 
-    /// Answers one question with this response code.
+    /// Responds to one query with this response code.
     async fn respond(socket: &UdpSocket, code: u8) {
         let mut question = [0; 512];
         let (length, from) = socket.recv_from(&mut question).await.unwrap();

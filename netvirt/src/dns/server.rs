@@ -1,4 +1,4 @@
-//! A name server at a network's gateways. Questions for outside names go to this host's resolvers unchanged.
+//! The DNS server on a network's gateways. External queries are forwarded unchanged to the host's resolvers.
 #![expect(clippy::disallowed_methods, reason = "sockets inside a network's namespace")]
 
 use std::io;
@@ -20,7 +20,7 @@ use crate::limits::{
 };
 use crate::netns::Netns;
 
-/// The name server of one network. Dropping it ends it.
+/// A network's DNS server, which stops when dropped.
 #[derive(Debug)]
 pub struct Server {
     names: watch::Sender<Arc<DnsZone>>,
@@ -35,9 +35,6 @@ struct Shared {
 
 impl Server {
     /// Listens at these addresses of a network namespace.
-    ///
-    /// # Errors
-    /// When another program listens there, or the namespace has no such address.
     pub fn start(namespace: &Netns, addresses: &[IpAddr]) -> io::Result<Self> {
         let names = watch::Sender::default();
         let resolvers = Resolvers::default();
@@ -58,7 +55,7 @@ impl Server {
         Ok(Server { names, _tasks: tasks })
     }
 
-    /// Replaces the names that it knows.
+    /// Replaces the zone.
     pub fn set(&self, names: DnsZone) {
         self.names.send_if_modified(|current| {
             let changed = **current != names;
@@ -75,18 +72,18 @@ impl Shared {
         let (names, rotation) = (self.names.borrow().clone(), self.rotation.fetch_add(1, Ordering::Relaxed));
         match names.answer(client, question, transport, rotation)? {
             Resolution::Local(answer) => Some(answer),
-            // If no resolver answers, the client gets a failure: without any answer it would retry for half a minute.
+            // Return SERVFAIL if no resolver responds; otherwise the client would retry for half a minute.
             Resolution::Upstream => self.resolvers.query(question, transport).await.or_else(|| servfail(question)),
         }
     }
 }
 
-/// Limits the questions answered at once, in all and for each machine: one that floods takes nothing from the others.
+/// Limits concurrent queries in total and per machine, so that one machine cannot starve others.
 fn client_slots() -> Arc<Shares<IpAddr>> {
     Shares::new(DNS_QUERIES_MAX, DNS_CLIENT_QUERIES_MAX)
 }
 
-/// Serves datagrams. At the limit of concurrent questions a datagram is dropped: clients ask again.
+/// Serves UDP queries. At the concurrency limit they are dropped, and clients retry.
 async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
     let (socket, mut queries, askers) = (Arc::new(socket), JoinSet::new(), client_slots());
     let mut buffer = vec![0; DNS_QUERY_BYTES_MAX];
@@ -96,7 +93,7 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
             Some(_) = queries.join_next() => continue,
             received = socket.recv_from(&mut buffer) => match received {
                 Ok(received) => received,
-                // The socket reports here that an earlier answer was not accepted.
+                // This error means that an earlier response could not be delivered.
                 Err(_) => continue,
             },
         };
@@ -133,7 +130,7 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-/// Answers the questions of one connection, one after the other.
+/// Serves one connection's queries in sequence.
 async fn serve_connection(mut stream: TcpStream, slot: Share<IpAddr>, shared: Arc<Shared>) {
     let serve = async {
         loop {
@@ -144,11 +141,11 @@ async fn serve_connection(mut stream: TcpStream, slot: Share<IpAddr>, shared: Ar
             write_message(&mut stream, &answer).await?;
         }
     };
-    // Either side may close the connection at any time. It has a time-out, since no client has more than a few questions.
+    // Either side may close at any time. A timeout is safe, since clients send only a few queries.
     let _result = timeout(RESOLVE_TIMEOUT * 4, serve).await;
 }
 
-/// On a TCP connection each message follows its length (RFC 1035, 4.2.2).
+/// Reads a length-prefixed message (RFC 1035, 4.2.2).
 pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut message).await?;

@@ -7,7 +7,7 @@ use domain::rdata::Txt;
 use super::DnsTransport;
 use super::resolvers::Resolvers;
 
-/// The texts of a name; none when no resolver knows. `id` is that of the question, which nobody should guess.
+/// Returns a name's TXT records, or `None` if the lookup fails. The query `id` must be unpredictable.
 pub async fn lookup_txt(name: &str, id: u16) -> Option<Vec<String>> {
     let mut question = MessageBuilder::new_vec();
     question.header_mut().set_id(id);

@@ -1,4 +1,4 @@
-//! Tests every way that a frame can take, and every reason for which it is dropped.
+//! Tests every forwarding decision and every drop reason.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -21,7 +21,7 @@ fn drop_reason(bytes: &[u8]) -> Reason {
     }
 }
 
-/// Where a frame from node 2 goes on this node.
+/// The decision for a frame received from node 2.
 fn inbound(bytes: &[u8]) -> InboundAction {
     decide_inbound(&populated(), node(ME), origin_node(2), bytes, bytes.len())
 }
@@ -60,7 +60,7 @@ fn address_resolution_is_handled_locally() {
     assert_eq!(reply, replies::arp(v4, two_v4, two.mac));
     let OutboundAction::Reply(reply) = outbound(&solicit(v6, two_v6)) else { panic!("no answer") };
     assert_eq!(reply, replies::neighbor(v6, two_v6, two.mac));
-    // Machines on this node answer for themselves.
+    // Local machines reply for themselves.
     let (three_v4, three_v6) = addresses_of(&three);
     for frame in [arp(true, v4, three_v4), arp(true, v4, Ipv4Addr::new(10, 0, 0, 1)), solicit(v6, three_v6)] {
         assert_eq!(outbound(&frame), OutboundAction::Local);
@@ -69,11 +69,11 @@ fn address_resolution_is_handled_locally() {
     for frame in [arp(true, v4, unknown.0), solicit(v6, unknown.1)] {
         assert_eq!(drop_reason(&frame), Reason::UnknownTarget);
     }
-    // Announcements of one's own address, and answers that nobody asked for.
+    // Gratuitous announcements and unsolicited replies.
     for frame in [arp(true, v4, v4.1), arp(false, v4, two_v4), solicit(v6, v6.1)] {
         assert_eq!(drop_reason(&frame), Reason::Answered);
     }
-    // An answer to a machine here is delivered.
+    // A reply to a local machine is delivered.
     for target in [three.mac, populated().gateway()] {
         let mut reply = arp(false, v4, three_v4);
         reply[..6].copy_from_slice(&target.0);
@@ -258,7 +258,7 @@ fn rogue_dhcp_servers_and_routers_are_dropped() {
     };
     let advert = replies::discovery(other.1, own.1, advert);
     assert_eq!(drop_reason(&advert), Reason::RogueService);
-    // After a header of options, past which a simple switch would not look (RFC 7113).
+    // Hidden behind an options header, which a simple switch would not parse (RFC 7113).
     let mut hidden = advert[..54].to_vec();
     hidden[20] = IpProtocol::Ipv6Opts.into();
     hidden[19] += 8;

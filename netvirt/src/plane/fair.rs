@@ -1,21 +1,20 @@
-//! Decides whose frame is sent next: of a path that all tenants want, each gets the same share, so that one that floods
-//! takes nothing from the others (deficit round robin: Shreedhar and Varghese 1995). Shares are of sending time, which
-//! depends on the number of frames as well as on their bytes.
+//! Fair queuing between tenants, so that one cannot starve the others on a shared path (deficit round robin, Shreedhar
+//! and Varghese 1995). It shares send time, which depends on both frame count and size.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Bytes that a tenant may send before it is another one's turn.
+/// Bytes that a tenant may send per round.
 const QUANTUM_BYTES: usize = 16 * 1024;
 /// Each frame costs as much time as this many bytes, in addition to its own: about 20 us, while large frames take 0.7 s per
 /// Gbit (`make bench-overlay`). Counted by bytes alone, a flood of small packets left 3 % of its rate to another tenant's
 /// TCP stream.
 const FRAME_OVERHEAD_BYTES: usize = 4 * 1024;
 
-/// Items of several keys, queued in order for each key.
+/// One FIFO queue per key, served round-robin.
 #[derive(Debug)]
 pub struct FairQueue<K, T> {
     queues: BTreeMap<K, Queue<T>>,
-    /// Keys with items, in the order of their turns.
+    /// Keys with queued items, in round-robin order.
     rotation: VecDeque<K>,
     /// Bytes of all items.
     bytes: usize,
@@ -24,7 +23,7 @@ pub struct FairQueue<K, T> {
 #[derive(Debug)]
 struct Queue<T> {
     items: VecDeque<(usize, T)>,
-    /// Bytes that may still be sent in this turn.
+    /// Bytes that may still be sent in this round.
     credit: usize,
     bytes: usize,
 }
@@ -36,7 +35,7 @@ impl<K: Copy + Ord, T> Default for FairQueue<K, T> {
 }
 
 impl<K: Copy + Ord, T> FairQueue<K, T> {
-    /// Adds an item of so many bytes. The caller limits how many wait.
+    /// Queues an item of size `bytes`. The caller enforces queue limits.
     pub fn push(&mut self, key: K, bytes: usize, item: T) {
         let queue = self.queues.entry(key).or_insert_with(|| {
             self.rotation.push_back(key);
@@ -77,7 +76,6 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
         (self.queues.get(&key).map_or(0, |queue| queue.bytes), self.bytes)
     }
 
-    /// Whether no item is queued.
     pub fn is_empty(&self) -> bool {
         self.rotation.is_empty()
     }

@@ -1,6 +1,5 @@
-//! A lane carries frames to one peer: it has a short queue for each tenant, and a task that cuts frames into datagrams and
-//! sends them. While the queue is empty, callers send their frames themselves: for a small packet, waking the task would
-//! take most of the time.
+//! A lane sends frames to one peer. It has a short queue per tenant and a task that splits frames into datagrams. While
+//! the queue is empty, callers send directly, because waking the task would dominate the cost of a small packet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
@@ -29,7 +28,7 @@ const LOSS_CHECK_FRAMES: u16 = 64;
 /// A frame to be sent.
 pub(super) struct Outgoing {
     pub(super) port: Arc<Port>,
-    /// The network that it is for: that of the port, unless a route leads it to another one.
+    /// The destination network: the port's, unless the frame is routed.
     pub(super) vni: Vni,
     /// The epoch of the sending machine's placement.
     pub(super) epoch: u64,
@@ -57,7 +56,7 @@ impl Outgoing {
     }
 }
 
-/// Reserved bytes in the queue: of the tenant's part, and of the whole.
+/// Queue space reserved from the tenant's share and from the total.
 type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// The lane to a peer. Clones share it.
@@ -78,7 +77,7 @@ struct Queue {
     frames: FairQueue<Tenant, (Outgoing, Permits)>,
     /// Bytes that each tenant may still queue.
     tenant_capacity: BTreeMap<Tenant, Arc<Semaphore>>,
-    /// Tenants whose last wait for room timed out. They do not wait again until one of their frames was sent.
+    /// Tenants whose last wait for space timed out. They do not wait again until one of their frames is sent.
     stuck: BTreeSet<Tenant>,
     closed: bool,
 }
@@ -94,7 +93,7 @@ impl Lane {
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The tenant's own part of the queue, and whether its last wait for room timed out.
+    /// The tenant's share of the queue, and whether its last wait for space timed out.
     fn capacity(&self, tenant: Tenant) -> (Arc<Semaphore>, bool) {
         let mut queue = self.queue();
         let full = || Arc::new(Semaphore::new(LANE_SHARE_BYTES));
@@ -107,7 +106,7 @@ impl Lane {
         Some((own, self.0.capacity.clone().try_acquire_many_owned(bytes).ok()?))
     }
 
-    /// Reserves room in the queue. Waits for it briefly, unless the tenant's last wait timed out.
+    /// Reserves queue space, waiting briefly unless the tenant's last wait timed out.
     async fn reserve(&self, tenant: Tenant, bytes: u32) -> Option<Permits> {
         if let Some(permits) = self.try_reserve(tenant, bytes) {
             return Some(permits);
@@ -127,7 +126,7 @@ impl Lane {
         permits
     }
 
-    /// Queues a frame with its reserved room; returns the frame when the lane is closed.
+    /// Queues a frame with its permits, or returns it if the lane is closed.
     fn add(&self, frame: Outgoing, permits: Permits) -> Result<(), Outgoing> {
         let mut queue = self.queue();
         if queue.closed {
@@ -153,10 +152,10 @@ impl Lane {
         }
     }
 
-    /// Sends a frame at once if none is queued and the path has room for it; otherwise returns the frame.
+    /// Sends a frame immediately if the queue is empty and the path has buffer space; otherwise returns it.
     async fn send_now(&self, frame: Outgoing) -> Option<Outgoing> {
         let Ok(mut sender) = self.0.sender.try_lock() else { return Some(frame) };
-        // Each piece of a cut frame gets a header of its own.
+        // Each chunk gets its own header.
         let fits = |path: &DataPath| {
             path.send_buffer_space() >= frame.bytes.len() + frame.bytes.len() / 8 + CHUNK_HEADER_BYTES
         };
@@ -168,7 +167,7 @@ impl Lane {
     }
 }
 
-/// The lane to a peer; a new one when there is none.
+/// Returns the lane to a peer, creating it if needed.
 fn open(plane: &Plane, to: NodeId) -> Lane {
     let mut lanes = plane.lanes();
     if let Some(lane) = lanes.get(&to) {
@@ -180,7 +179,7 @@ fn open(plane: &Plane, to: NodeId) -> Lane {
     lane
 }
 
-/// Sends or queues a frame. Waits briefly for room; `false` when there is none.
+/// Sends or queues a frame, waiting briefly for space. Returns `false` if there is none.
 pub(super) async fn push(plane: &Plane, to: NodeId, frame: Outgoing) -> bool {
     let lane = open(plane, to);
     let Some(frame) = lane.send_now(frame).await else { return true };
@@ -198,19 +197,19 @@ pub(super) fn push_now(plane: &Plane, to: NodeId, frame: Outgoing) -> bool {
     permits.is_some_and(|permits| lane.add(frame, permits).is_ok())
 }
 
-/// The connection by which frames leave.
+/// The sending side of a lane.
 #[derive(Default)]
 struct Sender {
-    /// The chosen connection, and when it was chosen.
+    /// The connection in use, and when it was selected.
     current: Option<(DataPath, Instant)>,
     health: LossTracker,
-    /// Segments travel one by one, since the path loses many packets.
+    /// Send segments individually because the path is lossy.
     per_segment: bool,
     number: u16,
 }
 
 impl Sender {
-    /// The connection, unless it has ended or it is time to look for a better one.
+    /// The current connection, unless it is closed or due for a refresh.
     fn path(&self) -> Option<&DataPath> {
         self.current
             .as_ref()
@@ -233,7 +232,7 @@ impl Sender {
 async fn run(plane: Plane, to: NodeId, lane: Lane) {
     loop {
         let waited = timeout(LANE_IDLE, lane.wait()).await;
-        // Frames that bypass the queue need this task as well: it renews the choice of the connection.
+        // Frames that bypass the queue also depend on this task, which refreshes the connection.
         if waited.is_err() {
             if close_if_empty(&plane, to, &lane) {
                 return;
@@ -281,7 +280,6 @@ async fn connect(plane: &Plane, to: NodeId) -> Option<DataPath> {
     path.inspect_err(|error| tracing::debug!(peer = %to.short(), error, "no way for frames")).ok()
 }
 
-/// Why a frame was not sent.
 enum SendError {
     /// Its sender has to send smaller packets.
     TooBig,
@@ -300,7 +298,7 @@ impl SendError {
     }
 }
 
-/// Sends a frame whole or, if `alone`, segment by segment.
+/// Sends a frame whole or, if `per_segment`, one segment at a time.
 async fn send(path: &DataPath, frame: &Outgoing, per_segment: bool, number: &mut u16) -> Result<(), SendError> {
     let segments = if per_segment { superframe::segments(&frame.bytes) } else { None };
     match segments {
@@ -314,7 +312,7 @@ async fn send(path: &DataPath, frame: &Outgoing, per_segment: bool, number: &mut
     }
 }
 
-/// Sends one frame; once more when the path's packet size shrank meanwhile.
+/// Sends one frame, retrying once if the path MTU shrank meanwhile.
 async fn send_one(path: &DataPath, frame: &Outgoing, bytes: &[u8], number: &mut u16) -> Result<(), SendError> {
     for _ in 0..2 {
         *number = number.wrapping_add(1);
@@ -353,9 +351,9 @@ async fn send_chunks(
     Ok(Ok(()))
 }
 
-/// Whether a packet is larger than the network's MTU and must not be fragmented: then its sender has to send smaller ones.
-/// Packets within the MTU always get through, in pieces if need be: a path that is narrow for a moment is the overlay's
-/// concern.
+/// Whether a packet exceeds the network MTU and forbids fragmentation, so that the sender must use smaller ones.
+/// Packets within the MTU are always delivered, in chunks if needed, since a temporarily small path MTU is the
+/// overlay's problem.
 fn must_not_split(bytes: &[u8], mtu: u16) -> bool {
     let Some((vnet, inner)) = Vnet::parse(bytes) else { return false };
     let gso = vnet.gso_layout(inner, inner.len());
@@ -365,7 +363,7 @@ fn must_not_split(bytes: &[u8], mtu: u16) -> bool {
     length > HEADER_BYTES + usize::from(mtu) && dont_fragment()
 }
 
-/// Tells the sender of a frame the network's MTU.
+/// Sends a "packet too big" error with the network MTU to the frame's sender.
 fn reply_too_big(frame: &Outgoing) {
     let network = &frame.port.network;
     let Some(inner) = frame.bytes.get(VNET_BYTES..).filter(|_| !frame.forwarded) else { return };

@@ -1,15 +1,14 @@
-//! Decides whether a path loses so many packets that TCP segments should travel one by one.
+//! Decides whether a path is so lossy that TCP segments should be sent individually.
 //!
-//! A frame of 43 pieces is damaged when one of them is lost: at a loss of 0.1 % that happens to four in a hundred. Segments
-//! with their own headers cost more work each, but none of them depends on another.
+//! A frame of 43 chunks is damaged if any chunk is lost, which at 0.1 % loss affects 4 % of frames. Segments with their
+//! own headers cost more CPU but are independent.
 
-/// Lost packets in 100,000: above `LOSSY` segments travel alone, and below `SOUND` together again.
+/// Lost packets per 100,000 above which a path becomes lossy, and below which it recovers.
 const LOSSY_THRESHOLD: u64 = 50;
 const RECOVERY_THRESHOLD: u64 = 20;
-/// Fewest packets for a decision: fewer say nothing about so small a share.
+/// Minimum sample size for measuring such small loss rates.
 const PACKETS_MIN: u64 = 20_000;
 
-/// The loss of a path.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LossTracker {
     /// Counts at the last decision.
@@ -19,7 +18,7 @@ pub struct LossTracker {
 }
 
 impl LossTracker {
-    /// Takes the packets sent and lost since the connection began; returns whether segments should travel alone.
+    /// Takes the connection's cumulative packet counts and returns whether segments should be sent individually.
     pub fn update(&mut self, sent: u64, lost: u64) -> bool {
         let (packets, newly_lost) = (sent.saturating_sub(self.sent), lost.saturating_sub(self.lost));
         if sent < self.sent {

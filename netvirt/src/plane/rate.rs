@@ -1,8 +1,7 @@
-//! Rate limit for frames to all machines: a token bucket (as RFC 2697's, with one color).
+//! A token bucket that limits broadcast frames (as in RFC 2697, with one color).
 
 use std::time::Duration;
 
-/// The tokens left to a port.
 #[derive(Debug, Clone, Copy)]
 pub struct TokenBucket {
     per_second: u32,
@@ -22,7 +21,7 @@ impl TokenBucket {
     pub fn take(&mut self, now: Duration) -> bool {
         let elapsed_ms = now.saturating_sub(self.refilled_at).as_millis().min(u128::from(u32::MAX)) as u64;
         if elapsed_ms > 0 {
-            // A fraction of a millisecond counts the next time.
+            // Fractions of a millisecond carry over.
             self.refilled_at += Duration::from_millis(elapsed_ms);
             let filled = self.tokens_milli + elapsed_ms * u64::from(self.per_second);
             self.tokens_milli = filled.min(u64::from(self.burst) * 1_000);

@@ -1,6 +1,5 @@
-//! Receives from one peer: puts datagrams together to frames, checks these and delivers them to the machines here. Checking
-//! and delivering takes longer than receiving, so frames wait in a queue for each tenant: a tenant that floods loses only
-//! its own frames.
+//! Receives from one peer: reassembles datagrams into frames, validates them and delivers them to local machines.
+//! Delivery is slower than receiving, so frames are queued per tenant, and a flooding tenant loses only its own frames.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +34,7 @@ impl PeerReceiver {
         PeerReceiver { plane, peer, assembler, assembled, waiting }
     }
 
-    /// Queues the frames that have arrived.
+    /// Moves reassembled frames into the per-tenant queues.
     fn queue(&mut self) {
         for frame in std::mem::take(&mut self.assembled) {
             let (header, cost) = (frame.header(), frame.cost());

@@ -90,7 +90,7 @@ impl Node {
         timeout(testing::deadline(), self.inbox.recv()).await.expect("nothing has come").unwrap()
     }
 
-    /// Waits until so many frames were dropped for this reason.
+    /// Waits until `count` frames have been dropped for `reason`.
     async fn wait_for_drops(&self, reason: Reason, count: u64) {
         let poll = async {
             while self.plane.drops(Some(network().vni)).of(reason) < count {
@@ -165,7 +165,7 @@ async fn frames_from_a_non_owner_node_are_dropped() {
     let [a, mut b] = cluster();
     let (source, target) = (endpoint_on(1, &a, 1), endpoint_on(2, &b, 1));
     a.set(1, &[source.clone(), target.clone()]);
-    // In b's view the machine was placed anew on node a, and later on node b.
+    // In b's view, the machine was placed again on node a, and later on node b.
     b.set(1, &[endpoint_on(1, &a, 2), target.clone()]);
     a.send(&data(&source, &target)).await;
     b.wait_for_drops(Reason::StaleEpoch, 1).await;

@@ -1,4 +1,4 @@
-//! Parses the answers as a machine would, including their checksums.
+//! Parses the generated replies as a machine would, including their checksums.
 
 use smoltcp::wire::{Icmpv4Packet, IpAddress};
 
@@ -64,7 +64,7 @@ fn router_advert_allows_slaac_only_for_assigned_address() {
     assert_eq!(router(&Network::new(vni, network().tenant, subnets, 1_400), &assigned, Ipv6Addr::UNSPECIFIED), None);
 }
 
-/// A DHCP client's message as a UDP payload: its type, the address it requests, the address it has.
+/// Builds the UDP payload of a DHCP client message.
 fn dhcp_request(kind: DhcpMessageType, requested: Option<Ipv4Addr>, current: Option<Ipv4Addr>) -> Vec<u8> {
     let bytes = crate::fixtures::dhcp(&endpoint(1, 1, 1), kind, requested);
     let mut message = bytes[HEADER_BYTES + IPV4_BYTES + UDP_BYTES..].to_vec();
@@ -72,7 +72,7 @@ fn dhcp_request(kind: DhcpMessageType, requested: Option<Ipv4Addr>, current: Opt
     message
 }
 
-/// The DHCP answer: the IP address it is sent to, its type, and the address it assigns.
+/// Returns the DHCP reply's destination address, type and assigned address.
 fn dhcp_reply(message: &[u8]) -> Option<(Ipv4Addr, DhcpMessageType, Ipv4Addr)> {
     let bytes = dhcp(&network(), &endpoint(1, 1, 1), message)?;
     let packet = Ipv4Packet::new_checked(&bytes[HEADER_BYTES..]).unwrap();
@@ -127,7 +127,7 @@ fn dhcp_echoes_client_id_and_ignores_foreign_requests() {
         message.push(255);
         message
     };
-    // A client identifier that is no hardware address, and one as systemd sends it.
+    // A client identifier that is not a MAC address, and one in systemd's format.
     for name in [&[0, b'h', b'o', b's', b't', b'-', b'1'][..], &[255, 1, 2, 3, 4, 0, 2, 0, 0, 171, 17, 9, 9]] {
         assert!(dhcp_reply(&with_options(&[&[OPTION_CLIENT, name.len() as u8], name].concat())).is_some());
     }

@@ -20,7 +20,7 @@ fn header(number: u16, index: usize, chunks: usize) -> ChunkHeader {
     ChunkHeader { forwarded: false, vni, epoch: 3, number, index: index as u8, chunks: chunks as u8 }
 }
 
-/// The pieces of a frame, as the peer receives them.
+/// Splits a frame into chunks as the peer receives them.
 fn chunks(frame: &[u8], number: u16) -> Vec<(ChunkHeader, Bytes)> {
     let ranges = split(frame, CHUNK_BYTES, false).unwrap();
     let count = ranges.len();
@@ -167,7 +167,7 @@ fn oldest_frame_is_evicted_and_duplicates_ignored() {
         out.extend(push_all(&mut assembler, 0, [first.clone(), first]));
     }
     assert!(matches!(&out[..], [Reassembled::Parts(header, parts)] if header.number == 0 && parts.len() == 1));
-    // The other frames still get complete.
+    // The other frames can still complete.
     let rest: Vec<_> = chunks(&frame, 1).split_off(1);
     assert_eq!(expect_whole(&push_all(&mut assembler, 0, rest)), frame);
 }
@@ -212,7 +212,7 @@ fn gso_frame_splits_into_standalone_segments() {
     assert_eq!(segments(&plain(500)), None);
 }
 
-/// Pieces of a train with a wrong piece count or wrong lengths, as a hostile peer may send them.
+/// Chunks of a GSO frame with a wrong count or wrong lengths, as a hostile peer may send them.
 fn forged(payload: usize, chunks: usize, longer: usize) -> Vec<(ChunkHeader, Bytes)> {
     let frame = gso_frame(false, &vec![5; payload], 1_310);
     let head = frame.len() - payload;
@@ -266,7 +266,7 @@ proptest! {
         let mut assembler = Assembler::default();
         let mut out = Vec::new();
         for (at, (mut head, chunk)) in datagrams.into_iter().enumerate() {
-            // Few different numbers and pieces, so that some frames do get complete.
+            // Use few distinct frame numbers and chunk counts, so that some frames complete.
             (head[0], head[12], head[13]) = (1 + head[0] % 2, 0, head[13] % 3);
             (head[14], head[15]) = (head[14] % 4, head[15] % 5);
             let datagram = Bytes::from([&head[..], &chunk].concat());
@@ -296,7 +296,7 @@ proptest! {
         let mut out = Vec::new();
         for (at, range) in ranges.into_iter().enumerate().filter(|(at, _)| *at != missing) {
             let mut chunk = frame[range].to_vec();
-            // A hostile peer may send pieces that `cut` never makes.
+            // A hostile peer may send chunks that `split` never produces.
             hostile.iter().for_each(|(at, value)| chunk.get_mut(*at).into_iter().for_each(|byte| *byte = *value));
             assembler.push(Duration::ZERO, header(1, at, count), chunk.into(), &mut out);
             prop_assert!(assembler.pending.len() <= ASSEMBLIES_MAX);

@@ -1,4 +1,4 @@
-//! The ways into a network that its owner has asked for: routes from other networks, ports of VPN clients, and cards on a LAN.
+//! Opt-in access to a network: routes from other networks, VPN client ports, and LAN interfaces.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,8 @@ use crate::directory::Network;
 use crate::netns::Netns;
 use crate::tap::Tap;
 
-/// A routed packet leaves by the bridge by which it came, so the kernel would tell its sender to go round the gateway.
+/// A routed packet leaves through the bridge it arrived on, so the kernel would send a redirect that bypasses the
+/// gateway.
 const NO_REDIRECTS: &str = "table inet routes {
   chain output { type filter hook output priority filter; policy accept; }
 }
@@ -22,10 +23,7 @@ add rule inet routes output icmpv6 type nd-redirect drop
 ";
 
 impl Switch {
-    /// Has the gateway route these subnets of other networks to the daemon, and no others.
-    ///
-    /// # Errors
-    /// See [`SwitchError`]; another try completes it.
+    /// Routes exactly these subnets of other networks from the gateway to the daemon. Safe to retry after an error.
     pub async fn set_routes(&self, subnets: &[Subnet]) -> Result<(), SwitchError> {
         if !subnets.is_empty() {
             nft(&self.namespace, NO_REDIRECTS).await?;
@@ -33,10 +31,7 @@ impl Switch {
         self.links.set_routes(BRIDGE, subnets).await
     }
 
-    /// Makes the port of a VPN client, with the rules of a machine's port. The caller reads and writes its frames.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
+    /// Creates a VPN client's port with the same rules as a machine's port. The caller reads and writes its frames.
     pub async fn add_vpn_port(&self, port: &Port) -> Result<Tap, SwitchError> {
         let name = port.name();
         nft(&self.namespace, &rules::port(&name, port)).await?;
@@ -47,16 +42,14 @@ impl Switch {
             .map_err(kernel_error("making the port of a VPN client"))?;
         self.links.add_to_bridge(&name, BRIDGE, self.network.mtu, false).await?;
         self.links.add_fdb_entry(&name, port.mac).await?;
-        // Neighbour solicitations go to groups.
+        // Neighbour solicitations are multicast.
         self.links.receive_all_multicast(&name).await?;
         Ok(tap)
     }
 }
 
-/// Gives a machine the card `interface` on the LAN of a network. It ends with the machine's namespace.
-///
-/// # Errors
-/// See [`SwitchError`]; another try completes it.
+/// Gives a machine the NIC `interface` on a network's LAN. The NIC is removed with the machine's namespace. Safe to
+/// retry after an error.
 pub async fn attach_to_lan(
     network: &Network,
     port: &Port,
@@ -78,7 +71,7 @@ pub async fn attach_to_lan(
         }
         inside.rename(&temp_name, interface, port.mac).await?;
     }
-    // The switches of the LAN learn at once where a machine has moved to.
+    // Let the LAN's switches learn immediately where a machine has moved.
     let configure =
         || disable_dad(interface).and_then(|()| write_sysctl(&format!("ipv4/conf/{interface}/arp_notify"), "1"));
     machine_ns.within(configure).map_err(kernel_error(format!("settings of {interface}")))?;

@@ -1,4 +1,4 @@
-//! The kernel's table of tracked connections, by `nfnetlink`.
+//! Deletes conntrack entries through `nfnetlink`.
 
 use std::io;
 
@@ -11,13 +11,13 @@ const DELETE: u16 = 1 << 8 | 2;
 const FLAGS: u16 = 1 | 4;
 /// Attributes that choose connections by their mark: `CTA_MARK` and `CTA_MARK_MASK`.
 const BY_MARK: [u16; 2] = [8, 21];
-/// Bytes of a message's header, after which an answer has its error number.
+/// Netlink header size. In a reply, the error number follows it.
 const HEADER_BYTES: usize = 16;
-/// Bytes of an answer: its header, the error number and the header of the request, with room for more.
+/// Fits a reply's header, error number and the echoed request header, with a margin.
 const REPLY_BYTES: usize = 256;
 
-/// Has the kernel forget the connections with this mark, in the network namespace of the calling thread. It treats their
-/// next packets like those of new connections.
+/// Deletes the conntrack entries with this mark in the calling thread's network namespace. Their next packets are
+/// treated as new connections.
 pub(super) fn delete_by_mark(mark: u32) -> io::Result<()> {
     let socket = Socket::new(NETLINK_NETFILTER)?;
     socket.connect(&SocketAddr::new(0, 0))?;

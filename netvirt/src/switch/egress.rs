@@ -1,13 +1,13 @@
-//! Connects networks to the outside: a pair of interfaces joins each network to this host, and its machines appear outside
-//! under the host's address (RFC 3022). So no node depends on another one for its connection to the outside.
+//! Egress: a veth pair connects each network to the host, which masquerades its traffic (RFC 3022). No node depends on
+//! another for external connectivity.
 //!
 //! ```text
-//! machine ---- br0 (the gateway) ---- out ======== sn-... ---- the host's own ways
+//! machine ---- br0 (the gateway) ---- out ======== sn-... ---- the host's routes
 //! ```
 //!
-//! Packets from a network may only leave the host again. They reach neither the host itself, nor a node of the cluster, nor
-//! another network, nor link-local addresses, where clouds serve hosts their secrets. Nobody outside can open a connection
-//! to a machine; published ports are for that. A host that did not forward packets before forwards only these.
+//! Packets from a network may only be forwarded off the host. They cannot reach the host itself, cluster nodes, other
+//! networks, or link-local addresses such as cloud metadata services. Inbound connections are blocked; use published
+//! ports for those. A host that had forwarding disabled forwards only this traffic.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -29,33 +29,32 @@ use super::{
 };
 use crate::netns::Netns;
 
-/// The interface in a network's namespace that leads to the host.
+/// The host-facing interface in a network's namespace.
 const OUT: &str = "out";
-/// Prefix of the names of the host's interfaces to networks, for all nodes on this host.
+/// Name prefix of the host-side veth interfaces, for all nodes on this host.
 pub(super) const VETH_PREFIX: &str = "sn-";
-/// Prefix of the names of nodes' tables.
+/// Name prefix of each node's nftables table.
 const TABLE_PREFIX: &str = "smartnode-";
-/// MTU between network and host, as on most routes to the outside.
+/// MTU between network and host, matching most external routes.
 const MTU: u16 = 1_500;
-/// Address ranges of the interface pairs: a reserved range that nobody uses (RFC 1112, 4), and a random private prefix (RFC
-/// 4193).
+/// Address ranges for the veth pairs: a reserved IPv4 range (RFC 1112, 4) and a random unique local prefix (RFC 4193).
 const PAIRS_V4: u32 = 0xf000_0000;
 const PAIRS_V6: u128 = 0xfd73_6d61_7274 << 80;
-/// Link-local and other addresses at which clouds serve hosts their secrets: machines must not reach them.
+/// Cloud metadata addresses, which machines must not reach.
 const METADATA_V4: &str = "{ 169.254.0.0/16, 168.63.129.16, 100.100.100.200 }";
 const METADATA_V6: &str = "{ fd00:ec2::254, fd20:ce::254, fd00:c1::a9fe:a9fe }";
-/// Connections to the outside that one network may have at once on a node. The host's own connections share the same table,
-/// and the kernel searches all connections of a network whenever it opens one.
+/// Maximum concurrent egress connections per network and node. The conntrack table is shared with the host, and the
+/// kernel scans all of a network's connections for each new one.
 const FLOWS_MAX: u32 = 4_096;
-/// A daemon that has just started does not know all nodes yet: for this time, nodes that the former daemon knew stay
-/// unreachable for machines.
+/// A newly started daemon does not know all nodes yet, so node addresses blocked by the previous daemon stay blocked
+/// for this long.
 const STARTUP_GRACE: Duration = Duration::from_secs(600);
-/// Interval of the checks of other programs' firewalls: they may start after this node and then drop its packets.
+/// Third-party firewalls are rechecked because they may start after this node and drop its packets.
 const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of pairs that the ranges have addresses for: 28 bits, four addresses each.
 const PAIRS_MAX: u32 = 1 << 26;
 
-/// Rules in a network's namespace: only answers may come in.
+/// Base rules in a network's namespace: only replies may come in.
 const NAMESPACE_RULES: &str = "table inet outside {
   chain input { type filter hook input priority filter; policy accept; }
   chain forward { type filter hook forward priority filter; policy accept; }
@@ -69,17 +68,17 @@ add rule inet outside input drop
 add rule inet outside leaves oifname \"out\" masquerade
 ";
 
-/// How far the machines of a network get outside.
+/// Restrictions on a network's external traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EgressPolicy {
-    /// For a guarded tenant the ranges that are opened for it: private ones and those of this host are closed.
+    /// For a restricted tenant, the explicitly allowed ranges. Other private and host ranges are blocked.
     pub allowed_ranges: Option<Vec<Subnet>>,
-    /// Bytes in a second, in each direction.
+    /// Bytes per second in each direction.
     pub traffic_bytes: Option<u64>,
 }
 
 impl EgressPolicy {
-    /// All rules in a network's namespace. `refuse` is what happens to a packet for a closed address.
+    /// All rules for a network's namespace. `deny` is the verdict for blocked destinations.
     fn rules(&self, host_ranges: Vec<Subnet>, deny: &str) -> String {
         let mut rules = Vec::new();
         for (side, rate) in self
@@ -123,23 +122,23 @@ pub fn host_subnets() -> Vec<Subnet> {
     subnets.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Prefixes of the bridges to which Docker, podman, CNI, libvirt, LXC, LXD and Incus attach their guests. Their guests'
-/// packets pass, since these programs may start after the first network, on a host that forwards already.
+/// Bridge name prefixes of Docker, podman, CNI, libvirt, LXC, LXD and Incus. Their traffic is allowed, since they may
+/// start after smartnode has enabled forwarding.
 const FOREIGN_BRIDGES: [&str; 9] = ["docker", "br-", "podman", "cni", "nerdctl", "virbr", "lxcbr", "lxdbr", "incusbr"];
 
-/// This host as the gateway of a node's networks to the outside.
+/// The host as the egress gateway for a node's networks.
 #[derive(Debug)]
 pub struct EgressGateway {
     host: Netns,
     links: Links,
     /// Name of the table with the node's rules.
     table: String,
-    /// Prefix of the names of the host's interfaces to the node's networks.
+    /// Name prefix of the host-side interfaces of this node's networks.
     prefix: String,
     /// IP versions that the host forwards only for networks.
     restricted: Vec<Family>,
     started_at: Instant,
-    /// When other programs' firewalls were last checked.
+    /// When third-party firewalls were last checked.
     last_check: Mutex<Option<Instant>>,
 }
 
@@ -158,10 +157,8 @@ fn host_namespace() -> Result<Netns, SwitchError> {
 }
 
 impl EgressGateway {
-    /// Prepares the host for the networks of a node. Machines cannot reach the addresses in `nodes`.
-    ///
-    /// # Errors
-    /// See [`SwitchError`]; finished steps stay, and do no harm.
+    /// Prepares the host for a node's networks, and blocks machines from reaching `nodes`. Steps completed before an
+    /// error are harmless.
     pub async fn open(node: NodeId, nodes: &BTreeSet<IpAddr>) -> Result<Self, SwitchError> {
         let host = host_namespace()?;
         let (links, table, prefix) = (Links::connect(&host)?, table(node), veth_prefix(node));
@@ -181,11 +178,8 @@ impl EgressGateway {
         Ok(egress)
     }
 
-    /// Sets all rules of the host, or restores them if somebody removed them. Machines cannot reach the addresses in
-    /// `nodes`.
-    ///
-    /// # Errors
-    /// When the rules could not be set: the former ones stay in force.
+    /// Applies or restores all host rules, blocking machines from reaching `nodes`. On error the previous rules stay in
+    /// effect.
     pub async fn apply_rules(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
         let restrictions: String = self.restricted.iter().map(|family| family.restriction_rules()).collect();
         let flush = self.started_at.elapsed() > STARTUP_GRACE;
@@ -197,8 +191,8 @@ impl EgressGateway {
         Ok(())
     }
 
-    /// Adds the rules that let networks pass other programs' firewalls, at most once per interval. [`Outside::obstacle`]
-    /// reports where that fails.
+    /// Adds allow rules to third-party firewalls, at most once per interval. [`EgressGateway::diagnose`] reports
+    /// failures.
     async fn open_host_firewalls(&self) {
         if !self.is_due() {
             return;
@@ -208,7 +202,7 @@ impl EgressGateway {
         }
     }
 
-    /// Whether the check of other programs' firewalls is due; if so, the next interval begins.
+    /// Whether the third-party firewall check is due. If so, restarts the interval.
     fn is_due(&self) -> bool {
         let mut last_check = self.last_check.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = last_check.is_none_or(|at| at.elapsed() > FIREWALL_CHECK_INTERVAL);
@@ -218,16 +212,12 @@ impl EgressGateway {
         is_due
     }
 
-    /// Disconnects a network from the outside.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
+    /// Removes a network's egress link.
     pub async fn disconnect(&self, vni: Vni) -> Result<(), SwitchError> {
         self.links.remove(&self.veth_name(vni)).await
     }
 
-    /// A possible reason why machines do not reach the outside although their network is connected: another program's rules
-    /// that drop forwarded packets. With a remedy.
+    /// Describes a third-party rule that may block egress by dropping forwarded packets, with a suggested fix.
     pub async fn diagnose(&self) -> Option<String> {
         let ruleset = run_nft(&self.host, &["--json", "list", "ruleset"], "").await.ok()?;
         let chain = host_firewall::blocking_chains(&ruleset).into_iter().next()?;
@@ -235,18 +225,15 @@ impl EgressGateway {
         Some(format!("{chain} of this host drops what is forwarded. If machines do not reach the outside: {remedy}"))
     }
 
-    /// Connects a network to the outside; an existing connection is kept.
-    ///
-    /// # Errors
-    /// See [`SwitchError`]; another try completes it.
+    /// Creates a network's egress link if it does not exist. Safe to retry after an error.
     pub async fn connect(&self, switch: &Switch, policy: &EgressPolicy) -> Result<(), SwitchError> {
         let (inside, end) = (&switch.links, self.veth_name(switch.network.vni));
-        // Not every kernel can answer a packet that it refuses.
+        // Not every kernel supports `reject`.
         if nft(&switch.namespace, &policy.rules(host_subnets(), "reject with icmpx admin-prohibited")).await.is_err() {
             nft(&switch.namespace, &policy.rules(host_subnets(), "drop")).await?;
         }
         if self.links.index(&end).await?.is_none() || inside.index(OUT).await?.is_none() {
-            // Half of a pair is left when a daemon ended half-way, or when the other half's namespace is being removed.
+            // Half a pair can remain if a daemon exited midway or the other half's namespace is being removed.
             self.links.remove(&end).await?;
             inside.remove(OUT).await?;
             inside.create_veth(OUT, &end, &self.host).await?;
@@ -274,11 +261,8 @@ impl EgressGateway {
         format!("{}{:06x}", self.prefix, vni.get())
     }
 
-    /// Removes the node's rules after the last of its networks. The host goes on forwarding, still only for networks: other
-    /// programs may rely on that by now.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
+    /// Removes the node's rules after its last network. Restricted forwarding stays enabled, since other software may
+    /// rely on it by now.
     pub async fn close(node: NodeId) -> Result<(), SwitchError> {
         let (host, table, prefix) = (host_namespace()?, table(node), veth_prefix(node));
         // The interfaces go first: without the rules, no packet may come through them.
@@ -294,11 +278,11 @@ impl EgressGateway {
         host.within(close).map_err(kernel_error("leaving the firewalls of others"))
     }
 
-    /// Removes the node's rules, for callers that end the node without a runtime.
+    /// Removes the node's rules without needing a tokio runtime.
     pub fn remove(node: NodeId) {
         let mut command = Command::new(binaries::find("nft"));
         command.args(["delete", "table", "inet", &table(node)]).stdout(Stdio::null()).stderr(Stdio::null());
-        // Fails if the table was never made.
+        // Fails if the table was never created.
         let _ = command.status();
         host_firewall::close(&table(node));
     }
@@ -314,7 +298,7 @@ fn pair_addresses(number: u32) -> [[IpAddr; 2]; 2] {
     })
 }
 
-/// Configures a network's namespace to route its machines' packets to the outside.
+/// Enables routing of egress traffic in a network's namespace.
 fn enable_routing() -> io::Result<()> {
     write_sysctl("ipv4/ip_forward", "1")?;
     set_ipv6_conf("all", "forwarding", "1")?;
@@ -322,7 +306,7 @@ fn enable_routing() -> io::Result<()> {
     set_ipv6_conf(OUT, "disable_ipv6", "0")
 }
 
-/// The host's rules. With `forget`, only the addresses in `nodes` stay unreachable for machines.
+/// The host's rules. With `flush`, previously blocked addresses that are not in `nodes` are unblocked.
 fn host_rules(table: &str, prefix: &str, nodes: &BTreeSet<IpAddr>, flush: bool) -> String {
     let mut text = format!(
         "table inet {table} {{
@@ -403,8 +387,8 @@ impl Family {
         }
     }
 
-    /// Rules that keep the host from becoming a router for anything but networks, [`GUESTS`], and packets with translated
-    /// targets (DNAT). Packets within a bridge of the host pass: they are not routed, but `br_netfilter` brings them here.
+    /// Rules that restrict forwarding to smartnode networks, [`FOREIGN_BRIDGES`] and DNAT traffic. Packets within a
+    /// host bridge pass too: they are not routed, but `br_netfilter` sends them through this hook.
     fn restriction_rules(self) -> String {
         let table = self.table();
         let guests: String = FOREIGN_BRIDGES
@@ -426,8 +410,8 @@ add rule {table} forward meta iifkind \"bridge\" meta oifkind \"bridge\" accept
 
     fn enable_forwarding(self) -> io::Result<()> {
         if let Family::V6 = self {
-            // A host that forwards ignores router advertisements unless it is told otherwise (`ip-sysctl.rst`,
-            // `accept_ra`), and would lose its own routes.
+            // With forwarding on, the host ignores router advertisements unless `accept_ra` is 2 (`ip-sysctl.rst`), and
+            // would lose its routes.
             for interface in super::interfaces()? {
                 let accepts = format!("ipv6/conf/{interface}/accept_ra");
                 if read_sysctl(&accepts)? == "1" {

@@ -1,14 +1,13 @@
-//! A network's firewall on this node, as the text of rules for `nft(8)`. Pure.
+//! Generates the `nft(8)` rules for a network's firewall on this node. No IO.
 //!
-//! The firewall sits where the bridge forwards (`br_netfilter` passes IP packets to the `inet` family there). It knows
-//! machines by their addresses, which no other machine can use. Each machine here has one chain for connections that it
-//! opens and one for connections that others open to it; in a chain the first matching rule decides. Established
-//! connections pass. So do those that a machine has brought along from another node, whose beginning this kernel has not
-//! seen ([`moved`]). ARP and neighbour discovery, and traffic from and to the gateway, either do not reach the firewall or
-//! always pass.
+//! The firewall hooks into bridge forwarding (`br_netfilter` passes IP packets to the `inet` family). It identifies
+//! machines by address, which cannot be spoofed. Each local machine has one chain for outbound and one for inbound
+//! connections, and the first matching rule wins. Established connections pass, as do those that migrated with a
+//! machine and are unknown to this kernel's conntrack ([`allow_migrated`]). ARP, neighbour discovery and gateway
+//! traffic either bypass the firewall or always pass.
 //!
-//! A multicast address belongs to no machine, so each machine has one more chain at its port of the bridge. It applies the
-//! same rules to multicast, and drops multicast frames for an address that the machine does not have.
+//! Multicast addresses belong to no machine, so each machine has another chain at its bridge port. It applies the same
+//! rules to multicast, and drops frames for an address that the machine does not have.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,18 +18,18 @@ use fabric::model::firewall::{Action, Direction, FirewallRule, Peer, Protocol, T
 
 use super::Port;
 
-/// The table of the rules where the bridge forwards.
+/// The table for bridge forwarding rules.
 pub(super) const TABLE: &str = "inet smartnode";
-/// The table of the rules at the bridge's ports.
+/// The table for bridge port rules.
 pub(super) const PORTS_TABLE: &str = "bridge firewall";
-/// The counter in each table of dropped packets.
+/// Name of the dropped-packet counter in each table.
 pub(super) const DENIED: &str = "denied";
 
 /// Maps from addresses to chains, with their key types.
 const MAPS: [(&str, &str); 4] =
     [("from4", "ipv4_addr"), ("from6", "ipv6_addr"), ("to4", "ipv4_addr"), ("to6", "ipv6_addr")];
-/// Addresses of machines that have brought connections along from another node. An entry expires after the time that such a
-/// connection may be silent.
+/// Addresses of machines that migrated here with open connections. Entries expire after the allowed idle time of such a
+/// connection.
 const MIGRATED_SETS: &str = "  set moved4 { type ipv4_addr; flags timeout; timeout 10m; }
   set moved6 { type ipv6_addr; flags timeout; timeout 10m; }
   chain under-way { }
@@ -62,13 +61,12 @@ const LINK: [&str; 4] = [
 /// The firewall rules of a machine on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineFirewall {
-    /// The machine.
     pub port: Port,
     /// Rules in the order in which they apply: the machine's own first, then the network's.
     pub rules: Vec<FirewallRule>,
 }
 
-/// Labels of all machines of the network on all nodes, by address: they resolve the tags in rules.
+/// Labels of all machines in the network, by address. Used to resolve tags in rules.
 pub type LabelsByAddress = BTreeMap<IpAddr, Labels>;
 
 /// Replaces the whole firewall; the counters keep their values.
@@ -77,7 +75,7 @@ pub(super) fn rules(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> 
     for (map, kind) in MAPS {
         let _ = writeln!(text, "  map {map} {{ type {kind} : verdict; }}");
     }
-    // Chains are numbered, so that their number never exceeds the most machines that were here at once.
+    // Chains are numbered, so their count never exceeds the peak number of local machines.
     for n in 0..firewalls.len() {
         let _ = writeln!(text, "  chain in-{n} {{ }}\n  chain out-{n} {{ }}");
     }
@@ -106,8 +104,8 @@ pub(super) fn rules(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> 
     text + &port_rules(firewalls, tagged)
 }
 
-/// Accepts the TCP connections that a machine has brought along from another node. After ten silent minutes a connection is
-/// subject to the rules again.
+/// Accepts the TCP connections that migrated with a machine. After ten idle minutes a connection is subject to the
+/// rules again.
 pub(super) fn allow_migrated(port: &Port) -> String {
     let mut text = format!("table {TABLE} {{\n{MIGRATED_SETS}}}\n");
     for ip in addresses(port) {
@@ -144,7 +142,7 @@ fn port_rules(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> String
         for ip in addresses(&firewall.port) {
             rule(&format!("{} daddr {ip} return", if ip.is_ipv4() { "ip" } else { "ip6" }));
         }
-        // The port sends frames back to where they came from, but a machine does not expect its own broadcasts.
+        // The port is in hairpin mode, but a machine must not receive its own broadcasts.
         let port = firewall.port.name();
         rule(&format!("iifname {port} ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 drop"));
         for needed in LINK {

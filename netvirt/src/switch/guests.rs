@@ -1,5 +1,6 @@
-//! The network cards of virtual machines. In the machine's namespace, a bridge joins each card with the interface that a container
-//! would use. So the switch sees a guest like any machine, and the node has a way of its own to it, past the firewall.
+//! Virtual machine NICs. In the machine's namespace, a bridge connects each NIC to the interface that a container would
+//! use. The switch therefore treats a guest like any machine, and the node has a direct path to it that bypasses the
+//! firewall.
 //!
 //! ```text
 //! QEMU ---- tap0 --+-- br0 (GUEST_PEER) --+-- eth0 ---- veth ---- the switch
@@ -14,15 +15,12 @@ use super::{SwitchError, disable_default_ipv6, kernel_error, nft};
 use crate::netns::Netns;
 use crate::tap::Tap;
 
-/// The hardware address of the bridges: the same on every node, since guests remember it.
+/// The same on every node, since guests cache it.
 const BRIDGE_MAC: Mac = Mac([0x02, b's', b'n', 0, 0, 1]);
-/// That of `eth0`. With the guest's, the bridge would keep the guest's frames.
+/// The MAC of `eth0`. It must differ from the guest's, or the bridge would consume the guest's frames.
 pub(super) const INTERFACE_MAC: Mac = Mac([0x02, b's', b'n', 0, 0, 2]);
 
-/// Makes the devices of a guest's cards, which lead nowhere until the machine is attached. `owner` is QEMU's user on the host.
-///
-/// # Errors
-/// See [`SwitchError`].
+/// Creates the devices for a guest's NICs, unconnected until the machine is attached. `owner` is QEMU's host uid.
 pub async fn create_nics(machine_ns: &Netns, nics: &[GuestNic], owner: u32) -> Result<(), SwitchError> {
     machine_ns.within(disable_default_ipv6).map_err(kernel_error("settings of the machine's network"))?;
     nft(machine_ns, &rules(nics)).await?;
@@ -50,12 +48,13 @@ pub(super) async fn bridge_of(inside: &Links, interface: &str) -> Result<Option<
     Ok((is_ours && inside.index(&tap).await?.is_some()).then_some(bridge))
 }
 
-/// The node talks to the guest alone. The guest sends its answers to its gateway, so the bridge takes a copy of every frame,
-/// and these count as its own. Their address cannot be rewritten: the kernel forbids that in a user namespace.
+/// Restricts the node's traffic to the guest. The guest addresses its replies to its gateway, so the bridge copies
+/// every frame and treats those replies as local. Their address cannot be rewritten, which the kernel forbids in a user
+/// namespace.
 fn rules(nics: &[GuestNic]) -> String {
     let mut echoes = String::new();
     for nic in nics {
-        // The switch reflects frames, and a guest takes its own questions for those of a machine with the same address.
+        // The switch reflects frames, and a guest would mistake its own probes for a duplicate address.
         let _ = writeln!(
             echoes,
             "iifname \"eth*\" ether saddr {} meta pkttype {{ broadcast, multicast }} drop",

@@ -1,9 +1,8 @@
-//! Other programs' firewalls on this host that drop forwarded packets, as Docker's and ufw's do.
+//! Handles third-party host firewalls that drop forwarded packets, such as Docker's and ufw's.
 //!
-//! In iptables' own tables, two rules let this node's networks pass. They are restored as long as there are networks, since
-//! such a firewall is rebuilt at each boot, and removed with the last network. Nothing else in a foreign table is changed:
-//! the two rules are recognised by their comment, which is the name of the node's own table. Any other firewall that drops
-//! the packets is reported with a remedy.
+//! In iptables tables, two rules allow this node's networks. They are restored while any network exists, since such
+//! firewalls are rebuilt at boot, and removed with the last network. Nothing else is changed: the rules are identified
+//! by a comment with the name of the node's own table. Any other blocking firewall is reported with a suggested fix.
 
 use std::process::{Command, Stdio};
 
@@ -20,7 +19,7 @@ const FAMILIES: [&str; 2] = ["ip", "ip6"];
 const DOCKER_USER: &str = "DOCKER-USER";
 /// Rules that let a node's networks pass: one for each direction.
 const RULE_COUNT: usize = 2;
-/// The iptables of before nftables, whose rules `nft` does not show: its programs, and the kernel's lists of tables in use.
+/// Legacy iptables, whose rules `nft` does not show: each binary with the kernel's list of its tables in use.
 const LEGACY: [(&str, &str); 2] =
     [("iptables-legacy", "/proc/net/ip_tables_names"), ("ip6tables-legacy", "/proc/net/ip6_tables_names")];
 
@@ -49,8 +48,8 @@ fn drops_all(rule: &Value) -> bool {
     drops && statements.next().is_none()
 }
 
-/// Chains at a hook (`forward`, `input`) that drop all packets that no rule accepts, from `nft --json list ruleset`. Chains
-/// are left out if their table has a rule about `known`: then the administrator has already allowed for it.
+/// Returns the chains at `hook` (`forward`, `input`) that drop by default, from `nft --json list ruleset`. Skips tables
+/// with a rule that mentions `exemption`, since the administrator has already handled it.
 pub fn default_deny_chains(ruleset: &[u8], hook: &str, exemption: &str) -> Vec<String> {
     let ruleset = read(ruleset);
     let rules = |name: &str| items(&ruleset, "rule").filter(|rule| table(rule) == name).collect::<Vec<_>>();
@@ -73,12 +72,12 @@ pub fn blocking_chains(ruleset: &[u8]) -> Vec<String> {
     default_deny_chains(ruleset, "forward", VETH_PREFIX)
 }
 
-/// Whether a node adds the rules for its networks to this chain by itself.
+/// Whether the node adds its allow rules to this chain automatically.
 pub fn is_auto_configured(chain: &str) -> bool {
     FAMILIES.iter().any(|family| chain == format!("{family} filter FORWARD"))
 }
 
-/// The command that lets networks pass a chain.
+/// The command that allows network traffic through a chain.
 pub fn remedy(chain: &str) -> String {
     if chain.starts_with("inet firewalld ") {
         return "firewall-cmd --permanent --zone=trusted --add-interface=sn-+ && firewall-cmd --reload".into();
@@ -87,7 +86,7 @@ pub fn remedy(chain: &str) -> String {
     format!("nft '{}; {}'", rule("iifname"), rule("oifname"))
 }
 
-/// The chains into which the rules go, so that they apply before those that drop; from `nft --json list chains`.
+/// The chains in which the allow rules take effect before any drop; from `nft --json list chains`.
 fn target_chains(chains: &[u8]) -> Vec<String> {
     let chains = read(chains);
     let target_chain = |family: &str| {
@@ -107,7 +106,7 @@ fn own_rules(listing: &[u8], comment: &str) -> Vec<String> {
     rules.map(|rule| format!("{} {} handle {}", table(rule), text(rule, "chain"), rule["handle"])).collect()
 }
 
-/// The commands that add both rules to a chain and remove the remains of earlier ones.
+/// The commands that add both allow rules to a chain and delete stale ones.
 fn allow_commands(chain: &str, prefix: &str, comment: &str, stale: &[String]) -> String {
     let removed = stale.iter().map(|rule| format!("delete rule {rule}\n"));
     let added = ["iifname", "oifname"]
@@ -115,10 +114,10 @@ fn allow_commands(chain: &str, prefix: &str, comment: &str, stale: &[String]) ->
     removed.chain(added).collect()
 }
 
-/// Lets networks pass where iptables drops forwarded packets. The names of their interfaces on the host begin with `ends`.
+/// Allows traffic on host interfaces starting with `prefix` where iptables drops forwarded packets.
 ///
 /// # Errors
-/// When `nft` refuses; networks may not reach the outside then.
+/// If `nft` fails, in which case egress may not work.
 pub(super) async fn open(host: &Netns, prefix: &str, comment: &str) -> Result<(), SwitchError> {
     for chain in target_chains(&run_nft(host, &["--json", "list", "chains"], "").await?) {
         let args: Vec<&str> = ["--json", "list", "chain"].into_iter().chain(chain.split(' ')).collect();
@@ -152,7 +151,7 @@ pub(super) fn close(comment: &str) {
     }
 }
 
-/// Runs a program in the network namespace of the calling thread; returns its output if it succeeds.
+/// Runs a command in the calling thread's network namespace and returns its output on success.
 fn run(program: &str, arguments: &[&str]) -> Option<String> {
     let mut command = Command::new(binaries::find(program));
     let output = command.args(arguments).stdin(Stdio::null()).output().ok()?;
@@ -165,8 +164,8 @@ fn is_in_use(tables: &str) -> bool {
     tables.lines().any(|table| table == "filter")
 }
 
-/// The iptables-legacy programs whose tables are in use, with their rules. Unused tables are not queried: a query would
-/// create them.
+/// The iptables-legacy binaries whose tables are in use, with their rules. Unused tables are not queried, since that
+/// would create them.
 fn legacy() -> Vec<(&'static str, String)> {
     let in_use = LEGACY.into_iter().filter(|(_, tables)| is_in_use(tables));
     in_use.filter_map(|(program, _)| Some((program, run(program, &["--wait=5", "-S"])?))).collect()
@@ -190,7 +189,7 @@ fn open_legacy(prefix: &str, comment: &str) {
     }
 }
 
-/// The chain into which the rules go, so that they apply before those that drop; from `iptables -S`.
+/// The chain in which the allow rules take effect before any drop; from `iptables -S`.
 fn legacy_target_chain(rules: &str) -> Option<&'static str> {
     let users = format!("-N {DOCKER_USER}");
     let drops = rules.lines().any(|line| line == "-P FORWARD DROP");

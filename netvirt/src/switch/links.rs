@@ -1,4 +1,4 @@
-//! Interfaces, addresses and routes of a namespace, by `rtnetlink(7)`.
+//! Manages a namespace's interfaces, addresses and routes through `rtnetlink(7)`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,7 +19,7 @@ use super::{SwitchError, is_supported, kernel_error};
 use crate::limits::GROUPS_MAX;
 use crate::netns::Netns;
 
-/// A netlink connection to one namespace, which lives at least as long.
+/// A netlink connection to one namespace, which it keeps alive.
 #[derive(Debug)]
 pub(super) struct Links {
     handle: Handle,
@@ -30,17 +30,15 @@ fn netlink_error(what: impl Into<String>) -> impl FnOnce(Error) -> SwitchError {
     |source| SwitchError::Links { what: what.into(), source }
 }
 
-/// Whether the error says that the object exists already.
 fn already_exists(error: &Error) -> bool {
     matches!(error, Error::NetlinkError(error) if error.raw_code() == -libc::EEXIST)
 }
 
-/// Whether the error says that there is no such interface.
 fn is_no_device(error: &Error) -> bool {
     matches!(error, Error::NetlinkError(error) if error.raw_code() == -libc::ENODEV)
 }
 
-/// The length of the prefix that means a single address.
+/// The prefix length of a single address.
 fn host_prefix(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
@@ -87,7 +85,7 @@ impl Links {
         Ok(names)
     }
 
-    /// Packets that an interface should have sent and has dropped.
+    /// The number of packets that an interface dropped on transmit.
     pub(super) async fn tx_dropped(&self, name: &str) -> Result<u64, SwitchError> {
         let links = self.handle.link().get().match_name(name.to_owned()).execute();
         let link = std::pin::pin!(links).try_next().await.map_err(netlink_error(format!("looking at {name}")))?;
@@ -103,28 +101,27 @@ impl Links {
         self.handle.link().set(link).execute().await.map_err(netlink_error(what))
     }
 
-    /// Makes a bridge that forwards multicast only to ports that want it (RFC 4541). The bridge itself sends the membership
-    /// queries, since no router does.
+    /// Creates a bridge with multicast snooping (RFC 4541). The bridge acts as the querier, since there is no multicast
+    /// router.
     pub(super) async fn create_bridge(&self, name: &str, mac: Mac) -> Result<(), SwitchError> {
         let bridge = LinkBridge::new(name).mcast_querier(true).mcast_query_use_ifaddr(true);
         let bridge = bridge.address(mac.0.to_vec()).down().build();
         self.handle.link().add(bridge).execute().await.map_err(netlink_error("making the bridge"))
     }
 
-    /// Has an interface take frames for other addresses, too.
     pub(super) async fn set_promiscuous(&self, name: &str) -> Result<(), SwitchError> {
         let link = LinkUnspec::new_with_index(self.require_index(name).await?).promiscuous(true).build();
         self.set("having an interface take all frames", link).await
     }
 
-    /// Makes a pair of interfaces: `name` here, and `end` in another namespace.
+    /// Creates a veth pair with `name` here and `end` in another namespace.
     pub(super) async fn create_veth(&self, name: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
         let pair = LinkVeth::new(name, end).build();
         self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("making the interface {name}")))?;
         self.move_to_namespace(end, other).await
     }
 
-    /// Makes a further card `end` on the LAN at the interface `parent`, in another namespace.
+    /// Creates the macvlan interface `end` on `parent` and moves it to another namespace.
     pub(super) async fn create_macvlan(&self, parent: u32, end: &str, other: &Netns) -> Result<(), SwitchError> {
         let macvlan = LinkMacVlan::new(end, parent, MacVlanMode::Bridge).down().build();
         self.handle.link().add(macvlan).execute().await.map_err(netlink_error("making a card on the LAN (macvlan)"))?;
@@ -165,7 +162,7 @@ impl Links {
         Ok(())
     }
 
-    /// Gives an interface these single addresses, beside those of its subnets, and takes away all other single ones.
+    /// Sets an interface's /32 and /128 addresses to exactly `addresses`. Subnet addresses are left alone.
     pub(super) async fn set_host_addresses(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
         let index = self.require_index(name).await?;
         let current = self.handle.address().get().set_link_index_filter(index).execute();
@@ -186,14 +183,14 @@ impl Links {
         Ok(())
     }
 
-    /// Has a port of a bridge send frames back to where they came from: a service may lead a machine to itself.
+    /// Enables hairpin mode on a bridge port, since a service may route a machine to itself.
     pub(super) async fn enable_hairpin(&self, name: &str) -> Result<(), SwitchError> {
         let port = LinkBridgePort::new(self.require_index(name).await?).hairpin(true).build();
         self.handle.link().set_port(port).execute().await.map_err(netlink_error("having a port of the bridge reflect"))
     }
 
-    /// Makes an interface a port of a bridge, without address learning. `leads_on` says that more machines are behind it:
-    /// then it also gets all multicast, and frames for addresses that the bridge does not know.
+    /// Adds an interface to a bridge with address learning disabled. An uplink has more machines behind it, so it also
+    /// receives all multicast and unknown unicast.
     pub(super) async fn add_to_bridge(
         &self,
         name: &str,
@@ -214,14 +211,14 @@ impl Links {
         self.set("bringing a port up", LinkUnspec::new_with_index(index).up().build()).await
     }
 
-    /// Gives a port of a bridge all multicast, although it joins no groups.
+    /// Forwards all multicast to a bridge port, even though it joins no groups.
     pub(super) async fn receive_all_multicast(&self, name: &str) -> Result<(), SwitchError> {
         let port =
             LinkBridgePort::new(self.require_index(name).await?).mcast_router(BridgeMulticastRouterType::Permanent);
         self.handle.link().set_port(port.build()).execute().await.map_err(netlink_error("setting a port of the bridge"))
     }
 
-    /// Routes these subnets to an interface, and removes the routes that earlier calls have made for others.
+    /// Routes exactly these subnets to an interface, removing routes left by earlier calls.
     pub(super) async fn set_routes(&self, name: &str, subnets: &[Subnet]) -> Result<(), SwitchError> {
         let index = self.require_index(name).await?;
         let mut missing: Vec<Subnet> = subnets.iter().copied().filter(|subnet| is_supported(&subnet.base())).collect();
@@ -263,7 +260,7 @@ impl Links {
         Ok(())
     }
 
-    /// Tells the bridge behind which port a hardware address is.
+    /// Adds a static forwarding entry that maps `mac` to a bridge port.
     pub(super) async fn add_fdb_entry(&self, port: &str, mac: Mac) -> Result<(), SwitchError> {
         let index = self.require_index(port).await?;
         let entry = self.handle.neighbours().add_bridge(index, &mac.0);
@@ -271,7 +268,6 @@ impl Links {
         entry.execute().await.map_err(netlink_error(format!("placing {mac} at {port}")))
     }
 
-    /// Sets the default routes by these gateways.
     pub(super) async fn add_default_routes(
         &self,
         name: &str,
@@ -295,7 +291,7 @@ impl Links {
         Ok(())
     }
 
-    /// Leads packets for one address to a gateway, even if the address is one of the loopback. They are sent from `own`.
+    /// Routes one address through a gateway, even a loopback address, with `source` as the source address.
     pub(super) async fn add_host_route(
         &self,
         name: &str,
@@ -303,7 +299,7 @@ impl Links {
         gateway: Ipv4Addr,
         source: Ipv4Addr,
     ) -> Result<(), SwitchError> {
-        // In this table, which the kernel reads first, all addresses of the loopback are the machine's own.
+        // Use the local table, which the kernel consults first and which claims the whole loopback range.
         let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(libc::RT_TABLE_LOCAL.into());
         let route = route.destination_prefix(to, 32).gateway(gateway).pref_source(source);
         let route = route.output_interface(self.require_index(name).await?).build();

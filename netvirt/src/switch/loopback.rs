@@ -1,21 +1,18 @@
-//! The second address of a network's name server, 127.0.0.11. Programs that resolve names by themselves, such as nginx with
-//! `resolver 127.0.0.11`, know it from Docker's networks.
+//! Serves DNS at 127.0.0.11 too, for software configured for Docker networks, such as nginx with `resolver 127.0.0.11`.
 //!
-//! It is an address of the bridge, and a route in each machine leads there. So nothing listens inside a machine, where port 53
-//! stays free for its own name server. The price is that interfaces then take packets for all addresses of the loopback from
-//! outside; [`guard`] keeps those away.
+//! The address is on the bridge, and each machine has a route to it. Nothing listens inside the machine, so port 53
+//! stays free there. As a side effect, interfaces accept external packets for all loopback addresses; [`guard`] blocks
+//! those.
 
 use std::net::Ipv4Addr;
 
 use fabric::model::Mac;
 
-/// The address.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The table of the rules. Earlier versions do not know it, and so leave it in force.
+/// A separate table, which older versions do not know and therefore leave in place.
 const TABLE: &str = "bridge smartnode-loopback";
 
-/// The rules by which packets for the loopback's addresses only get to the name server of `gateway`, and not from the
-/// interface that leads to other nodes.
+/// Rules that allow loopback destinations only for DNS on `gateway`, and never from the `uplink` to other nodes.
 pub(super) fn guard(gateway: Mac, uplink: &str) -> String {
     format!(
         "table {TABLE} {{

@@ -1,19 +1,18 @@
 //! The switch of one network on this node: a bridge in its own network namespace, to which machines are attached.
 //!
 //! ```text
-//! machine's namespace      the network's namespace                    daemon
-//!   eth0 ---- veth ------- m-22a24ce4b60d --+-- br0 (the gateway)
-//!   eth0 ---- veth ------- m-9e5a743cb40a --+-- fabric ---- TAP ----- Plane ---- other nodes
+//! machine's namespace      the network's namespace                  daemon
+//! eth0 ---- veth ------- m-22a24ce4b60d --+-- br0 (the gateway)
+//! eth0 ---- veth ------- m-9e5a743cb40a --+-- fabric ---- TAP ----- Plane ---- other nodes
 //! ```
 //!
-//! Machines of one node reach each other by the bridge alone. It learns no addresses: each port has its machine's hardware
-//! address, and frames for any other address go to the daemon. [`rules`] limits what machines may send, [`firewall`] with
-//! whom they may communicate, [`outside`] connects them to the outside, [`loopback`] leads them to their name server, and
-//! [`foreign`] gets them past other programs' firewalls. The namespace outlives the daemon, so machines here go on
-//! communicating while no daemon runs. The next daemon opens the same switch again, and reaches the other nodes through a new
-//! TAP device.
+//! Local machines communicate through the bridge alone. Address learning is off: each port has its machine's MAC, and
+//! all other frames go to the daemon. [`rules`] restricts what machines may send, [`firewall`] filters their
+//! connections, [`egress`] connects them to external networks, [`loopback`] routes them to DNS, and [`host_firewall`]
+//! handles third-party firewalls. The namespace outlives the daemon, so local traffic continues while it is down. The
+//! next daemon reopens the switch with a new TAP device.
 //!
-//! The bridge also has the addresses of [`services`], and leads connections for them to machines on any node.
+//! The bridge also holds the addresses of [`services`] and forwards their connections to machines on any node.
 
 mod access;
 mod conntrack;
@@ -57,7 +56,6 @@ use crate::netns::Netns;
 use crate::plane::Bridge;
 use crate::tap::{self, Tap};
 
-/// Name of the bridge.
 const BRIDGE: &str = "br0";
 /// The `br_netfilter` settings that pass the bridge's packets to the `inet` family.
 const BRIDGE_NF_FAMILIES: [&str; 2] = ["iptables", "ip6tables"];
@@ -69,14 +67,14 @@ pub fn prefix(node: NodeId) -> String {
     format!("smartnode-{}-", node.short())
 }
 
-/// A requirement of networks that this host lacks, followed by a colon and the remedy; none when it lacks nothing.
+/// Returns a missing host requirement for networks as `problem: remedy`, if there is one.
 pub fn missing_requirement() -> Option<&'static str> {
-    // A program that is not found keeps its bare name.
+    // `find` returns the bare name if the binary is missing.
     let found = binaries::find("nft").is_absolute();
     if found { tap::missing_requirement() } else { Some("this host has no nft: install the package nftables") }
 }
 
-/// Removes all networks of a node and their connections to the outside from this host. For callers that end a node.
+/// Removes all of a node's networks and egress rules from this host. Used when tearing down a node.
 pub fn remove_all(node: NodeId) {
     EgressGateway::remove(node);
     for name in Netns::names(&prefix(node)).unwrap_or_default() {
@@ -86,31 +84,25 @@ pub fn remove_all(node: NodeId) {
     }
 }
 
-/// Why an operation of a switch failed.
 #[derive(Debug, Error)]
 pub enum SwitchError {
     /// The kernel refused a request.
     #[error("{what}: {source}")]
     Kernel {
-        /// The request.
+        /// The operation that failed.
         what: String,
-        /// The kernel's error.
         source: io::Error,
     },
     /// The kernel refused a change of an interface, an address or a route.
     #[error("{what}: {source}")]
     Links {
-        /// The request.
+        /// The operation that failed.
         what: String,
-        /// The kernel's error.
         source: rtnetlink::Error,
     },
     /// An interface does not exist though it should.
     #[error("there is no interface {name}")]
-    Missing {
-        /// Its name.
-        name: String,
-    },
+    Missing { name: String },
     /// The `nft` rules could not be read or set.
     #[error("nft: {0}")]
     Rules(String),
@@ -123,16 +115,14 @@ fn kernel_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> SwitchErro
 /// A machine's attachment to a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Port {
-    /// The machine.
     pub machine: MachineId,
-    /// Its hardware address.
     pub mac: Mac,
-    /// Its addresses, without the link-local one.
+    /// Excludes the link-local address.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Port {
-    /// The name of its interface at the bridge. Names of interfaces have at most 15 bytes.
+    /// The bridge-side interface name, at most 15 bytes.
     fn name(&self) -> String {
         port_name(self.machine)
     }
@@ -154,11 +144,8 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Makes the switch of a network in the namespace `name`, or opens the existing one. Ports that are not among `ports`
-    /// are removed; the others stay as they are. Needs a tokio runtime with IO.
-    ///
-    /// # Errors
-    /// See [`SwitchError`]; finished steps stay, so that another try continues from there.
+    /// Creates or reopens a network's switch in the namespace `name`. Ports not listed in `ports` are removed; the
+    /// others are untouched. Needs a tokio runtime with IO. Safe to retry after an error.
     pub async fn open(name: &str, network: &Network, ports: &[Port]) -> Result<Self, SwitchError> {
         let namespace =
             Netns::open_or_create(name).map_err(kernel_error(format!("making the network namespace {name}")))?;
@@ -169,7 +156,7 @@ impl Switch {
         enable_br_netfilter(&namespace).await?;
         if links.index(BRIDGE).await?.is_none() {
             links.create_bridge(BRIDGE, network.gateway()).await?;
-            // If somebody deleted the bridge, its ports lead nowhere: they are removed, and their machines attached anew.
+            // If the bridge was deleted externally, remove its orphaned ports so that their machines get reattached.
             for port in links.names().await?.into_iter().filter(|name| name.starts_with(PORT_PREFIX)) {
                 links.remove(&port).await?;
             }
@@ -186,18 +173,15 @@ impl Switch {
             if !wanted.contains(&name) {
                 switch.unplug(&name).await?;
             } else if let Err(error) = switch.links.enable_hairpin(&name).await {
-                // A machine that does not run has no port yet. Others may have one that an earlier version has made.
+                // A machine that is not running has no port yet. Other ports may have been created by an older version.
                 tracing::debug!(%error, "the port {name} stays as it is");
             }
         }
         Ok(switch)
     }
 
-    /// Attaches a machine: creates `interface` in its namespace `of_machine`, with its addresses, and with the gateway as
-    /// default route if `is_default`. An existing attachment is kept.
-    ///
-    /// # Errors
-    /// See [`SwitchError`]; the machine may be attached half-way, and another try completes that.
+    /// Attaches a machine: creates `interface` with its addresses in `machine_ns`, plus a default route if
+    /// `is_default`. Idempotent; a retry completes a partial attachment.
     pub async fn attach(
         &self,
         port: &Port,
@@ -226,22 +210,19 @@ impl Switch {
         Ok(())
     }
 
-    /// Does the slow part of [`Switch::attach`] ahead: the machine gets its interface, which leads nowhere yet.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
+    /// Runs the slow part of [`Switch::attach`] in advance: creates the machine's interface without connecting it.
     pub async fn prepare_attach(&self, port: &Port, machine_ns: &Netns, interface: &str) -> Result<(), SwitchError> {
         self.connect(port, machine_ns, interface).await.map(drop)
     }
 
-    /// Makes the pair of interfaces. Returns the machine's links, and whether it is a virtual one.
+    /// Creates the veth pair. Returns the machine's links and whether it is a VM.
     async fn connect(&self, port: &Port, machine_ns: &Netns, interface: &str) -> Result<(Links, bool), SwitchError> {
         let name = port.name();
         // The machine's end has a unique name until it is in the machine's namespace, where `interface` is free.
         let (inside, end) = (Links::connect(machine_ns)?, name.replace(PORT_PREFIX, "e-"));
         let is_inside = inside.index(&end).await?.is_some() || inside.index(interface).await?.is_some();
         if self.links.index(&name).await?.is_none() || !is_inside {
-            // An interface that leads elsewhere is from the machine's last run: an open connection keeps that namespace
+            // A leftover interface belongs to the machine's previous run, whose namespace an open connection keeps
             // alive.
             self.links.remove(&name).await?;
             self.links.create_veth(&name, &end, machine_ns).await?;
@@ -258,7 +239,7 @@ impl Switch {
         Ok((inside, guest_bridge.is_some()))
     }
 
-    /// Makes the name server's second address lead to this network, if the machine has an IPv4 address in it.
+    /// Routes 127.0.0.11 to this network's gateway, if the machine has an IPv4 address in it.
     async fn route_to_resolver(
         &self,
         port: &Port,
@@ -277,9 +258,6 @@ impl Switch {
     }
 
     /// Detaches a machine, if it is attached.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
     pub async fn detach(&self, machine: MachineId) -> Result<(), SwitchError> {
         let name = port_name(machine);
         if self.ports().await?.contains(&name) { self.unplug(&name).await } else { Ok(()) }
@@ -299,10 +277,10 @@ impl Switch {
         run_nft(&self.namespace, &["--json", "list", "table", "bridge", "smartnode"], "").await
     }
 
-    /// Returns those of `ports` that lack their interface or their rules, because somebody removed them.
+    /// Returns the `ports` whose interface or rules were removed externally.
     ///
     /// # Errors
-    /// When the rules of all ports, the bridge, or its port to other nodes are missing; [`Switch::open`] restores them.
+    /// Fails if the shared rules, the bridge or the uplink are missing; [`Switch::open`] restores them.
     pub async fn broken_ports(&self, ports: &[Port]) -> Result<Vec<Port>, SwitchError> {
         // Without this setting, neither the firewall nor the addresses of services work.
         enable_br_netfilter(&self.namespace).await?;
@@ -314,11 +292,7 @@ impl Switch {
         Ok(ports.iter().filter(|port| !is_intact(port)).cloned().collect())
     }
 
-    /// Counts of dropped frames, by reason: those that the rules refused, and those for other nodes that the TAP device's
-    /// queue had no room for.
-    ///
-    /// # Errors
-    /// When the counters cannot be read.
+    /// Dropped frames by reason: those rejected by the rules, and those that overflowed the TAP queue.
     pub async fn drop_counts(&self) -> Result<Vec<(Reason, u64)>, SwitchError> {
         let counts = rules::counts(&self.listing().await?);
         let mut counts = counts.ok_or_else(|| SwitchError::Rules(format!("its list of {TABLE} is none")))?;
@@ -326,10 +300,8 @@ impl Switch {
         Ok(counts)
     }
 
-    /// Replaces the firewall rules of all machines here. Machines that are not in `guarded` have none.
-    ///
-    /// # Errors
-    /// When the rules could not be set: the former ones stay in force.
+    /// Replaces the firewall rules of all local machines; unlisted machines get none. On error the previous rules stay
+    /// in effect.
     pub async fn set_firewall(
         &self,
         firewalls: &[MachineFirewall],
@@ -338,13 +310,10 @@ impl Switch {
         nft(&self.namespace, &firewall::rules(firewalls, tagged)).await
     }
 
-    /// Leads the addresses of these services to their machines, and no others.
-    ///
-    /// # Errors
-    /// See [`SwitchError`]; another try completes it.
+    /// Replaces the rules that forward service addresses to machines. Safe to retry after an error.
     pub async fn set_services(&self, services: &[Service]) -> Result<(), SwitchError> {
-        // An earlier daemon may have set the rules, so the kernel is asked which machines they know. Without rules, it
-        // knows none.
+        // Read the current marks from the kernel, since a previous daemon may have set the rules. Without rules the set
+        // is empty.
         let listing =
             run_nft(&self.namespace, &[&["--json", "list", "set"][..], &services::MARK_SET].concat(), "").await;
         let mut removed = listing.ok().and_then(|listing| services::parse_marks(&listing)).unwrap_or_default();
@@ -354,7 +323,7 @@ impl Switch {
         self.links.set_host_addresses(BRIDGE, &addresses).await?;
         let present = services::marks(services);
         removed.retain(|mark| !present.contains(mark));
-        // Otherwise clients that are connecting would wait for a machine that has gone, and those of UDP stay with it.
+        // Otherwise connecting TCP clients would wait for a removed machine, and UDP clients would stay pinned to it.
         let forget = || removed.iter().try_for_each(|mark| conntrack::delete_by_mark(*mark));
         if let Err(error) = self.namespace.within(forget) {
             tracing::debug!(network = %self.name, %error, "connections to machines that have gone time out");
@@ -362,20 +331,13 @@ impl Switch {
         Ok(())
     }
 
-    /// Announces that a machine, which is about to be attached, brings open connections along from another node: the
-    /// firewall here has not seen them begin. Cold moves end all connections, so this is only for machines that move while
-    /// they run.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
+    /// Lets the open connections of a live-migrated machine through the firewall, which did not see them start. Call
+    /// before attaching. Not needed for cold moves, which close all connections.
     pub async fn allow_migrated(&self, port: &Port) -> Result<(), SwitchError> {
         nft(&self.namespace, &firewall::allow_migrated(port)).await
     }
 
     /// Packets that the firewall has dropped.
-    ///
-    /// # Errors
-    /// When the counters cannot be read.
     pub async fn denied_packets(&self) -> Result<u64, SwitchError> {
         let mut total = 0;
         for table in [firewall::TABLE, firewall::PORTS_TABLE] {
@@ -387,19 +349,13 @@ impl Switch {
         Ok(total)
     }
 
-    /// Starts the name server at the network's gateways, and where programs expect one that know Docker's networks.
-    ///
-    /// # Errors
-    /// When another program listens there.
+    /// Starts the DNS server on the network's gateways and on 127.0.0.11.
     pub fn start_dns(&self) -> Result<names::Server, SwitchError> {
         let addresses: Vec<IpAddr> = self.gateways().into_iter().chain(resolver_of(&self.network)).collect();
         names::Server::start(&self.namespace, &addresses).map_err(kernel_error("starting a network's name server"))
     }
 
     /// Listens at the network's gateways for requests of its machines to this node.
-    ///
-    /// # Errors
-    /// When another program listens there.
     pub fn listen(&self, port: u16) -> Result<Vec<TcpListener>, SwitchError> {
         let listen = |address: IpAddr| {
             let listener = std::net::TcpListener::bind((address, port))?;
@@ -416,22 +372,16 @@ impl Switch {
     }
 
     /// Sorted names of the interfaces in the network's namespace.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
     pub async fn interfaces(&self) -> Result<Vec<String>, SwitchError> {
         self.links.names().await
     }
 
-    /// The TAP device at the bridge's port to other nodes: frames for them are read from it.
+    /// The bridge's uplink TAP device, from which frames for other nodes are read.
     pub fn tap(&self) -> Arc<Tap> {
         self.tap.clone()
     }
 
     /// Removes the network from this node, with all ports.
-    ///
-    /// # Errors
-    /// See [`SwitchError`].
     pub fn close(self) -> Result<(), SwitchError> {
         Netns::remove(&self.name)
             .map(drop)
@@ -448,7 +398,7 @@ impl Bridge for Switch {
     }
 }
 
-/// The name server's second address; none in a network without IPv4.
+/// The loopback DNS address; `None` in a network without IPv4.
 fn resolver_of(network: &Network) -> Option<IpAddr> {
     let has_ipv4 = network.subnets.iter().filter_map(|subnet| subnet.gateway()).any(|gateway| gateway.is_ipv4());
     has_ipv4.then_some(loopback::RESOLVER.into())
@@ -459,7 +409,7 @@ fn disable_default_ipv6() -> io::Result<()> {
     set_ipv6_conf("default", "disable_ipv6", "1")
 }
 
-/// Has `br_netfilter` pass the bridge's packets to the firewall.
+/// Makes `br_netfilter` pass bridged packets to the firewall.
 async fn enable_br_netfilter(namespace: &Netns) -> Result<(), SwitchError> {
     let set_nf_call = |enabled: &str| {
         BRIDGE_NF_FAMILIES
@@ -489,7 +439,7 @@ fn configure_gateway() -> io::Result<()> {
     set_ipv6_conf(BRIDGE, "disable_ipv6", "0")
 }
 
-/// Lets an interface send and receive packets of the loopback's addresses.
+/// Lets an interface send and receive packets with loopback addresses.
 fn allow_localnet(interface: &str) -> io::Result<()> {
     write_sysctl(&format!("ipv4/conf/{interface}/route_localnet"), "1")
 }
@@ -499,13 +449,13 @@ fn disable_dad(interface: &str) -> io::Result<()> {
     set_ipv6_conf(interface, "accept_dad", "0")
 }
 
-/// Sets an IPv6 option of an interface. Does nothing where the interface has no IPv6: its packets are smaller than 1,280
-/// bytes (RFC 8200, 5), or the host was started without IPv6.
+/// Sets an interface's IPv6 sysctl. Does nothing if it has no IPv6, because its MTU is below 1,280 (RFC 8200, 5) or the
+/// host booted without IPv6.
 fn set_ipv6_conf(interface: &str, name: &str, value: &str) -> io::Result<()> {
     ignore_not_found(write_sysctl(&format!("ipv6/conf/{interface}/{name}"), value))
 }
 
-/// Whether this host has the IP version of an address: it may have been started without IPv6.
+/// Whether the host supports the address's family. It may have booted without IPv6.
 fn is_supported(ip: &IpAddr) -> bool {
     ip.is_ipv4() || read_sysctl("ipv6/conf/all/disable_ipv6").is_ok()
 }
@@ -517,14 +467,14 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Writes a setting that the kernel's `ip-sysctl.rst` describes, in the network namespace of the calling thread.
+/// Writes a `net` sysctl (see `ip-sysctl.rst`) in the calling thread's network namespace.
 fn write_sysctl(name: &str, value: &str) -> io::Result<()> {
     #[expect(clippy::disallowed_methods, reason = "a setting of the kernel, not a file")]
     let mut file = File::options().write(true).open(format!("/proc/sys/net/{name}"))?;
     file.write_all(value.as_bytes())
 }
 
-/// Reads a setting in the network namespace of the calling thread.
+/// Reads a `net` sysctl in the calling thread's network namespace.
 fn read_sysctl(name: &str) -> io::Result<String> {
     #[expect(clippy::disallowed_methods, reason = "a setting of the kernel, not a file")]
     let text = std::fs::read_to_string(format!("/proc/sys/net/{name}"))?;

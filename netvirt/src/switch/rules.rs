@@ -1,8 +1,8 @@
-//! Limits what machines may send into their network's bridge, as the text of rules for `nft(8)`. Pure.
+//! Generates the `nft(8)` rules that restrict what machines may send into a bridge. No IO.
 //!
-//! A port accepts only its machine's own addresses, no service of the network, and a bounded rate of frames to all
-//! machines: the checks of [`crate::forward`], for frames that never leave the node. Frames from other nodes were checked
-//! there and on arrival. Each text can be applied repeatedly with the same result, and keeps the counters.
+//! Each port blocks spoofed addresses and rogue routers or DHCP servers, and rate-limits broadcasts. These are the
+//! checks of [`crate::forward`], applied to frames that never leave the node. Frames from other nodes were checked at
+//! both ends of the tunnel. All scripts are idempotent and preserve counters.
 
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,13 +1,11 @@
-//! Leads connections for the addresses of services to their machines, as the text of rules for `nft(8)`. Pure.
+//! Generates the `nft(8)` rules that load-balance service addresses to machines. No IO.
 //!
-//! The bridge of each node has these addresses. So a machine finds the bridge behind them, and the kernel there exchanges
-//! the target of each new connection for a machine's address (DNAT) before the firewall sees the packet. Each packet keeps
-//! its sender, except when a machine is led to itself. Without a rule for its address, a service refuses connections: the
-//! bridge answers for it, and no program listens there.
+//! Every node's bridge holds the service addresses. The kernel rewrites the destination of each new connection to a
+//! machine (DNAT) before the firewall sees it. The source address is preserved unless a machine is routed to itself. A
+//! service without a rule refuses connections, since nothing listens on the bridge.
 //!
-//! The kernel remembers where a connection leads. When the machines of a service change, open connections therefore stay
-//! where they are. If the kernel has forgotten one, or its client has moved here from another node, the hash of the
-//! client's address and port leads it to the same machine as before.
+//! Conntrack keeps open connections on their machine when the set of machines changes. If an entry is lost or the
+//! client migrates here, the hash of the client's address and port selects the same machine again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -17,30 +15,29 @@ use fabric::ids::MachineId;
 
 use super::rules::set;
 
-/// The table of the rules.
 const TABLE: &str = "inet services";
-/// The set of marks in it: see [`mark`].
+/// Path of the set of active marks: see [`mark`].
 pub(super) const MARK_SET: [&str; 3] = ["inet", "services", "known"];
-/// Seed of the hash. The kernel would draw another one for each node and each change of the rules.
+/// A fixed hash seed. The kernel would otherwise pick a new one per node and rule change.
 const SEED: u32 = 0x736e;
 
 /// A service with addresses of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// These addresses, one for each subnet of the network.
+    /// One per subnet of the network.
     pub addresses: Vec<IpAddr>,
-    /// Its machines on all nodes, in the same order everywhere.
+    /// Machines on all nodes, in the same order everywhere.
     pub machines: Vec<ServiceMachine>,
 }
 
 /// A machine of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceMachine {
-    /// The machine. One that is behind several services has another id in each.
+    /// A machine behind several services has a different id in each.
     pub machine: MachineId,
     /// Its addresses in the network.
     pub addresses: Vec<IpAddr>,
-    /// Whether it gets new connections. If not, it keeps those that it has.
+    /// If false, the machine only keeps its existing connections.
     pub is_accepting: bool,
 }
 
@@ -57,8 +54,8 @@ impl Service {
     }
 }
 
-/// The mark of connections that were led to a machine, by which the kernel finds them. The first bit is set, since
-/// connections without a mark have zero.
+/// The conntrack mark for connections forwarded to a machine. The top bit is set because unmarked connections have
+/// zero.
 pub(super) fn mark(machine: MachineId) -> u32 {
     let [a, b, c, d, ..] = machine.0;
     u32::from_be_bytes([a, b, c, d]) | 1 << 31
@@ -103,13 +100,12 @@ pub(super) fn rules(services: &[Service]) -> String {
     for (is_v4, ip) in [(true, "ip"), (false, "ip6")] {
         let machines = || services.iter().flat_map(|service| service.machines.iter().map(move |it| (service, it)));
         let address = |machine: &ServiceMachine| machine.addresses.iter().copied().find(|ip| ip.is_ipv4() == is_v4);
-        // A machine may be behind several addresses, and loses the connections of each by itself.
+        // A machine may be behind several service addresses, whose connections are flushed separately.
         let marked = machines().filter_map(|(service, it)| {
             Some(format!("{} . {} : {}", service.address(is_v4)?, address(it)?, mark(it.machine)))
         });
         text += &map_rule(&format!("ct status dnat ct mark set ct original {ip} daddr . {ip} daddr map"), marked);
-        // A machine that is led to itself sees the service's address as its client. It would send answers for its own
-        // address to itself, and not back here.
+        // Hairpin traffic uses the service address as its source. Otherwise the machine would reply directly to itself.
         let hairpin: BTreeMap<IpAddr, IpAddr> =
             machines().filter_map(|(service, it)| Some((address(it)?, service.address(is_v4)?))).collect();
         let hairpin = hairpin.into_iter().map(|(ip, vip)| format!("{ip} . {ip} : {vip}"));
@@ -124,7 +120,7 @@ fn map_rule(rule: &str, elements: impl Iterator<Item = String>) -> String {
     if elements.is_empty() { String::new() } else { format!("    {rule} {}\n", set(elements)) }
 }
 
-/// The marks that the rules in force know, from `nft --json list set`.
+/// Parses the active marks from `nft --json list set`.
 pub(super) fn parse_marks(listing: &[u8]) -> Option<BTreeSet<u32>> {
     let listing: serde_json::Value = serde_json::from_slice(listing).ok()?;
     let found = listing.get("nftables")?.as_array()?.iter().find_map(|item| item.get("set"))?;

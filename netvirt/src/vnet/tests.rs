@@ -1,4 +1,4 @@
-//! Cuts trains and checks the parts as a network card would: lengths, sequence numbers, and the open checksum.
+//! Splits GSO frames and checks the parts as a NIC would: lengths, sequence numbers and partial checksums.
 
 use super::*;
 use crate::fixtures::{data, endpoint, gso_frame, pseudo_header_sum};

@@ -1,10 +1,11 @@
-//! Laptops and phones in networks, by WireGuard. A client is an endpoint like a machine: it has a port at the bridge of its
-//! gateway, so the same rules, names and services hold for it. [`Tunnels`] speaks the protocol, and [`card`] turns packets into
-//! frames.
+//! WireGuard access to networks for laptops and phones. A client is an endpoint like a machine: it has a port on its
+//! gateway's bridge, so the same rules, DNS names and services apply. [`Tunnels`] implements the protocol, and [`nic`]
+//! converts packets to frames.
 //!
-//! A stock client knows one address for a peer, and follows whoever shows the peer's key. So all gateways share the *main* key, and
-//! a gateway that takes a client over speaks first. To get through the client's NAT it needs a way in, so the client has one more
-//! peer for each gateway, with a key of that gateway alone: a *beacon*, which carries nothing but keep-alives.
+//! A stock client has one address per peer and roams to any sender that holds the peer's key. All gateways therefore
+//! share the *main* key, and a gateway that takes over a client initiates the handshake. To keep a NAT mapping open for
+//! that, the client has one extra peer per gateway with a gateway-specific key: a *beacon*, which carries only
+//! keep-alives.
 
 pub mod nic;
 mod tunnels;
@@ -18,15 +19,12 @@ use tokio::net::UdpSocket;
 
 pub use self::tunnels::{Key, PACKET_BYTES_MAX, TunnelAction, Tunnels};
 
-/// The public key of a private one.
+/// Derives the public key from a private key.
 pub fn public_key(private: Key) -> Key {
     PublicKey::from(&StaticSecret::from(private)).to_bytes()
 }
 
-/// The socket of a gateway, with buffers of so many bytes if the host allows that.
-///
-/// # Errors
-/// When the address is in use.
+/// Binds a gateway's socket, with buffers of `buffer_bytes` if the host allows.
 #[expect(clippy::disallowed_methods, reason = "simulated hosts have no VPN clients")]
 pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(address)?;

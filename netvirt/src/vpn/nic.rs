@@ -1,4 +1,5 @@
-//! The Ethernet card that a VPN client lacks. Pure: the directory knows all hardware addresses, so nothing is asked or learned.
+//! Emulates an Ethernet NIC for a VPN client. No IO: the directory has all MAC addresses, so none are resolved or
+//! learned.
 
 use std::net::IpAddr;
 
@@ -10,8 +11,8 @@ use crate::frame::{Discovery, Frame, HEADER_BYTES, Message, Packet};
 use crate::replies;
 use crate::vnet::{VNET_BYTES, Vnet};
 
-/// The headers that make a frame of a packet from the client `own`. None when the packet is for nobody in the network or behind
-/// its routes: the VPN is no way to the internet. The rules of the client's port check the sender.
+/// Builds the vnet and Ethernet headers for a packet from `client`. Returns `None` if the destination is outside the
+/// network and its routes, since the VPN provides no internet access. The port's rules validate the source.
 pub fn frame_header(network: &Network, client: Mac, packet: &[u8]) -> Option<[u8; VNET_BYTES + HEADER_BYTES]> {
     let target = Tunn::dst_address(packet)?;
     let by_gateway = || (network.is_gateway(target) || network.routes.covers(target)).then(|| network.gateway());
@@ -20,16 +21,16 @@ pub fn frame_header(network: &Network, client: Mac, packet: &[u8]) -> Option<[u8
     [&Vnet::default().to_bytes()[..], &to.0, &client.0, &kind].concat().try_into().ok()
 }
 
-/// What a frame at a client's port means.
+/// The action for a frame received at a client's port.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NicAction<'a> {
     /// A packet for the client.
     Packet(&'a [u8]),
-    /// A question for the client's hardware address. This frame answers it.
+    /// The reply to a request for the client's MAC address.
     Reply(Vec<u8>),
 }
 
-/// Reads a frame, with its header, at the port of a client. None when it does not concern the client.
+/// Handles a frame, with its vnet header, at a client's port. Returns `None` if it is not for the client.
 pub fn receive<'a>(client: Mac, addresses: &[IpAddr], bytes: &'a [u8]) -> Option<NicAction<'a>> {
     let (_, bytes) = Vnet::parse(bytes)?;
     let frame = Frame::parse(bytes).ok()?;

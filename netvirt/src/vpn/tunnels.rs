@@ -1,5 +1,5 @@
-//! The WireGuard tunnels of one gateway with its clients, on boringtun's protocol core. No IO: callers bring datagrams and the
-//! time, and get what is to be sent. (boringtun reads a clock of its own for its sessions.)
+//! The WireGuard tunnels between one gateway and its clients, built on boringtun. No IO: callers supply datagrams and
+//! the time, and receive actions. (boringtun reads its own clock for sessions.)
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,28 +16,28 @@ pub type Key = [u8; 32];
 
 /// Largest packet in a tunnel: above the largest MTU of a network.
 pub const PACKET_BYTES_MAX: usize = 9_216;
-/// The two tunnels of a client, and the two keys of a gateway.
+/// Indexes of a client's two tunnels and a gateway's two keys.
 const MAIN: usize = 0;
 const BEACON: usize = 1;
-/// Handshakes a second beyond which their senders must prove their address by a cookie.
+/// Handshakes per second above which senders must prove their address with a cookie.
 const COOKIE_THRESHOLD: u64 = 100;
-/// Handshakes a second that are read: of one address, and of all. Each costs about 0.2 ms.
+/// Handshakes processed per second, per address and in total. Each costs about 0.2 ms.
 const HANDSHAKES_PER_IP_MAX: u32 = 50;
 const HANDSHAKES_MAX: u32 = 500;
 const COOKIE_BYTES: usize = 64;
-/// A client sends something every 25 s. After this time it counts as silent.
+/// Clients send a keep-alive every 25 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
-/// A client that starts gets this long to reach a gateway by itself.
+/// How long a starting client gets to reach a gateway on its own.
 const STARTUP_GRACE: Duration = Duration::from_secs(2);
-/// Pause between two calls of a client.
+/// Minimum interval between gateway-initiated handshakes with a client.
 const INITIATE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a caller has to do.
+/// An action for the caller to perform.
 #[derive(Debug)]
 pub enum TunnelAction<'a> {
     /// Send a datagram.
     Send(SocketAddr, &'a [u8]),
-    /// Pass on a packet of the client with this key.
+    /// Forward a decrypted packet from the client with this key.
     Packet(Key, &'a [u8]),
 }
 
@@ -49,15 +49,15 @@ struct Identity {
 
 struct Tunnel {
     protocol: Tunn,
-    /// Where its datagrams go.
+    /// The client's current address.
     address: Option<SocketAddr>,
-    /// When the client last sent something that cannot be a replay, and when it last began a handshake.
+    /// When the client last sent a replay-protected message, and when it last initiated a handshake.
     last_received: Option<Duration>,
     last_handshake: Option<Duration>,
 }
 
 struct Client {
-    /// Twice this number is the index of its main tunnel, and the next one that of its beacon.
+    /// The main tunnel's index is `2 * number`, and the beacon's is one more.
     number: u32,
     tunnels: [Tunnel; 2],
     is_assigned: bool,
@@ -69,7 +69,7 @@ impl Client {
         self.tunnels[kind].last_received.is_some_and(|at| now.saturating_sub(at) < within)
     }
 
-    /// Whether this gateway has to speak first: the client is there, and sends its packets elsewhere.
+    /// Whether this gateway must initiate a handshake: the client is reachable but sends its traffic elsewhere.
     fn needs_handshake(&self, now: Duration) -> bool {
         let (last_received, last_handshake) = (self.tunnels[MAIN].last_received, self.tunnels[BEACON].last_handshake);
         let is_quiet = last_received < last_handshake || !self.is_active(MAIN, now, IDLE_TIMEOUT);
@@ -88,7 +88,7 @@ pub struct Tunnels {
     clients: BTreeMap<Key, Client>,
     numbers: BTreeMap<u32, Key>,
     next: u32,
-    /// The present second, the handshakes in it, and those of each address.
+    /// The current second and its handshake counts, in total and per address.
     handshakes: (u64, u32, BTreeMap<IpAddr, u32>),
     buffer: Vec<u8>,
 }
@@ -101,7 +101,7 @@ fn tunnel(identities: &[Identity; 2], key: Key, number: u32, kind: usize) -> Tun
 }
 
 impl Tunnels {
-    /// A gateway without clients, from the private key of all gateways and its own.
+    /// Creates a gateway from the shared `main` private key and its own `beacon` private key.
     pub fn new(main: Key, beacon: Key) -> Self {
         let identities = [main, beacon].map(|key| {
             let private = StaticSecret::from(key);
@@ -112,7 +112,7 @@ impl Tunnels {
         Tunnels { identities, clients, numbers, next: 0, handshakes, buffer: vec![0; PACKET_BYTES_MAX + 256] }
     }
 
-    /// Sets the clients, each with whether this gateway carries its packets.
+    /// Sets the clients, each with whether it is assigned to this gateway.
     pub fn set(&mut self, wanted: &BTreeMap<Key, bool>) {
         self.clients.retain(|key, _| wanted.contains_key(key));
         self.numbers.retain(|_, key| wanted.contains_key(key));
@@ -127,19 +127,19 @@ impl Tunnels {
                 Client { number: self.next, tunnels, is_assigned: false, last_initiated: None }
             });
             if client.is_assigned && !is_assigned {
-                // A datagram of the old session would draw the client back here.
+                // A datagram from the old session would make the client roam back here.
                 client.tunnels[MAIN] = tunnel(&self.identities, *key, client.number, MAIN);
             }
             client.is_assigned = *is_assigned;
         }
     }
 
-    /// Whether a client has sent to the main key here a moment ago.
+    /// Whether a client has just sent to this gateway's main key.
     pub fn has_recent_traffic(&self, key: &Key, now: Duration) -> bool {
         self.clients.get(key).is_some_and(|client| client.is_active(MAIN, now, STARTUP_GRACE))
     }
 
-    /// Whether this gateway could call a client.
+    /// Whether this gateway could initiate a handshake with a client.
     pub fn can_reach(&self, key: &Key, now: Duration) -> bool {
         self.clients.get(key).is_some_and(|client| client.is_active(BEACON, now, IDLE_TIMEOUT))
     }
@@ -158,7 +158,7 @@ impl Tunnels {
         is_allowed
     }
 
-    /// The client that begins a handshake, and the key for which it asks.
+    /// Identifies the client that initiates a handshake, and which gateway key it targets.
     fn identify_initiator(
         &mut self,
         now: Duration,
@@ -179,7 +179,7 @@ impl Tunnels {
         None
     }
 
-    /// Takes a datagram from anybody.
+    /// Handles an untrusted datagram.
     pub fn receive(&mut self, now: Duration, from: SocketAddr, datagram: &[u8], out: &mut dyn FnMut(TunnelAction<'_>)) {
         let Ok(packet) = Tunn::parse_incoming_packet(datagram) else { return };
         let by_index = |index: u32| Some((*self.numbers.get(&(index >> 9))?, (index >> 8) as usize & 1));
@@ -224,7 +224,7 @@ impl Tunnels {
         }
     }
 
-    /// Runs the timers, and calls clients that are due. Needed a few times a second.
+    /// Runs timers and initiates due handshakes. Call a few times per second.
     pub fn tick(&mut self, now: Duration, out: &mut dyn FnMut(TunnelAction<'_>)) {
         self.identities.iter().for_each(|identity| identity.limiter.reset_count());
         for client in self.clients.values_mut() {
@@ -274,7 +274,7 @@ mod tests {
         if let TunnResult::WriteToNetwork(datagram) = result { Some(datagram.to_vec()) } else { None }
     }
 
-    /// Carries a datagram of the client and all answers back and forth. Returns the packets that have arrived.
+    /// Exchanges datagrams between client and gateway until neither responds. Returns the decrypted packets.
     fn exchange(client: &mut Tunn, gateway: &mut Tunnels, second: u64, mut next: Option<Vec<u8>>) -> Vec<Vec<u8>> {
         let mut arrived = Vec::new();
         while let Some(datagram) = next.take() {

@@ -1,4 +1,4 @@
-//! Network namespaces that stand for machines.
+//! Network namespaces that stand in for machines.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,5 +1,5 @@
-//! Wrong tokens, counted by the address that they came from. An address that has sent many is told to wait. Its right
-//! tokens are accepted all the same, since others may share the address. Pure.
+//! Counts invalid tokens by client address. An address that sends many is throttled. Its valid tokens are still
+//! accepted, since others may share the address. Pure.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::limits::{API_AUTH_FAILURE_ADDRESSES_MAX, API_AUTH_FAILURE_WINDOW, API_AUTH_FAILURES_MAX};
 
-/// What counts as one address: an IPv6 host may choose any address of its /64 network.
+/// The key by which a client is counted. An IPv6 host may use any address in its /64.
 pub fn client_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -16,19 +16,20 @@ pub fn client_key(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The wrong tokens of the last while.
+/// Recent invalid tokens per address.
 #[derive(Debug, Default)]
 pub struct FailedAttempts(BTreeMap<IpAddr, (Instant, u32)>);
 
 impl FailedAttempts {
-    /// Counts a wrong token. Returns how many came from that address by now.
+    /// Records an invalid token and returns the address's count in the current period.
     pub fn count(&mut self, from: IpAddr, now: Instant) -> u32 {
         let is_recent = |since: Instant| now.saturating_duration_since(since) < API_AUTH_FAILURE_WINDOW;
         if self.0.len() >= API_AUTH_FAILURE_ADDRESSES_MAX {
             self.0.retain(|_, (since, _)| is_recent(*since));
         }
         if self.0.len() >= API_AUTH_FAILURE_ADDRESSES_MAX {
-            // So many addresses at once are one sender's. It gains nothing by being forgotten: tokens cannot be guessed.
+            // This many addresses at once belong to one sender. Resetting gains it nothing, since tokens cannot be
+            // guessed.
             self.0.clear();
         }
         let (since, count) = self.0.entry(client_key(from)).or_insert((now, 0));
@@ -39,7 +40,6 @@ impl FailedAttempts {
         *count
     }
 
-    /// Whether that many are too many.
     pub fn exceeds_limit(count: u32) -> bool {
         count > API_AUTH_FAILURES_MAX
     }

@@ -1,9 +1,9 @@
-//! The interface between the admin port and the node. The API's handlers know nothing else of the node, so that their
-//! tests need no cluster and the node needs no HTTP.
+//! The interface between the admin port and the node. API handlers depend only on these traits, so their tests need no
+//! cluster and the node needs no HTTP.
 //!
-//! Values are the domain's (`fabric::model`) or plain views of it; JSON lives in `types`. The port checks names, and
-//! rights in the path's tenant, before it calls a method; checks that depend on the ledger's state are left to the
-//! backend.
+//! Values are domain types (`fabric::model`) or plain views of them; JSON types are in `types`. The port validates
+//! names and the caller's rights in the path's tenant before calling a method. Checks that depend on ledger state are
+//! left to the backend.
 
 mod access;
 mod ca;
@@ -49,20 +49,18 @@ pub use settings::*;
 pub use tenant_policy::*;
 pub use views::*;
 
-/// Machines, as the admin port uses them.
 #[async_trait]
 pub trait MachineBackend: Send + Sync {
-    /// Makes a machine and proposes a place for it.
+    /// Creates a machine and proposes a node for it.
     async fn create_machine(&self, write: &Write, tenant: &Name, machine: NewMachine) -> Result<MachineView>;
     /// A tenant's machines by name.
     async fn list_machines(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<MachineView>>;
-    /// One machine.
     async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>>;
     /// Starts, stops or (`Deleted`) deletes.
     async fn set_desired(&self, write: &Write, tenant: &Name, name: &Name, desired: Desired) -> Result<MachineView>;
     /// Replaces the labels.
     async fn update_labels(&self, write: &Write, tenant: &Name, name: &Name, labels: Labels) -> Result<MachineView>;
-    /// Gives it another spec, made from the one that it has at `if_revision`.
+    /// Replaces the spec. The change must be based on the spec at `if_revision`.
     async fn update_machine(
         &self,
         write: &Write,
@@ -70,7 +68,6 @@ pub trait MachineBackend: Send + Sync {
         name: &Name,
         change: MachineChange,
     ) -> Result<MachineView>;
-    /// Stops and starts it once.
     async fn restart(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
     /// The nodes through which a machine's published ports cannot be reached, and why; none when all are open. It waits
     /// for nodes that have yet to open them.
@@ -80,7 +77,7 @@ pub trait MachineBackend: Send + Sync {
     }
 }
 
-/// Streams from and into machines, and events, as the admin port uses them.
+/// Machine streams and the event stream.
 #[async_trait]
 pub trait StreamBackend: Send + Sync {
     /// A machine's log, from its owner.
@@ -91,17 +88,18 @@ pub trait StreamBackend: Send + Sync {
         name: &Name,
         query: LogQuery,
     ) -> Result<BoxStream<'static, Result<LogLine>>>;
-    /// Runs a program in a machine. The stream carries [`super::frames`]: input and its end towards the machine; output,
-    /// error output and at last the exit code from it. Dropping it ends the program.
+    /// Runs a command in a machine. The stream carries [`super::frames`]: stdin and EOF to the machine, and stdout,
+    /// stderr and finally the exit code from it. Dropping the stream terminates the command.
     async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: ExecQuery) -> Result<Duplex>;
-    /// Attaches to the machine's own program: its output from now on, and its input, in the same frames.
+    /// Attaches to the input and new output of the machine's main process, using the same frames as `exec`.
     async fn console(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Duplex>;
-    /// Copies files out of it or into it: the archive is output or input in the same frames.
+    /// Copies files out of or into a machine. The archive is carried as stdout or stdin frames.
     async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyQuery) -> Result<Duplex>;
-    /// Connects to a TCP port inside it.
+    /// Connects to a TCP port inside a machine.
     async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex>;
-    /// Events after `since`, then new ones as they come when `follow`. Without `since` they begin `recent` entries before the
-    /// end of the audit and of this node's own events. `expired-cursor` when those after `since` are no longer kept.
+    /// Streams the events after `since` and, with `follow`, new ones. Without `since`, starts with the last `recent`
+    /// entries of the audit log and of this node's local events. Fails with `expired-cursor` if the events after
+    /// `since` are no longer retained.
     async fn events(
         &self,
         since: Option<String>,
@@ -110,20 +108,20 @@ pub trait StreamBackend: Send + Sync {
     ) -> Result<BoxStream<'static, Result<EventView>>>;
 }
 
-/// Long work, which clients follow as operations, as the admin port uses it.
+/// Long-running operations.
 #[async_trait]
 pub trait OperationBackend: Send + Sync {
-    /// Stops the daemon after the answer has been sent; its machines go on. `absence_ms` is announced to the cluster.
+    /// Stops the daemon after the response is sent. Its machines keep running. `absence_ms` is announced to the
+    /// cluster.
     async fn stop(&self, caller: &Caller, absence_ms: u64) -> Result<()>;
-    /// Takes this node out of the cluster for good: drains it, removes it, and with `purge` deletes its data; the
-    /// daemon then stops. With `force` it leaves also when machines or last copies of volumes cannot move: they are
-    /// lost.
+    /// Drains this node, removes it permanently, deletes its data if `purge` is set, and stops the daemon. With `force`
+    /// it leaves even if machines or last volume copies cannot move; they are lost.
     async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView>;
     /// Cordons and moves every machine away, until the node is uncordoned.
     async fn drain(&self, write: &Write, node: &str) -> Result<OperationView>;
     /// Moves machines from full nodes to empty ones.
     async fn balance(&self, write: &Write) -> Result<OperationView>;
-    /// Moves a machine. A dry run answers with the plan of the move.
+    /// Moves a machine. A dry run returns the plan.
     async fn move_machine(
         &self,
         write: &Write,
@@ -135,23 +133,22 @@ pub trait OperationBackend: Send + Sync {
     async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
     /// One operation, whichever node has it.
     async fn operation(&self, id: OperationId) -> Result<OperationView>;
-    /// Operations of this node, those under way and the last ones.
+    /// This node's running and recent operations.
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>>;
-    /// Asks an operation to stop; refused (`conflict`) where it cannot any more.
+    /// Requests cancellation. Fails with `conflict` if it is too late.
     async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView>;
 }
 
-/// Services and jobs, as the admin port uses them.
+/// Services and jobs.
 #[async_trait]
 pub trait ServiceBackend: Send + Sync {
-    /// Makes a service; caretakers make its machines.
+    /// Creates a service. The service controller then creates its machines.
     async fn create_service(&self, write: &Write, tenant: &Name, name: &Name, spec: ServiceSpec)
     -> Result<ServiceView>;
     /// A tenant's services by name.
     async fn list_services(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<ServiceView>>;
-    /// One service.
     async fn service(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<ServiceView>>;
-    /// Changes a service; the change was made from its spec at `if_revision`.
+    /// Changes a service. The change must be based on the spec at `if_revision`.
     async fn change_service(
         &self,
         write: &Write,
@@ -163,25 +160,23 @@ pub trait ServiceBackend: Send + Sync {
     async fn delete_service(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
 }
 
-/// Join tokens, nodes and tenants, as the admin port uses them.
+/// Join tokens, nodes and tenants.
 #[async_trait]
 pub trait ClusterBackend: Send + Sync {
-    /// Makes a join token.
+    /// Creates a join token.
     async fn create_token(&self, write: &Write, token: NewToken) -> Result<IssuedJoinToken>;
     /// Live tokens.
     async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<TokenView>>;
-    /// Revokes a token.
     async fn revoke_token(&self, write: &Write, id: TokenId) -> Result<()>;
     /// Admitted nodes by name; uses `after`, `limit` and `labels`.
     async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>>;
-    /// One node, by name, id or unambiguous beginning of its id (at least 6 digits).
+    /// Finds a node by name, id or unambiguous id prefix (at least 6 digits).
     async fn node(&self, read: &Read, node: &str) -> Result<One<NodeView>>;
     /// Cordons or uncordons (which also ends draining).
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>>;
-    /// Removes a node: its certificate is void everywhere. Refused while it owns machines (`in-use`) or has the last
-    /// copy of a volume (`last-copy`), unless forced.
+    /// Removes a node and revokes its certificate. Unless forced, fails while the node owns machines (`in-use`) or has
+    /// a volume's last copy (`last-copy`).
     async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<()>;
-    /// Makes a tenant.
     async fn create_tenant(
         &self,
         write: &Write,
@@ -191,34 +186,31 @@ pub trait ClusterBackend: Send + Sync {
     ) -> Result<TenantRecord>;
     /// Tenants by name.
     async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>>;
-    /// One tenant.
     async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>>;
     /// Deletes an empty tenant.
     async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()>;
 }
 
-/// Disks that nodes keep aside, as the admin port uses them.
+/// Quarantined disks.
 #[async_trait]
 pub trait DiskBackend: Send + Sync {
-    /// Disks that nodes keep aside, as far as the caller has rights to them, by tenant and machine; uses `after` and
-    /// `limit`.
+    /// The quarantined disks that the caller may see, by tenant and machine. Uses `after` and `limit`.
     async fn list_disks(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<Disk>>;
-    /// Gives such a disk to its machine, or to another one of the same tenant.
+    /// Restores a disk to its machine or to another machine of the same tenant.
     async fn restore_disk(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView>;
-    /// Deletes such a disk.
     async fn delete_disk(&self, write: &Write, id: &str) -> Result<()>;
-    /// Has a machine that waits for its disk start without it.
+    /// Lets a machine that is waiting for its disk start without it.
     async fn abandon_disk(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
 }
 
-/// Domains and certificates, as the admin port uses them.
+/// Domains and certificates.
 #[async_trait]
 pub trait IngressBackend: Send + Sync {
-    /// Domains that lead to a tenant's machines, by name.
+    /// The domains routed to a tenant's machines, by name.
     async fn list_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Domain>>;
     /// A tenant's certificates by domain.
     async fn list_certificates(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Certificate>>;
-    /// Gives front doors the certificate of a domain.
+    /// Stores a user-provided certificate for a domain.
     async fn put_certificate(
         &self,
         write: &Write,
@@ -226,25 +218,22 @@ pub trait IngressBackend: Send + Sync {
         domain: &str,
         upload: PutCertificate,
     ) -> Result<Certificate>;
-    /// Deletes it.
     async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()>;
 }
 
-/// Volumes, as the admin port uses them.
 #[async_trait]
 pub trait VolumeBackend: Send + Sync {
     /// A tenant's volumes by name.
     async fn list_volumes(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Volume>>;
-    /// One volume.
     async fn volume(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Volume>>;
-    /// Makes, changes or deletes a volume; returns its new state, or its last one before the deletion.
+    /// Creates, changes or deletes a volume. Returns its new state, or its last state before deletion.
     async fn change_volume(&self, write: &Write, tenant: &Name, name: &Name, change: VolumeChange) -> Result<Volume>;
 }
 
-/// Backups of volumes and of the cluster, as the admin port uses them.
+/// Volume and cluster backups.
 #[async_trait]
 pub trait BackupBackend: Send + Sync {
-    /// Sets or ends the schedule of the cluster's own backups; returns the schedule that then holds.
+    /// Sets or removes the cluster backup schedule and returns the resulting one.
     async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>>;
     /// The schedule of the cluster's own backups.
     async fn scheduled_backups(&self) -> Result<Option<VolumeBackups>>;
@@ -256,7 +245,7 @@ pub trait BackupBackend: Send + Sync {
         name: &Name,
         params: BackUpVolume,
     ) -> Result<OperationView>;
-    /// Makes a volume from the content of a backup, which the client sends.
+    /// Creates a volume from backup data that the client uploads.
     async fn import_volume(
         &self,
         write: &Write,
@@ -267,9 +256,9 @@ pub trait BackupBackend: Send + Sync {
     ) -> Result<Volume>;
 }
 
-/// The node, as its admin port uses it.
+/// Everything that the admin port needs from a node.
 ///
-/// Methods with [`Write`] answer once the ledger has acknowledged, within `WRITE_TIMEOUT`.
+/// Methods that take a [`Write`] return once the ledger has acknowledged it, within `WRITE_TIMEOUT`.
 #[async_trait]
 pub trait Backend:
     AccessBackend
@@ -306,7 +295,7 @@ pub trait Backend:
     /// The caller that this bearer token belongs to; `unauthenticated` for an unknown token. `from` is the address of the
     /// client, or none at the unix socket.
     async fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<Caller>;
-    /// Whether a caller who has shown a token of the ledger still has the same rights.
+    /// Whether a caller who authenticated with an API token still has the same rights.
     async fn is_valid(&self, caller: &Caller) -> bool {
         let _ = caller;
         true
@@ -316,32 +305,31 @@ pub trait Backend:
         let _ = (tenant, machine);
         None
     }
-    /// Names that answers to this tenant may not have.
+    /// The names to redact from responses to this tenant.
     fn hidden_from(&self, tenant: &Name) -> HiddenNames {
         let _ = tenant;
         HiddenNames::default()
     }
-    /// When a tenant was made, Unix milliseconds: what happened before is about another one of that name.
+    /// When a tenant was created, in Unix milliseconds. Anything older belongs to an earlier tenant with the same name.
     fn tenant_created_ms(&self, tenant: &Name) -> u64 {
         let _ = tenant;
         0
     }
-    /// `tenant` is `root` or below it in the tree.
+    /// Whether `tenant` is `root` or one of its descendants.
     fn is_below(&self, tenant: &Name, root: &Name) -> bool;
-    /// The name of a node; none where this node does not know it.
+    /// `None` for an unknown node.
     fn node_name(&self, node: NodeId) -> Option<Name>;
-    /// Grows with everything that a waiting client could wait for (ledger applied, membership changed, an operation's
-    /// phase). A wake-up carries no data.
+    /// Increases on every change that a client could be waiting for: ledger entries, membership and operation phases. A
+    /// wake-up carries no data.
     fn changes(&self) -> watch::Receiver<u64>;
-    /// Ready: joined, the ledger reachable, able to serve. The refusal says what is missing.
+    /// Succeeds if the node has joined, reaches the ledger and can serve. Otherwise the error gives the reason.
     async fn ready(&self) -> Result<()>;
     /// This node and the cluster.
     async fn status(&self, read: &Read) -> Result<StatusView>;
     /// Metrics of the node in OpenMetrics text, without the final `# EOF`.
     async fn metrics(&self) -> Result<String>;
 
-    /// Recovers from the loss of a majority: goes on with this node's replica of the ledger, without the `dead` nodes,
-    /// which are gone for good.
+    /// Recovers from the loss of a majority using this node's ledger replica. The `dead` nodes are removed permanently.
     async fn recover(&self, write: &Write, dead: &[String]) -> Result<Recovery>;
     /// The frames of a backup, with the content of all images if asked for.
     async fn backup(&self, images: bool) -> Result<BoxStream<'static, Vec<u8>>>;

@@ -40,8 +40,8 @@ pub use self::address::{ADMIN_PORT, Address, AddressError};
 pub use self::failover::merge_failures;
 pub use self::trust::ca_with_fingerprint;
 
-/// Whether a token is a service's. A service asks the gateway of its own network, which is on the same host and has no TLS. Only
-/// tokens of services have dots.
+/// Only service tokens contain dots. Services connect to their network's gateway, which is on the same host and has no
+/// TLS.
 fn is_service_token(token: &str) -> bool {
     token.contains('.')
 }
@@ -54,9 +54,9 @@ pub struct Client {
     token: Option<String>,
     tls: Option<Tls>,
     connection: Option<SendRequest<Body>>,
-    /// A request without a stream is given up after this.
+    /// Timeout for non-streaming requests.
     pub timeout: Duration,
-    /// The idempotency key of writes; with none, each write gets a random one.
+    /// The idempotency key for writes. With `None`, each write gets a random one.
     pub idempotency_key: Option<String>,
 }
 
@@ -69,7 +69,7 @@ struct ClientRequest {
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
-/// A streamed answer, read line by line.
+/// A streamed response, read line by line.
 pub struct Lines {
     body: Incoming,
     buffer: Vec<u8>,
@@ -77,7 +77,7 @@ pub struct Lines {
 }
 
 impl Client {
-    /// A client; nothing is connected yet.
+    /// Creates a client without connecting.
     pub fn new(address: Address, token: Option<String>) -> Self {
         let addresses = vec![address];
         Client { addresses, token, tls: None, connection: None, timeout: CLIENT_TIMEOUT, idempotency_key: None }
@@ -112,16 +112,16 @@ impl Client {
         self
     }
 
-    /// Accepts at an https address every server with a certificate for its host name by a CA that this host trusts.
+    /// Verifies servers by host name against the system's CAs.
     ///
     /// # Errors
-    /// When this host has no CAs.
+    /// Fails if this host has no CAs.
     pub fn trusting_system_cas(mut self) -> Result<Self, Failure> {
         self.tls = Some(Tls::with_system_roots()?);
         Ok(self)
     }
 
-    /// Another client of the same node.
+    /// A client with the same configuration and its own connection.
     pub fn duplicate(&self) -> Self {
         Client { addresses: self.addresses.clone(), ..self.without_fallbacks() }
     }
@@ -131,20 +131,19 @@ impl Client {
         Client { timeout: self.timeout, tls: self.tls.clone(), ..client }
     }
 
-    /// The address of the node.
     pub fn address(&self) -> &Address {
         &self.addresses[0]
     }
 
-    /// Whether the node proves itself by the cluster's own CA, whose kind of key browsers do not accept.
+    /// Whether the node is verified by the cluster CA, whose key type browsers do not accept.
     pub fn trusts_cluster(&self) -> bool {
         matches!(self.tls, Some(Tls::Cluster(_)))
     }
 
-    /// Opens a connection to a node that speaks TLS, for bytes of the caller's own. No token is sent on it.
+    /// Opens a raw TLS connection to the node. No token is sent.
     ///
     /// # Errors
-    /// When no trusted node answers in time.
+    /// Fails if no trusted node responds in time.
     pub async fn tunnel(&self) -> std::io::Result<Duplex> {
         let (Address::Tls(_), Some(tls)) = (self.address(), &self.tls) else {
             return Err(std::io::Error::other("this address has no TLS"));
@@ -152,46 +151,32 @@ impl Client {
         Ok(Box::new(dial::connect_tls(self.address(), tls).await.map_err(std::io::Error::other)?))
     }
 
-    /// Asks for JSON.
+    /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors
-    /// The problem that the node names; `unreachable`, `timeout`.
+    /// The problem that the node reports, `unreachable` or `timeout`.
     pub async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, Failure> {
         let request = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
         parse(&self.fetch(request).await?.1)
     }
 
-    /// Asks for text.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
     pub async fn get_text(&mut self, path: &str) -> Result<String, Failure> {
         Ok(String::from_utf8_lossy(&self.get_bytes(path).await?).into_owned())
     }
 
-    /// Asks for bytes, whatever they are.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
     pub async fn get_bytes(&mut self, path: &str) -> Result<Bytes, Failure> {
         let request = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
         Ok(self.fetch(request).await?.1)
     }
 
-    /// Asks for JSON that may be absent (204).
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Like [`Client::get`], but returns `None` for status 204.
     pub async fn get_or_gone<T: DeserializeOwned>(&mut self, path: &str) -> Result<Option<T>, Failure> {
         let request = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
         let (status, body) = self.fetch(request).await?;
         if status == 204 { Ok(None) } else { parse(&body).map(Some) }
     }
 
-    /// Writes, with an idempotency key.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Sends a write with an idempotency key and parses the JSON response.
     pub async fn send<B: Serialize, T: DeserializeOwned>(
         &mut self,
         method: Method,
@@ -201,27 +186,18 @@ impl Client {
         parse(&self.write(method, path, body).await?)
     }
 
-    /// Writes, when nothing is to be read from the answer.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Like [`Client::send`], but discards the response body.
     pub async fn send_only<B: Serialize>(&mut self, method: Method, path: &str, body: &B) -> Result<(), Failure> {
         self.write(method, path, body).await.map(drop)
     }
 
-    /// Writes bytes, when nothing is to be read from the answer.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Sends a write with a binary body and discards the response body.
     pub async fn send_bytes(&mut self, method: Method, path: &str, bytes: Vec<u8>) -> Result<(), Failure> {
         let headers = self.write_headers("application/octet-stream");
         self.fetch(ClientRequest { method, path: path.into(), body: bytes.into(), headers }).await.map(drop)
     }
 
-    /// Sends a streamed body, once: it cannot be repeated. The answer may take as long as [`API_IMPORT_TIMEOUT`].
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Sends a streamed body, which cannot be retried. The response may take up to [`API_IMPORT_TIMEOUT`].
     pub async fn upload<T: DeserializeOwned>(&mut self, path: &str, body: Body) -> Result<T, Failure> {
         let headers = self.write_headers("application/octet-stream");
         let request = ClientRequest { method: Method::POST, path: path.into(), body: Bytes::new(), headers };
@@ -236,7 +212,7 @@ impl Client {
         parse(&collected.map_err(|error| connection_lost(&error.to_string()))?.to_bytes())
     }
 
-    /// Headers of a write: the type of its body, and its idempotency key.
+    /// The content type and idempotency key of a write.
     fn write_headers(&self, content: &'static str) -> Vec<(HeaderName, HeaderValue)> {
         let key = self.idempotency_key.clone().unwrap_or_else(|| {
             let random: [u8; 16] = random_bytes(&KernelEntropy as &dyn Entropy);
@@ -253,10 +229,7 @@ impl Client {
         Ok(self.fetch(request).await?.1)
     }
 
-    /// Opens a streamed answer.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Sends a GET request and streams the response.
     pub async fn lines(&mut self, path: &str, last_event: Option<&str>) -> Result<Lines, Failure> {
         let mut headers = vec![];
         if let Some(value) = last_event.and_then(|cursor| HeaderValue::from_str(cursor).ok()) {
@@ -265,10 +238,7 @@ impl Client {
         self.open(ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers }).await
     }
 
-    /// Opens a streamed answer to a request with a body. It need not be text: see [`Lines::bytes`].
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Sends a POST request and streams the response. Use [`Lines::bytes`] for binary data.
     pub async fn download<B: Serialize>(&mut self, path: &str, body: &B) -> Result<Lines, Failure> {
         let json = serde_json::to_vec(body).map_err(|error| Failure::internal(error.to_string()))?;
         let headers = vec![(CONTENT_TYPE, HeaderValue::from_static("application/json"))];
@@ -287,10 +257,7 @@ impl Client {
         Ok(Lines { body, buffer: vec![], searched: 0 })
     }
 
-    /// Takes the connection over for a stream of bytes.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Upgrades the connection to a two-way byte stream.
     pub async fn upgrade<B: Serialize>(&mut self, path: &str, body: &B) -> Result<TokioIo<Upgraded>, Failure> {
         let json = serde_json::to_vec(body).map_err(|error| Failure::internal(error.to_string()))?;
         let headers = vec![
@@ -308,7 +275,7 @@ impl Client {
         upgraded.map(TokioIo::new).map_err(|error| Failure::unreachable(format!("the connection broke: {error}")))
     }
 
-    /// Sends a request and reads the whole answer. If the connection breaks before that, the request is sent once more.
+    /// Sends a request and reads the whole response. Retries once if the connection breaks.
     async fn fetch(&mut self, request: ClientRequest) -> Result<(u16, Bytes), Failure> {
         let is_read = request.method == Method::GET;
         let failure = match self.fetch_once(request.clone()).await {
@@ -325,7 +292,7 @@ impl Client {
         self.connection = None;
         let (status, body) = match is_read {
             true => self.fetch_once(request).await?,
-            // The first error is the one that says that the write may have been applied.
+            // Return the first error: it warns that the write may have been applied.
             false => self.without_fallbacks().fetch_once(request).await.map_err(|_| failure)?,
         };
         if status.is_success() { Ok((status.as_u16(), body)) } else { Err(failure_of(status, &body)) }
@@ -358,7 +325,7 @@ impl Client {
         Err(failed)
     }
 
-    /// Sends a request. A `stream` takes the place of its own body.
+    /// Sends a request. `stream`, if given, replaces its body.
     async fn request(&mut self, parts: ClientRequest, stream: Option<Body>) -> Result<Response<Incoming>, Failure> {
         if self.token.as_ref().is_some_and(|token| !is_service_token(token))
             && let Some(insecure) = self.addresses.iter().find(|address| address.is_insecure())
@@ -386,7 +353,7 @@ impl Client {
             .map_err(|error| connection_lost(&error.to_string()))
     }
 
-    /// The kept connection, or else a new one.
+    /// Takes the cached connection or opens a new one.
     async fn take_connection(&mut self) -> Result<SendRequest<Body>, Failure> {
         if self.addresses.len() > 1 && self.connection.as_ref().is_none_or(SendRequest::is_closed) {
             self.select_address().await?;
@@ -400,7 +367,7 @@ impl Client {
     }
 }
 
-/// Code of a connection that broke before the whole answer was there.
+/// The error code for a connection that broke before the response was complete.
 const CONNECTION_LOST: &str = "unreachable-connection-lost";
 
 fn connection_lost(cause: &str) -> Failure {
@@ -442,10 +409,10 @@ fn failure_of(status: StatusCode, body: &[u8]) -> Failure {
 }
 
 impl Lines {
-    /// The next line without its end; none at the end.
+    /// The next line without its terminator, or `None` at the end.
     ///
     /// # Errors
-    /// `unreachable` when the connection broke, `internal` for a line beyond its bound.
+    /// `unreachable` if the connection broke, `internal` if a line is too long.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         loop {
             if let Some(at) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
@@ -477,10 +444,10 @@ impl Lines {
         }
     }
 
-    /// The next bytes as they come, whatever they are; none at the end.
+    /// The next chunk of raw bytes, or `None` at the end.
     ///
     /// # Errors
-    /// `unreachable` when the connection broke.
+    /// `unreachable` if the connection broke.
     pub async fn bytes(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
             match self.body.frame().await {
@@ -495,10 +462,10 @@ impl Lines {
         }
     }
 
-    /// The data of the next server-sent event: an event, or the problem that ends the stream.
+    /// Parses the next server-sent event.
     ///
     /// # Errors
-    /// As [`Lines::next`]; the problem.
+    /// As [`Lines::next`], or the problem that ends the stream.
     pub async fn event<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Failure> {
         let mut data: Vec<u8> = vec![];
         let mut problem = false;
@@ -567,7 +534,7 @@ mod tests {
         ] {
             assert_eq!(address.parse::<Address>().unwrap().is_insecure(), is_insecure, "{address}");
         }
-        // It is refused before the name is looked up.
+        // The request is refused before the name is resolved.
         let api = fabric::token::api::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
         for token in [api, "0a".repeat(32)] {
             let mut client = Client::new("http://n1.invalid".parse().unwrap(), Some(token));

@@ -1,4 +1,4 @@
-//! Selects the requests for the audit of denied requests by their final response, so that no check can omit an entry.
+//! Audits denied requests. They are selected by their final response, so no authorization check can skip the audit.
 
 use axum::body::Body;
 use axum::extract::Query;

@@ -1,7 +1,7 @@
-//! Parts of the OpenAPI document that the handlers do not describe themselves: the problems that all routes may answer,
-//! and the bounds of parameters and fields, so that a generated client knows what is refused.
+//! Adds to the OpenAPI document what handler annotations omit: the error responses common to all routes, and the bounds
+//! of parameters and fields, so that generated clients can validate input.
 //!
-//! A route takes the query parameters that the document names for it, and no other ones.
+//! A route accepts only the query parameters that the document lists for it.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -21,7 +21,7 @@ use super::respond::PROBLEM_JSON;
 use crate::limits::{API_LABEL_FILTERS_MAX, API_LIST_MAX, IDEMPOTENCY_KEY_BYTES_MAX, REFERENCE_BYTES_MAX};
 use crate::types::MAX_OUTAGE_MS;
 
-/// Status, name and meaning of the problems that a route may answer without saying so itself.
+/// Status, name and description of the errors that a route may return without declaring them.
 const PROBLEMS: [(&str, &str, &str); 7] = [
     ("401", "Unauthenticated", "The token is missing or wrong"),
     ("403", "Denied", "The token does not allow this"),
@@ -38,7 +38,7 @@ pub fn openapi() -> &'static Value {
     DOCUMENT.get_or_init(|| complete(&base_document()))
 }
 
-/// The document as the handlers describe themselves.
+/// The document generated from the handler annotations alone.
 fn base_document() -> OpenApi {
     let mut api = crate::routes::annotations();
     let mut info = Info::new("smartnode", "v1");
@@ -90,7 +90,7 @@ fn entries(value: Option<&mut Value>) -> impl Iterator<Item = (&String, &mut Val
     value.and_then(Value::as_object_mut).into_iter().flatten()
 }
 
-/// Puts `more` into a schema, field by field.
+/// Merges `patch` into a schema recursively.
 fn merge(into: &mut Value, patch: Value) {
     match (into, patch) {
         (Value::Object(into), Value::Object(patch)) => {
@@ -211,13 +211,12 @@ fn parameter_rule(path: &str, name: &str) -> Value {
     }
 }
 
-/// The bounds of all fields.
 fn all_field_bounds() -> impl Iterator<Item = (&'static str, Value)> {
     let others = volume_bounds().into_iter().chain(certificate_bounds()).chain(setting_bounds());
     general_bounds().into_iter().chain(option_bounds()).chain(service_bounds()).chain(others)
 }
 
-/// The bounds of fields that their types do not express, as `fabric::model::check` and the types check them.
+/// Field bounds that the schema types do not express. They mirror the checks in `fabric::model::check` and the types.
 fn general_bounds() -> Vec<(&'static str, Value)> {
     let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let items = |max: usize| json!({ "maxItems": max });
@@ -284,7 +283,7 @@ fn general_bounds() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// The bounds of options for the OpenAPI document, where their types do not express them: the domain checks them.
+/// Bounds of machine options that the schema types do not express. The domain model enforces them.
 fn option_bounds() -> Vec<(&'static str, Value)> {
     let list = || json!({ "maxItems": 64 });
     let paths = |max: usize| json!({ "maxProperties": max, "propertyNames": { "pattern": "^/" } });
@@ -314,7 +313,6 @@ fn option_bounds() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// The bounds of fields of services.
 fn service_bounds() -> Vec<(&'static str, Value)> {
     let at_least_one = json!({ "minimum": 1, "maximum": REPLICAS_MAX });
     vec![
@@ -336,7 +334,6 @@ fn service_bounds() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// The bounds of fields of certificates.
 fn certificate_bounds() -> [(&'static str, Value); 2] {
     [
         ("GiveCertificate.chain", json!({ "minLength": 1, "maxLength": 32 << 10 })),
@@ -344,7 +341,6 @@ fn certificate_bounds() -> [(&'static str, Value); 2] {
     ]
 }
 
-/// The bounds of settings that operators make.
 fn setting_bounds() -> [(&'static str, Value); 3] {
     let after = json!({ "minimum": *BALANCE_AFTER_MS.start(), "maximum": *BALANCE_AFTER_MS.end() });
     let limit = |max: u64| json!({ "type": ["integer", "null"], "minimum": 0, "maximum": max });
@@ -356,7 +352,6 @@ fn setting_bounds() -> [(&'static str, Value); 3] {
     [("BalanceNodes.after_ms", after), ("RecoverLedger.dead", json!({ "minItems": 1 })), ("UpdateTenant.quota", limits)]
 }
 
-/// The bounds of fields of volumes.
 fn volume_bounds() -> [(&'static str, Value); 22] {
     let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let copies = || json!({ "maximum": VOLUME_COPIES_MAX });

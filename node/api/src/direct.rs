@@ -1,5 +1,5 @@
-//! The API for work that a node does in the name of a caller. Its requests pass the same rights, checks and redaction as those
-//! of a client, without a connection.
+//! In-process API access for work that a node does on behalf of a caller. Requests get the same authorization,
+//! validation and redaction as those of a remote client.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
 
 pub use axum::http::Method;
 
-/// A client of a node within that node.
+/// An in-process API client.
 pub struct DirectClient {
     router: Router,
     backend: Arc<dyn Backend>,
@@ -26,15 +26,14 @@ pub struct DirectClient {
 }
 
 impl DirectClient {
-    /// For this caller.
     pub fn new(backend: Arc<dyn Backend>, caller: Caller) -> Self {
         DirectClient { router: super::router::router(Shared::new(backend.clone(), Arc::default())), backend, caller }
     }
 
-    /// The body of the answer to a request with a body of JSON. `key` is its idempotency key.
+    /// Sends a request with a JSON body and returns the response body. `key` is the idempotency key.
     ///
     /// # Errors
-    /// The problem that a client would get.
+    /// The same failure that a remote client would get.
     pub async fn request(&self, method: Method, path: &str, body: Bytes, key: Option<&str>) -> Result<Bytes> {
         let request = Request::builder().method(method).uri(path).extension(self.caller.clone());
         let request = key.iter().fold(request, |request, key| request.header(IDEMPOTENCY_KEY, *key));

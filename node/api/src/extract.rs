@@ -1,5 +1,5 @@
-//! Extractors of the parts of a request: options of reads and writes, the page of a list, the body. Anything that is
-//! not understood is refused with the offending value.
+//! Request extractors: read and write options, pagination and the body. Invalid input is rejected with the offending
+//! value.
 
 use std::io::Write as _;
 use std::str::FromStr;
@@ -26,13 +26,12 @@ use super::failure::Failure;
 use super::rights::roles;
 use crate::limits::*;
 
-/// The header of idempotency keys.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// Gives the query parameters that a route takes. They stand in the OpenAPI document, which is made from the handlers.
-/// Since these import this file, it cannot import the document: the state of a router implements this trait instead.
+/// Provides the query parameters that a route accepts. They come from the OpenAPI document, which is generated from the
+/// handlers. The handlers import this module, so the router state implements this trait to avoid an import cycle.
 pub trait Routes: Sync {
-    /// Names of the query parameters that a route takes. `path` is the route's, as in `/v1/nodes/{node}`.
+    /// Names of the query parameters that a route accepts. `path` is the route template, such as `/v1/nodes/{node}`.
     fn query_parameters(method: &Method, path: &str) -> Vec<&'static str>;
 }
 
@@ -69,18 +68,12 @@ impl Params {
         self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// The value of `key`, parsed; `rule` says what is allowed.
-    ///
-    /// # Errors
-    /// `invalid` for a value that does not parse.
+    /// Parses the value of `key`. `rule` describes the valid values for the error message.
     pub fn get<T: FromStr>(&self, key: &str, rule: &str) -> Result<Option<T>, Failure> {
         self.text(key).map(|text| text.parse().map_err(|_| Failure::invalid(key, text, rule))).transpose()
     }
 
-    /// A flag: absent is `default`. Python's clients write `True`.
-    ///
-    /// # Errors
-    /// `invalid` for another value than true and false.
+    /// Parses a boolean, or returns `default` if absent. Case-insensitive, since Python clients send `True`.
     pub fn flag(&self, key: &str, default: bool) -> Result<bool, Failure> {
         match self.text(key) {
             Some(text) if text.eq_ignore_ascii_case("true") => Ok(true),
@@ -98,8 +91,8 @@ impl<S: Routes> FromRequestParts<S> for Params {
     }
 }
 
-/// The caller, if its role allows the operation. Every handler that deals with the node's things takes a [`Read`] or a
-/// [`Write`], so none is forgotten.
+/// Returns the caller if its role allows the operation. Every handler that accesses resources takes a [`Read`] or a
+/// [`Write`], so none can skip this check.
 fn caller(parts: &Parts) -> Result<Caller, Failure> {
     let caller = parts.extensions.get::<Caller>().cloned();
     let caller = caller.ok_or_else(|| Failure::new("unauthenticated", "nobody asks"))?;
@@ -108,13 +101,13 @@ fn caller(parts: &Parts) -> Result<Caller, Failure> {
     Ok(caller)
 }
 
-/// How to read.
+/// Read options.
 #[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 pub struct ReadParams {
-    /// `linearizable`: the answer reflects every write acknowledged before this request.
+    /// `linearizable`: the response reflects every write acknowledged before this request.
     consistency: Option<String>,
 }
 
@@ -135,7 +128,7 @@ impl<S: Routes> FromRequestParts<S> for Read {
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 struct DryRun {
-    /// Check everything and answer as if it were done, but change nothing.
+    /// Validate the request and return its result, but change nothing.
     dry_run: Option<bool>,
 }
 
@@ -144,7 +137,7 @@ struct DryRun {
 #[into_params(parameter_in = Header)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 struct WriteHeaders {
-    /// A request with a known key is not done again: its first outcome is the answer.
+    /// A request with a previously used key is not executed again; it returns the original result.
     #[param(rename = "Idempotency-Key")]
     idempotency_key: Option<String>,
     /// The ETag that the object must still have.
@@ -152,7 +145,7 @@ struct WriteHeaders {
     if_match: Option<String>,
 }
 
-/// How to write.
+/// Write options.
 #[cfg(test)]
 #[derive(Debug)]
 pub struct WriteParams;
@@ -166,7 +159,7 @@ impl IntoParams for WriteParams {
     }
 }
 
-/// The key as the ledger keeps it: bound to method and path, so that one key cannot answer for two things.
+/// The key as stored in the ledger: hashed with method and path, so that it cannot match a different operation.
 fn idempotency(parts: &Parts) -> Result<Option<IdempotencyKey>, Failure> {
     let Some(value) = parts.headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     if value.is_empty() || value.len() > IDEMPOTENCY_KEY_BYTES_MAX {
@@ -205,7 +198,7 @@ impl<S: Routes> FromRequestParts<S> for Write {
     }
 }
 
-/// Which part of a list.
+/// Pagination and filters.
 #[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -213,9 +206,9 @@ impl<S: Routes> FromRequestParts<S> for Write {
 pub struct ListParams {
     /// At most this many items, 1 to 1000.
     limit: Option<u32>,
-    /// `next_cursor` of the part before.
+    /// The `next_cursor` of the previous page.
     cursor: Option<String>,
-    /// `key=value` or `key`; repeated ones must all hold.
+    /// `key=value` or `key`. If repeated, all must match.
     label: Option<Vec<String>>,
     /// Observed state (machines only).
     state: Option<String>,
@@ -263,34 +256,31 @@ fn label(text: &str) -> (String, Option<String>) {
     }
 }
 
-/// How long a request waits for something.
+/// Long-polling options.
 #[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 pub struct WaitParams {
-    /// Wait until it is so: `running`, `ready` (it stays up, or passes its health check), `stopped` or `gone` for machines,
-    /// `done` for operations.
+    /// The state to wait for: `running`, `ready` (stays up or passes its health check), `stopped` or `gone` for
+    /// machines, `done` for operations.
     wait: Option<String>,
-    /// Wait at most this long, up to 25000; then 504, and the client may ask again.
+    /// Maximum wait, up to 25000. After that the response is 504 and the client may retry.
     timeout_ms: Option<u64>,
 }
 
-/// Parameters of requests that begin an operation on a project or an app.
+/// Parameters of requests that start an operation on a project or an app.
 #[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 pub struct DeployTimeoutParams {
-    /// The operation waits at most this long for each service, up to a day; absent stands for 60000.
+    /// Maximum wait for each service, up to a day. Default: 60000.
     timeout_ms: Option<u64>,
 }
 
 impl Params {
     /// How long an operation waits for each service.
-    ///
-    /// # Errors
-    /// `invalid` for a value that is no number.
     pub fn deploy_timeout(&self) -> Result<Duration, Failure> {
         let requested = self.get("timeout_ms", "milliseconds")?;
         Ok(requested
@@ -298,17 +288,13 @@ impl Params {
             .min(crate::limits::DEPLOY_TIMEOUT_MAX))
     }
 
-    /// How long to wait.
-    ///
-    /// # Errors
-    /// `invalid` for a value that is no number.
+    /// The long-polling timeout.
     pub fn wait_timeout(&self) -> Result<Duration, Failure> {
         let requested = self.get("timeout_ms", "milliseconds")?.map_or(API_WAIT_MAX, Duration::from_millis);
         Ok(requested.min(API_WAIT_MAX))
     }
 }
 
-/// Segments of the path.
 pub struct PathParams<T>(pub T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
@@ -332,9 +318,6 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
 }
 
 /// Deserialises JSON that was merged from a body. `5.0` is accepted for 5 here, too.
-///
-/// # Errors
-/// When the value does not fit the type.
 pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, serde_json::Error> {
     // Through text, so that the binary has only one deserializer for each type.
     let text = value.to_string().into_bytes();
@@ -356,7 +339,7 @@ fn without_position(error: serde_json::Error) -> serde_json::Error {
     serde::de::Error::custom(message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause))
 }
 
-/// The same for a body that brings files.
+/// Like [`JsonBody`], with higher limits for bodies that contain files.
 pub struct BulkBody<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for BulkBody<T> {
@@ -367,7 +350,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for BulkBody<T> {
 }
 
 async fn read_body(request: Request<Body>, bytes_max: usize) -> Result<Bytes, Failure> {
-    // The port has read it already, within its bounds.
+    // The admin port has already buffered the body and enforced its limits.
     axum::body::to_bytes(request.into_body(), bytes_max).await.map_err(|_| too_large(bytes_max))
 }
 
@@ -381,7 +364,7 @@ fn too_many_values(error: json::TooManyValues) -> Failure {
     Failure::new("too-large", format!("body: {error}")).hint("send fewer objects and list items")
 }
 
-/// Deserialises JSON. `5.0` is accepted for 5, as JSON Schema has it: some languages write all numbers with a point.
+/// Deserialises JSON. `5.0` is accepted for 5, as in JSON Schema, since some languages write all numbers as floats.
 fn read<T: DeserializeOwned>(text: &[u8]) -> Result<T, serde_json::Error> {
     serde_json::from_slice(text).or_else(|error| {
         let Some(rewritten) = json::with_integers(text).filter(|_| error.is_data()) else { return Err(error) };

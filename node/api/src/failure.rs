@@ -1,7 +1,7 @@
-//! Reasons why a request was not done, and their only mapping to HTTP statuses and exit codes.
+//! Request failures, and their only mapping to HTTP statuses and exit codes.
 //!
-//! A [`Refusal`] keeps its stable code from the place that said no (the state machine, the scheduler, a peer) to the
-//! user. Here the code gets a [`Class`]; nothing else in the API or the CLI looks at codes.
+//! A [`Refusal`] keeps its stable code from its origin (the state machine, the scheduler, a peer) to the user. This
+//! module maps the code to a [`Class`]; nothing else in the API or the CLI inspects codes.
 
 use std::time::Duration;
 
@@ -13,38 +13,37 @@ use thiserror::Error;
 /// The kind of a failure. Each has one HTTP status and one exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// The request breaks a rule of its own.
+    /// The request failed validation.
     Invalid,
-    /// The body exceeds its bound.
+    /// The body exceeds its size limit.
     TooLarge,
     /// The client was too slow to send its request.
     Slow,
-    /// No or wrong credentials.
+    /// Missing or invalid credentials.
     Unauthenticated,
-    /// Credentials that do not allow this.
+    /// The caller lacks permission.
     Denied,
-    /// Something that the request names does not exist.
+    /// A referenced resource does not exist.
     NotFound,
     /// The path exists, but not with this method.
     Method,
-    /// The state of things forbids it now.
+    /// The request conflicts with the current state.
     Conflict,
-    /// `If-Match` names another revision than the current one.
+    /// `If-Match` does not match the current revision.
     Stale,
     /// A cursor that is too old to resume from.
     Gone,
-    /// More requests at once than this node serves.
+    /// Too many concurrent requests.
     Busy,
-    /// No answer in time: a write may have been done.
+    /// No response in time. A write may still have been applied.
     Timeout,
-    /// No leader, no quorum, or the node in question does not answer: the request was not done.
+    /// No leader, no quorum, or the target node does not respond. The request was not executed.
     Unreachable,
-    /// A defect or a broken host.
+    /// A bug or a host fault.
     Internal,
 }
 
 impl Class {
-    /// The HTTP status.
     pub fn status(self) -> u16 {
         match self {
             Class::Invalid => 422,
@@ -64,7 +63,7 @@ impl Class {
         }
     }
 
-    /// The exit code of the command line.
+    /// The CLI exit code.
     pub fn exit_code(self) -> u8 {
         match self {
             Class::Invalid | Class::TooLarge | Class::Method | Class::Gone | Class::Internal => 1,
@@ -76,7 +75,7 @@ impl Class {
         }
     }
 
-    /// Words for the `title` of a problem.
+    /// The `title` of the problem document.
     pub fn title(self) -> &'static str {
         match self {
             Class::Invalid => "the request is invalid",
@@ -96,7 +95,7 @@ impl Class {
         }
     }
 
-    /// The class of an HTTP status, as a client reads it.
+    /// Classifies an HTTP status on the client side.
     pub fn from_status(status: u16) -> Class {
         match status {
             401 => Class::Unauthenticated,
@@ -116,8 +115,8 @@ impl Class {
         }
     }
 
-    /// The class of a refusal's code. A code that is not listed is a conflict: the request was well-formed, and the
-    /// ledger's state forbids it.
+    /// Classifies an error code. Unlisted codes are conflicts: the request was well-formed, but the ledger state
+    /// forbids it.
     pub fn from_code(code: &str) -> Class {
         match code {
             codes::INVALID | codes::FAILED | "unknown-field" | "tls-required" => Class::Invalid,
@@ -144,13 +143,12 @@ impl Class {
     }
 }
 
-/// A request that was not done, or whose outcome is unknown.
+/// A request that failed, or whose outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{}", refusal.message)]
 pub struct Failure {
-    /// Its kind.
     pub class: Class,
-    /// Code, words, field, value and next step.
+    /// Code, message, field, value and hint.
     pub refusal: Box<Refusal>,
 }
 
@@ -182,12 +180,11 @@ impl Failure {
         Refusal::new("not-found", format!("there is no {kind} {name:?}")).field(kind, name).hint(hint).into()
     }
 
-    /// `denied`.
     pub fn denied(message: impl Into<String>) -> Self {
         Failure::new("denied", message)
     }
 
-    /// `invalid`: a field breaks a rule.
+    /// `invalid`: a field failed validation.
     pub fn invalid(field: &str, value: impl ToString, rule: impl Into<String>) -> Self {
         let (value, rule) = (value.to_string(), rule.into());
         let excerpt: String = value.chars().take(80).collect();
@@ -205,24 +202,23 @@ impl Failure {
         Refusal::timeout(what, after).into()
     }
 
-    /// `unreachable`: it was not done.
+    /// `unreachable`: the request was not executed.
     pub fn unreachable(message: impl Into<String>) -> Self {
         Failure::new("unreachable", message)
     }
 
-    /// `internal`.
     pub fn internal(message: impl Into<String>) -> Self {
         Failure::new("internal", message)
     }
 
-    /// Adds the next step.
+    /// Adds a hint that suggests the next step.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.refusal.hint = Some(hint.into());
         self
     }
 }
 
-/// The hint for programs whose request breaks a rule. The command line does not show it: the message has the rule.
+/// The hint on validation errors, for API clients. The CLI omits it, since the message states the rule.
 pub const FIELDS_HINT: &str = "fields and their bounds are described in /v1/openapi.json";
 
 /// Errors that convert to a [`Refusal`]: those of the ledger, of calls to peers and of the runtime.

@@ -1,4 +1,4 @@
-//! A node in memory: a tenant, a few machines, and levers for what tests need.
+//! An in-memory fake node with one tenant, a few machines, and hooks for tests.
 #![allow(missing_docs, reason = "for tests alone")]
 
 pub mod access;
@@ -45,7 +45,7 @@ use crate::types::{
 
 pub const OPERATOR: &str = "operator-token";
 pub const TENANT: &str = "acme-token";
-/// Events up to this cursor are no longer kept.
+/// Events up to this cursor have expired.
 pub const FIRST_EVENT: u64 = 5;
 
 #[derive(Default)]
@@ -66,7 +66,7 @@ pub struct State {
     pub is_worker: bool,
     pub writes: Vec<Write>,
     pub reads: Vec<Read>,
-    /// The next call that looks at this fails with it.
+    /// An injected failure, returned by the next call that checks for one.
     pub failure: Option<Failure>,
 }
 
@@ -741,7 +741,7 @@ impl BackupBackend for Fake {
     }
 }
 
-/// A served fake node.
+/// A fake node behind a running admin port.
 pub struct TestServer {
     pub fake: Arc<Fake>,
     pub port: AdminPort,
@@ -763,7 +763,7 @@ impl TestServer {
         TestServer { fake, port, directory }
     }
 
-    /// Root's client at the unix socket. Tests run as root in the container; elsewhere the client shows a token.
+    /// A root client on the Unix socket. Tests run as root in the container; elsewhere the client sends a token.
     pub fn root(&self) -> Client {
         let token = (!nix::unistd::geteuid().is_root()).then(|| OPERATOR.to_owned());
         Client::new(Address::Unix(self.socket()), token)
@@ -778,7 +778,7 @@ impl TestServer {
         Client::new(Address::Tcp(address.to_string()), token.map(str::to_owned))
     }
 
-    /// Sends bytes as they are, and reads until the server closes the connection.
+    /// Sends raw bytes and reads until the server closes the connection.
     pub async fn raw(&self, request: &str) -> String {
         let mut stream = tokio::net::TcpStream::connect(self.port.tcp().unwrap()).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -787,7 +787,7 @@ impl TestServer {
         response
     }
 
-    /// The same for a request that the server does not read to its end: it may reset the connection after its answer.
+    /// Like `raw`, for a request that the server does not read fully, so it may reset the connection after responding.
     pub async fn raw_allowing_reset(&self, request: &str) -> String {
         let stream = tokio::net::TcpStream::connect(self.port.tcp().unwrap()).await.unwrap();
         let (mut reader, mut writer) = stream.into_split();

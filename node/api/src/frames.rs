@@ -1,19 +1,18 @@
-//! The framing of sessions in a machine (`exec`, `console`, `copy`) inside an upgraded connection: one byte of kind, four of
-//! length (big endian), the payload.
+//! Framing of machine sessions (`exec`, `console`, `copy`) on an upgraded connection: a kind byte, a four-byte
+//! big-endian length, and the payload.
 //!
-//! The admin port passes these bytes on unread; the ends are the client and the node that owns the machine.
+//! The admin port forwards these bytes without parsing them. The endpoints are the client and the machine's node.
 
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Largest payload of one frame.
 pub const FRAME_PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
 /// One frame. The caller splits a payload of more than [`FRAME_PAYLOAD_BYTES_MAX`] into several frames.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExecFrame {
-    /// Towards the machine: input. Empty means its end.
+    /// To the machine: input. An empty payload means EOF.
     Stdin(Vec<u8>),
     /// From the machine: output. An empty one is a keep-alive.
     Stdout(Vec<u8>),
@@ -21,18 +20,13 @@ pub enum ExecFrame {
     Stderr(Vec<u8>),
     /// From the machine, the last frame: exit code, or 128 + signal.
     Exit(i32),
-    /// From the machine, the last frame: why the program could not be run.
+    /// From the machine, the last frame: why the command could not be run.
     Failed(String),
-    /// Towards the machine: the size of the client's terminal, as two bytes each.
-    Resize {
-        /// Lines.
-        rows: u16,
-        /// Characters of a line.
-        columns: u16,
-    },
-    /// Towards the machine: the client leaves, and the program goes on.
+    /// To the machine: the client's terminal size, two bytes per dimension.
+    Resize { rows: u16, columns: u16 },
+    /// To the machine: the client detaches, and the process keeps running.
     Detach,
-    /// From the machine, the first frame: its program has a terminal, so the client's terminal should pass on every key.
+    /// From the machine, the first frame: the process has a terminal, so the client should switch to raw mode.
     Terminal,
 }
 
@@ -53,7 +47,7 @@ impl ExecFrame {
     /// Writes the frame and flushes.
     ///
     /// # Errors
-    /// Of the stream; `InvalidInput` for a payload beyond the bound.
+    /// I/O errors, or `InvalidInput` for an oversized payload.
     pub async fn write<W: AsyncWrite + Unpin + ?Sized>(&self, out: &mut W) -> io::Result<()> {
         let (kind, payload) = self.parts();
         if payload.len() > FRAME_PAYLOAD_BYTES_MAX {
@@ -67,10 +61,10 @@ impl ExecFrame {
         out.flush().await
     }
 
-    /// Reads the next frame; none at the end of the stream.
+    /// Reads the next frame, or `None` at EOF.
     ///
     /// # Errors
-    /// Of the stream; `InvalidData` for an unknown kind or a length beyond the bound.
+    /// I/O errors, or `InvalidData` for an unknown kind or an oversized length.
     pub async fn read<R: AsyncRead + Unpin + ?Sized>(reader: &mut R) -> io::Result<Option<ExecFrame>> {
         let mut header = [0; 5];
         if reader.read(&mut header[..1]).await? == 0 {

@@ -1,5 +1,5 @@
-//! Checks before every handler: the request is meant for this port (Host, Origin), its caller is known (token, session or
-//! peer uid), and its body is small and quick enough. Only then does it reach the router.
+//! Checks that run before the router: Host and Origin, authentication (token, session or peer uid), and the size and
+//! time limits of the body.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,16 +37,15 @@ use crate::limits::*;
 
 /// Paths that need no token.
 pub const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
-/// The path of the API's description, which is the same for everybody.
+/// Path of the OpenAPI document, which is the same for all callers.
 pub const OPENAPI_PATH: &str = "/v1/openapi.json";
 
-/// Answers a request for a file of the console by its path and its headers; none for other paths.
+/// Serves a web console file, given the request's path and headers. Returns `None` for other paths.
 pub type PageHandler = fn(&str, &HeaderMap) -> Option<Response<Body>>;
 
-/// Kinds of requests, which differ in their time-outs and in the size of their bodies.
+/// Determines a request's timeout and body size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestKind {
-    /// Most requests.
     Standard,
     /// Needs no token.
     Public,
@@ -54,15 +53,15 @@ enum RequestKind {
     Pack,
     /// Sends an archive or the content of a volume as its body.
     Import,
-    /// Writes a value of a key-value store, which is its body.
+    /// Writes its body as a value to a key-value store.
     Value,
-    /// Brings files: a project, an app, chunks or their digests.
+    /// Uploads files: a project, an app, chunks or their digests.
     Bulk,
 }
 
 impl RequestKind {
     fn of(parts: &Parts) -> Self {
-        // What follows `/v1/tenants/NAME`.
+        // The segments after `/v1/tenants/NAME`.
         let segments: Vec<&str> = parts.uri.path().split('/').skip(4).collect();
         let is_bulk = match segments[..] {
             ["projects" | "apps" | "chunks", _] => parts.method == Method::PUT,
@@ -79,7 +78,7 @@ impl RequestKind {
         }
     }
 
-    /// How long it may take until its answer begins.
+    /// Maximum time until the response starts.
     fn timeout(self) -> Duration {
         match self {
             RequestKind::Standard | RequestKind::Public | RequestKind::Value => API_REQUEST_TIMEOUT,
@@ -88,7 +87,6 @@ impl RequestKind {
         }
     }
 
-    /// Bytes of its body.
     fn body_bytes_max(self) -> usize {
         match self {
             RequestKind::Public => API_OPEN_BYTES_MAX,
@@ -102,23 +100,20 @@ impl RequestKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
     /// The unix socket, with the peer's uid by `SO_PEERCRED`.
-    Unix {
-        /// The peer's uid.
-        uid: u32,
-    },
+    Unix { uid: u32 },
     /// The TCP port, with the client's address.
     Tcp(IpAddr),
     /// The TCP port with TLS.
     Tls {
         /// The client's address.
         from: IpAddr,
-        /// The address of this host that the client has dialled.
+        /// The local address that the client connected to.
         local: IpAddr,
     },
 }
 
 impl Transport {
-    /// The client's address; none at the socket.
+    /// The client's address, or `None` on the Unix socket.
     fn client(self) -> Option<IpAddr> {
         match self {
             Transport::Unix { .. } => None,
@@ -129,38 +124,34 @@ impl Transport {
 
 /// State that all connections of a port share.
 pub struct Gate {
-    /// The handlers.
     pub router: Router,
-    /// The node.
     pub backend: Arc<dyn Backend>,
-    /// Names besides loopback's under which browsers may reach the TCP port.
+    /// Host names, besides loopback, by which browsers may reach the TCP port.
     pub names: Vec<String>,
-    /// The certificate that clients see who ask for a host by name. Its names are the port's, too.
+    /// The certificate for clients that send SNI. Its names are accepted as host names, too.
     pub custom_cert: Option<Arc<CustomCertificate>>,
-    /// The files of the console.
+    /// Serves the web console's files.
     pub pages: Option<PageHandler>,
-    /// Sessions of browsers.
     pub sessions: Arc<Sessions>,
-    /// Counters.
     pub metrics: Arc<HttpMetrics>,
-    /// Requests under way by the token that they have shown.
+    /// In-flight requests per token.
     pub token_requests: Arc<Shares<TokenId>>,
-    /// The same by tenant.
+    /// In-flight requests per tenant.
     pub tenant_requests: Arc<Shares<Name>>,
-    /// The rate of requests by tenant.
+    /// Request rate limiter per tenant.
     pub tenant_rate: RateLimiter<Name>,
-    /// Requests with files under way, by the tenant of their caller.
+    /// In-flight uploads per caller's tenant.
     pub bulk: Arc<Shares<Option<Name>>>,
-    /// The rate of requests without a token.
+    /// Rate limiter for requests without a token.
     pub anonymous: AnonymousRate,
-    /// Wrong tokens of other hosts.
+    /// Failed authentication attempts per remote host.
     pub auth_failures: Mutex<FailedAttempts>,
 }
 
-/// The name that the certificates of all voters have, by which clients such as curl can check them.
+/// A name in every voter's certificate, so that clients such as curl can verify it.
 const VOTER_NAME: &str = "voter.role.smartnode";
 
-/// `localhost:7421` without its port, in lower case; `[::1]` keeps its brackets.
+/// Strips the port and converts to lower case. `[::1]` keeps its brackets.
 fn without_port(authority: &str) -> String {
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
@@ -172,7 +163,7 @@ fn without_port(authority: &str) -> String {
 impl Gate {
     fn is_allowed_host(&self, transport: Transport, authority: &str) -> bool {
         let host = without_port(authority);
-        // Only the address itself counts: a foreign name may resolve to it, too.
+        // Compare the literal address, since a third party's name may resolve to it, too.
         if let Transport::Tls { local, .. } = transport {
             let bare = host.trim_start_matches('[').trim_end_matches(']');
             if bare.parse() == Ok(local)
@@ -186,8 +177,8 @@ impl Gate {
             || self.names.iter().any(|name| name.eq_ignore_ascii_case(&host))
     }
 
-    /// Refuses pages of other sites: by `Host` those whose name resolves to this host (DNS rebinding), by `Origin`
-    /// those that simply send requests here.
+    /// Rejects requests from other web sites. The `Host` check stops DNS rebinding, and the `Origin` check stops
+    /// cross-origin requests.
     fn check_host_and_origin(&self, transport: Transport, headers: &HeaderMap) -> Result<(), Failure> {
         let text = |value: &HeaderValue| value.to_str().unwrap_or("").to_owned();
         if !matches!(transport, Transport::Unix { .. }) {
@@ -211,7 +202,7 @@ impl Gate {
         Ok(())
     }
 
-    /// What a request shows, and the session by which it does.
+    /// The request's credential, and the session that supplied it, if any.
     fn credential(
         &self,
         transport: Transport,
@@ -267,14 +258,14 @@ impl Gate {
         Ok(Caller { session, ..caller })
     }
 
-    /// A file of the console, which needs no token.
+    /// Serves a web console file. No token is required.
     fn page(&self, request: &Request<Incoming>) -> Option<Result<Response<Body>, Failure>> {
         let pages = self.pages.filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))?;
         let page = pages(request.uri().path(), request.headers())?;
         Some(if self.backend.root().rights == Rights::Operator { Ok(page) } else { Err(no_console_on_worker()) })
     }
 
-    /// Counts a wrong token, and tells a host that sends many of them to wait.
+    /// Counts a failed authentication, and throttles a host that has too many.
     fn record_auth_failure(&self, transport: Transport, failure: Failure) -> Failure {
         let from = transport.client().filter(|from| failure.class == Class::Unauthenticated && !from.is_loopback());
         let Some(from) = from else { return failure };
@@ -288,7 +279,7 @@ impl Gate {
         Failure::new("busy", "too many wrong tokens have come from your address").hint("wait a minute")
     }
 
-    /// Takes one of the places of a caller's tenant, and waits for its turn.
+    /// Acquires a request slot for the caller's tenant and waits for its rate limiter.
     async fn acquire_tenant_slot(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
         let Some(Rights::Tenant(tenant)) = caller.map(|caller| &caller.rights) else { return Ok(None) };
         let LimitScope { name, per_second } = self.backend.limit_scope(tenant);
@@ -345,7 +336,7 @@ impl Gate {
         };
         let body = match parts.method {
             Method::GET | Method::HEAD => Body::empty(),
-            // The handler reads the body piece by piece.
+            // The handler streams the body.
             _ if kind == RequestKind::Import => Body::new(body),
             _ if kind == RequestKind::Bulk => Body::from(read_body(body, API_BULK_BYTES_MAX, API_BULK_TIMEOUT).await?),
             _ => Body::from(read_body(body, kind.body_bytes_max(), API_BODY_TIMEOUT).await?),
@@ -364,7 +355,6 @@ impl Gate {
         }
     }
 
-    /// Serves one request.
     pub async fn serve(&self, transport: Transport, request: Request<Incoming>) -> Response<Body> {
         let mut trace = RequestTrace::of(&request);
         let mut response =
@@ -374,7 +364,7 @@ impl Gate {
             Transport::Tcp(from) | Transport::Tls { from, .. } => from.to_canonical().to_string(),
         });
         if response.body().size_hint().exact().is_none() {
-            // Otherwise nginx holds events and lines of logs back.
+            // Stops nginx from buffering event and log streams.
             response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
         }
         self.metrics.record_response(response.status().as_u16());
@@ -387,7 +377,7 @@ fn too_many_requests() -> Failure {
     Failure::new("busy", message).hint("wait for their answers, then ask again")
 }
 
-/// Refuses a request whose address has a token in it: servers and proxies write addresses to their logs.
+/// Rejects a URL that contains a token, since servers and proxies log URLs.
 fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
     let parts = [uri.authority().map(|it| it.as_str()), uri.path_and_query().map(|it| it.as_str())];
     if !parts.into_iter().flatten().any(fabric::token::contains_token) {
@@ -397,7 +387,7 @@ fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
         .hint("revoke that token, and send the next one as Authorization: Bearer TOKEN"))
 }
 
-/// Takes from an answer in JSON what its caller may not read.
+/// Removes from a JSON response the data that the caller may not read.
 pub async fn redact_response(backend: &dyn Backend, caller: &Caller, response: Response<Body>) -> Response<Body> {
     let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if kind != b"application/json" && kind != PROBLEM_JSON.as_bytes() {
@@ -405,7 +395,7 @@ pub async fn redact_response(backend: &dyn Backend, caller: &Caller, response: R
     }
     let Some(redaction) = Redaction::of(backend, caller) else { return response };
     let (mut parts, body) = response.into_parts();
-    // The handler has put the whole answer together already.
+    // The handler has already buffered the whole response.
     let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     let Ok(mut json) = serde_json::from_slice::<Value>(&bytes) else {
         return Response::from_parts(parts, Body::from(bytes));
@@ -415,7 +405,7 @@ pub async fn redact_response(backend: &dyn Backend, caller: &Caller, response: R
     Response::from_parts(parts, Body::from(json.to_string()))
 }
 
-/// The whole body, within its bounds of size and time.
+/// Reads the whole body, enforcing the size limit and the timeout.
 pub async fn read_body(mut body: Incoming, bytes_max: usize, timeout: Duration) -> Result<Bytes, Failure> {
     let announced = body.size_hint().lower();
     if announced > bytes_max as u64 {

@@ -1,8 +1,8 @@
-//! The admin port: HTTP and JSON under `/v1`, on a unix socket and on a loopback TCP port.
+//! The admin port: HTTP and JSON under `/v1`, on a Unix socket and a loopback TCP port.
 //!
-//! `backend` has the traits that the node implements for it, `types` the JSON shapes (apart from the domain's types,
-//! with `From`), `failure` the only mapping of refusals to statuses and exit codes, `frames` the framing of `exec`.
-//! Nothing here reads the ledger, gossip or a machine, and nothing here decides.
+//! `backend` has the traits that the node implements, `types` the JSON types (separate from the domain types, converted
+//! with `From`), `failure` the only mapping of errors to statuses and exit codes, and `frames` the `exec` framing. This
+//! crate never accesses the ledger, gossip or machines directly, and makes no cluster decisions.
 
 mod anonymous;
 mod attempts;

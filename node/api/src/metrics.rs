@@ -1,4 +1,4 @@
-//! Counters of the admin port itself, and the text that carries them with the node's.
+//! Metrics of the admin port, encoded together with the node's metrics.
 
 use std::sync::atomic::AtomicI64;
 
@@ -12,14 +12,11 @@ use prometheus_client::registry::Registry;
 /// The content type of OpenMetrics text.
 pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Labels of the counter of answers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ResponseLabels {
-    /// The HTTP status.
     status: u16,
 }
 
-/// Counters of the port.
 #[derive(Debug)]
 pub struct HttpMetrics {
     registry: Registry,
@@ -44,12 +41,11 @@ impl Default for HttpMetrics {
 }
 
 impl HttpMetrics {
-    /// Counts an answer.
     pub fn record_response(&self, status: u16) {
         self.responses.get_or_create(&ResponseLabels { status }).inc();
     }
 
-    /// The node's text, these counters, and the end mark.
+    /// Encodes the node's metrics text, these counters and the EOF marker.
     pub fn text(&self, node: &str) -> String {
         let mut out = String::with_capacity(node.len() + 1024);
         out.push_str(node);

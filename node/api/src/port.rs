@@ -1,7 +1,7 @@
 //! The listeners and connections of the admin port.
 //!
-//! hyper serves the accepted streams directly, since `axum::serve` has no time limit on a request's head. Root's
-//! connections, other users' and the TCP port's are counted apart, so that nobody can lock root out.
+//! hyper serves the accepted streams directly, since `axum::serve` has no header read timeout. Root, other users and
+//! the TCP port have separate connection limits, so that root cannot be locked out.
 #![expect(clippy::disallowed_methods, reason = "binds the admin socket's file, which no seam covers")]
 
 use std::convert::Infallible;
@@ -40,54 +40,36 @@ use crate::limits::*;
 /// The addresses to listen on, and their options.
 #[derive(Debug, Clone, Default)]
 pub struct PortConfig {
-    /// The unix socket; none for no socket.
+    /// `None` disables the Unix socket.
     pub socket: Option<PathBuf>,
-    /// The TCP address; none for no port.
+    /// `None` disables the TCP port.
     pub listen: Option<SocketAddr>,
-    /// TLS for clients on other hosts: needed, and used, only when `listen` is no loopback address.
+    /// TLS for remote clients. Required and used only if `listen` is not a loopback address.
     pub tls: Option<Arc<ServerConfig>>,
-    /// The certificate of `tls` that an operator has given. Its names need no mention in `names`.
+    /// The operator-provided certificate in `tls`. Its names do not have to be listed in `names`.
     pub custom_cert: Option<Arc<CustomCertificate>>,
-    /// Further names that the Host header may have. The first one is shown to people who are to use the port.
+    /// Additional names allowed in the Host header. The first one is advertised to users.
     pub names: Vec<String>,
-    /// The files of the console.
+    /// Serves the web console's files.
     pub pages: Option<PageHandler>,
 }
 
 /// Why the admin port cannot listen.
 #[derive(Debug, Error)]
 pub enum PortError {
-    /// The socket's file cannot be made.
     #[error("the admin socket {path} cannot be made")]
-    Socket {
-        /// Its path.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    Socket { path: PathBuf, source: io::Error },
     /// Another daemon listens there.
     #[error("another daemon serves the admin socket {path}")]
-    SocketInUse {
-        /// Its path.
-        path: PathBuf,
-    },
+    SocketInUse { path: PathBuf },
     /// The TCP address cannot be bound.
     #[error("the admin port cannot listen on {address}")]
-    Tcp {
-        /// The address.
-        address: SocketAddr,
-        /// Why.
-        source: io::Error,
-    },
-    /// Not a loopback address.
+    Tcp { address: SocketAddr, source: io::Error },
     #[error("the admin port cannot listen on {address}: without TLS it serves loopback addresses only")]
-    NotLoopback {
-        /// The address.
-        address: SocketAddr,
-    },
+    NotLoopback { address: SocketAddr },
 }
 
-/// The admin port while it serves. Dropping it stops listening; [`AdminPort::stop`] waits for answers under way.
+/// A running admin port. Dropping it stops listening; [`AdminPort::stop`] also waits for in-flight requests.
 #[derive(Debug)]
 pub struct AdminPort {
     tcp: Option<SocketAddr>,
@@ -97,10 +79,7 @@ pub struct AdminPort {
 }
 
 impl AdminPort {
-    /// Listens and serves.
-    ///
-    /// # Errors
-    /// When an address cannot be bound: nothing serves then.
+    /// Binds the listeners and starts serving. If any bind fails, nothing is served.
     pub async fn start(config: PortConfig, backend: Arc<dyn Backend>) -> Result<AdminPort, PortError> {
         let tls = config.tls.filter(|_| config.listen.is_some_and(|address| !address.ip().is_loopback()));
         let tcp = match config.listen {
@@ -150,7 +129,7 @@ impl AdminPort {
         self.tcp
     }
 
-    /// Stops listening, waits up to `API_DRAIN` for answers under way, and removes the socket.
+    /// Stops listening, waits up to `API_DRAIN_TIMEOUT` for in-flight requests, and removes the socket.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -174,14 +153,14 @@ async fn bind_tcp(address: SocketAddr, tls: bool) -> Result<TcpListener, PortErr
     TcpListener::bind(address).await.map_err(|source| PortError::Tcp { address, source })
 }
 
-/// Replaces the socket of a daemon that died, never that of one that answers.
+/// Replaces a stale socket, but never one that a running daemon listens on.
 async fn bind_unix(path: &Path) -> Result<UnixListener, PortError> {
     let socket_error = |source| PortError::Socket { path: path.to_owned(), source };
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         std::fs::create_dir_all(parent).map_err(socket_error)?;
     }
     if let Ok(existing) = std::fs::symlink_metadata(path) {
-        // A file that is no socket belongs to something else, and stays.
+        // Never delete a file that is not a socket.
         if !existing.file_type().is_socket() {
             return Err(socket_error(std::io::ErrorKind::AlreadyExists.into()));
         }
@@ -214,7 +193,7 @@ impl Server {
             };
             match accepted {
                 Ok((stream, client)) => {
-                    // Small answers must not wait for more data (Nagle's algorithm).
+                    // Disable Nagle's algorithm, so that small responses are not delayed.
                     let _ = stream.set_nodelay(true);
                     // Without keep-alive, a client that vanishes while it follows the log of a silent machine would
                     // hold its connection forever.
@@ -259,8 +238,8 @@ impl Server {
         tokio::time::sleep(API_ACCEPT_RETRY_DELAY).await;
     }
 
-    /// Handshakes under way have a limit of their own and a short time-out, so that slow ones do not use up the
-    /// connections of other clients. No host gets all places of either kind.
+    /// Handshakes have their own limit and a short timeout, so that slow ones cannot exhaust the connection slots. No
+    /// single host can take all slots of either kind.
     fn admit_tls(&self, stream: TcpStream, from: IpAddr, tls: &LimitedAcceptor) {
         let (Ok(local), Some(slot)) = (stream.local_addr(), tls.handshakes.take(&client_key(from))) else {
             self.gate.metrics.refused.inc();
@@ -285,7 +264,7 @@ impl Server {
         });
     }
 
-    /// Serves a connection that has got a place. The others are closed.
+    /// Serves the connection if it has a slot, and closes it otherwise.
     fn admit<S, P>(&self, stream: S, transport: Transport, slot: Option<P>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -305,7 +284,7 @@ impl Server {
     }
 }
 
-/// TLS of the TCP port, with the limits of handshakes under way and of connections, by the client's address.
+/// The TLS acceptor, with limits on handshakes and connections per client address.
 struct LimitedAcceptor {
     acceptor: TlsAcceptor,
     handshakes: Arc<Shares<IpAddr>>,
@@ -325,7 +304,7 @@ impl LimitedAcceptor {
 /// First byte of a TLS connection: a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Does the TLS handshake. A client that speaks plain HTTP gets an error in plain HTTP, and the result is none.
+/// Performs the TLS handshake. A plain HTTP client gets a plain HTTP error, and the result is `None`.
 async fn tls_handshake(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE {
@@ -335,8 +314,8 @@ async fn tls_handshake(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Resu
         let head = "HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n";
         stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
         stream.shutdown().await?;
-        // Read the rest of the request: closing a socket with unread data sends a reset, by which the client may lose
-        // the answer.
+        // Drain the request: closing a socket with unread data sends a reset, which may make the client lose the
+        // response.
         let _ = tokio::io::copy(&mut stream.take(API_HEAD_BYTES_MAX as u64), &mut tokio::io::sink()).await;
         return Ok(None);
     }

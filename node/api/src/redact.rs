@@ -1,7 +1,7 @@
-//! Answers to tenants do not tell which nodes there are, nor what tenants above have, and answers to auditors have no
-//! contents. The handlers write all answers as for operators; this is the only place that takes something out.
+//! Response redaction. Tenants must not see nodes or the resources of parent tenants, and auditors must not see
+//! contents. Handlers build every response as for an operator; only this module removes data.
 //!
-//! Names are replaced and not removed, so that every answer keeps its shape.
+//! Names are replaced rather than removed, so that responses keep their shape.
 
 use std::collections::BTreeSet;
 
@@ -12,27 +12,27 @@ use super::backend::{Backend, Caller, HiddenNames, Rights};
 use super::failure::Failure;
 use super::types::{Event, Problem};
 
-/// What stands in place of a name.
+/// Placeholder for a redacted name.
 pub const HIDDEN: &str = "-";
-/// The reason for a refusal that concerns a tenant above. The original would tell what others use.
+/// Replaces an error about a parent tenant, which would reveal other tenants' usage.
 const PARENT_QUOTA_MESSAGE: &str = "a tenant above this one has no more room for it";
-/// The cluster as the cause of an event.
+/// The actor of events that the cluster itself causes.
 const SYSTEM_ACTOR: &str = "fabric";
-/// The cause of an event where that is nobody of the tenant.
+/// Replaces any actor outside the tenant.
 const OPERATOR: &str = "an operator";
 
-/// What precedes the last output of a program, where a reason quotes it.
+/// Precedes quoted process output in a reason.
 const OUTPUT_MARKER: &str = "; its last output: ";
-/// The same in the notes and errors of operations.
+/// Precedes quoted process output in the notes and errors of operations.
 pub const LAST_LINES: &str = "The last lines of ";
 
-/// Fields with text for people.
+/// Fields with human-readable text.
 const TEXT_FIELDS: [&str; 13] = [
     "at", "detail", "failure", "hint", "message", "phase", "problem", "reason", "title", "trouble", "value", "waiting",
     "what",
 ];
 
-/// Words from which on a reason tells how many nodes there are or what they have free, each with what stands in their place.
+/// Pairs of marker and replacement. From the marker on, a message reveals node counts or free capacity.
 const CAPACITY_MARKERS: [(&str, &str); 8] = [
     (", the freest node", ": no node has room for it"),
     ("; the freest node", ": no node has room for it"),
@@ -44,22 +44,22 @@ const CAPACITY_MARKERS: [(&str, &str); 8] = [
     (" free of the ", " too little room"),
 ];
 
-/// A text without the figures of nodes.
+/// Removes node counts and capacity figures from a message.
 fn strip_capacity(text: &str) -> String {
     let first =
         CAPACITY_MARKERS.into_iter().filter_map(|(mark, replacement)| Some((text.find(mark)?, replacement))).min();
     let Some((at, replacement)) = first else { return text.to_owned() };
-    // These figures stand before their mark: "it has 1 CPU and 2 GiB free of the".
+    // These figures precede their marker: "it has 1 CPU and 2 GiB free of the".
     let at =
         text[..at].rfind(" has ").filter(|_| replacement.ends_with("little room")).map_or(at, |has| has + " has".len());
     format!("{}{replacement}", &text[..at])
 }
 
-/// Things of tenants, as texts call them.
+/// Kinds of tenant resources, as they appear in messages.
 const RESOURCE_KINDS: [&str; 7] = ["image", "machine", "member", "network", "secret", "service", "volume"];
 
-/// Whether the next word of a text is the name of something of a tenant, which a node may have, too: `machine "web1`, or
-/// `smartnode machine logs web1`.
+/// Whether the next word names a tenant resource, which may share its name with a node: `machine "web1`, or `smartnode
+/// machine logs web1`.
 fn precedes_resource_name(before: &str) -> bool {
     let mut words = before.trim_end_matches([' ', '"']).rsplit(' ');
     let last = [words.next(), words.next(), words.next()].map(Option::unwrap_or_default);
@@ -72,7 +72,7 @@ fn tenant_of(credential: &str) -> Option<Name> {
     credential.split_once(' ').and_then(|(_, rest)| rest.split_once('/')?.0.parse().ok())
 }
 
-/// The problem that ends a stream, as its caller may read it.
+/// The redacted problem document that terminates a stream.
 pub fn problem(redaction: Option<&Redaction>, failure: &Failure) -> Value {
     let mut problem = serde_json::to_value(Problem::from(failure)).unwrap_or_default();
     if let Some(redaction) = redaction {
@@ -81,7 +81,7 @@ pub fn problem(redaction: Option<&Redaction>, failure: &Failure) -> Value {
     problem
 }
 
-/// What a caller may not read.
+/// Describes the data to hide from one caller.
 #[derive(Debug, Default)]
 pub struct Redaction {
     nodes: BTreeSet<String>,
@@ -90,7 +90,7 @@ pub struct Redaction {
 }
 
 impl Redaction {
-    /// For a caller; none for one who may read everything.
+    /// Returns `None` if the caller may read everything.
     pub fn of(backend: &dyn Backend, caller: &Caller) -> Option<Self> {
         match &caller.rights {
             Rights::Tenant(tenant) => {
@@ -102,7 +102,7 @@ impl Redaction {
         }
     }
 
-    /// Replaces names in an answer.
+    /// Redacts a JSON response in place.
     pub fn value(&self, value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(|item| self.value(item)),
@@ -124,7 +124,7 @@ impl Redaction {
             ("last_lines", Value::Array(lines)) if self.hides_contents => lines.clear(),
             ("notes", Value::Array(notes)) => notes.iter_mut().for_each(|note| self.field("message", note)),
             ("cloud_init" | "compose", value) if self.hides_contents => *value = HIDDEN.into(),
-            // Users choose the keys of these.
+            // These maps have user-defined keys.
             ("compose" | "env" | "files" | "labels" | "secrets" | "sysctls", Value::Object(_)) => {}
             (key, Value::String(text)) if TEXT_FIELDS.contains(&key) => *text = self.text(text),
             (_, value) if self.hides_contents => self.value(value),
@@ -136,12 +136,12 @@ impl Redaction {
         }
     }
 
-    /// Whether a credential is an operator's, or that of a tenant above.
+    /// Whether a credential belongs to an operator or a parent tenant.
     fn is_foreign(&self, credential: &str) -> bool {
         tenant_of(credential).is_none_or(|tenant| self.ancestors.contains(&tenant))
     }
 
-    /// Takes from an event which operator, or who of another tenant, has caused it.
+    /// Redacts an event, hiding an actor who is an operator or belongs to another tenant.
     pub fn event(&self, mut event: Event, is_own: impl Fn(&Name) -> bool) -> Event {
         if let Some(actor) = event.actor.take() {
             if actor == SYSTEM_ACTOR || tenant_of(&actor).is_some_and(|tenant| is_own(&tenant)) {
@@ -155,7 +155,7 @@ impl Redaction {
         event
     }
 
-    /// Replaces names in a text for people, or cuts off what it quotes of a program's output.
+    /// Replaces node names in a message or, for auditors, removes quoted process output.
     pub fn text(&self, text: &str) -> String {
         if self.hides_contents {
             let cut = [OUTPUT_MARKER, LAST_LINES].into_iter().filter_map(|mark| text.find(mark)).min();

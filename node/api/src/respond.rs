@@ -1,4 +1,4 @@
-//! Answers: JSON with an ETag, operations with their location, and failures as problems.
+//! Responses: JSON with an ETag, operations with a `Location` header, and failures as problem documents.
 
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -36,16 +36,12 @@ impl IntoResponse for Failure {
 
 /// JSON with the revision of its object as ETag.
 pub struct Tagged<T> {
-    /// The HTTP status.
     pub status: StatusCode,
-    /// The revision.
     pub revision: u64,
-    /// The body.
     pub body: T,
 }
 
 impl<T> Tagged<T> {
-    /// 200.
     pub fn ok(revision: u64, body: T) -> Self {
         Tagged { status: StatusCode::OK, revision, body }
     }
@@ -66,7 +62,7 @@ impl<T: Serialize> IntoResponse for Tagged<T> {
     }
 }
 
-/// 202 with the operation and where to follow it.
+/// A 202 response with the operation and its URL in `Location`.
 pub struct Accepted(pub Operation);
 
 impl IntoResponse for Accepted {

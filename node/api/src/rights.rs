@@ -1,8 +1,8 @@
-//! Authorization at the admin port, in two steps. Before every handler, [`roles::operation`] asks the table whether the role
-//! of the caller allows the operation. Then the handler checks whose things it is about, by the functions below. The
-//! ledger's leader checks the tenant of each command again.
+//! Authorization at the admin port, in two steps. Before every handler, [`roles::check_operation`] checks the caller's
+//! role against the table. The handler then checks resource ownership with the functions below. The ledger's leader
+//! checks the tenant of each command again.
 //!
-//! Things of other tenants look as if they did not exist.
+//! Other tenants' resources are reported as not found.
 
 pub mod roles;
 mod table;
@@ -14,8 +14,8 @@ use super::failure::Failure;
 
 const OPERATOR_HINT: &str = "run it as root on a node with role voter, or name an operator's token by --token-file";
 
-/// Fields of a service's specification that a token for this service alone may change. The others reach things that other
-/// services have, too, such as volumes, secrets and names in networks.
+/// Service spec fields that a service-scoped token may change. The other fields give access to resources shared with
+/// other services, such as volumes, secrets and network names.
 const SERVICE_SCOPED_FIELDS: [&str; 18] = [
     "burst_cpu_millis",
     "burst_memory_bytes",
@@ -37,10 +37,6 @@ const SERVICE_SCOPED_FIELDS: [&str; 18] = [
     "workdir",
 ];
 
-/// Operators only.
-///
-/// # Errors
-/// `denied`.
 pub fn require_operator(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator => Ok(()),
@@ -48,11 +44,8 @@ pub fn require_operator(caller: &Caller) -> Result<(), Failure> {
     }
 }
 
-/// Capabilities and devices, which reach beyond a machine's own namespaces: operators. Others may keep those that the
-/// machine has already.
-///
-/// # Errors
-/// `denied`; the hint names the fields.
+/// Only operators may grant capabilities and devices, which reach beyond a machine's namespaces. Other callers may keep
+/// those that the machine already has.
 pub fn check_privileges(caller: &Caller, current: &MachineOptions, desired: &MachineOptions) -> Result<(), Failure> {
     let is_new = (&current.cap_add, &current.devices) != (&desired.cap_add, &desired.devices);
     if caller.rights == Rights::Operator || !is_new || !desired.is_privileged() {
@@ -62,11 +55,7 @@ pub fn check_privileges(caller: &Caller, current: &MachineOptions, desired: &Mac
     Err(Failure::denied(message).hint("leave out devices and cap_add, or ask an operator"))
 }
 
-/// The choice of a node, if the request names one: operators, and root of any node. Tenants do not learn which nodes there
-/// are.
-///
-/// # Errors
-/// `denied`.
+/// Only operators and root on any node may choose a node. Tenants must not learn which nodes exist.
 pub fn check_node_choice(caller: &Caller, is_named: bool) -> Result<(), Failure> {
     if !is_named || !matches!(caller.rights, Rights::Tenant(_)) {
         return Ok(());
@@ -74,10 +63,7 @@ pub fn check_node_choice(caller: &Caller, is_named: bool) -> Result<(), Failure>
     Err(Failure::denied(format!("{} may not choose a node", caller.subject)).hint("name none: the cluster chooses"))
 }
 
-/// Reads of the cluster: operators and root of any node.
-///
-/// # Errors
-/// `denied`.
+/// Allows operators and root on any node.
 pub fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator | Rights::Node(_) => Ok(()),
@@ -87,18 +73,12 @@ pub fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
     }
 }
 
-/// The daemon itself: operators, and root of the node.
-///
-/// # Errors
-/// `denied`.
+/// Only operators and local root may control this daemon.
 pub fn check_daemon_access(caller: &Caller) -> Result<(), Failure> {
     check_cluster_read(caller)
 }
 
-/// Writes about a node: operators, and root of that node.
-///
-/// # Errors
-/// `denied`; `not-found`.
+/// Only operators and root on `node` may modify that node.
 pub async fn check_node_write(backend: &dyn Backend, caller: &Caller, node: &str) -> Result<(), Failure> {
     let Rights::Node(own) = caller.rights else { return require_operator(caller) };
     let read = Read { caller: caller.clone(), linearizable: false };
@@ -108,18 +88,15 @@ pub async fn check_node_write(backend: &dyn Backend, caller: &Caller, node: &str
     Err(Failure::denied(format!("{} may command that node alone, not {node:?}", caller.subject)).hint(OPERATOR_HINT))
 }
 
-/// Things of tenants in general: operators and tokens of tenants. Root on a worker has the rights of neither.
-///
-/// # Errors
-/// `denied`.
+/// Allows operators and tokens of any tenant, but not root on a worker.
 pub fn check_any_tenant(caller: &Caller) -> Result<(), Failure> {
     if matches!(caller.rights, Rights::Tenant(_)) { Ok(()) } else { require_operator(caller) }
 }
 
-/// Everything of a tenant: operators, and tokens of it or of a tenant above it.
+/// Allows operators, and tokens of this tenant or one of its ancestors.
 ///
 /// # Errors
-/// `denied` for root of a worker. For others `not-found`, as for a tenant that does not exist.
+/// `denied` for root on a worker. Other callers get `not-found`, as if the tenant did not exist.
 pub fn check_tenant(backend: &dyn Backend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
     match &caller.rights {
         Rights::Operator => Ok(()),
@@ -131,11 +108,11 @@ pub fn check_tenant(backend: &dyn Backend, caller: &Caller, tenant: &Name) -> Re
     }
 }
 
-/// One thing of a tenant in which the caller has rights. A token for single services gets these, their machines, and
-/// images.
+/// Checks one resource of an already authorized tenant. A service-scoped token may access only its services, their
+/// machines, and images.
 ///
 /// # Errors
-/// `not-found`, as for a thing that does not exist.
+/// `not-found`, as if the resource did not exist.
 pub fn check_resource(
     backend: &dyn Backend,
     caller: &Caller,
@@ -152,10 +129,7 @@ pub fn check_resource(
     if is_own { Ok(()) } else { Err(Failure::not_found(kind, name)) }
 }
 
-/// Changes of these fields of a service. A token for this service alone may change what only this service has.
-///
-/// # Errors
-/// `denied`, with the field.
+/// Restricts a service-scoped token to the fields that affect only its service.
 pub fn check_service_fields<'a>(caller: &Caller, mut changed: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
     match changed.find(|field| !caller.services.is_empty() && !SERVICE_SCOPED_FIELDS.contains(&field.as_str())) {
         None => Ok(()),

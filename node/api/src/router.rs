@@ -71,7 +71,6 @@ async fn no_such_method(request: Request) -> Failure {
     Failure { class: Class::Method, refusal: Box::new(refusal) }
 }
 
-/// The whole service.
 pub fn router(shared: Shared) -> Router {
     static ROUTES: OnceLock<Router<Shared>> = OnceLock::new();
     let routes = ROUTES.get_or_init(|| {

@@ -16,7 +16,7 @@ macro_rules! routes {
             routes.into_iter().fold(Router::new(), |router, (path, methods)| router.route(path, methods))
         }
 
-        /// The handlers' OpenAPI annotations. Panics if one names another method or path than the table.
+        /// The handlers' OpenAPI annotations. Panics if a method or path differs from the table.
         #[cfg(test)]
         pub fn annotations() -> utoipa::openapi::OpenApi {
             use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};

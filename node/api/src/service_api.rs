@@ -1,5 +1,5 @@
-//! The API for programs in machines, at the gateways of their networks. With the token of its service a program may
-//! read the service and change its number of machines, and nothing else.
+//! The API served to processes in machines at their network's gateway. A service token allows only reading that service
+//! and changing its replica count.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ use super::handlers::{Shared, service};
 use super::types::UpdateService;
 use crate::limits::*;
 
-/// Fields of its spec that a service may change itself.
+/// Spec fields that a service may change on itself.
 const WRITABLE_FIELDS: [&str; 2] = ["replicas", "scaling"];
 
-/// Finds the service that a token belongs to: its tenant and its name.
+/// Resolves a token to its tenant and service name.
 pub type TokenResolver = Box<dyn Fn(&str) -> Result<(Name, Name), Failure> + Send + Sync>;
 
 struct ServiceApi {
@@ -108,7 +108,7 @@ fn forbidden(action: &str) -> Failure {
         .hint("GET reads it; PATCH changes replicas and scaling")
 }
 
-/// Refuses a change of anything but the number of machines.
+/// Rejects changes to anything other than the replica count.
 fn check_patch(body: &[u8]) -> Result<(), Failure> {
     let request: UpdateService = parse_body(body, API_JSON_ALLOWANCE_BYTES)?;
     match request.spec.keys().find(|field| !WRITABLE_FIELDS.contains(&field.as_str())) {
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
     use crate::fake::{TestServer, name};
 
-    /// Status and body of an answer.
+    /// Returns the response's status and body.
     async fn send(node: &TestServer, token: &str, request: &str, body: &str) -> (u16, String) {
         let resolve_token: TokenResolver = Box::new(|token| match token {
             "own" => Ok((name("acme"), name("web"))),

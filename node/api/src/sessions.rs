@@ -1,10 +1,10 @@
-//! Sessions of browsers, and the codes that begin one. They are in the memory of the node that has begun them.
+//! Browser sessions and their one-time codes, stored in the memory of the node that created them.
 //!
-//! A session has two halves, and each is useless alone. One is a cookie that no script reads. Browsers send cookies to every
-//! port of a host, and so to the programs of tenants that are published there. The other half is a key, which only pages of
-//! the console's own origin can read, and which they send as a header.
+//! A session needs both a cookie and a key. Scripts cannot read the cookie, but browsers send it to every port of a
+//! host, including ports that tenants publish. The key is readable only by pages of the console's origin, which send it
+//! as a header.
 //!
-//! A session stands for the credential that has begun it, which is checked at each request as if it had been shown.
+//! A session represents the credential that created it, which is revalidated on every request.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,21 +19,17 @@ use tokio::time::Instant;
 use crate::backend::SessionId;
 use crate::limits::{SESSION_CODE_TTL, SESSION_TTL, SESSIONS_MAX};
 
-/// The path at which sessions begin and end.
 pub const SESSION_PATH: &str = "/v1/session";
-/// The beginning of every code.
 pub const CODE_PREFIX: &str = "sncode1-";
 /// The header with the key of a session.
 const KEY_HEADER: &str = "smartnode-session";
-/// The beginning of every key.
 const KEY_PREFIX: &str = "key-";
 
-/// What a caller has shown.
+/// The credential that a caller presented.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credential {
-    /// It is root at the unix socket.
+    /// Root on the Unix socket.
     Root,
-    /// A bearer token.
     Token(String),
 }
 
@@ -49,7 +45,8 @@ struct Entry {
 struct Table(BTreeMap<SessionId, Entry>);
 
 impl Table {
-    /// Adds an entry. In a full table, the holder with most entries loses its oldest one, so that nobody pushes others out.
+    /// Adds an entry. If the table is full, the holder with the most entries loses its oldest one, so that no holder
+    /// can evict the others.
     fn add(&mut self, secret: &str, (credential, holder): (Credential, String), ttl: Duration) {
         let now = Instant::now();
         if self.0.len() >= SESSIONS_MAX {
@@ -82,7 +79,7 @@ fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
     table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The key of a session in a request. Browsers cannot give a websocket any header but its protocols.
+/// Extracts the session key. For WebSockets it is in the protocol list, the only header that browsers let a page set.
 pub fn extract_key(headers: &HeaderMap) -> Option<&str> {
     let header = headers.get(KEY_HEADER).or_else(|| headers.get(SEC_WEBSOCKET_PROTOCOL))?;
     header.to_str().ok()?.split(',').map(str::trim).find(|word| word.starts_with(KEY_PREFIX))
@@ -102,24 +99,24 @@ impl Sessions {
         self.cookie.get_or_init(|| format!("smartnode-{}", random::<4>()))
     }
 
-    /// Makes a code that stands for a credential once.
+    /// Creates a one-time code for a credential.
     pub fn create_code(&self, credential: Credential, holder: String) -> String {
         let code = format!("{CODE_PREFIX}{}", random::<24>());
         lock(&self.codes).add(&code, (credential, holder), SESSION_CODE_TTL);
         code
     }
 
-    /// Uses a code up.
+    /// Consumes a code.
     pub fn redeem(&self, code: &str) -> Option<Credential> {
         let entry = lock(&self.codes).0.remove(&id_of(code))?;
         (entry.expires_at > Instant::now()).then_some(entry.credential)
     }
 
-    /// Begins a session. Returns its key, and the value of `Set-Cookie`.
+    /// Starts a session. Returns its key and the `Set-Cookie` value.
     pub fn begin(&self, credential: Credential, holder: String, is_https: bool) -> (String, String) {
         let (key, value) = (format!("{KEY_PREFIX}{}", random::<24>()), random::<24>());
         lock(&self.open).add(&format!("{key} {value}"), (credential, holder), SESSION_TTL);
-        // Without a path it holds for the directory of the request, whatever a proxy has put before that.
+        // Without `Path` the cookie applies to the request's directory, which includes any proxy prefix.
         let (name, seconds, secure) = (self.cookie(), SESSION_TTL.as_secs(), if is_https { "; Secure" } else { "" });
         (key, format!("{name}={value}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}"))
     }
@@ -134,7 +131,6 @@ impl Sessions {
         ids.find_map(|id| Some((id, open.get(id)?.credential.clone())))
     }
 
-    /// Whether a session lasts.
     pub fn is_open(&self, id: SessionId) -> bool {
         lock(&self.open).get(id).is_some()
     }

@@ -1,4 +1,4 @@
-//! Requests that wait for a state. They check it again at every change on this node, and at an interval without one.
+//! Long polling. A waiting request rechecks its condition on every local change, and periodically otherwise.
 
 mod ready;
 
@@ -12,7 +12,7 @@ use super::failure::{Class, Failure};
 use crate::limits::API_POLL_INTERVAL;
 use fabric::model::{MachineState, NO_EXECUTABLE};
 
-/// The pauses between the checks of one request. It is created before the first check, so that no change is missed.
+/// Paces the checks of one request. Create it before the first check, so that no change is missed.
 #[derive(Debug)]
 pub struct Waiter {
     deadline: tokio::time::Instant,
@@ -20,17 +20,17 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Waits for at most `patience` in all.
+    /// `timeout` bounds the total wait.
     pub fn new(backend: &dyn Backend, timeout: Duration) -> Self {
         let mut changes = backend.changes();
         changes.mark_unchanged();
         Waiter { deadline: tokio::time::Instant::now() + timeout, changes }
     }
 
-    /// Waits until the request should check again.
+    /// Waits until the next check is due.
     ///
     /// # Errors
-    /// `timeout` at the deadline, with `reason`, which describes the present state.
+    /// `timeout` at the deadline, with `reason` describing the current state.
     pub async fn wait(&mut self, reason: &str) -> Result<(), Failure> {
         let now = tokio::time::Instant::now();
         if now >= self.deadline {
@@ -50,13 +50,13 @@ impl Waiter {
 /// The state of a machine that a client waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AwaitedState {
-    /// Its process runs in the present epoch.
+    /// The process is running in the current epoch.
     Running,
-    /// The same, and it stays up or passes its health check.
+    /// Running, and stays up or passes its health check.
     Ready,
-    /// Its process has ended.
+    /// The process has exited.
     Stopped,
-    /// It has left the ledger.
+    /// Removed from the ledger.
     Gone,
 }
 
@@ -73,10 +73,10 @@ impl std::str::FromStr for AwaitedState {
     }
 }
 
-/// The reason why a machine is not yet in the state that a client waits for; none when it is.
+/// Why a machine has not reached the awaited state yet, or `None` if it has.
 ///
 /// # Errors
-/// `conflict` when it will not get there by itself.
+/// `conflict` if it will not reach that state without intervention.
 pub fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Result<Option<String>, Failure> {
     let view = &current.item;
     let name = &view.record.name;
@@ -91,8 +91,7 @@ pub fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Res
         return Ok(match &view.node {
             None if awaited == AwaitedState::Stopped => None,
             None if view.record.failures == 0 => Some(describe("waiting for a node")),
-            // Another node would fail alike, with the same image. The ledger keeps the reason only as text, so that is
-            // compared.
+            // The same image would fail on any other node. The ledger stores the reason only as text, so match on that.
             None if why.as_ref().is_some_and(|why| why.starts_with(NO_EXECUTABLE)) => {
                 return Err(Failure::new("conflict", describe("not started"))
                     .hint(format!("smartnode machine update {name} -- PROGRAM ARGUMENTS")));
@@ -101,8 +100,7 @@ pub fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Res
             Some(node) if current.unreachable.contains(node) => {
                 Some(format!("machine {name} is on {node}, which does not answer"))
             }
-            // A node reports no status of a machine before its image and its disk are there, nor after they are
-            // removed.
+            // A node reports no status before the machine's image and disk exist, or after they are removed.
             Some(node) => Some(match awaited {
                 AwaitedState::Running | AwaitedState::Ready => {
                     format!("machine {name} is being prepared on {node}: its image and its disk")
@@ -125,15 +123,15 @@ pub fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Res
         }
     }
     match awaited {
-        // A run from before the last request for a restart is about to end.
+        // This run predates the last restart request and is about to stop.
         AwaitedState::Running if status.state == MachineState::Running && restart_pending => {
             Ok(Some(format!("machine {name} is about to be restarted")))
         }
         AwaitedState::Running if status.state == MachineState::Running => Ok(None),
-        // The machine did its work and ended before the client looked.
+        // The machine completed successfully before the client polled.
         AwaitedState::Running | AwaitedState::Ready if view.record.exit_code == Some(0) => Ok(None),
-        // It will not start again by itself. After a client has asked for another run, `ended` is none and an earlier
-        // failure does not count: the machine is about to be started.
+        // The machine will not restart automatically. After a restart request, `ended` is `None` and an earlier failure
+        // is ignored, since the machine is about to start.
         AwaitedState::Running | AwaitedState::Ready
             if view.record.exit_code.is_some()
                 || (ready::has_failed(status, view.record.spec.restart) && !restart_pending) =>
@@ -148,12 +146,12 @@ pub fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Res
     }
 }
 
-/// Whether the answer to a request for a machine says that it no longer exists.
+/// Whether a lookup failed because the machine no longer exists.
 pub fn is_gone<T>(result: &Result<T, Failure>) -> bool {
     matches!(result, Err(failure) if failure.class == Class::NotFound)
 }
 
-/// The progress of an operation; none when it has ended.
+/// Describes an operation's progress, or returns `None` if it has finished.
 pub fn operation_pending(view: &OperationView) -> Option<String> {
     (view.state == OperationState::Running).then(|| format!("{} of {} is at {}", view.kind, view.subject, view.phase))
 }

@@ -1,8 +1,8 @@
-//! Members and API tokens through the admin port, and what a token of the ledger opens.
+//! Admin API for members and API tokens, and token authentication.
 //!
-//! Each node checks tokens against its own replica of the ledger, in memory. So a revocation holds wherever its entry has
-//! arrived; a node that has heard no leader for a while accepts no token at all. A node outside Raft has only a copy, which it
-//! fetches anew when a token is shown.
+//! Each node checks tokens against its in-memory ledger replica, so a revocation takes effect wherever its entry has
+//! been applied. A node without recent leader contact accepts no tokens. A node outside Raft has only a cached copy,
+//! which it refreshes when a token is presented.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,9 +22,10 @@ use smartnode_api::types::{self, TenantMember};
 use super::cluster::token_already_issued;
 use super::{CACHE_AGE_MAX, NodeBackend, REFRESH_TIMEOUT};
 
-/// A node whose replica may be older than this accepts no tokens of the ledger: they may have been revoked meanwhile.
+/// A node whose replica may be staler than this accepts no API tokens, since they may have been revoked.
 const REPLICA_AGE_MAX: Duration = Duration::from_secs(300);
-/// The same for what a token has opened, on a node outside Raft: each check would cost a copy of the ledger.
+/// Maximum age of the cached ledger when a node outside Raft rechecks an open session. Otherwise every check would
+/// fetch the ledger.
 const RECHECK_CACHE_AGE: Duration = Duration::from_secs(10);
 
 const NEW_TOKEN_HINT: &str = "ask its creator for another one";
@@ -33,7 +34,7 @@ fn unauthenticated(message: impl Into<String>, hint: &str) -> Failure {
     Failure::new("unauthenticated", message).hint(hint)
 }
 
-/// What a text that is no API token seems to be.
+/// The error for text that is not an API token. Recognizes join tokens.
 fn not_a_token(text: &str) -> Failure {
     match text.parse::<JoinToken>() {
         Err(TokenError::Prefix | TokenError::Api) => unauthenticated(
@@ -47,7 +48,7 @@ fn not_a_token(text: &str) -> Failure {
     }
 }
 
-/// The caller that a token stands for, by this state; `from` is the client's address.
+/// Authenticates a token against `state`. `from` is the client's address.
 fn caller_of(state: &State, token: &ApiToken, from: Option<IpAddr>, now_ms: u64) -> Result<Caller> {
     let record = state.api_tokens.get(&token.id).filter(|record| token.has_secret(record.secret_hash));
     let found = record.and_then(|record| Some((record, state.role_of(record)?)));
@@ -73,14 +74,14 @@ fn caller_of(state: &State, token: &ApiToken, from: Option<IpAddr>, now_ms: u64)
     })
 }
 
-/// Whether the token of a caller still gives the same rights, by this state.
+/// Whether the caller's token still grants the same role.
 fn is_still_valid(state: &State, caller: &Caller, now_ms: u64) -> bool {
     let Some(id) = caller.token else { return true };
     let record = state.api_tokens.get(&id).filter(|record| record.expires_ms > now_ms);
     record.and_then(|record| state.role_of(record)) == Some(caller.role)
 }
 
-/// The name of a token's holder in the audit.
+/// The token holder's name in the audit log.
 fn subject_of(record: &ApiTokenRecord) -> String {
     let name = record.name.as_ref().map_or_else(String::new, |name| format!(" ({name})"));
     match (&record.tenant, &record.member) {
@@ -115,7 +116,7 @@ fn token_view(record: &ApiTokenRecord, role: AccessRole) -> types::ApiToken {
     }
 }
 
-/// The record that the ledger makes of an order.
+/// The record that the ledger would create for a token.
 fn record_of(spec: ApiTokenSpec, now_ms: u64) -> ApiTokenRecord {
     ApiTokenRecord {
         id: spec.id,
@@ -133,7 +134,7 @@ fn record_of(spec: ApiTokenSpec, now_ms: u64) -> ApiTokenRecord {
     }
 }
 
-/// Whether a caller may know of a token.
+/// Whether a caller may see a token.
 fn may_see(state: &State, caller: &Caller, token: &ApiTokenRecord) -> bool {
     match (&caller.rights, &token.tenant) {
         (Rights::Operator, _) => true,
@@ -142,7 +143,7 @@ fn may_see(state: &State, caller: &Caller, token: &ApiTokenRecord) -> bool {
     }
 }
 
-/// What answers to a tenant may not name, by this state.
+/// The names that must be redacted from responses to a tenant.
 pub(super) fn hidden_from(state: &State, tenant: &Name) -> HiddenNames {
     let mut nodes = Vec::new();
     for node in state.nodes.values() {
@@ -160,8 +161,8 @@ pub(super) fn hidden_from(state: &State, tenant: &Name) -> HiddenNames {
 }
 
 impl NodeBackend {
-    /// Whether tokens may have been revoked of which this node has not heard. A node outside Raft fetches the ledger first if its
-    /// copy is older than `age`.
+    /// Whether this node may have missed token revocations. A node outside Raft first refreshes its cached ledger if
+    /// that is older than `age`.
     async fn may_miss_revocations(&self, age: Duration) -> bool {
         let ledger = &self.cluster.ledger;
         let _ = tokio::time::timeout(REFRESH_TIMEOUT, ledger.refresh(age)).await;
@@ -173,7 +174,6 @@ impl NodeBackend {
         self.cluster.ledger.read(State::initialized) && Duration::from_millis(self.staleness_ms()) <= REPLICA_AGE_MAX
     }
 
-    /// The caller who holds a token of the ledger.
     pub(super) async fn authenticate_api_token(&self, text: &str, from: Option<IpAddr>) -> Result<Caller> {
         let token: ApiToken = text.parse().map_err(|_| not_a_token(text))?;
         if !token.matches_cluster(self.cluster.id) {
@@ -190,7 +190,7 @@ impl NodeBackend {
         self.cluster.ledger.read(|state| caller_of(state, &token, from, now_ms))
     }
 
-    /// Whether the token of a caller still gives the same rights, as far as this node can know.
+    /// Whether the caller's token still grants the same role, according to this node's replica.
     pub(super) async fn revalidate_caller(&self, caller: &Caller) -> bool {
         if caller.token.is_none() {
             return true;
@@ -200,7 +200,7 @@ impl NodeBackend {
         !is_stale && self.cluster.ledger.read(|state| is_still_valid(state, caller, now_ms))
     }
 
-    /// An address at which other hosts reach this node, as it stands in a URL.
+    /// This node's advertised address, formatted for a URL.
     fn host(&self) -> String {
         match self.cluster.advertise.current().ip() {
             IpAddr::V4(address) => address.to_string(),
@@ -292,11 +292,11 @@ impl AccessBackend for NodeBackend {
         let command = Command::Access(Box::new(AccessCommand::CreateToken(spec.clone())));
         let applied = self.write_at(write, command).await?;
         let is_recorded = self.cluster.ledger.read(|state| state.api_tokens.contains_key(&token.id));
-        // The answer to a repeated request names the ledger entry of the first one, which made the token.
+        // A replayed request returns the ledger entry of the original, which created the token.
         if !is_recorded && applied.outcome != (Outcome::Done { revision: applied.index }) {
             return Err(token_already_issued().into());
         }
-        // After a dry run there is no record, and after others it may reach this node a moment later.
+        // A dry run creates no record, and a real one may not have reached this node yet.
         let expected = record_of(spec, self.cluster.ledger.now_ms());
         let view = self.cluster.ledger.read(|state| {
             let record = state.api_tokens.get(&token.id).unwrap_or(&expected);
@@ -325,7 +325,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// A ledger with the tenant acme and one token, made on the first day.
+    /// A ledger with the tenant acme and one token created on day 1.
     fn with_token(token: &ApiToken, member: Option<&str>, from: &[&str]) -> State {
         let spec = ApiTokenSpec {
             id: token.id,

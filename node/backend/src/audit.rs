@@ -1,6 +1,6 @@
-//! Keeps the audit on this node's disk, since the ledger has only its last entries, and gives all of it out.
+//! Archives the audit log on this node's disk, since the ledger holds only the latest entries, and exports all of it.
 //!
-//! The files are not synced: what a crash takes from their end is still in the ledger.
+//! The files are not synced: entries that a crash cuts from their end are still in the ledger.
 #![expect(clippy::disallowed_methods, reason = "no decision depends on these files: simulated hosts have none")]
 
 use std::fs::{self, File, OpenOptions};
@@ -21,15 +21,13 @@ use smartnode_storage::stream::blocking;
 
 use super::NodeBackend;
 
-/// Their directory, in the data directory.
+/// Relative to the data directory.
 pub const DIRECTORY: &str = "audit";
-/// The older file and the newer one.
 pub const FILES: [&str; 2] = ["older.jsonl", "newer.jsonl"];
-/// The newer file takes the place of the older one at this size, which is about 350,000 entries.
+/// The newer file is rotated at this size, about 350,000 entries.
 const FILE_BYTES_MAX: u64 = 128 << 20;
-/// The last whole line of a file is within so many bytes of its end.
+/// A file's last complete line lies within this many bytes of its end.
 const TAIL_BYTES: u64 = 64 << 10;
-/// Pause between two looks at the ledger.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Held while the files are changed or opened.
@@ -51,10 +49,10 @@ fn scan_tail(file: &mut File) -> io::Result<(u64, u64)> {
     Ok((length, 0))
 }
 
-/// A file that is open at its beginning, with the length of its whole lines.
+/// An open file positioned at its start, and the length of its complete lines.
 type AuditFile = (File, u64);
 
-/// The files that there are, and the index of their last entry.
+/// Opens the existing files. Also returns the index of their last entry.
 fn open_files(directory: &Path) -> io::Result<(Vec<AuditFile>, u64)> {
     let (mut files, mut last) = (Vec::new(), 0);
     for mut file in FILES.iter().filter_map(|name| File::open(directory.join(name)).ok()) {
@@ -66,7 +64,7 @@ fn open_files(directory: &Path) -> io::Result<(Vec<AuditFile>, u64)> {
     Ok((files, last))
 }
 
-/// The next piece of a file, and the rest.
+/// Returns the next chunk and the reader for the rest.
 async fn read_chunk(mut file: io::Take<File>) -> io::Result<Option<(Bytes, io::Take<File>)>> {
     let read = move || {
         let mut bytes = Vec::new();
@@ -103,7 +101,7 @@ impl NodeBackend {
         Ok(())
     }
 
-    /// See [`smartnode_api::backend::WallBackend::audit`].
+    /// Streams the whole audit log: the archived files, then newer entries from the ledger.
     pub(super) async fn stream_audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>> {
         let (backend, directory) = (self.clone(), self.audit_directory());
         let read = move || {

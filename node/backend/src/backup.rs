@@ -1,4 +1,4 @@
-//! Backups of the cluster, in the format of `smartnode_backup`: made for a client that asks, and by the leader on a schedule.
+//! Cluster backups in the `smartnode_backup` format, created on request or by the leader on a schedule.
 
 pub mod schedule;
 
@@ -36,16 +36,16 @@ fn has_stores(state: &State, kv: &Replica) -> bool {
         || state.services.values().any(|service| uses_kv(&service.spec.machine.options))
 }
 
-/// Makes a backup of this node's replica of the ledger and of all key-value stores, with the content of images if asked for.
+/// Backs up this node's ledger replica, all key-value stores and, optionally, image contents.
 ///
 /// # Errors
-/// When this node has only a part of the ledger.
+/// Fails if this node has only part of the ledger.
 pub async fn create(
     (cluster, hosting): (&Cluster, &Hosting),
     kv: &Replica,
     images: bool,
 ) -> Result<BoxStream<'static, Vec<u8>>, Failure> {
-    // Without a majority, the backup is made from this node's replica as it is: that is when a backup is needed most.
+    // Without a quorum, back up the local replica as it is: that is when a backup is needed most.
     let current = cluster.ledger.linearizable().await.is_ok();
     let (index, state) = cluster.ledger.read_at(|index, state| (index, state.clone()));
     if state.cas.values().all(|ca| ca.key_pkcs8.is_none()) {

@@ -1,4 +1,4 @@
-//! Backups of volumes through the admin port: made now, by a schedule, and turned into volumes again.
+//! Admin API for volume backups: on demand, scheduled, and restored into volumes.
 
 use async_trait::async_trait;
 use fabric::ids::VolumeId;
@@ -22,8 +22,8 @@ use super::NodeBackend;
 use super::group_snapshots::group_command;
 
 impl NodeBackend {
-    /// Receives the content of a volume, then proposes the `command` that records it in the ledger. The content of a
-    /// volume that `is_lost` is a kept content until the ledger has given it to the volume.
+    /// Receives a volume's data, then proposes the `command` that records it in the ledger. If the volume `is_lost`,
+    /// the data stays retained until the ledger assigns it to the volume.
     async fn receive_import(
         &self,
         write: &Write,
@@ -53,7 +53,7 @@ impl NodeBackend {
         Err(failure)
     }
 
-    /// The command that gives a volume a schedule of backups, or removes its schedule.
+    /// The command that sets or removes a volume's backup schedule.
     pub(super) fn schedule_command(
         &self,
         volume: &VolumeRecord,
@@ -73,7 +73,7 @@ impl NodeBackend {
         })
     }
 
-    /// A schedule for the ledger; `about` is the id of the volume or cluster.
+    /// Builds a schedule for the ledger. `owner_id` identifies the volume or cluster.
     fn build_backup_plan(
         &self,
         owner_id: &str,
@@ -101,7 +101,7 @@ impl NodeBackend {
         self.cluster.ledger.read(|state| state.settings.extension.backup.as_deref().cloned().map(Into::into))
     }
 
-    /// Receives a content as a copy of a volume would, whose home sends one snapshot and no changes after it.
+    /// Receives data as a volume copy would, from a primary that sends one snapshot and no further changes.
     async fn receive_content(&self, id: VolumeId, content: Archive) -> std::result::Result<(), Refusal> {
         let volumes = &self.hosting.volumes;
         let from = Pipe { reader: content, writer: Box::new(tokio::io::sink()) };
@@ -134,7 +134,7 @@ impl BackupBackend for NodeBackend {
         Ok(self.cluster_backup_plan())
     }
 
-    /// Begins a backup on the node that has the volume.
+    /// Starts a backup on the node that has the volume.
     async fn back_up_volume(
         &self,
         write: &Write,
@@ -166,7 +166,7 @@ impl BackupBackend for NodeBackend {
         })
     }
 
-    /// Makes a volume on this node from a content that the client sends.
+    /// Creates a volume on this node from data that the client uploads.
     async fn import_volume(
         &self,
         write: &Write,
@@ -190,8 +190,8 @@ impl BackupBackend for NodeBackend {
             copies: new.copies,
             sync_interval_ms: new.every_ms,
         };
-        // If the volume exists, but no node has its content any more, the import gives it its content back. Its
-        // machines stay as they are.
+        // If the volume exists but no node has its data any more, the import restores the data. Its machines are
+        // unchanged.
         let restore = VolumeCommand::RestoreRetained(Box::new(RestoreRetained {
             tenant: tenant.clone(),
             name: name.clone(),
@@ -214,13 +214,13 @@ impl BackupBackend for NodeBackend {
             self.show_volume(&volume, &Default::default())
         };
         if self.replayed_outcome(write, &import)?.is_some() || self.replayed_outcome(write, &restore)?.is_some() {
-            // The first request has imported the content. The rest of this one is read nonetheless, since a client that
-            // is still sending may not read the answer.
+            // The original request has already imported the data. Drain this one anyway, since a client that is still
+            // sending may not read the response.
             let _ = tokio::io::copy(&mut content, &mut tokio::io::sink()).await;
             return Ok(view());
         }
         let command = if is_lost { restore } else { import };
-        // Refuses now what the ledger would refuse after the whole content has arrived.
+        // Fail now if the ledger would refuse the command after the upload.
         self.dry_run_command(self.actor(&write.caller)?, command.clone())?;
         if write.dry_run {
             return Ok(view());

@@ -1,5 +1,5 @@
-//! Chunks that clients send: kept on the node that receives them and on one other voter, so that an order finds its files when
-//! that node dies.
+//! Uploaded chunks. Each is stored on the receiving node and on one other voter, so that a deployment still finds its
+//! files if that node dies.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,30 +25,28 @@ use tokio_util::io::StreamReader;
 
 use super::NodeBackend;
 
-/// Give a voter a chunk, or ask it for one.
+/// Stores a chunk on a voter, or fetches one from it.
 pub const CHUNK: Kind = 376;
 /// The directory of all chunks, in the data directory.
 const DIRECTORY: &str = "uploads";
-/// Interval between two removals of old chunks.
+/// Interval for removing old chunks.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Bytes of the chunks of tenants, each with the time when they were measured.
+/// Uploaded bytes per tenant, with the time of measurement.
 pub(super) type UploadUsage = tokio::sync::Mutex<std::collections::BTreeMap<Name, (u64, Instant)>>;
 
-/// [`CHUNK`], and its answer.
+/// Request and response of [`CHUNK`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct UploadedChunkV1 {
-    /// Its tenant.
     pub tenant: Name,
-    /// Its digest.
     pub digest: Digest,
-    /// Its content; none in a question, and in the answer to a chunk that was given.
+    /// `None` in a fetch request and in the response to a store request.
     pub content: Option<Vec<u8>>,
 }
 
 records!(UploadedChunkV1 = (570, 1));
 
-/// Serves what other voters ask about chunks.
+/// Serves [`CHUNK`].
 pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
     let here = starting.clone();
     router.on(CHUNK, move |peer, body| serve(here.clone(), peer, body));
@@ -83,7 +81,7 @@ impl NodeBackend {
         self.context.seams.disk.path().map(|path| path.join(DIRECTORY))
     }
 
-    /// Does blocking work with the chunks of a tenant. A later tenant of the same name has others.
+    /// Runs blocking work on a tenant's chunks. A recreated tenant with the same name gets a separate store.
     async fn with_uploads<T: Send + 'static>(
         &self,
         tenant: &Name,
@@ -95,7 +93,7 @@ impl NodeBackend {
         blocking(move || work(Uploads::new(&root, &owner))).await.map_err(|error| Failure::internal(error.to_string()))
     }
 
-    /// Counts more bytes among the chunks of a guarded tenant, unless they would be more than its share of this node's disk.
+    /// Adds to a restricted tenant's upload usage. Fails if that would exceed its share of this node's disk.
     async fn count_upload(&self, tenant: &Name, added: u64) -> Result<()> {
         let Some(limit) = self.cluster.ledger.bounds_of(tenant).and_then(|bounds| bounds.node_disk_bytes) else {
             return Ok(());
@@ -128,7 +126,7 @@ impl NodeBackend {
         self.with_uploads(tenant, move |uploads| uploads.read(&digest)).await
     }
 
-    /// The other live voters, in the same order each time for one tenant.
+    /// The other live voters, in a stable order per tenant.
     fn chunk_peers(&self, tenant: &Name) -> Vec<NodeId> {
         let alive = self.cluster.membership.active();
         let mut nodes: Vec<NodeId> = self.cluster.ledger.read(|state| {
@@ -139,7 +137,7 @@ impl NodeBackend {
         nodes
     }
 
-    /// Keeps a chunk here, and on the first of two other voters that takes it.
+    /// Stores a chunk locally and on one other voter, trying at most two.
     pub(super) async fn replicate_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
         let digest = Digest::of(&content);
         let request = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content.clone()) });
@@ -153,7 +151,7 @@ impl NodeBackend {
         tokio::join!(self.store_local_chunk(tenant, content), remote).0
     }
 
-    /// Has another voter fetch an image that was just made here, so that it outlives this node from the start.
+    /// Copies a newly built image to another voter, so that it survives the loss of this node.
     pub(super) async fn copy_image(&self, tenant: &Name, digest: Digest) {
         if let Some(node) = self.chunk_peers(tenant).first() {
             let fetch = smartnode_machines::images::fetch(&self.cluster, &self.hosting, *node, digest);
@@ -161,7 +159,6 @@ impl NodeBackend {
         }
     }
 
-    /// Those of some chunks that are not here.
     pub(super) async fn chunks_missing_locally(&self, tenant: &Name, mut chunks: Vec<Digest>) -> Result<Vec<Digest>> {
         self.with_uploads(tenant, move |uploads| {
             chunks.retain(|digest| !uploads.has(digest));
@@ -170,7 +167,7 @@ impl NodeBackend {
         .await
     }
 
-    /// The content of a chunk. If it is not here, another voter gives it, and it is here afterwards.
+    /// Reads a chunk. If it is missing locally, fetches it from another voter and stores it.
     pub(super) async fn chunk(&self, tenant: &Name, digest: Digest) -> Result<Vec<u8>> {
         if let Some(content) = self.read_local_chunk(tenant, digest).await? {
             return Ok(content);
@@ -189,7 +186,7 @@ impl NodeBackend {
         Err(Failure::new(codes::NOT_FOUND, message).hint("repeat the command: it sends what is missing"))
     }
 
-    /// The files with these chunks, which are fetched if need be.
+    /// The file paths of these chunks, fetching any that are missing.
     pub(super) async fn chunk_files(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<PathBuf>> {
         for digest in &chunks {
             self.chunk(tenant, *digest).await?;
@@ -197,7 +194,7 @@ impl NodeBackend {
         self.with_uploads(tenant, move |uploads| chunks.iter().map(|digest| uploads.path(digest)).collect()).await
     }
 
-    /// The content of chunks, one after the other.
+    /// Streams the concatenated chunks.
     pub(super) fn concat_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> smartnode_api::backend::Archive {
         let (backend, tenant) = (self.clone(), tenant.clone());
         let read = move |digest| {

@@ -84,7 +84,7 @@ impl ClusterBackend for NodeBackend {
         let applied = self.write_at(write, command).await?;
         let now_ms = self.cluster.ledger.now_ms();
         let recorded = self.cluster.ledger.read(|state| state.tokens.get(&token.id).map(token_view));
-        // The answer to a repeated request names the ledger entry of the first one, which made the token.
+        // A replayed request returns the ledger entry of the original, which created the token.
         if recorded.is_none() && applied.outcome != (Outcome::Done { revision: applied.index }) {
             return Err(token_already_issued().into());
         }
@@ -131,7 +131,7 @@ impl ClusterBackend for NodeBackend {
 
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
         let node = views::find_node(&self.cluster, node)?.id;
-        // Uncordoning ends a drain too; cordoning alone begins none.
+        // Uncordoning also ends a drain, but cordoning does not start one.
         let draining = (!cordoned).then_some(false);
         let patch = NodePatch { cordoned: Some(cordoned), draining, ..NodePatch::default() };
         let command = Command::UpdateNode { node, patch: Box::new(patch), expected_revision: write.if_revision };
@@ -201,8 +201,8 @@ impl ClusterBackend for NodeBackend {
     }
 }
 
-/// The refusal of a repeated request for a token. The secret was drawn for the first answer and is stored nowhere, so a
-/// repeated request can neither get it again nor get another one.
+/// The refusal for a replayed token request. The secret was generated for the first response and is not stored, so a
+/// replay can get neither it nor a new one.
 pub(super) fn token_already_issued() -> Refusal {
     Refusal::new(codes::EXISTS, "this request has made its token before, and only that answer had the secret")
         .hint("make another with a new key, and revoke the one that nobody has: smartnode token list")

@@ -1,5 +1,5 @@
-//! Networks that are created without a subnet. Each tenant has one of them, `default`: it is made when a first machine
-//! is to join it, and deleted with the tenant.
+//! Networks created without an explicit subnet. Each tenant's `default` network is one: it is created when the first
+//! machine joins it, and deleted with the tenant.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,7 +12,7 @@ use smartnode_api::failure::Failure;
 
 use super::NodeBackend;
 
-/// Private subnets. Those that other programs seldom choose by themselves come first.
+/// Private subnets, starting with those that other software rarely picks.
 fn candidates() -> impl Iterator<Item = Subnet> {
     let subnet = |a, b, c, prefix| Subnet::new(IpAddr::V4(Ipv4Addr::new(a, b, c, 0)), prefix).ok();
     let first = (72..=87).chain(0..=255).filter_map(move |b| subnet(10, b, 0, 16));
@@ -33,7 +33,7 @@ fn first_free(
     subnets.find(|subnet| !taken.iter().any(|other| other.overlaps(subnet)) && !is_host(subnet))
 }
 
-/// Whether a tenant has nothing but its `default` network, which is made without being asked for.
+/// Whether a tenant owns nothing but its implicitly created `default` network.
 pub(super) fn has_only_default_network(state: &State, tenant: &Name) -> bool {
     let mut networks = state.networks_of(tenant);
     networks.next().is_some_and(|network| network.name.as_str() == DEFAULT_NETWORK)
@@ -45,7 +45,8 @@ pub(super) fn has_only_default_network(state: &State, tenant: &Name) -> bool {
 }
 
 impl NodeBackend {
-    /// The spec, after its `default` network was made if it was missing. A dry run makes none, and returns the spec without it.
+    /// Creates the `default` network if the spec needs it, and returns the spec. A dry run creates nothing and removes
+    /// the missing network from the spec.
     pub(super) async fn with_default_network(
         &self,
         write: &Write,
@@ -68,12 +69,12 @@ impl NodeBackend {
             NewNetwork { name, subnets: Vec::new(), ipv6: false, mtu: None, firewall: Vec::new(), attach: None };
         match self.write_network(&Write { idempotency: None, ..write.clone() }, tenant, &network).await {
             Err(failure) if failure.refusal.code != codes::EXISTS => Err(failure),
-            // The network exists also if another machine's request has made it in the meantime.
+            // Another machine's request may have created the network in the meantime.
             _ => Ok(spec),
         }
     }
 
-    /// Makes a network, in a free subnet if it names none. Returns its subnets.
+    /// Creates a network, choosing a free subnet if none is given. Returns its subnets.
     pub(super) async fn write_network(
         &self,
         write: &Write,
@@ -97,13 +98,13 @@ impl NodeBackend {
                 mtu: new.mtu,
                 firewall: new.firewall.clone(),
             };
-            // Each try has a key of its own, since the ledger repeats its answer to a key that it knows.
+            // Each attempt needs its own idempotency key, or the ledger would replay the previous result.
             let idempotency = write.idempotency.map(|mut key| {
                 key.0[0] ^= refused.len() as u8;
                 key
             });
             match self.write(&Write { idempotency, ..write.clone() }, command).await {
-                // The ledger knows of another network, or of a node's address, that this node does not know yet.
+                // The ledger has a network or node address that this node has not seen yet.
                 Err(failure) if is_auto && failure.refusal.code == codes::OVERLAP => refused.extend(subnets),
                 result => return result.map(|outcome| (outcome, subnets)),
             }

@@ -1,5 +1,5 @@
-//! Requests that need a name, a port, a volume or a share of a quota that a machine still has while it is being deleted. They
-//! wait until its node has ended the machine, so that a script can delete a machine and create its successor at once.
+//! Delays requests that need a name, port, volume or quota still held by a machine that is being deleted. They wait
+//! until its node has removed the machine, so that a script can delete a machine and immediately create its successor.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use tokio::time::{sleep, timeout};
 
 use super::NodeBackend;
 
-/// Time-out of such a wait. Programs have ten seconds to end, unless they are given more.
+/// By default, processes get ten seconds to exit.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Pause between two tries of the command on a copy of the ledger's state.
+/// Minimum interval between trial runs of the command on a copy of the ledger state.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of machines that are examined to find the one that is in the way.
+/// Maximum machines examined to find the one that blocks a command.
 const TRIED_MAX: usize = 64;
 
 /// Whether a command may be refused because a machine has what the command needs.
@@ -67,8 +67,8 @@ fn blocking_machine(state: &State, envelope: &Envelope) -> Option<Name> {
 }
 
 impl NodeBackend {
-    /// Waits while a command would be refused only because of machines that are being deleted. If that takes too long,
-    /// returns the name of such a machine, for [`with_name`].
+    /// Waits while a command would be refused only because of machines that are being deleted. On timeout, returns the
+    /// name of one of them for [`with_blocker_hint`].
     pub(super) async fn wait_for_deletions(
         &self,
         actor: &Actor,
@@ -98,7 +98,7 @@ impl NodeBackend {
     }
 }
 
-/// Adds to a refusal the name of the machine for which the request has waited in vain.
+/// Adds a hint naming the machine whose deletion the request timed out waiting for.
 pub(super) fn with_blocker_hint(refusal: Refusal, blocker: Option<Name>) -> Refusal {
     match blocker {
         Some(name) => refusal.hint(format!(

@@ -1,4 +1,4 @@
-//! This node as the site of the work on projects and apps.
+//! The execution context that this node provides for project and app deployments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,34 +26,33 @@ use tokio::time::{sleep, timeout};
 
 use super::NodeBackend;
 
-/// Pause before a request is repeated that found the ledger without a leader.
+/// Delay before retrying a request while the ledger has no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// A machine that says nothing for this long, not even that it is still there, is given up.
+/// A session fails if the machine sends nothing for this long, not even a heartbeat.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Paths that one `rm` deletes.
 const REMOVE_BATCH: usize = 32;
-/// Bytes of the error output of a program that are shown.
+/// How much of a command's stderr is reported.
 const STDERR_BYTES_MAX: usize = 4096;
 /// Bytes of a manifest in one ledger entry.
 const MANIFEST_PART_BYTES: usize = 200 << 10;
 
-/// This node, for the work of one caller in one tenant.
+/// Runs deployment steps on this node for one caller and tenant.
 pub struct NodeDeployContext<'a> {
     backend: NodeBackend,
     direct: DirectClient,
     caller: Caller,
     tenant: Name,
-    /// The operation of an order, and the writes of its earlier runners; none while a request is checked.
+    /// The running operation and the writes of its previous executors. `None` while a request is only being validated.
     execution: Option<(&'a Progress, &'a BTreeSet<String>)>,
 }
 
-/// Whether the ledger could not answer now, and may soon.
+/// Whether the ledger is only temporarily unavailable.
 pub fn is_transient(failure: &Failure) -> bool {
     matches!(failure.refusal.code.as_str(), "no-leader" | "no-quorum" | "not-ready")
 }
 
 impl<'a> NodeDeployContext<'a> {
-    /// For the request of a caller, or for its order.
     pub fn new(
         backend: NodeBackend,
         caller: &Caller,
@@ -68,7 +67,7 @@ impl<'a> NodeDeployContext<'a> {
         Write { caller: self.caller.clone(), idempotency: None, if_revision: None, dry_run: false }
     }
 
-    /// The options of a session in a machine, if the caller's role allows those.
+    /// Checks that the caller may open sessions in machines, and returns the options for one.
     fn authorize_session(&self) -> Result<Read> {
         smartnode_api::can(&self.caller, "cp", "machine")?;
         Ok(Read { caller: self.caller.clone(), linearizable: false })
@@ -96,7 +95,7 @@ impl<'a> NodeDeployContext<'a> {
     }
 }
 
-/// Waits for the end of a program in a machine.
+/// Waits for a command in a machine to exit.
 async fn wait_for_exit(reader: &mut (impl AsyncRead + Unpin)) -> Result<()> {
     let mut stderr = Vec::new();
     let reason = loop {
@@ -137,7 +136,8 @@ impl DeployContext for NodeDeployContext<'_> {
         let key = is_write.then(|| Digest(random_bytes(&*self.backend.context.seams.entropy)).to_string());
         loop {
             match self.direct.request(method.clone(), path, body.clone(), key.as_deref()).await {
-                // An order waits for the ledger. With the same key, a write that had no answer is not done twice.
+                // A running deployment waits for the ledger. The idempotency key prevents a timed-out write from being
+                // applied twice.
                 Err(failure)
                     if self.execution.is_some()
                         && (is_transient(&failure) || (is_write && failure.class == Class::Timeout)) =>
@@ -236,7 +236,7 @@ impl DeployContext for NodeDeployContext<'_> {
                 self.set_phase(&format!("copying files into {machine}, {} %", 100 * done / archive.len()));
                 for part in self.backend.chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX) {
                     if ExecFrame::Stdin(part.to_vec()).write(&mut writer).await.is_err() {
-                        // The other half of the stream says why the machine has stopped reading.
+                        // The read half reports why the machine stopped reading.
                         return std::future::pending().await;
                     }
                 }

@@ -1,4 +1,4 @@
-//! Projects and apps through the admin port: their views, and the way from a request to its order.
+//! Admin API for projects and apps: builds their views and turns changes into deployments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,10 +21,9 @@ use super::NodeBackend;
 use super::deploy_context::NodeDeployContext;
 use super::executor::{should_replan, view};
 
-/// How often a request is planned anew.
+/// Maximum attempts to plan a change.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// A change of either kind.
 enum Change {
     Project(ProjectChange),
     App(AppChange),
@@ -41,7 +40,7 @@ fn project_key(tenant: &Name, name: &str) -> Result<DeploymentKey> {
     Ok(DeploymentKey { tenant: tenant.clone(), kind: DeploymentKind::Project, name: name.to_owned() })
 }
 
-/// A project; none if it has neither services nor versions, and nothing is under way.
+/// `None` if the project has no services, no versions and no running deployment.
 fn project_view(name: &str, services: Vec<ProjectService>, record: Option<&DeploymentRecord>) -> Option<Project> {
     let versions = record.iter().flat_map(|record| &record.versions).map(|version| ProjectVersion {
         number: version.number,

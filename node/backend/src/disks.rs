@@ -1,4 +1,4 @@
-//! Quarantined disks of all nodes through the admin port: their list, restoring and deleting them.
+//! Admin API for listing, restoring and deleting the quarantined disks of all nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use smartnode_runtime::QuarantinedDisk;
 use super::NodeBackend;
 use super::orphans::Orphan;
 
-/// Time-out for the nodes' answers to a request for all disks.
+/// Timeout for listing a node's disks.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A quarantined disk, and the node that has it.
@@ -34,7 +34,7 @@ struct DiskOnNode {
 }
 
 impl NodeBackend {
-    /// The quarantined disks on live nodes that the caller may see, and the names of nodes that did not answer.
+    /// The quarantined disks on live nodes that the caller may see, and the names of nodes that did not respond.
     async fn find_disks(&self, caller: &Caller) -> (Vec<DiskOnNode>, Vec<Name>) {
         let nodes: Vec<(NodeId, Name)> =
             self.cluster.ledger.read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
@@ -46,7 +46,7 @@ impl NodeBackend {
                 None => unreachable.push(name),
             }
         }
-        // A tenant that was created after the disk was quarantined has only the name in common with the disk's own tenant.
+        // A tenant created after the disk was quarantined merely shares its name with the disk's owner.
         let existed_at = |tenant: &Name, at_ms: u64| {
             self.cluster.ledger.read(|state| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= at_ms))
         };
@@ -73,7 +73,7 @@ impl NodeBackend {
         if node == self.cluster.me {
             return self.hosting.runtime.quarantined_disks().await.ok();
         }
-        // A dead node would only delay the answer until the deadline.
+        // Querying a dead node would only wait for the timeout.
         if liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
@@ -117,7 +117,7 @@ impl NodeBackend {
         }))
     }
 
-    /// The machine that is to get a disk: the one that had it, or another one of the same tenant.
+    /// The machine to restore a disk to: its original machine, or another of the same tenant.
     fn restore_target(&self, disk: &QuarantinedDisk, to: Option<&Name>) -> Result<MachineRecord> {
         let tenant = self.tenant_of(disk);
         let found = self.cluster.ledger.read(|state| match to {
@@ -200,8 +200,8 @@ impl DiskBackend for NodeBackend {
             let body = wire::encode(&DeleteRequestV1 { disk: disk.id });
             self.cluster.call(node, DELETE, body, CALL_TIMEOUT).await?;
         }
-        // A repeated request would not find the disk, so the deletion is registered as an operation. If there is no
-        // room for that, the disk is deleted nonetheless.
+        // A replayed request would not find the disk, so the deletion is registered as an operation. If the registry is
+        // full, the disk is deleted anyway.
         if request.is_some()
             && let Ok(BeginOutcome::New(progress)) = self.context.operations.begin_once(request, "delete", tenant, id)
         {

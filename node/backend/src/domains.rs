@@ -1,4 +1,4 @@
-//! Proofs of domains: what a tenant has to put into the DNS or onto its web server, and looking for it.
+//! Verifies domain ownership through a DNS TXT record or a page on the tenant's web server.
 
 use std::time::Duration;
 
@@ -18,14 +18,12 @@ use tokio::time::timeout;
 
 use super::NodeBackend;
 
-/// The name of the TXT record, before the domain.
+/// Prefix of the TXT record's name.
 const TXT_PREFIX: &str = "_smartnode";
-/// The path of the page.
 const PAGE_PATH: &str = "/.well-known/smartnode";
-/// Most bytes of the page, and how long it may take.
 const PAGE_BYTES_MAX: usize = 4_096;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The leader looks for all proofs this often.
+/// How often the leader verifies all domains again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 pub(super) fn view(record: &DomainRecord) -> OwnedDomain {
@@ -37,17 +35,18 @@ pub(super) fn view(record: &DomainRecord) -> OwnedDomain {
     OwnedDomain { name: record.host.clone(), proof, created_ms: record.created_ms, lapsed_ms: record.lapsed_ms }
 }
 
-/// What a look for a proof has found.
+/// The result of looking up an ownership proof.
 #[derive(PartialEq, Eq)]
 enum ProofLookup {
     Proof(OwnershipProof),
     Missing,
-    /// No resolver has answered.
+    /// No resolver responded.
     Unknown,
 }
 
 impl NodeBackend {
-    /// The text that proves a domain for one tenant of this cluster. It is no secret: it counts by where it stands.
+    /// The verification token for one tenant and domain in this cluster. It is not secret: only where it is published
+    /// matters.
     fn proof_text(&self, tenant: &Name, host: &str) -> String {
         let (cluster, created_ms) =
             self.cluster.ledger.read(|it| (it.settings.cluster_id, it.tenants.get(tenant).map(|it| it.created_ms)));
@@ -64,7 +63,7 @@ impl NodeBackend {
         }
         let (address, reach) = (format!("http://{host}{PAGE_PATH}"), self.tenant_egress(tenant));
         let page = timeout(PAGE_TIMEOUT, fetch_page(&address, &reach, PAGE_BYTES_MAX)).await.ok().flatten();
-        // A page that has more, such as one that repeats what it was asked, proves nothing.
+        // Require an exact match: a page that merely echoes the request proves nothing.
         match page.is_some_and(|page| page.trim_start_matches('\u{feff}').trim() == expected) {
             true => ProofLookup::Proof(OwnershipProof::Http),
             false if records.is_some() => ProofLookup::Missing,
@@ -72,7 +71,7 @@ impl NodeBackend {
         }
     }
 
-    /// Whether a domain that was proven has lost its proof. One that leads to a node by now needs no page any more.
+    /// Whether a verified domain has lost its proof. A domain that now resolves to a node no longer needs the page.
     async fn has_lapsed(&self, domain: &DomainRecord, found: &ProofLookup) -> bool {
         match (domain.proof, found) {
             (OwnershipProof::Dns, ProofLookup::Missing | ProofLookup::Proof(OwnershipProof::Http)) => true,
@@ -85,7 +84,7 @@ impl NodeBackend {
         }
     }
 
-    /// See [`smartnode_api::backend::WallBackend::own_domain`].
+    /// Verifies that the tenant controls a domain, and records the claim. Operators need no proof.
     pub(super) async fn verify_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain> {
         let submit = |submit| self.write(write, Command::Wall(Box::new(submit)));
         let existing =
@@ -123,7 +122,7 @@ impl NodeBackend {
     }
 }
 
-/// Looks for the proofs of all domains from time to time, while this node leads. Returns when the node stops.
+/// Periodically verifies all domains while this node is the leader. Returns when the node stops.
 pub async fn watch(backend: NodeBackend) {
     let cluster = &backend.cluster;
     while pause(cluster, RECHECK_INTERVAL).await {
@@ -142,7 +141,7 @@ pub async fn watch(backend: NodeBackend) {
                 }
                 _ => continue,
             };
-            // The next look finds the same.
+            // On failure, the next pass reaches the same result and retries.
             let _ = cluster.submit(Command::Wall(Box::new(command))).await;
         }
     }

@@ -1,8 +1,9 @@
-//! The stream of events: those of the ledger, which are the same on every node, and those that only this node has seen.
+//! The event stream: merges ledger events, which are the same on every node, with this node's local events.
 //!
-//! A [`Cursor`] has a part for each. The ledger's part, (cluster epoch, log index), means the same on every node and after
-//! every restart, since these events are read from the replicated audit. The local part is a place in this daemon's ring
-//! of events (membership): after a cursor of another daemon, only new local events follow. Pure; the driver is `streams`.
+//! A [`Cursor`] has a part for each source. The ledger part (cluster epoch, log index) is valid on every node and
+//! across restarts, since those events come from the replicated audit log. The local part is a position in this
+//! daemon's ring buffer of membership events; resuming from another daemon's cursor yields only new local events. Pure;
+//! the driver is `streams`.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -15,14 +16,14 @@ use raft_store::codes;
 use raft_store::state::{AuditEntry, DISK_AWAY};
 use smartnode_api::backend::EventView;
 
-/// "I have seen everything up to here."
+/// The position up to which a client has received all events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cursor {
     /// The cluster's epoch, which grows when the ledger is recovered after the loss of a majority.
     pub epoch: u64,
     /// Index in the log.
     pub index: u64,
-    /// Place in one daemon's ring.
+    /// Position in one daemon's ring buffer.
     pub local: Option<EventId>,
 }
 
@@ -59,7 +60,7 @@ pub struct EventMerger {
 }
 
 impl EventMerger {
-    /// Begins behind this cursor, with no events.
+    /// Starts after `cursor`, with empty buffers.
     pub fn new(cursor: Cursor) -> Self {
         EventMerger {
             cursor,
@@ -75,12 +76,13 @@ impl EventMerger {
         self.cursor
     }
 
-    /// Whether the ledger has to be read, and whether the ring has: all events that were read from it have been sent.
+    /// Whether the ledger buffer and the local buffer are empty and need refilling.
     pub fn needs_refill(&self) -> (bool, bool) {
         (self.ledger.is_empty(), self.local.is_empty())
     }
 
-    /// Adds events of the ledger that follow the cursor. Its audit was read up to `read_to`; refusals in it are no events.
+    /// Adds ledger events that follow the cursor. The audit log was read up to `read_to`; its refusals produce no
+    /// events.
     pub fn add_ledger(&mut self, events: Vec<(u64, EventView)>, read_to: u64) {
         if events.is_empty() {
             self.cursor.index = self.cursor.index.max(read_to);
@@ -96,7 +98,7 @@ impl EventMerger {
         self.local.extend(events);
     }
 
-    /// The next event, with the cursor behind it.
+    /// The next event, with the cursor positioned after it.
     pub fn pop(&mut self) -> Option<EventView> {
         let from_ledger = match (self.ledger.front(), self.local.front()) {
             (Some(ledger), Some(local)) => ledger.at_ms.cmp(&local.at_ms) != Ordering::Greater,
@@ -134,7 +136,7 @@ fn describe_command<'a>(actor: &str, verb: &'a str, subject: &str) -> (&'a str, 
     }
 }
 
-/// The event of an entry of the audit. None for refusals, except when a machine has to wait. The cursor is set when the
+/// Converts an audit entry to an event. `None` for refusals, unless a machine has to wait. The cursor is set when the
 /// event is sent.
 pub fn from_audit(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
     // Details follow the result, after a colon.
@@ -255,7 +257,7 @@ mod tests {
         let events = drain(&mut merge);
         let expected = [("m4", "1-4.7-0"), ("n1", "1-4.7-1"), ("m9", "1-9.7-1"), ("n2", "1-9.7-2")];
         assert_eq!(events, expected.map(|(subject, cursor)| (subject.to_owned(), cursor.to_owned())));
-        // Only refusals were read: there is no event, and the cursor moves behind them.
+        // Only refusals were read: there is no event, and the cursor moves past them.
         merge.add_ledger(vec![], 15);
         assert_eq!((merge.pop(), merge.cursor().index), (None, 15));
     }

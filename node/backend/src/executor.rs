@@ -1,7 +1,8 @@
-//! Runs the orders of projects and apps, and goes on with those whose runner is gone.
+//! Executes project and app deployments, and resumes those whose executor is gone.
 //!
-//! The node that receives a request is the first runner of its order. The order's caretaker asks that node whether it still runs
-//! it, and takes its turn if not. That is safe even if the runner lives: the ledger refuses the writes of a turn that is over.
+//! The node that receives a request is its first executor. A supervising voter or standby polls that node and takes
+//! over with a new fencing token if it no longer runs the deployment. This is safe even if the old executor is alive,
+//! because the ledger refuses writes with an outdated token.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,16 +30,16 @@ use tokio::time::sleep;
 use super::NodeBackend;
 use super::deploy_context::{NodeDeployContext, is_transient};
 
-/// Bytes of an order's content in one command.
+/// Maximum bytes of a deployment's payload per ledger command.
 const PART_BYTES: usize = 200 << 10;
-/// Interval between two looks at an order: of its caretaker at its runner, and of its runner at its turn and its token.
+/// How often a supervisor polls the executor, and the executor rechecks its fencing token and the caller's API token.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A runner that is asked answers within this time.
+/// Timeout for polling an executor.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// A caretaker takes an order over when its runner has failed this many looks in a row.
+/// A supervisor takes over after this many consecutive failed polls.
 const MISSES_MAX: u32 = 2;
 
-/// An order with the caller in whose name it is run.
+/// A deployment request and the caller on whose behalf it runs.
 #[derive(Debug, Serialize, Deserialize)]
 struct Task {
     order: DeploymentRequest,
@@ -60,10 +61,11 @@ impl Task {
     }
 }
 
-/// An order for its runner.
+/// Everything that an executor needs to run a deployment.
 struct Run {
     key: DeploymentKey,
-    /// None while some nodes run a version whose ledger keeps no orders: such an order ends with this node.
+    /// `None` while some nodes run a version whose ledger does not store deployments. Such a deployment does not
+    /// survive this node.
     fence: Option<FencingToken>,
     task: Vec<u8>,
     spec: Vec<u8>,
@@ -75,7 +77,7 @@ fn command(key: &DeploymentKey, action: DeployAction) -> Command {
     Command::Deploy(Box::new(DeployCommand { key: key.clone(), action }))
 }
 
-/// An order as the ledger knows it.
+/// A deployment's operation view, from the ledger alone.
 pub(super) fn view(record: &DeploymentRecord, request: &Kept) -> OperationView {
     let DeploymentResult { notes, error } = request.result.clone().unwrap_or_default();
     let (state, phase) = match (&request.result, &error) {
@@ -105,7 +107,7 @@ pub(super) fn view(record: &DeploymentRecord, request: &Kept) -> OperationView {
 }
 
 impl NodeBackend {
-    /// Gives an order to the ledger, and runs it. `known` is its deployment as it was planned for.
+    /// Records a deployment in the ledger and starts it. `existing` is the record that the plan was based on.
     pub(super) async fn start_deployment(
         &self,
         write: &Write,
@@ -120,7 +122,7 @@ impl NodeBackend {
         let task = pack(&Task { order: request, timeout_ms, subject, tenant, role, token, from: caller.from });
         self.check_operations(caller)?;
         let id = self.deployment_operation_id(write, &key).unwrap_or_else(|| self.context.operations.new_id());
-        // Its caretaker must find it here as soon as the ledger has it.
+        // Register the operation first: the supervisor polls for it as soon as the ledger has the deployment.
         let progress = self.context.operations.begin_as(id, kind, key.tenant.clone(), &key.name)?;
         let is_durable = self.cluster.ledger.read(|state| state.settings.feature_level >= DEPLOY_LEVEL);
         if is_durable {
@@ -155,7 +157,7 @@ impl NodeBackend {
         Ok(started)
     }
 
-    /// The id of the order of a request with an idempotency key: a repeated request finds it on any node.
+    /// Derives the operation id from the idempotency key, so that a replayed request finds its deployment on any node.
     pub(super) fn deployment_operation_id(&self, write: &Write, key: &DeploymentKey) -> Option<OperationId> {
         let actor = self.actor(&write.caller).ok().filter(|_| !write.dry_run)?;
         let scoped = self.cluster.ledger.read(|state| Some(state.client_key(&actor, write.idempotency?)))?;
@@ -164,7 +166,7 @@ impl NodeBackend {
         digest.0.first_chunk().copied().map(OperationId)
     }
 
-    /// Writes all but the last part of an order's content, which is the result.
+    /// Writes all but the last part of a deployment's payload, and returns that last part.
     async fn stage(
         &self,
         write: &Write,
@@ -205,13 +207,13 @@ impl NodeBackend {
                 bytes <= NOTES_BYTES_MAX
             });
             let ending = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
-            // Without this entry the caretaker runs the order again, and finds little to do.
+            // If this write is lost, the supervisor reruns the deployment and finds little to do.
             let _ = self.write_as_fabric(command(&run.key, DeployAction::End { token: fence, result: ending })).await;
         }
         progress.finish(outcome.map_err(|failure| *failure.refusal));
     }
 
-    /// Runs an order for as long as it is this node's, and its caller has the rights.
+    /// Executes a deployment for as long as this node holds the fencing token and the caller stays authorized.
     async fn execute_fenced(&self, run: &Run, progress: &Progress) -> Result<()> {
         let task: Task = unpack(&run.task)?;
         let caller = task.caller()?;
@@ -249,7 +251,7 @@ impl NodeBackend {
         Ok(())
     }
 
-    /// What the runner of an order says of it, if it runs it.
+    /// The executor's view of a deployment, if it is still running there.
     async fn poll_executor(&self, request: &Kept) -> Option<OperationView> {
         let query = OperationRequestV1 { id: request.id, cancel: false };
         let response =
@@ -257,7 +259,7 @@ impl NodeBackend {
         response.ok().filter(|view| view.state == OperationState::Running)
     }
 
-    /// The operation of an order, on whichever node it runs; none if the ledger has no such order.
+    /// A deployment's operation, wherever it runs. `None` if it is not in the ledger.
     pub(super) async fn deployment_operation(&self, id: OperationId) -> Option<OperationView> {
         let read = || {
             self.cluster.ledger.read(|state| {
@@ -282,7 +284,7 @@ impl NodeBackend {
         })
     }
 
-    /// Cancels an order; none if the ledger has no such order.
+    /// `None` if the deployment is not in the ledger.
     pub(super) async fn cancel_deployment(&self, write: &Write, id: OperationId) -> Result<Option<OperationView>> {
         let Some(key) = self.cluster.ledger.read(|state| Some(state.deployment_request(id)?.0.key.clone())) else {
             return Ok(None);
@@ -291,13 +293,13 @@ impl NodeBackend {
         Ok(self.deployment_operation(id).await)
     }
 
-    /// Takes the turn of an order's runner, and runs what is left of it.
+    /// Claims a new fencing token and runs the rest of a deployment.
     async fn take_over(&self, key: DeploymentKey, request: Kept) -> std::result::Result<(), Refusal> {
         let progress = self.context.operations.begin_as(request.id, &request.kind, key.tenant.clone(), &key.name)?;
         let former = FencingToken { request: request.id, number: request.executor.token };
         self.write_as_fabric(command(&key, DeployAction::Claim(former))).await?;
         let fence = FencingToken { number: former.number + 1, ..former };
-        // Only a replica that has the claim knows all writes of the runners before.
+        // Only a replica that has applied the claim has all writes of the previous executors.
         let run = self.cluster.ledger.read(|state| {
             let (record, request) =
                 state.deployment_request(request.id).filter(|(record, _)| record.accepts_token(fence))?;
@@ -314,7 +316,7 @@ impl NodeBackend {
     }
 }
 
-/// Takes over the orders of which this node is the caretaker, when their runners fail. Returns when the node stops.
+/// Takes over the deployments assigned to this node when their executors fail. Returns when the node stops.
 pub async fn supervise(backend: NodeBackend) {
     let (cluster, mut missed) = (&backend.cluster, BTreeMap::<(OperationId, u64), u32>::new());
     while cluster.shutdown.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
@@ -341,7 +343,7 @@ pub async fn supervise(backend: NodeBackend) {
     }
 }
 
-/// Whether a request can be planned anew, since another order has come in between.
+/// Whether a request should be planned again because another deployment intervened.
 pub(super) fn should_replan(write: &Write, failure: &Failure) -> bool {
     failure.class == Class::Stale && write.if_revision.is_none()
 }

@@ -16,7 +16,7 @@ pub(super) fn group_command(tenant: &Name, name: &Name, action: GroupAction) -> 
 }
 
 impl NodeBackend {
-    /// The command that snapshots the group of volume `of`. `first` is the snapshot of that volume.
+    /// The command that snapshots the group of volume `source`. `first` is the snapshot of that volume.
     pub(super) async fn snapshot_group(&self, first: &VolumeRecord, source: &Name) -> Result<VolumeCommand> {
         // A stale replica could miss a member.
         self.cluster.ledger.linearizable().await?;

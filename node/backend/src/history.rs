@@ -1,4 +1,4 @@
-//! Takes this node's samples of what machines use, and adds up the histories of all nodes for a client.
+//! Samples the resource usage of local machines, and sums the histories of all nodes for a client.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,12 +23,12 @@ use tokio::sync::watch;
 
 use super::NodeBackend;
 
-/// Asks a node for its part of a history.
+/// Requests a node's part of a usage history.
 pub const HISTORY: Kind = 377;
 /// How long a client waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The question of [`HISTORY`]. It is about the last of tenant, service and machine that it names, or about all machines.
+/// Request for [`HISTORY`]. It selects the most specific of tenant, service and machine that is set, or all machines.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
 pub struct HistoryRequestV1 {
     tenant: Option<Name>,
@@ -38,7 +38,7 @@ pub struct HistoryRequestV1 {
     samples: (u64, u64),
 }
 
-/// Its answer: the known points by their numbers.
+/// The available data points, by index.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct HistoryResponseV1(Vec<(u64, [u64; 5])>);
 
@@ -52,8 +52,8 @@ fn groups(state: &State, machine: MachineId) -> Vec<Subject> {
     service.into_iter().chain([Subject::Tenant(record.tenant.clone())]).collect()
 }
 
-/// Takes a sample whenever a step of the wall clock ends, so that those of all nodes are about the same time. Its meters also go
-/// to `read`. Never returns.
+/// Takes samples at wall-clock step boundaries, so that all nodes sample at about the same time. Also publishes the
+/// meters to `latest`. Never returns.
 pub async fn sample(backend: NodeBackend, latest: watch::Sender<BTreeMap<MachineId, Meters>>) {
     let NodeBackend { cluster, hosting, traffic, .. } = &backend;
     loop {
@@ -80,7 +80,8 @@ async fn serve(starting: Starting<NodeBackend>, peer: Peer, body: Vec<u8>) -> st
     Ok(wire::encode(&HistoryResponseV1(started(&starting)?.local_points(rpc::read(&body)?))))
 }
 
-/// The question about something, and since when its tenant exists: an earlier one of its name may have been somebody else's.
+/// Builds the request for `scope`. Also returns the tenant's creation time, since an earlier tenant with the same name
+/// may have had another owner.
 fn build_request(state: &State, scope: &HistoryScope) -> Result<(HistoryRequestV1, u64)> {
     let for_tenant = |tenant: &Name| HistoryRequestV1 { tenant: Some(tenant.clone()), ..HistoryRequestV1::default() };
     match scope {

@@ -1,7 +1,7 @@
-//! Images through the admin port: made from files of hosts, pulled from registries, imported and exported as archives.
+//! Admin API for images: built from host files, pulled from registries, or imported and exported as archives.
 //!
-//! Credentials for registries come with a request and are sent only to that registry. They are not stored: operations,
-//! events and the audit do not contain them.
+//! Registry credentials come with a request and are sent only to that registry. They are never stored in operations,
+//! events or the audit log.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -31,14 +31,13 @@ use tokio::sync::watch;
 
 use super::{NodeBackend, views};
 
-/// Pause between two reports of a pull's progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Nodes that fetch an image at the same time.
 const PREFETCH_CONCURRENCY: usize = 16;
-/// Nodes whose failure an operation names.
+/// Maximum failed nodes listed in an operation's error.
 const NAMED_FAILURES_MAX: usize = 8;
 
-/// The result of work that goes on after its request was answered.
+/// The result of background work that outlives its request.
 type TaskResult<T> = std::result::Result<T, Refusal>;
 
 /// A pull, with the tenant and the name that the image is for.
@@ -72,14 +71,14 @@ fn credentials(login: RegistryLogin) -> Credentials {
     }
 }
 
-/// Whether a token for single services may pull an image under a name: the one that follows from its reference, or one that it
-/// has already. Other services may use what has another name, or will.
+/// Whether a service-scoped token may pull an image under `name`. Only the name derived from the reference, or one that
+/// already has this reference, is allowed: other services may use any other name.
 fn may_name(name: &Name, reference: &Reference, existing: Option<&ImageRecord>) -> bool {
     *name == reference.ledger_name()
         || existing.is_some_and(|existing| existing.source.reference == reference.to_string())
 }
 
-/// The progress of a pull, in words and in thousandths.
+/// A pull's progress as text and in thousandths.
 fn pull_progress(Taken { bytes_done, bytes_total }: Taken) -> (String, u32) {
     let done = human::bytes(bytes_done);
     match bytes_done.saturating_mul(1000).checked_div(bytes_total) {
@@ -129,7 +128,8 @@ impl NodeBackend {
         found.ok_or_else(|| Failure::not_found("image", name))
     }
 
-    /// An image as the ledger has it after a write. After a dry run, or if this node's replica is behind, as it was asked for.
+    /// The image record after a write. After a dry run, or if the local replica is behind, it is built from the
+    /// request.
     fn written_image(
         &self,
         write: &Write,
@@ -154,10 +154,11 @@ impl NodeBackend {
         Ok(self.cluster.ledger.read(|state| state.check_level(&command))?)
     }
 
-    /// The registries that a caller may have a node ask: operators any, others those that are open to the tenant.
+    /// The registries that a node may contact for a caller: any for operators, otherwise those that the tenant is
+    /// allowed.
     ///
     /// # Errors
-    /// `denied` when that of the reference is not among them.
+    /// `denied` if the reference's registry is not allowed.
     fn allowed_registries(&self, caller: &Caller, tenant: &Name, reference: &Reference) -> Result<RegistryPolicy> {
         let reach = if caller.rights == Rights::Operator { RegistryPolicy::Any } else { self.tenant_egress(tenant) };
         let effective = if reference.address().starts_with("http://") { reach.without_tls() } else { reach.clone() };
@@ -170,7 +171,7 @@ impl NodeBackend {
         Err(Failure::denied(message).hint(hint))
     }
 
-    /// Images that a tenant has pulled or been given. Of others it gets nothing, though they are on the same nodes.
+    /// The images that a tenant has pulled or been given. It gets no data from other images on the same nodes.
     fn images_used_by(&self, tenant: &Name) -> BTreeSet<Digest> {
         self.cluster.ledger.read(|state| {
             let named = state.images_of(tenant).map(|image| image.digest);
@@ -178,7 +179,7 @@ impl NodeBackend {
         })
     }
 
-    /// Adds the nodes that have each image. Also returns the names of nodes that did not answer.
+    /// Adds the nodes that have each image. Also returns the names of nodes that did not respond.
     async fn with_copies(&self, records: Vec<ImageRecord>) -> (Vec<ImageView>, Vec<Name>) {
         let digests: BTreeSet<Digest> = records.iter().map(|record| record.digest).collect();
         let (copies, unreachable) = images::copies(&self.cluster, &self.hosting, &digests).await;
@@ -192,7 +193,6 @@ impl NodeBackend {
         (views.collect(), unreachable.collect())
     }
 
-    /// Pulls an image, and reports the progress.
     async fn pull_with_progress(self, job: PullJob, progress: Progress) {
         let (sender, mut updates) = watch::channel(Taken { bytes_done: 0, bytes_total: 0 });
         let report: ProgressFn = Arc::new(move |now| {
@@ -253,7 +253,8 @@ impl NodeBackend {
         old.is_ok_and(|old| old.origin.is_some_and(|old| old.manifest == fresh.manifest))
     }
 
-    /// The named nodes or, if none are named, all live nodes that run machines of the tenant and get its images without one.
+    /// The named nodes or, by default, all live nodes that can run the tenant's machines and may hold its images
+    /// without running one.
     fn nodes_for_images(&self, tenant: &Name, named: &[String]) -> Result<Vec<NodeId>> {
         if !named.is_empty() {
             return named.iter().map(|node| views::find_node(&self.cluster, node).map(|node| node.id)).collect();
@@ -269,7 +270,7 @@ impl NodeBackend {
         }))
     }
 
-    /// Makes nodes fetch an image, some at a time, so that those that have it already can give it to the others.
+    /// Prefetches an image on a few nodes at a time, so that finished nodes can serve it to the others.
     async fn distribute_image(&self, digest: Digest, nodes: Vec<NodeId>, progress: &Progress) -> TaskResult<()> {
         let (total, mut done, mut failures) = (nodes.len(), 0, Vec::new());
         let fetches = stream::iter(nodes)
@@ -287,7 +288,7 @@ impl NodeBackend {
     }
 }
 
-/// The command that names an image that was pulled or imported.
+/// The command that registers a pulled or imported image under a name.
 fn register_command(tenant: Name, name: Name, details: &ImageDetails) -> Command {
     let origin = details.origin.clone().unwrap_or_default();
     let (digest, size_bytes) = (details.digest, details.size_bytes);
@@ -296,7 +297,7 @@ fn register_command(tenant: Name, name: Name, details: &ImageDetails) -> Command
     Command::PutPulledImage { tenant, name, image: Box::new(image) }
 }
 
-/// The name of an image that was imported without one: the name that a pull would give it, or one made from its digest.
+/// The default name of an imported image: the name that a pull would give it, or one derived from its digest.
 fn default_name(details: &ImageDetails) -> Name {
     let reference = details.origin.as_ref().and_then(|origin| origin.reference.parse::<Reference>().ok());
     reference.map_or_else(

@@ -17,7 +17,6 @@ use smartnode_traffic::ingress::rates::{RATES, Rates};
 
 use super::{NodeBackend, unexpected};
 
-/// A machine, with the node on which it runs.
 type MachineOnNode = (NodeId, MachineId);
 
 fn certificate_view(record: &CertificateRecord) -> Certificate {
@@ -30,7 +29,7 @@ fn certificate_view(record: &CertificateRecord) -> Certificate {
     }
 }
 
-/// The domains of a tenant, with the machines that answer for them.
+/// A tenant's domains, with the machines that serve them.
 fn domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bool) -> BTreeMap<String, Domain> {
     let mut domains: BTreeMap<String, Domain> = BTreeMap::new();
     let new_domain = |host: &str| Domain {
@@ -63,7 +62,7 @@ fn domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bo
 }
 
 impl NodeBackend {
-    /// Requests per second at all front doors. None if no front door is open, or no voter answers.
+    /// Request rates summed over all ingress nodes. `None` if no ingress is running or no voter responds.
     async fn rates(&self) -> Option<Rates> {
         let (status, me) = (self.cluster.ledger.status(), self.cluster.me);
         if status.voters.contains(&me) || status.standbys.contains(&me) {

@@ -1,7 +1,7 @@
-//! The admin port's view of the node: [`Backend`] over ledger, membership, gossip and runtime.
+//! Implements the admin API's [`Backend`] on top of the ledger, membership, gossip and runtime.
 //!
-//! Reads use this node's replica of the ledger (linearizable on request). What the owners of machines observe is asked
-//! for in parallel, with a time-out. Writes go to the leader and answer once they are committed.
+//! Reads use the local ledger replica (linearizable on request). Machine status is fetched from the owners in parallel,
+//! with a timeout. Writes go to the leader and return once committed.
 
 mod access;
 pub mod audit;
@@ -80,15 +80,15 @@ use smartnode_outward::SinkTransport;
 use smartnode_traffic::context as traffic;
 use tokio::sync::watch;
 
-/// A read on a node outside Raft fetches the ledger if the node's copy is older than this.
+/// A read on a node outside Raft refreshes its cached ledger if that is older than this.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(1);
-/// Time-out for fetching that copy.
+/// Timeout for refreshing the cached ledger.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A tenant may make its writes of this long at once. Further ones wait, for as long at most.
+/// A tenant may burst this period's worth of writes. Further writes wait for at most this long.
 const WRITE_BURST: Duration = Duration::from_secs(20);
 
-/// The node as its admin port uses it. Cheap to clone.
+/// The node behind the admin API. Cheap to clone.
 #[derive(Clone)]
 pub struct NodeBackend {
     cluster: Cluster,
@@ -97,7 +97,7 @@ pub struct NodeBackend {
     traffic: Arc<traffic::Context>,
     changes: watch::Receiver<u64>,
     token: Arc<crate::local_token::CachedToken>,
-    /// The order that all writes are for, and the turn of this node in it.
+    /// The deployment that all writes belong to, and this node's fencing token for it.
     fence: Option<(DeploymentKey, FencingToken)>,
     /// The rate of writes by tenant.
     writes: Arc<RateLimiter<Name>>,
@@ -105,7 +105,7 @@ pub struct NodeBackend {
     service_requests: Arc<RateLimiter<Name>>,
     uploaded: Arc<chunks::UploadUsage>,
     sink_transport: Arc<dyn SinkTransport>,
-    /// Apart from that of front doors, whose visitors must not keep people from the admin port.
+    /// Separate from the ingress's client, so that domain logins cannot starve admin logins.
     oidc: Arc<smartnode_outward::oidc::Oidc>,
     usage: Arc<Mutex<UsageMeter>>,
     denials: Arc<Mutex<denials::DenialLog>>,
@@ -114,7 +114,7 @@ pub struct NodeBackend {
 fabric::declare_send_sync!(NodeBackend);
 
 impl NodeBackend {
-    /// Over a started node; `changes` grows with everything that a waiting client could wait for.
+    /// `changes` must increase whenever something happens that a client could be waiting for.
     pub fn new(
         context: Arc<Context>,
         traffic: Arc<traffic::Context>,
@@ -165,7 +165,7 @@ impl NodeBackend {
         Ok(self.write_at(write, command).await?.outcome)
     }
 
-    /// The same, with the index of its entry.
+    /// Like [`Self::write`], but also returns the log index.
     async fn write_at(&self, write: &Write, command: Command) -> Result<Applied> {
         let actor = self.actor(&write.caller)?;
         if write.dry_run {
@@ -197,7 +197,7 @@ impl NodeBackend {
         Ok(applied)
     }
 
-    /// The ledger's earlier answer to a repeated request. Only requests that do more than one write need to ask for it.
+    /// The ledger's stored outcome for a replayed request. Only requests that do more than one write need this.
     fn replayed_outcome(&self, write: &Write, command: &Command) -> Result<Option<Outcome>> {
         let Some(key) = write.idempotency.filter(|_| !write.dry_run) else { return Ok(None) };
         let (actor, command) = (self.actor(&write.caller)?, command.clone());
@@ -216,8 +216,8 @@ impl NodeBackend {
         }
     }
 
-    /// Starts work in the background, as an operation that the client can follow. A repeated request gets the operation
-    /// of the first one. A dry run ends before the work.
+    /// Starts background work as an operation that the client can follow. A replayed request gets the original
+    /// operation. A dry run skips the work.
     fn spawn_operation<Work: Future<Output = ()> + Send + 'static>(
         &self,
         (write, request): (&Write, Option<IdempotentRequest>),
@@ -239,9 +239,9 @@ impl NodeBackend {
         Ok(view)
     }
 
-    /// If the client asks for a linearizable read, waits until this node's replica has every write that was
-    /// acknowledged before. Otherwise a node outside Raft, or one that the leader does not reach, fetches the ledger if
-    /// its copy is old. If that fails, the answer comes from the old copy, with its age.
+    /// For a linearizable read, waits until the local replica has all previously acknowledged writes. Otherwise a node
+    /// that is outside Raft or not reached by the leader refreshes a stale cache. If that fails, the response uses the
+    /// stale data and reports its age.
     async fn prepare_read(&self, read: &Read) -> Result<()> {
         if read.linearizable {
             self.cluster.ledger.linearizable().await?;
@@ -272,7 +272,7 @@ impl NodeBackend {
         One { item, staleness_ms: self.staleness_ms(), unreachable: Vec::new() }
     }
 
-    /// Cuts a list, sorted by its keys, to the page asked for.
+    /// Returns the requested page of a list sorted by key.
     fn page<T>(&self, query: &Query, all: impl Iterator<Item = (String, T)>) -> Page<T> {
         let limit = query.limit.max(1);
         let mut items: Vec<T> =

@@ -36,10 +36,7 @@ impl CachedToken {
     }
 }
 
-/// Reads the token, or draws and writes one.
-///
-/// # Errors
-/// When the disk fails.
+/// Generates the token file unless it already holds a token.
 pub fn ensure(disk: &dyn Disk, entropy: &dyn Entropy) -> std::io::Result<()> {
     let existing = disk.read(FILE)?;
     if existing.is_some_and(|content| content.len() >= BYTES * 2) {
@@ -50,7 +47,7 @@ pub fn ensure(disk: &dyn Disk, entropy: &dyn Entropy) -> std::io::Result<()> {
     disk.write(FILE, format!("{text}\n").as_bytes())
 }
 
-/// The caller who has `token`; none if it is not this node's.
+/// The caller for `token`, or `None` if it is not this node's admin token.
 pub fn authenticate(disk: &dyn Disk, cache: &CachedToken, backend: &dyn Backend, token: &str) -> Option<Caller> {
     let expected = cache.expected(disk)?;
     // Hashes compare in constant time, whatever the lengths.

@@ -1,5 +1,5 @@
-//! The provider of logins, and logins at the admin port. A login ends in an API token of the ledger, so it can be listed and
-//! revoked, and holds while the provider is down.
+//! Identity provider settings and admin port logins. A login produces an API token in the ledger, so it can be listed
+//! and revoked, and stays valid while the provider is down.
 
 use async_trait::async_trait;
 use fabric::ids::TokenId;
@@ -17,9 +17,8 @@ use smartnode_traffic::ingress::sessions::{CLIENT_SECRET, LOGIN_LEVEL, grants, n
 
 use super::NodeBackend;
 
-/// Tokens that one person has from logins. A further login ends the oldest.
+/// Maximum login tokens per user. A further login revokes the oldest.
 const TOKENS_MAX: usize = 10;
-/// Most grants.
 const GRANTS_MAX: usize = 1_000;
 
 fn no_provider() -> Failure {
@@ -47,7 +46,6 @@ fn grant(types::Grant { group, role, tenant }: types::Grant) -> Result<Grant> {
     Ok(Grant { group, tenant, role })
 }
 
-/// The name of a person's token.
 fn token_name(person: &Person) -> Option<Name> {
     let plain = person.name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' });
     plain.take(48).collect::<String>().trim_matches('-').parse().ok()
@@ -88,7 +86,7 @@ impl NodeBackend {
         earlier.sort_unstable();
         let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
         for (_, id) in earlier.into_iter().rev().skip(TOKENS_MAX - 1) {
-            // Another login may have ended it meanwhile.
+            // Another login may have revoked it in the meantime.
             let _ = self.revoke_api_token(&write, id).await;
         }
         let (services, from, ttl_ms) = (Vec::new(), Vec::new(), SESSION_SECONDS * 1_000);
@@ -134,7 +132,7 @@ impl LoginBackend for NodeBackend {
         }
         let grants = grants.into_iter().map(grant).collect::<Result<Vec<_>>>()?;
         grants.iter().flat_map(|grant| &grant.tenant).try_for_each(|tenant| self.check_tenant(tenant))?;
-        // Grants can be changed while the provider is down, and its secret goes to no other one.
+        // Grants can be changed while the provider is down. The stored secret is never reused for a different provider.
         let current = self.configured_provider().ok().filter(|current| current.issuer == issuer);
         if current.is_none() {
             self.oidc.check(&issuer).await.map_err(failure)?;

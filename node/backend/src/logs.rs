@@ -1,4 +1,4 @@
-//! Searches the logs that voters keep, and sets how much they keep.
+//! Searches the logs stored on voters and configures log retention.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use super::NodeBackend;
 
 /// How long a search waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(20);
-/// The least size, and the most that a tenant chooses by itself.
+/// Minimum retention size, and the maximum that a tenant may set itself.
 const SIZE_RANGE: [u64; 2] = [4 << 20, 1 << 30];
-/// The shortest time and the longest.
+/// Minimum and maximum retention time.
 const AGE_RANGE_MS: [u64; 2] = [60_000, 366 * 24 * 3_600_000];
 
 impl NodeBackend {

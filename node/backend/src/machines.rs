@@ -51,8 +51,8 @@ impl NodeBackend {
         views::machine(&self.cluster, record, status)
     }
 
-    /// The machine as a write left it. If this node's replica lacks the machine, because it is behind
-    /// or the machine is gone already, uses `known`: a write that succeeded must not end in an error.
+    /// The machine's record after a write. Uses `fallback` if the local replica is behind or the machine is already
+    /// gone, since a successful write must not return an error.
     pub(super) fn written_record(&self, outcome: &Outcome, fallback: MachineRecord) -> MachineRecord {
         let found = self.cluster.ledger.read(|state| state.machines.get(&fallback.id).cloned());
         let is_gone = found.is_none() && fallback.desired == Desired::Deleted;
@@ -60,7 +60,7 @@ impl NodeBackend {
         MachineRecord { placement: record.placement.filter(|_| !is_gone), ..record }
     }
 
-    /// The same, with the machine's current status.
+    /// Like [`Self::written_record`], with the machine's current status.
     pub(super) async fn written_view(&self, outcome: &Outcome, fallback: MachineRecord) -> MachineView {
         self.view(self.written_record(outcome, fallback)).await
     }
@@ -74,7 +74,7 @@ impl NodeBackend {
         })
     }
 
-    /// Places the machine from the node that received the request. If that node dies first, the caretaker does it.
+    /// Places the machine from the node that received the request. If that node dies first, the rescheduler does it.
     async fn place(&self, id: MachineId) {
         let record = self.cluster.ledger.read(|state| state.machines.get(&id).cloned());
         if let Some(record) = record.filter(|record| record.placement.is_none() && record.desired == Desired::Running) {
@@ -88,8 +88,8 @@ impl NodeBackend {
         self.cluster.ledger.read(|state| state.images.get(&key).map(|image| image.digest).unwrap_or_default())
     }
 
-    /// The number of the machine's run if its owner reports that run as ended. The ledger may learn of the end later,
-    /// and must not mistake it for the end of the run that is asked for now.
+    /// The machine's run number, if its owner reports that the run has exited. The ledger may learn of that exit later
+    /// and must not attribute it to the run being requested now.
     async fn finished_run(&self, record: &MachineRecord) -> Option<u64> {
         let mut observed = observe(&self.cluster, &self.hosting, std::slice::from_ref(record)).await;
         let status = observed.statuses.remove(&record.id)?;
@@ -133,7 +133,7 @@ impl MachineBackend for NodeBackend {
         };
         let records: Vec<MachineRecord> = self.cluster.ledger.read(|state| {
             let all = state.machines_of(tenant).filter(wanted);
-            // The observed state is known only after the owners were asked, so a filter on it needs all machines.
+            // State is only available after polling the owners, so filtering by it needs all machines.
             let bound = if query.state.is_some() { usize::MAX } else { query.limit + 1 };
             all.take(bound).cloned().collect()
         });
@@ -179,7 +179,7 @@ impl MachineBackend for NodeBackend {
             && let Some(owner) = record.placement
             && liveness(&self.cluster, owner.node).0 == Liveness::Down
         {
-            // If this fails, the caretaker does it at its next sweep.
+            // If this fails, the rescheduler retries in its next sweep.
             rescheduler::driver::forget_lost(&self.cluster, record.id, owner.node, owner.epoch).await;
         }
         // The ledger removes a machine without a node at once. Its last view then comes from this record, and names no node.
@@ -193,7 +193,7 @@ impl MachineBackend for NodeBackend {
         let patch = LabelPatch { set: labels, remove: removed };
         let command = Command::UpdateLabels { machine: record.id, patch, expected_revision: write.if_revision };
         let outcome = self.write(write, command).await?;
-        // Labels are only in the ledger, so the owner is not asked.
+        // Labels are stored only in the ledger, so the owner is not polled.
         Ok(views::machine(&self.cluster, self.written_record(&outcome, record), None))
     }
 
@@ -262,7 +262,7 @@ pub(super) fn add_metrics(registry: &mut Registry, cluster: &Cluster, observed: 
     registry.register("machine_memory_bytes", "Memory that a machine uses", memory);
 }
 
-/// Whether the last run that was asked for has ended, as the machine's owner observes.
+/// Whether the owner reports that the most recently requested run has exited.
 fn has_finished(record: &MachineRecord, status: &MachineStatus) -> bool {
     matches!(status.state, MachineState::Exited | MachineState::Failed)
         && record.placement.is_some_and(|placement| placement.epoch == status.epoch)

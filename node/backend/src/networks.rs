@@ -52,7 +52,7 @@ impl NodeBackend {
         Ok(NetworkView { record: self.cluster.ledger.as_written(outcome, view.record), ..view })
     }
 
-    /// Reports on a network from each node that has machines in it, and the names of nodes that did not answer.
+    /// A network's status on each node that has machines in it, and the names of nodes that did not respond.
     async fn network_nodes(&self, vni: Vni) -> (Vec<NetworkNodeView>, Vec<Name>) {
         let nodes: BTreeSet<NodeId> = self.cluster.ledger.read(|state| {
             let placements = state.members_of(vni).filter_map(|(machine, _)| machine.placement);
@@ -75,7 +75,7 @@ impl NodeBackend {
         if node == self.cluster.me {
             return Some(self.traffic.overlay.report(vni).await);
         }
-        // A dead node would only delay the answer until the deadline.
+        // Querying a dead node would only wait for the timeout.
         if matches!(liveness(&self.cluster, node).0, Liveness::Down) {
             return None;
         }
@@ -121,7 +121,7 @@ impl NetworkBackend for NodeBackend {
         if !write.dry_run {
             return self.written_network(&outcome, tenant, &new.name);
         }
-        // A dry run shows the largest VNI, since the real one is assigned when the network is made.
+        // A dry run shows the largest VNI, since the real one is assigned at creation.
         let record = NetworkRecord {
             vni: Vni::new(Vni::MAX).expect("the largest one is one"),
             tenant: tenant.clone(),
@@ -161,7 +161,7 @@ impl NetworkBackend for NodeBackend {
         let to = match to.parse::<IpAddr>() {
             Ok(address) => TraceTarget::Address(address),
             Err(_) => {
-                // Full names are accepted as by the network's name server.
+                // Accept fully qualified names, as the network's DNS server does.
                 let to = to.strip_suffix(&format!(".{tenant}.internal")).unwrap_or(to);
                 let to = parse_name("to", to)?;
                 let neighbour = self.cluster.ledger.read(|state| {
@@ -223,7 +223,7 @@ impl NetworkBackend for NodeBackend {
         self.check_protections(tenant, Some(&record.spec), &spec)?;
         let command = Command::SetMachineFirewall { machine: record.id, rules, expected_revision: write.if_revision };
         let outcome = self.write(write, command).await?;
-        // Firewall rules are only in the ledger, so the owner is not asked.
+        // Firewall rules are stored only in the ledger, so the owner is not polled.
         Ok(views::machine(&self.cluster, self.written_record(&outcome, record), None))
     }
 }

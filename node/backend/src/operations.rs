@@ -1,4 +1,4 @@
-//! Long work through the admin port: moves, drains, balancing, leaving, stopping.
+//! Admin API for long-running operations: move, drain, balance, leave and stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,13 +24,13 @@ use smartnode_machines::volumes::evacuation;
 use super::cluster::local_root_only;
 use super::{NodeBackend, views};
 
-/// The result of work that does not answer a client: its error needs no class, only a refusal.
+/// The result of background work, whose errors need no API error class.
 type TaskResult<T> = std::result::Result<T, Refusal>;
 
-/// Hint of the refusal to remove the last node that may vote.
+/// The hint shown when removal of the last voter is refused.
 pub(super) const LAST_VOTER_HINT: &str = "admit another first: smartnode token create --role voter; or end the cluster: \
      smartnode leave on each node, on this one last";
-/// The daemon ends this long after the answer, so that the answer gets out.
+/// Delay before the daemon exits, so that the response can be sent.
 const SHUTDOWN_DELAY: Duration = Duration::from_millis(100);
 
 impl NodeBackend {
@@ -42,7 +42,7 @@ impl NodeBackend {
         });
     }
 
-    /// The operation of a dry run: it has ended, and lists the moves that would be made.
+    /// Creates a completed operation that lists the moves a dry run would make.
     pub(super) fn dry_run_operation(
         &self,
         kind: &str,
@@ -59,7 +59,7 @@ impl NodeBackend {
         Ok(self.context.operations.get(id).unwrap_or(view))
     }
 
-    /// Makes the move an operation that clients can follow.
+    /// Runs a move as an operation that clients can follow.
     fn start_move_operation(
         &self,
         params: (&Write, Option<IdempotentRequest>),
@@ -126,8 +126,8 @@ impl NodeBackend {
         }
     }
 
-    /// Ends the cluster with its last node: no other node can take its machines over, or remove it. The daemon ends the
-    /// machines after it has stopped.
+    /// Dissolves the cluster when its last node leaves: no other node can take over its machines or remove it. The
+    /// daemon stops the machines after shutting down.
     fn dissolve_cluster(&self, write: &Write, LeaveCluster { purge, force }: LeaveCluster) -> Result<OperationView> {
         let last = self.cluster.ledger.read(|state| state.describe_last_copies(self.cluster.me));
         if let Some(volumes) = last.filter(|_| !force) {
@@ -176,10 +176,10 @@ impl NodeBackend {
             drained => drained?,
         }
         progress.phase("removing", 900);
-        // The client's key and revision were for the cordon that began this; the removal is another write.
+        // The client's idempotency key and revision applied to the initial cordon. The removal is a separate write.
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
-        // The other nodes cut off a removed node at once, perhaps before it has their answer, and no node would send
-        // that later. So being expelled means that the removal is done.
+        // Peers disconnect a removed node immediately, possibly before it receives the response, which is never resent.
+        // Being expelled therefore means that the removal succeeded.
         tokio::select! {
             biased;
             () = self.cluster.transport.wait_removed() => {}
@@ -190,22 +190,19 @@ impl NodeBackend {
         Ok(())
     }
 
-    /// Moves a machine of this node, with its disk, to the best other node. Cancelling `all` cancels the move.
-    ///
-    /// # Errors
-    /// When the machine stays, with the reason.
+    /// Moves a local machine and its disk to the best other node. Cancelling `parent` cancels the move.
     pub async fn move_away(&self, record: &MachineRecord, parent: &Progress) -> TaskResult<()> {
         let machine = Eviction { record: record.clone(), from: self.cluster.me, to: None };
         batch::move_one(&self.context, &machine, &PlacementLock::default(), parent).await
     }
 
-    /// Whether another node could run a machine of this one.
+    /// Whether another node has capacity for a local machine.
     pub async fn fits_elsewhere(&self, record: &MachineRecord) -> bool {
         destination::find_node(&self.context, record, self.cluster.me).await.is_ok()
     }
 
-    /// The refusal of a failed drain or leave, which says that the node is still cordoned. The cordon is not undone:
-    /// the operator wants the node empty, and the failure is seldom a reason to fill it again.
+    /// Adds a hint to a failed drain or leave that the node is still cordoned. The cordon stays because the operator
+    /// wants the node empty, and a failure is rarely a reason to fill it again.
     fn add_cordon_hint(&self, node: NodeId, refusal: Refusal) -> Refusal {
         let cordoned = self.cluster.ledger.read(|state| {
             let node = state.nodes.get(&node).filter(|node| node.cordoned);
@@ -350,7 +347,7 @@ impl OperationBackend for NodeBackend {
         let (to, max_outage) = (params.to.as_deref(), params.max_outage()?);
         let args = [tenant.as_str(), name.as_str(), to.unwrap_or_default()];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
-        // A repeated request begins no new move: the machine may have arrived by now.
+        // A replayed request must not start another move: the machine may have arrived by now.
         let previous = self.context.operations.repeated(request)?;
         if let Some(view) = previous.as_ref().filter(|view| view.state != OperationState::Failed) {
             return Ok(view.clone());
@@ -367,7 +364,7 @@ impl OperationBackend for NodeBackend {
             && let Some(recorded) = ledger.read(|state| state.keyed_move(record.id, key))
         {
             return match (recorded, previous) {
-                // The operation on this node has more details of the reason than the ledger.
+                // The local operation has a more detailed reason than the ledger.
                 (KeyedMove::Aborted | KeyedMove::Refused(_), Some(view)) => Ok(view),
                 _ => self.start_move_operation((write, request), record, Move::Existing(key)),
             };
@@ -394,7 +391,7 @@ impl OperationBackend for NodeBackend {
     /// Proposes to abort the move that is under way, whichever node drives it. The ledger accepts either this ABORT or
     /// the driver's SWITCH, whichever comes first.
     async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
-        // The move may have begun through another node a moment ago.
+        // The move may have just been started through another node.
         self.cluster.ledger.linearizable().await?;
         let (record, owner) = self.record_and_owner(tenant, name)?;
         let moving = record.placement.and_then(|placement| Some((placement.moving?.id, placement.epoch)));
@@ -423,7 +420,7 @@ impl OperationBackend for NodeBackend {
 
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>> {
         let mut all = self.context.operations.list();
-        // This node may have run only a part of an order.
+        // This node may have executed only part of a deployment.
         self.cluster.ledger.read(|state| {
             for view in all.iter_mut().filter(|view| view.state != OperationState::Running) {
                 state
@@ -445,11 +442,9 @@ impl OperationBackend for NodeBackend {
     }
 }
 
-/// A move that a client asks for.
 enum Move {
-    /// A new move.
     New(MoveParams),
-    /// A move that an earlier request has begun, by that request's key in the ledger.
+    /// A move that an earlier request started, identified by its idempotency key.
     Existing(IdempotencyKey),
 }
 

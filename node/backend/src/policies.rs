@@ -1,4 +1,4 @@
-//! Writes of policies for clients.
+//! Writes policies on behalf of clients.
 
 use raft_store::command::{Command, Outcome, Policy, PolicyCommand, PolicyKey};
 use smartnode_api::backend::{Result, Write};

@@ -1,4 +1,4 @@
-//! VPN clients, floating addresses, routes and networks on a LAN, through the admin port.
+//! Admin API for VPN clients, floating addresses, routes and LAN networks.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,9 +19,9 @@ use smartnode_traffic::vpn::{gateway_address, private_key};
 
 use super::{NodeBackend, views};
 
-/// The MTU of a client: the smallest of IPv6, which passes mobile networks, too.
+/// The IPv6 minimum MTU, which also works on mobile networks.
 const CLIENT_MTU: u16 = 1_280;
-/// That of Ethernet.
+/// The Ethernet MTU.
 const LAN_MTU: u16 = 1_500;
 
 fn to_strings<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
@@ -41,7 +41,7 @@ fn floating(record: &PolicyRecord) -> Option<FloatingAddress> {
     })
 }
 
-/// What a network has beside its machines.
+/// A network's LAN attachment, routes, floating addresses and VPN clients.
 pub(super) fn of_network(state: &State, network: &NetworkRecord) -> NetworkReach {
     let route = |(tenant, name): &(Name, Name)| {
         let other = state.peered_networks(network).filter(|other| (&other.tenant, &other.name) == (tenant, name));
@@ -61,7 +61,7 @@ pub(super) fn of_network(state: &State, network: &NetworkRecord) -> NetworkReach
     }
 }
 
-/// A client. Its peers have no keys on a node that lacks the CA's.
+/// A VPN client's view. Gateway keys are empty on a node without the CA key.
 fn client(state: &State, record: &PolicyRecord) -> Option<VpnClient> {
     let (client, tenant) = (record.client()?, record.key.tenant.as_ref()?);
     let network = state.network_by_name(tenant, &client.network)?;
@@ -91,7 +91,7 @@ fn client(state: &State, record: &PolicyRecord) -> Option<VpnClient> {
 }
 
 impl NodeBackend {
-    /// Makes a network on a LAN. The ledger lets only operators do that.
+    /// Creates a network on a LAN. The ledger allows this only for operators.
     pub(super) async fn attach_network(
         &self,
         write: &Write,
@@ -104,7 +104,8 @@ impl NodeBackend {
         self.write_policy(write, PolicyCommand::Attach { key, interface, subnets, mtu }).await
     }
 
-    /// The named nodes, or else living members of the ledger that are not behind NAT, if there are any. Only members have the keys.
+    /// The named nodes or, by default, voters and standbys, preferring live ones that are not behind NAT. Only voters
+    /// and standbys have the keys.
     fn gateways(&self, named: &[String], key: &[u8; 32]) -> Result<Vec<NodeId>> {
         let status = self.cluster.ledger.status();
         let mut eligible: Vec<NodeId> = status.voters.iter().chain(&status.standbys).copied().collect();
@@ -127,14 +128,14 @@ impl NodeBackend {
         if eligible.iter().any(is_public) {
             eligible.retain(is_public);
         }
-        // Clients spread over the gateways by their keys.
+        // The client's key spreads clients over the gateways.
         let is_down = |node: &NodeId| *node != self.cluster.me && !alive.contains_key(node);
         eligible.sort_by_key(|node| (is_down(node), !status.voters.contains(node), node.0[0] ^ key[0]));
         eligible.truncate(GATEWAYS_MAX);
         Ok(eligible)
     }
 
-    /// The record that a write has made, as the API shows it. After a dry run there is none, and the answer is `empty`.
+    /// The API view of a record that was just written, or `fallback` after a dry run.
     fn written_policy<T>(
         &self,
         write: &Write,

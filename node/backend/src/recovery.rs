@@ -1,4 +1,4 @@
-//! Recovery of the ledger after a majority was lost for good, through the admin port.
+//! Admin API for recovering the ledger after a permanent loss of quorum.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use smartnode_api::failure::Failure;
 use smartnode_api::types::Recovery;
 use smartnode_member::cluster::Cluster;
 
-/// The node with this name or id, by this node's replica of the ledger. If that is too old to know the node, it is
-/// found by its id in the membership.
+/// Finds a node by name or id in the local replica. Falls back to membership, by id, if the replica is too old to have
+/// it.
 fn resolve_node(cluster: &Cluster, text: &str) -> Result<NodeId, Failure> {
     let matches_id = |node: &&NodeId| node.short() == text || node.to_string() == text;
     let found = cluster.ledger.read(|state| {
@@ -22,11 +22,11 @@ fn resolve_node(cluster: &Cluster, text: &str) -> Result<NodeId, Failure> {
     found.ok_or_else(|| Failure::not_found("node", text))
 }
 
-/// Rebuilds the ledger from this node's replica, without the nodes that are `dead`. A rehearsal only reports from which
-/// state the cluster would go on.
+/// Rebuilds the ledger from this node's replica without the `dead` nodes. A dry run only reports the state from which
+/// the cluster would continue.
 ///
 /// # Errors
-/// When a majority may still exist, or another node has to do the recovery.
+/// Fails if a majority may still exist or another node must do the recovery.
 pub async fn recover(cluster: &Cluster, actor: Actor, dead: &[String], dry_run: bool) -> Result<Recovery, Failure> {
     let dead_ids = dead.iter().map(|text| resolve_node(cluster, text)).collect::<Result<BTreeSet<_>, _>>()?;
     // The names are read first, since the recovered ledger does not have them any more.

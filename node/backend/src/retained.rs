@@ -1,4 +1,4 @@
-//! Kept contents of volumes on all nodes through the admin port, and moves of volumes to other nodes.
+//! Admin API for retained volume data on all nodes, and for moving volumes between nodes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -34,10 +34,10 @@ use smartnode_storage::volumes::RetainedVolume;
 use super::orphans::Orphan;
 use super::{NodeBackend, views};
 
-/// Time-out for the nodes' answers to a request for all kept contents.
+/// Timeout for listing a node's retained data.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A kept content of a volume, and the node that has it.
+/// Retained volume data and the node that has it.
 #[derive(Debug, Clone)]
 struct RetainedOnNode {
     node: NodeId,
@@ -52,7 +52,7 @@ impl RetainedOnNode {
 }
 
 impl NodeBackend {
-    /// The kept contents on live nodes that the caller may see, and the names of nodes that did not answer.
+    /// The retained data on live nodes that the caller may see, and the names of nodes that did not respond.
     async fn collect_retained(&self, caller: &Caller) -> (Vec<RetainedOnNode>, Vec<Name>) {
         let nodes: Vec<(NodeId, Name)> =
             self.cluster.ledger.read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
@@ -64,7 +64,7 @@ impl NodeBackend {
                 None => unreachable.push(name),
             }
         }
-        // A tenant that was created after the content was kept has only the name in common with the volume's own tenant.
+        // A tenant created after the data was retained merely shares its name with the volume's owner.
         let existed_at = |tenant: &Name, at_ms: u64| {
             self.cluster.ledger.read(|state| state.tenants.get(tenant).is_some_and(|known| known.created_ms <= at_ms))
         };
@@ -93,7 +93,7 @@ impl NodeBackend {
         if node == self.cluster.me {
             return retained::list(&self.context).await.ok();
         }
-        // A dead node would only delay the answer until the deadline.
+        // Querying a dead node would only wait for the timeout.
         if liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
@@ -101,7 +101,7 @@ impl NodeBackend {
         Some(wire::decode::<ListRetainedResponseV1>(&response).ok()?.retained)
     }
 
-    /// Tenant and name of the volume that had this content: from the ledger, or from the note beside the content.
+    /// Tenant and name of the data's original volume, from the ledger or from the metadata stored with the data.
     fn retained_owner(&self, retained: &RetainedVolume) -> Option<(Name, Name)> {
         let recorded = self.cluster.ledger.read(|state| {
             state.volumes.get(&retained.volume).map(|volume| (volume.tenant.clone(), volume.name.clone()))
@@ -175,7 +175,7 @@ impl NodeBackend {
         Ok(saved.filter(|record| record.id == id))
     }
 
-    /// The volume that is to get a kept content: the one that had it, by its present name, or a new one.
+    /// The volume to restore retained data to: the original under its current name, or a new one.
     fn target_volume(&self, found: &RetainedOnNode, to: Option<&Name>) -> Result<(Name, Name)> {
         let RetainedOnNode { retained, .. } = found;
         let owner = self.retained_owner(retained);
@@ -190,7 +190,7 @@ impl NodeBackend {
         };
         let existing = self.cluster.ledger.read(|state| state.volume_by_name(&tenant, &name).map(|volume| volume.id));
         match existing {
-            // The content of an existing volume is replaced only if that volume had the kept content, and no name is given.
+            // An existing volume is overwritten only if the data came from it and no name was given.
             Some(id) if to.is_some() || id != retained.volume => {
                 let message = format!("tenant {tenant} has a volume {name} already, and it is another one");
                 Err(Failure::new(codes::EXISTS, message)
@@ -201,7 +201,7 @@ impl NodeBackend {
     }
 }
 
-/// Moves a volume to the node that has its kept content, with the stopped machine that uses it.
+/// Moves a volume, and any stopped machine that uses it, to the node that has its retained data.
 async fn move_to_node(
     context: &Arc<Context>,
     volume: &VolumeRecord,
@@ -219,7 +219,7 @@ async fn move_to_node(
     progress.phase(&format!("moving {} to {}", volume.name, cluster.node_name(to)), 100);
     let Some(user) = user else { return move_volume(context, volume, to).await };
     if user.desired == fabric::model::Desired::Running {
-        // The ledger refuses the restore while the machine runs, and says what to do.
+        // While the machine runs, the ledger refuses the restore with a suitable hint.
         return Ok(());
     }
     let step = context.operations.begin("move", Some(user.tenant.clone()), user.name.as_str())?;
@@ -277,7 +277,7 @@ impl Origin {
     }
 }
 
-/// Gives a volume a kept content. Returns as soon as the volume has it.
+/// Restores retained data into a volume. Returns once the volume has it.
 async fn restore(
     context: Arc<Context>,
     actor: raft_store::command::Actor,
@@ -322,7 +322,7 @@ impl RetainedBackend for NodeBackend {
     async fn restore_retained(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
         let args = ["kept", id, to.map_or("", Name::as_str)];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
-        // After a restore the content is no longer a kept one, so a repeated request gets the operation of the first one.
+        // After a restore the data is no longer retained, so a replayed request gets the original operation.
         let previous = self.context.operations.repeated(request)?;
         if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
             return Ok(view);
@@ -371,8 +371,8 @@ impl RetainedBackend for NodeBackend {
             let body = wire::encode(&RemoveRetainedRequestV1 { retained: retained.retention.id });
             self.cluster.call(node, REMOVE_RETAINED, body, CALL_TIMEOUT).await?;
         }
-        // A repeated request would not find the content, so the deletion is registered as an operation. If there is no
-        // room for that, the content is deleted nonetheless.
+        // A replayed request would not find the data, so the deletion is registered as an operation. If the registry is
+        // full, the data is deleted anyway.
         let tenant = self.retained_owner(&retained).map(|(tenant, _)| tenant);
         if request.is_some()
             && let Ok(smartnode_machines::operations::BeginOutcome::New(progress)) =

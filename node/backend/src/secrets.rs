@@ -1,4 +1,4 @@
-//! Secrets through the admin port. Their values go in, and never out.
+//! Admin API for secrets. Values are write-only.
 
 use async_trait::async_trait;
 use fabric::model::Name;
@@ -12,7 +12,7 @@ use smartnode_machines::secrets::{self, SealRequestV1};
 
 use super::NodeBackend;
 
-/// Values that were encrypted again are written to the ledger in batches. A batch ends with the value that reaches this size.
+/// Re-encrypted values are written to the ledger in batches. A batch ends with the value that reaches this size.
 const BATCH_BYTES: usize = 64 << 10;
 /// Upper bound for the size of a value's other fields.
 const VALUE_OVERHEAD_BYTES: usize = 256;
@@ -40,7 +40,7 @@ impl NodeBackend {
         self.cluster.ledger.read(|state| state.secret(tenant, name).map(|record| secret_view(state, record)))
     }
 
-    /// Encrypts all values again that are not encrypted with the newest key. Returns their number.
+    /// Re-encrypts all values that do not use the newest key. Returns their number.
     async fn reencrypt_secrets(&self, write: &Write) -> Result<u64> {
         let outdated = self.cluster.ledger.read(secrets::outdated);
         let (mut renewed, mut bytes, mut values) = (0, 0, Vec::<Resealed>::new());
@@ -113,7 +113,7 @@ impl SecretBackend for NodeBackend {
         }
         let ledger = &self.cluster.ledger;
         if ledger.read(|state| state.settings.index < applied.index) {
-            // Specs name a value by its version, which a replica that lags may not know.
+            // Specs refer to a value by version, which a lagging replica may not have yet.
             ledger.linearizable().await?;
         }
         let found = ledger.read(|state| state.secret(tenant, name).map(|record| record.without_values()));
@@ -131,8 +131,8 @@ impl SecretBackend for NodeBackend {
         self.cluster.ledger.linearizable().await?;
         let key = self.cluster.ledger.read(State::secret_key) + 1;
         let part = Some(random_bytes(&*self.context.seams.entropy));
-        // The idempotency key is left out: each request draws another key part, so the ledger would refuse a repeated
-        // request as another one with the same key.
+        // Omit the idempotency key: each request generates a new key part, so the ledger would reject a replay as a
+        // different command with the same key.
         let unkeyed = Write { idempotency: None, if_revision: None, ..write.clone() };
         self.write(&unkeyed, command(SecretCommand::Rotate(SecretKey { number: key, part }))).await?;
         if write.dry_run {

@@ -1,6 +1,6 @@
-//! Requests of services about themselves, to the API at the gateways of their networks.
+//! The API that services use to manage themselves, served on their networks' gateway addresses.
 //!
-//! The tokens of services are derived from the CA's key. A node without that key forwards the connection to one that has it.
+//! Service tokens are derived from the CA key. A node without that key forwards the connection to one that has it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +22,9 @@ use tokio::task::JoinSet;
 
 use crate::NodeBackend;
 
-/// A connection of a program in a machine to the API, forwarded to another node. Its header is the tenant of its network.
+/// An API connection from a machine, forwarded to another node. The header is the tenant that owns the network.
 pub const GUEST: Kind = 367;
-/// Time-out for opening it on the other node.
+/// Timeout for opening the forwarded stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection from a network of `tenant` on this node. Nodes of version 0.3 name no tenant.
@@ -68,13 +68,13 @@ async fn handle_connection(backend: NodeBackend, guest: GuestConnection) {
     let serves_here = is_current && secrets::check_key(&backend.cluster).is_ok();
     let forwarded = if serves_here { None } else { open_to_voter(&backend.cluster, &guest.tenant).await };
     match forwarded {
-        // An error is no failure here: either end may break the connection at any time.
+        // Errors are expected: either end may close the connection at any time.
         Some(remote) => drop(proxy::join(stream, remote, ProxyTimeouts::DEFAULT).await),
         None => serve(&backend, guest.tenant.into(), stream).await,
     }
 }
 
-/// Serves programs in machines of this node. Returns when the node stops.
+/// Serves API connections from local machines. Returns when the node stops.
 pub async fn run(backend: NodeBackend) {
     let Some(mut incoming) = backend.traffic.overlay.guests().take_receiver() else { return };
     let mut tasks = JoinSet::new();

@@ -21,7 +21,7 @@ use smartnode_tend::services::{Condition, condition_of, every_node_count};
 
 use super::{NodeBackend, views};
 
-/// Maximum number of machines whose owners are asked for one answer.
+/// Maximum machines whose status is polled for one response.
 const POLLED_MAX: usize = 10_000;
 
 impl NodeBackend {
@@ -30,7 +30,7 @@ impl NodeBackend {
         found.ok_or_else(|| Failure::not_found("service", name))
     }
 
-    /// The observed statuses of the services' machines, and the names of owners that did not answer.
+    /// The statuses of the services' machines, and the names of owners that did not respond.
     async fn statuses_of(&self, services: &[ServiceRecord]) -> (BTreeMap<MachineId, MachineStatus>, Vec<Name>) {
         let machines: Vec<MachineRecord> = self.cluster.ledger.read(|state| {
             let members = services.iter().flat_map(|service| service.members.keys());
@@ -87,7 +87,7 @@ impl NodeBackend {
                 (None, false) => record.replicas(),
             };
             let image_reference = views::image_reference(state, &record.tenant, &record.spec.machine.image);
-            // Without statuses the owners were not asked, so the metric is unknown.
+            // Without statuses the owners were not polled, so the metric is unknown.
             let metric = record.spec.options.metric.as_ref().filter(|_| !statuses.is_empty()).map(|metric| {
                 let members = record.members.keys().filter_map(|id| state.machines.get(id));
                 let MetricTotal { sum, machines, unknown } = MetricTotal::of(&record, members, statuses);
@@ -204,7 +204,7 @@ fn addresses_of(state: &State, service: &ServiceRecord) -> BTreeMap<Name, Vec<Ip
     own.collect()
 }
 
-/// Refuses jobs without a valid time zone, or with a schedule that never comes: they would wait for ever.
+/// Rejects jobs with an invalid time zone or a schedule that never fires, since they would wait forever.
 fn check_schedule(spec: &ServiceSpec) -> Result<()> {
     let Some(job) = &spec.job else { return Ok(()) };
     cron::zone(job)?;

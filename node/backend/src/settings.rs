@@ -1,4 +1,4 @@
-//! Settings of operators through the admin port: limits of tenants, and whether the cluster balances its nodes by itself.
+//! Admin API for operator settings: tenant limits and automatic balancing.
 
 use async_trait::async_trait;
 use fabric::model::{Limit, Name, TenantRecord};

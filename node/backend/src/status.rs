@@ -101,12 +101,12 @@ pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
     }
 }
 
-/// The problems of the cluster that a caller with these rights may see.
+/// The alerts that a caller with these rights may see.
 pub async fn alerts(cluster: &Cluster, hosting: &Hosting, rights: &Rights) -> AlertSummary {
     collector::visible_to(cluster, collector::collect(cluster, hosting).await, rights)
 }
 
-/// The metrics as OpenMetrics text. Families are made anew at each scrape, so that nothing is counted twice.
+/// Renders the metrics as OpenMetrics text. Families are rebuilt on every scrape, so nothing is counted twice.
 pub async fn metrics(cluster: &Cluster, hosting: &Hosting, ingress: &IngressMetrics) -> String {
     let runtime = &*hosting.runtime;
     let mut registry = Registry::with_prefix("smartnode");

@@ -29,19 +29,19 @@ use super::events::{Cursor, EventMerger, from_audit};
 
 /// How long an owner may take to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// A spare (a node outside Raft) fetches the ledger this often to look for events.
+/// How often a spare (a node outside Raft) fetches the ledger to check for events.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events that are read from one source at once.
 const EVENT_BATCH_MAX: usize = 256;
 
-/// The error for a stream into a machine that the machine's owner did not open. The owner names the machine by its id,
-/// which is replaced by the name that users know. The hint says how to start the machine.
+/// Rewrites an owner's error for opening a stream: replaces the machine id with its name, and adds a hint on how to
+/// start it.
 fn explain_failure(failure: impl Into<Failure>, machine: &MachineRecord) -> Failure {
     let (mut failure, name) = (failure.into(), &machine.name);
     let refusal = &mut failure.refusal;
     refusal.message = refusal.message.replace(&machine.id.short(), name.as_str());
     let verb = match refusal.code.as_str() {
-        // The request was for the machine alone, so it is the machine that was not found.
+        // The request refers only to the machine, so that is what was not found.
         codes::NOT_FOUND => {
             let message = format!("machine {name} has not started yet: its node prepares its image and its disk");
             return Failure::new("not-started", message).hint(format!("smartnode machine start {name} --wait"));
@@ -152,7 +152,7 @@ impl StreamBackend for NodeBackend {
                 let sequence = latest.sequence.saturating_sub(recent as u64).max(oldest.sequence);
                 Cursor { epoch, index, local: Some(EventId { sequence, ..oldest }) }
             },
-            // The local events of another daemon are not known here: local events begin with the next one of this daemon.
+            // Another daemon's local events are unavailable here, so start with this daemon's next one.
             |requested| Cursor {
                 local: requested.local.filter(|id| id.boot == ring.latest().boot).or(Some(ring.latest())),
                 ..requested
@@ -162,7 +162,7 @@ impl StreamBackend for NodeBackend {
         let mut reader =
             EventReader { cluster, events: ring, merge: EventMerger::new(cursor), ledger, local, follow, ended: false };
         reader.read()?;
-        // Root of a worker has rights in no tenant, and sees what happens to the machines of its node.
+        // A worker's root has no rights in any tenant, but may see the events of its own node's machines.
         let is_worker = self.cluster.role == fabric::model::Role::Worker;
         let unscope = move |view: EventView| EventView { tenant: view.tenant.filter(|_| !is_worker), ..view };
         Ok(stream::unfold(reader, next_event).map(move |event| event.map(unscope)).boxed())
@@ -308,7 +308,7 @@ mod tests {
         let failure = explain_failure(state(machine.id), &machine);
         assert_eq!(failure.refusal.message, format!("machine {} is stopped: it must be running", machine.name));
         assert_eq!(failure.refusal.hint, Some(format!("smartnode machine start {} --wait", machine.name)));
-        // The same from another node, as its refusal.
+        // The same error, received as a refusal from another node.
         let remote = Refusal::from(state(machine.id));
         assert_eq!(explain_failure(remote, &machine), failure);
         let unknown = explain_failure(Refusal::from(RuntimeError::NotFound(machine.id)), &machine);

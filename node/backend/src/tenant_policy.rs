@@ -1,4 +1,4 @@
-//! Walls of tenants through the admin port, and the shares that this node gives to their tokens.
+//! Admin API for tenant policies, and the rate limits that this node applies to tenants' tokens.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,9 +18,10 @@ use smartnode_storage::registry::RegistryPolicy;
 
 use super::{NodeBackend, domains, views};
 
-/// A tenant may make one write for so many of its requests.
+/// A tenant's write rate is its request rate divided by this.
 const REQUESTS_PER_WRITE: u64 = 10;
-/// A session begins after this, also if the audit has not noted it: people need their machines most when the ledger is down.
+/// A session starts after this even if its audit entry is not written: users need their machines most when the ledger
+/// is down.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn command(action: TenantPolicyCommand) -> Command {
@@ -37,7 +38,7 @@ fn to_strings<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
 }
 
 impl NodeBackend {
-    /// The party of a caller; none for operators.
+    /// The top-level tenant whose limits apply to a caller. `None` for operators.
     fn limit_scope_of(&self, caller: &Caller) -> Option<LimitScope> {
         match &caller.rights {
             Rights::Tenant(tenant) => Some(self.limit_scope(tenant)),
@@ -52,13 +53,13 @@ impl NodeBackend {
         if self.writes.wait(&name, per_second).await { Ok(()) } else { Err(rate_exceeded("write", per_second)) }
     }
 
-    /// Refuses one more operation of a caller whose tenant has its share of them.
+    /// Refuses a new operation if the caller's tenant is at its limit.
     pub(super) fn check_operations(&self, caller: &Caller) -> Result<()> {
         let Some(LimitScope { name, .. }) = self.limit_scope_of(caller) else { return Ok(()) };
         Ok(self.context.operations.check_share(|tenant| self.is_below(tenant, &name))?)
     }
 
-    /// Lets a caller reach into a machine, and notes in the audit that a token does.
+    /// Authorizes a session in a machine, and audits it if the caller uses a token.
     pub(super) async fn admit_session(&self, caller: &Caller, record: &MachineRecord, by: MachineAccess) -> Result<()> {
         if caller.rights != Rights::Operator && by != MachineAccess::Forward && record.spec.options.is_privileged() {
             return Err(Failure::denied("only operators reach into a machine with devices or further capabilities"));
@@ -78,13 +79,12 @@ impl NodeBackend {
         Ok(())
     }
 
-    /// All addresses that nodes have.
     pub(super) fn addresses_of_nodes(&self) -> BTreeSet<IpAddr> {
         let nodes = self.cluster.node_addresses(&*self.hosting.host);
         nodes.trusted.into_iter().chain(nodes.gossiped.into_values().flatten()).collect()
     }
 
-    /// The addresses that this node asks for a tenant.
+    /// The addresses that this node may contact on a tenant's behalf.
     pub(super) fn tenant_egress(&self, tenant: &Name) -> RegistryPolicy {
         let allowed = self.cluster.ledger.read(|state| state.bounds_of(tenant)).map(|bounds| bounds.allowed_ranges);
         let mut filter = EgressFilter::new(netvirt::switch::host_subnets(), allowed.unwrap_or_default());

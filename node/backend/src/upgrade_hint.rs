@@ -1,4 +1,4 @@
-//! Refusals that an upgrade ends: what the cluster allows once all of its nodes run this version.
+//! Adds a hint to refusals that would not occur once all nodes run this version.
 
 use fabric::rpc::Refusal;
 use raft_store::codes;
@@ -8,14 +8,14 @@ use raft_store::state::State;
 
 use super::deletion_wait::would_succeed;
 
-/// Whether an upgrade could end a refusal at all. Only then is it worth a copy of the state to find out.
+/// Whether an upgrade could resolve a refusal at all. Only then is it worth cloning the state to find out.
 pub(super) fn can_help(state: &State, refusal: &Refusal) -> bool {
     // A worker does not know the level.
     (1..FEATURE_LEVEL).contains(&state.settings.feature_level) && refusal.code != codes::FEATURE_LEVEL
 }
 
-/// Adds to the refusal of a command that an upgrade of all nodes makes it possible, if it does. `state` is the ledger's
-/// state in which the command was refused.
+/// Adds an upgrade hint if the command would succeed at the latest feature level. `state` is the state in which it was
+/// refused.
 pub(super) fn with_upgrade(refusal: Refusal, mut state: State, envelope: Envelope) -> Refusal {
     if !can_help(&state, &refusal) {
         return refusal;

@@ -1,4 +1,4 @@
-//! Makes the views of the API from records and observations.
+//! Builds API views from records and observations.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use smartnode_machines::volumes;
 use smartnode_member::cluster::Cluster;
 use smartnode_member::liveness::liveness;
 
-/// Fewest digits by which a node may be named.
+/// Minimum length of a node id prefix.
 const ID_DIGITS_MIN: usize = 6;
-/// Maximum number of volumes that are named as having their only content on a node.
+/// Maximum volumes listed as having their only copy on a node.
 const LAST_COPIES_MAX: usize = 64;
 
-/// A node by name, id, or the beginning of its id when that is unambiguous.
+/// Finds a node by name, id or unambiguous id prefix.
 pub fn find_node(cluster: &Cluster, text: &str) -> Result<NodeRecord, Failure> {
     cluster.ledger.read(|state| {
         let named = text.parse::<Name>().ok().and_then(|name| state.node_by_name(&name));
@@ -37,7 +37,7 @@ pub fn find_node(cluster: &Cluster, text: &str) -> Result<NodeRecord, Failure> {
     })
 }
 
-/// A node's role in Raft by the ledger's status. The role that the node itself has gossiped may be from before its death.
+/// A node's Raft role according to the ledger. The role that it gossiped may predate its death.
 fn raft_role(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
     match ledger {
         _ if ledger.leader == Some(node) => RaftRole::Leader,
@@ -47,7 +47,6 @@ fn raft_role(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
     }
 }
 
-/// Everything about a node.
 pub fn node(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> NodeView {
     let (liveness, liveness_since_ms) = liveness(cluster, record.id);
     let state = cluster.gossip_states().get(&record.id).map(|state| {
@@ -92,7 +91,7 @@ pub fn image_reference(state: &State, tenant: &Name, image: &Name) -> Option<Str
 pub fn machine(cluster: &Cluster, mut record: MachineRecord, status: Option<MachineStatus>) -> MachineView {
     let now_ms = cluster.ledger.now_ms();
     let left_ms = record.not_before_ms.saturating_sub(now_ms);
-    // After that time the machine is being tried, or waits for something else.
+    // Once the backoff has expired, the machine is either being retried or waiting for something else.
     if let Some(reason) = record.wait_reason.as_mut().filter(|_| record.failures > 0 && left_ms > 0) {
         let left = human::duration(Duration::from_millis(left_ms));
         reason.push_str(&format!("; attempt {} in {left}", record.failures + 1));
@@ -116,8 +115,8 @@ pub fn machine(cluster: &Cluster, mut record: MachineRecord, status: Option<Mach
     MachineView { record, node, pinned, moving_to, image_reference, status }
 }
 
-/// The status of a machine whose program has run to its end. The ledger knows that even if the node is gone, or got the
-/// machine by a later move.
+/// Applies the exit code from the ledger to a machine's status. The ledger has it even if the node is gone or received
+/// the machine in a later move.
 fn with_exit_status(record: &MachineRecord, status: Option<MachineStatus>) -> Option<MachineStatus> {
     let Some(code) = record.exit_code else { return status };
     let mut status = status.unwrap_or_else(|| MachineStatus {

@@ -1,4 +1,4 @@
-//! Volumes through the admin port: the ledger's records, with the reports of nodes about them.
+//! Admin API for volumes: combines ledger records with node reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,10 +23,9 @@ fn nodes_of(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
     volume.primary.iter().map(|primary| primary.node).chain(volume.copies.iter().map(|copy| copy.node))
 }
 
-/// Reports of nodes about volumes.
 type NodeReports = BTreeMap<NodeId, Vec<VolumeStatus>>;
 
-/// The copies of a volume as its home reports them or, if the home is silent, as their own nodes do.
+/// A volume's copies as reported by its primary or, if that does not respond, by their own nodes.
 fn copies(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(NodeId) -> String) -> Vec<VolumeCopy> {
     let report_of = |node: NodeId| reports.get(&node)?.iter().find(|report| report.volume == volume.id);
     let from_primary = volume
@@ -53,7 +52,8 @@ fn copies(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(NodeId)
 }
 
 impl NodeBackend {
-    /// Asks the nodes that have these volumes or copies of them. Also returns the names of nodes that did not answer.
+    /// Queries the nodes that store these volumes or their copies. Also returns the names of nodes that did not
+    /// respond.
     async fn volume_reports(&self, volumes: &[VolumeRecord]) -> (NodeReports, Vec<Name>) {
         let mut queries: BTreeMap<NodeId, Vec<VolumeId>> = BTreeMap::new();
         for volume in volumes {
@@ -62,7 +62,7 @@ impl NodeBackend {
                 .for_each(|node| queries.entry(node).or_default().push(volume.id));
         }
         let nodes: Vec<NodeId> = queries.keys().copied().collect();
-        // A dead node would only cost the deadline.
+        // Querying a dead node would only wait for the timeout.
         queries.retain(|node, _| *node == self.cluster.me || liveness(&self.cluster, *node).0 != Liveness::Down);
         let reports = status::query_all(&self.cluster, &self.hosting, queries).await;
         let unreachable = nodes.into_iter().filter(|node| !reports.contains_key(node));
@@ -144,13 +144,13 @@ impl NodeBackend {
         self.write(write, command).await.map(Some)
     }
 
-    /// The record of a new volume.
+    /// Builds the record for a volume that is not in the ledger.
     pub(super) fn new_volume_record(&self, tenant: &Name, name: &Name, new: &CreateVolume) -> VolumeRecord {
         let key = (VolumeId(random_bytes(&*self.context.seams.entropy)), tenant.clone(), name.clone());
         VolumeRecord::new(key, new.size_bytes, (new.copies, new.every_ms), self.cluster.now_ms())
     }
 
-    /// The command that creates a volume whose content no node keeps. Its record gets the real path of a folder.
+    /// The command that creates an external volume. A host folder's path is resolved and stored in `record`.
     async fn external_volume(&self, record: &mut VolumeRecord, new: &CreateVolume) -> Result<VolumeCommand> {
         let outside = match (&new.host_path, &new.node) {
             (Some(path), Some(node)) => {
@@ -160,7 +160,7 @@ impl NodeBackend {
         };
         let (id, tenant, name) = (record.id, record.tenant.clone(), record.name.clone());
         let mut request = MountVolume { id, tenant, name, external: outside };
-        // Nodes of earlier versions would not understand the question about a folder.
+        // Older nodes would not understand the RPC that checks the folder.
         let command = Command::Volume(Box::new(VolumeCommand::Mount(Box::new(request.clone()))));
         self.cluster.ledger.read(|state| state.check_level(&command))?;
         if let ExternalSource::HostPath { node, path } = &mut request.external {

@@ -1,37 +1,36 @@
-//! The audit as lines of JSON, and the check of their chain of hashes, which needs no cluster.
+//! The audit log as JSON lines, and offline verification of its hash chain.
 
 use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
 use raft_store::state::AuditEntry;
 use serde::{Deserialize, Serialize};
 
-/// An entry of the audit, with its hash.
+/// An audit entry with its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditLine {
-    /// Its index in the ledger.
+    /// Ledger index.
     pub index: u64,
-    /// When, Unix milliseconds.
+    /// Unix milliseconds.
     pub at_ms: u64,
-    /// The node that was asked.
+    /// The node that received the request.
     pub node: NodeId,
-    /// Who has asked, and for a token from where.
+    /// The caller; for a token, also its source address.
     pub who: String,
-    /// What was asked for.
+    /// The requested operation.
     pub verb: String,
-    /// The tenant of its object.
+    /// The tenant of the affected object.
     pub tenant: Option<Name>,
-    /// Its object.
+    /// The affected object.
     pub about: String,
-    /// `ok`, or the code of the refusal.
+    /// `ok`, or the error code.
     pub result: String,
-    /// The hash of the entry before.
+    /// The previous entry's hash.
     pub prev: Digest,
-    /// Its own.
     pub hash: Digest,
 }
 
-/// An entry as a line, with its end.
+/// Formats an entry as a JSON line, including the newline.
 pub fn to_line(entry: &AuditEntry) -> String {
     let AuditEntry { index, at_ms, node, subject: who, verb, tenant, target: about, result, prev } = entry.clone();
     let line = AuditLine { index, at_ms, node, who, verb, tenant, about, result, prev, hash: entry.hash() };
@@ -43,22 +42,18 @@ pub fn index_of(line: &[u8]) -> Option<u64> {
     serde_json::from_slice::<AuditLine>(line).ok().map(|line| line.index)
 }
 
-/// What has been read of a chain so far.
+/// The verified part of a hash chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Chain {
-    /// Entries.
     pub entries: u64,
-    /// It begins with the founding of the cluster.
+    /// Whether the chain starts at cluster bootstrap.
     pub from_start: bool,
-    /// The hash of its last entry, which vouches for all before.
+    /// The last entry's hash, which covers all earlier entries.
     pub head: Digest,
 }
 
 impl Chain {
-    /// Adds the next line.
-    ///
-    /// # Errors
-    /// Says why it does not belong there.
+    /// Verifies and appends the next line. The error explains why it breaks the chain.
     pub fn add(&mut self, text: &str) -> Result<(), String> {
         let read = serde_json::from_str(text).map_err(|error| format!("it is no entry of an audit: {error}"))?;
         let AuditLine { index, at_ms, node, who: subject, verb, tenant, about, result, prev, hash } = read;

@@ -35,39 +35,35 @@ use smartnode_storage::images::manifest::ImageManifestV1;
 use smartnode_storage::images::{Image, ImageError};
 use thiserror::Error;
 
-/// Begins a backup.
+/// The first frame of a backup.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct BackupHeaderV1 {
-    /// The cluster.
     pub cluster: ClusterId,
     /// Lowest version of smartnode that can read the backup.
     pub readable_by: String,
-    /// When it was made, Unix milliseconds.
+    /// Creation time, in Unix milliseconds.
     pub created_ms: u64,
-    /// The node that made it.
+    /// The node that created the backup.
     pub node: Name,
-    /// The cluster's epoch.
     pub epoch: u64,
     /// Raft's term.
     pub term: u64,
-    /// Index of the last entry that is in it.
+    /// Index of the last included log entry.
     pub index: u64,
-    /// A majority of the voters has confirmed that the ledger was current. Otherwise it is the node's replica, which
-    /// may have been older.
+    /// Whether a voter majority confirmed that the ledger was current. Otherwise it is the node's replica, which may be
+    /// stale.
     pub current: bool,
-    /// The content of images follows the ledger.
+    /// Whether image content follows the ledger.
     pub images: bool,
 }
-/// Current version of a backup's header.
 pub type BackupHeader = BackupHeaderV1;
 
-/// A part of an image's files.
+/// One chunk of an image.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct BackupChunkV1 {
     /// At most `CHUNK_BYTES`, named by their digest in the image's manifest.
     pub data: Vec<u8>,
 }
-/// Current version of a chunk.
 pub type BackupChunk = BackupChunkV1;
 
 /// The end of a backup. Without it, the backup is incomplete.
@@ -75,21 +71,19 @@ pub type BackupChunk = BackupChunkV1;
 pub struct BackupEndV1 {
     /// Frames before this one.
     pub frames: u64,
-    /// blake3 of all of them, concatenated.
+    /// blake3 of the preceding frames, concatenated.
     pub digest: Digest,
     /// Requested images whose files no node could provide.
     pub missing: Vec<Digest>,
 }
-/// Current version of a backup's end.
 pub type BackupEnd = BackupEndV1;
 
-/// The end of the content of key-value stores, in a backup that has them.
+/// Ends the key-value store content, in a backup that has any.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupStoresV1 {
     /// Why some or all of that content is missing; none when it is complete.
     pub problem: Option<String>,
 }
-/// Current version of the end of the stores.
 pub type BackupStores = BackupStoresV1;
 
 records!(BackupHeaderV1 = (410, 1), BackupChunkV1 = (411, 1), BackupEndV1 = (412, 1), BackupStoresV1 = (413, 1));
@@ -97,28 +91,26 @@ records!(BackupHeaderV1 = (410, 1), BackupChunkV1 = (411, 1), BackupEndV1 = (412
 /// Why a backup cannot be used.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// It ends too early, its encryption says that bytes have changed, or its disk fails.
+    /// The backup is truncated or fails authentication, or the disk failed.
     #[error("the backup is cut short or damaged")]
     Unreadable(#[from] io::Error),
-    /// It is no backup of a cluster.
     #[error("this is no backup of a smartnode cluster")]
     NotABackup,
-    /// A later version of the program wrote it.
+    /// A newer version of smartnode wrote the backup.
     #[error("this backup needs smartnode {needs}, and this is {VERSION}")]
     Newer {
         /// Which versions can read it.
         needs: String,
     },
-    /// A frame is damaged.
     #[error("the backup is damaged")]
     Frame(#[from] WireError),
-    /// The ledger in it is incomplete or damaged.
+    /// The ledger snapshot is incomplete or damaged.
     #[error("the ledger in the backup cannot be used")]
     Ledger(#[from] SnapshotError),
-    /// An image in it is damaged.
+    /// An included image is damaged.
     #[error("an image in the backup cannot be used")]
     Image(#[from] ImageError),
-    /// Frames are missing, or in another order.
+    /// Frames are missing or out of order.
     #[error("the backup is not whole: {0}")]
     Incomplete(&'static str),
 }
@@ -136,49 +128,45 @@ impl From<BackupError> for CliError {
 /// Content of a backup, without the files of its images.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backup {
-    /// Its header.
     pub header: BackupHeader,
     /// The ledger.
     pub state: State,
-    /// Images whose content is in it.
+    /// Images whose content is included.
     pub images: BTreeSet<Digest>,
-    /// Images whose files no node could provide when it was made.
+    /// Images that no node could provide at backup time.
     pub missing: Vec<Digest>,
-    /// Key-value stores with content in it, by their names among replicas.
+    /// Included key-value stores, by their replication names.
     pub stores: BTreeSet<String>,
-    /// Why some of that content is missing.
+    /// Why some store content is missing.
     pub stores_problem: Option<String>,
 }
 
-/// Content of a backup, by name.
+/// A summary of a backup's content.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct BackupSummary {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// When it was made, Unix milliseconds.
+    /// Creation time, in Unix milliseconds.
     pub made_ms: u64,
-    /// The node that made it.
+    /// The node that created the backup.
     pub made_by: String,
-    /// A majority of the voters has confirmed that the ledger was current. Otherwise it is the node's replica, which
-    /// may have been older.
+    /// Whether a voter majority confirmed that the ledger was current. Otherwise it is the node's replica, which may be
+    /// stale.
     pub current: bool,
-    /// Nodes of the cluster when it was made.
+    /// The cluster's nodes at backup time.
     pub nodes: Vec<String>,
-    /// Its machines, each as `tenant/name`.
+    /// As `tenant/name`.
     pub machines: Vec<String>,
-    /// Its images, likewise.
+    /// As `tenant/name`.
     pub images: Vec<String>,
-    /// Images whose files are not in it.
     pub images_without_files: Vec<String>,
-    /// Its key-value stores, likewise.
+    /// Key-value stores, as `tenant/name`.
     pub stores: Vec<String>,
-    /// Why some of their content is missing.
+    /// Why some store content is missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stores_problem: Option<String>,
 }
 
 impl Backup {
-    /// Lists its content by name.
     pub fn summary(&self) -> BackupSummary {
         let Backup { header, state, images, stores, stores_problem, .. } = self;
         let qualified = |tenant: &Name, name: &Name| format!("{tenant}/{name}");
@@ -213,11 +201,8 @@ pub enum Part {
     Store(PushV1),
 }
 
-/// Reads a backup to its end, and passes all parts after the ledger to `take`. Nothing of the backup may be used before
-/// this has succeeded.
-///
-/// # Errors
-/// See [`BackupError`]; those of `take`.
+/// Reads a backup to its end, and passes each part after the ledger to `on_part`. Nothing from the backup may be used
+/// until this has succeeded.
 pub fn read<E: From<BackupError>>(
     from: &mut dyn Read,
     mut on_part: impl FnMut(Part) -> Result<(), E>,
@@ -324,7 +309,7 @@ impl Frames<'_> {
         }
     }
 
-    /// Compares the frames that were read with the record of the end. Returns the images that are missing.
+    /// Checks the frames read so far against the end record. Returns the missing images.
     fn end(&mut self, frame: &[u8]) -> Result<Vec<Digest>, BackupError> {
         let end: BackupEnd = wire::decode(frame)?;
         if (end.frames, end.digest.0) != (self.count, *self.hash.finalize().as_bytes()) {
@@ -338,23 +323,20 @@ impl Frames<'_> {
     }
 }
 
-/// Follows a backup that is passed on in pieces, and keeps its header, the problem of its stores, and its end.
+/// Splits a streamed backup into frames, and captures its header, store problem and end record.
 #[derive(Debug, Default)]
 pub struct BackupScanner {
     buffer: Vec<u8>,
-    /// Its header, once that has passed.
+    /// Set once the header has been read.
     pub header: Option<BackupHeader>,
     /// Why some content of key-value stores is missing.
     pub stores_problem: Option<String>,
-    /// Its end, once that has passed.
+    /// Set once the end record has been read.
     pub end: Option<BackupEnd>,
 }
 
 impl BackupScanner {
-    /// Reads the next piece. Returns the frames that it completes.
-    ///
-    /// # Errors
-    /// When it is no backup.
+    /// Consumes the next chunk, and returns the frames that it completes.
     pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<Vec<u8>>, BackupError> {
         self.buffer.extend_from_slice(chunk);
         let mut frames = Vec::new();
@@ -399,7 +381,7 @@ mod tests {
         }
     }
 
-    /// A ledger with something in it, and an image of one file.
+    /// A backup with a non-empty ledger and a one-file image.
     fn backup(header: &BackupHeader) -> (Vec<u8>, State, Digest) {
         let mut state = State::default();
         let removed =

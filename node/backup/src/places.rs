@@ -11,16 +11,15 @@ use smartnode_storage::repository::{
 
 use super::{BackupHeader, BackupScanner};
 
-/// A backup that was stored.
 #[derive(Debug)]
 pub struct StoredBackup {
-    /// When it was made, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
-    /// The part of the request that failed all the same: missing content, or older backups that were not removed.
+    /// A partial failure: missing content, or older backups that were not removed.
     pub warning: Option<Refusal>,
 }
 
-/// Joins the problems of a backup that was stored: `failed`, and `stay`, the reason why older backups were not removed.
+/// Combines a stored backup's own problem with the error from pruning older backups.
 pub fn merge_warnings(failed: Option<Refusal>, prune_error: Option<RepoError>) -> Option<Refusal> {
     let prune_error = prune_error.map(Refusal::from);
     let prune_error =
@@ -33,10 +32,9 @@ pub fn merge_warnings(failed: Option<Refusal>, prune_error: Option<RepoError>) -
     }
 }
 
-/// Options of a backup.
 #[derive(Debug, Clone, Copy)]
 pub struct BackupOptions {
-    /// The place may have no backups of this cluster yet.
+    /// Whether to create the repository if the target has none for this cluster.
     pub first: bool,
     /// How many backups are kept; none keeps all.
     pub keep: Option<u32>,
@@ -60,10 +58,7 @@ async fn begin(
     Ok(Writer::begin(repository, holder).await?)
 }
 
-/// Stores a backup that arrives in pieces, as a node sends it.
-///
-/// # Errors
-/// Why no backup was stored: among others, errors of the pieces, and pieces that end too early.
+/// Stores a backup that a node streams in chunks. Stores nothing if the stream fails or ends early.
 pub async fn put<E: From<Refusal>>(
     chunks: impl Stream<Item = Result<Vec<u8>, E>>,
     target: (&Arc<dyn Store>, &WriteKey, &BackupEnv),

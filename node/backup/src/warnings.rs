@@ -1,4 +1,4 @@
-//! The cost of restoring a cluster from a backup.
+//! Warnings about the side effects of restoring a cluster from a backup.
 
 use fabric::human::count;
 

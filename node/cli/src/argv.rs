@@ -1,7 +1,7 @@
 //! Accepts command lines in the style of docker, kubectl and incus.
 //!
-//! These programs have verbs without a noun, so `smartnode rm web` is read as `smartnode machine rm web`. For other
-//! words that do not exist here, the error names the equivalent command.
+//! These tools have verbs without a noun, so `smartnode rm web` is read as `smartnode machine rm web`. For their other
+//! commands and flags, the error suggests the equivalent.
 
 use std::ffi::OsString;
 
@@ -10,10 +10,10 @@ use clap::{ArgMatches, CommandFactory, Error};
 
 use super::commands::Cli;
 
-/// Nouns for a verb without one, most likely first.
+/// Nouns to try for a bare verb, most likely first.
 const NOUNS: [&str; 4] = ["machine", "image", "node", "service"];
 
-/// Commands and flags of other programs, with their equivalents.
+/// Commands and flags of other tools, with their equivalents.
 const EQUIVALENTS: [(&str, &str); 20] = [
     ("apply", "smartnode up, for a compose file"),
     ("build", "smartnode up --build, for a compose file"),
@@ -40,10 +40,7 @@ const EQUIVALENTS: [(&str, &str); 20] = [
     ),
 ];
 
-/// Parses a command line, which begins with the program's name.
-///
-/// # Errors
-/// When the line is invalid. A request for help is returned as an error, too.
+/// Parses a command line, including `argv[0]`. A request for help is also returned as an error.
 pub fn parse(line: &[OsString]) -> Result<ArgMatches, Error> {
     let error = match Cli::command().try_get_matches_from(line) {
         Err(error) if error.use_stderr() => error,
@@ -57,7 +54,7 @@ pub fn parse(line: &[OsString]) -> Result<ArgMatches, Error> {
     for noun in NOUNS {
         match with_noun(line, noun) {
             Some(Ok(matches)) if matches.subcommand_name() == Some(noun) => return Ok(matches),
-            // The verb belongs to this noun, but its arguments are wrong, or ask for help.
+            // The verb belongs to this noun, but its arguments are invalid or request help.
             Some(Err(other)) if unknown.is_some() && other.kind() != ErrorKind::InvalidSubcommand => return Err(other),
             _ => {}
         }
@@ -82,7 +79,7 @@ fn context_value(error: &Error, kind: ContextKind) -> Option<String> {
     }
 }
 
-/// Suggests the equivalent of another program's word, instead of words that are only spelled similarly.
+/// Replaces clap's spelling suggestions with the equivalent of another tool's command or flag.
 fn with_tip(mut error: Error) -> Error {
     let word = context_value(&error, ContextKind::InvalidSubcommand)
         .or_else(|| context_value(&error, ContextKind::InvalidArg));

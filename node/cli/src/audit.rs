@@ -1,4 +1,4 @@
-//! `audit`: who has asked the cluster for what, and the check that nothing of it was changed.
+//! `audit`: exports the audit log, verifies its hash chain, and lists denied requests.
 #![expect(clippy::disallowed_methods, reason = "reads the user's file, which no seam covers")]
 
 use std::fs::File;
@@ -19,7 +19,7 @@ use super::flags::Global;
 use super::output;
 use super::session::Session;
 
-/// Bytes of a line: no entry has nearly as many.
+/// Far larger than any real entry.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
 /// `audit`.
@@ -119,7 +119,6 @@ async fn list_denied(global: &Global, node: Option<String>, caller: Option<Strin
     Ok(())
 }
 
-/// `audit`.
 pub async fn run(global: &Global, command: AuditCommand) -> Result<()> {
     if let AuditCommand::Denied { node, caller, last } = command {
         return list_denied(global, node, caller, last).await;

@@ -83,7 +83,6 @@ pub struct RestoreArgs {
     node: NodeArgs,
 }
 
-/// `backup`.
 pub async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
     let request = CreateBackup { images: args.images };
     let Some(name) = args.file.clone() else { return targets::run(session, args.images, args.place).await };
@@ -205,7 +204,6 @@ fn first_line(path: &Path) -> Result<String, CliError> {
     Ok(line)
 }
 
-/// `restore`.
 pub async fn restore(global: &Global, args: RestoreArgs, restore: Restore) -> Result<(), CliError> {
     let source = args.source.open(global.quiet).await?;
     let open = || source.read();
@@ -246,15 +244,12 @@ pub async fn restore(global: &Global, args: RestoreArgs, restore: Restore) -> Re
 pub enum Source {
     /// An encrypted file, with the keys that may decrypt it.
     Encrypted(PathBuf, Vec<Box<dyn Identity>>),
-    /// A backup from a backup store, already decrypted, in an unnamed file.
+    /// A backup extracted from a repository, already decrypted, in an unnamed file.
     Unpacked(File),
 }
 
 impl Source {
     /// Opens the backup at its beginning.
-    ///
-    /// # Errors
-    /// When the backup cannot be read, or the keys do not decrypt it.
     pub fn read(&self) -> Result<Box<dyn Read>, CliError> {
         match self {
             Source::Encrypted(file, keys) => decrypt(file, keys),
@@ -265,9 +260,6 @@ impl Source {
 
 impl SourceArgs {
     /// Opens the backup, and asks for a passphrase if necessary.
-    ///
-    /// # Errors
-    /// When there is no backup, or no key for it.
     pub async fn open(&self, quiet: bool) -> Result<Source, CliError> {
         match (&self.file, &self.place.from) {
             (Some(file), _) => Ok(Source::Encrypted(file.clone(), keys(file, self)?)),
@@ -296,7 +288,6 @@ fn keys(file: &Path, args: &SourceArgs) -> Result<Vec<Box<dyn Identity>>, CliErr
     file.into_identities().map_err(|error| CliError::of(Exit::Usage, &error))
 }
 
-/// Opens the encrypted backup.
 fn open_encrypted(path: &Path) -> Result<Decryptor<BufReader<File>>, CliError> {
     let file = File::open(path).map_err(|error| file_error("read", path, &error))?;
     if !file.metadata()?.is_file() {

@@ -106,10 +106,7 @@ async fn retire(session: &mut Session, force: bool) -> Result<CaStatus> {
     Ok(status)
 }
 
-/// `ca`.
-///
-/// # Errors
-/// Errors of the API; `timeout` if a node that is up does not install the change.
+/// Runs `ca`. Fails with `timeout` if a node that is up does not install the change.
 pub async fn run(session: &mut Session, command: CaCommand) -> Result<()> {
     let is_preview = session.global.dry_run && !matches!(command, CaCommand::Status { .. });
     let status: CaStatus = match command {

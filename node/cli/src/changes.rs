@@ -1,14 +1,14 @@
-//! Changes of existing objects: flag values that may be `none`, the changed fields, and a summary of the change.
+//! Helpers for update commands: flag values that may be `none`, patch fields, and a summary of the change.
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use smartnode_settings::units::{self, ParseValueError};
 
-/// A new value, or `none` to remove the present one.
+/// A new value, or `none` to clear the current one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrNone<T>(pub Option<T>);
 
-/// Parses `none`, or a value by its own parser.
+/// Parses `none`, or delegates to `parse`.
 pub fn or_none<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrNone<T>, E> {
     if text == "none" { Ok(OrNone(None)) } else { parse(text).map(|value| OrNone(Some(value))) }
 }
@@ -28,12 +28,12 @@ pub fn domain(text: &str) -> Result<OrNone<String>, ParseValueError> {
     or_none(text, units::domain)
 }
 
-/// The items of a list that replaces the present one; none if no item was given.
+/// A list that replaces the current one; `None` if no item was given.
 pub fn list<T: Serialize>(items: Vec<OrNone<T>>) -> Option<Value> {
     (!items.is_empty()).then(|| json!(items.into_iter().filter_map(|item| item.0).collect::<Vec<_>>()))
 }
 
-/// A change of a map: entries to set and entries to remove.
+/// A merge patch that sets and removes map entries.
 pub fn entries(set: Vec<(String, String)>, removed: Vec<String>) -> Option<Value> {
     let removed = removed.into_iter().map(|key| (key, Value::Null));
     let all: Map<String, Value> = removed.chain(set.into_iter().map(|(key, value)| (key, value.into()))).collect();
@@ -45,8 +45,8 @@ pub fn value(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| text.into())
 }
 
-/// Describes a change: the changed fields, each group with how it changes, and further effects. `dry` if nothing was
-/// changed.
+/// Summarizes a change. `fields` holds groups of changed fields, each with a phrase for how it is applied; `extra`
+/// describes further effects.
 pub fn summary(name: &str, fields: [(&[String], &str); 2], extra: Option<&str>, dry_run: bool) -> String {
     let flag_name = |field: &String| field.trim_end_matches("_millis").trim_end_matches("_bytes").replace('_', "-");
     let join = |fields: &[String]| fields.iter().map(flag_name).collect::<Vec<_>>().join(", ");

@@ -18,7 +18,7 @@ use super::output;
 use super::progress::Progress;
 use super::session::Session;
 
-/// Problems that `status` shows unless it is asked for all.
+/// Number of alerts that `status` shows without `--check`.
 const ALERTS_SHOWN: usize = 10;
 
 /// `stop`.
@@ -51,7 +51,6 @@ pub struct StatusArgs {
     pub check: bool,
 }
 
-/// `version`.
 pub fn version(output: Output) -> Result<()> {
     let version = Version::current();
     output::object(output, &version, &version.version, || {
@@ -59,7 +58,6 @@ pub fn version(output: Output) -> Result<()> {
     })
 }
 
-/// `status`.
 pub async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
     let tolerance = args.wait_tolerance.map(|wanted| format!("wait_tolerance={wanted}"));
     let healthy = (args.check && session.global.wait).then(|| "wait_well=true".to_owned());
@@ -83,7 +81,7 @@ pub async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
     }
 }
 
-/// The reason for which `status --check` fails; none if all is well. A node that does not answer counts as a failure.
+/// Why `status --check` fails; `None` if the cluster is healthy. An unreachable node counts as a failure.
 fn check_failure(status: &Status) -> Option<String> {
     let alerts = status.all_alerts().len().max(status.alert_count as usize);
     match (alerts, status.unreachable.as_slice()) {
@@ -94,7 +92,8 @@ fn check_failure(status: &Status) -> Option<String> {
     }
 }
 
-/// What holds up an upgrade. The load of a host does not: any tenant can raise it, and so does the upgrade itself.
+/// The problem that blocks an upgrade, if any. Host load is ignored: any tenant can raise it, and so does the upgrade
+/// itself.
 pub fn upgrade_blocker(mut status: Status) -> Option<String> {
     let listed = status.alerts.len();
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
@@ -140,10 +139,10 @@ fn status_text(status: &Status, limit: usize, tenant: &str) -> String {
     format!("{}\n{alerts}{unreachable}\n{lines}", status.summary)
 }
 
-/// A line for each problem with its next step, and the number of further problems.
+/// One line per alert with its next step, followed by the number of omitted alerts.
 fn alerts_text(status: &Status, limit: usize, tenant: &str, now_ms: u64) -> String {
     let (listed, mut text) = (status.all_alerts(), String::new());
-    // The first line of the output says this already.
+    // Skip an alert that repeats the summary line.
     let all: Vec<&Alert> = listed.iter().filter(|alert| !alert.reason.ends_with(&status.summary)).collect();
     for Alert { kind, name, reason, since_ms, next, .. } in all.iter().take(limit) {
         text.push_str(&format!("{} {name}: {reason}", kind.as_str()));
@@ -188,7 +187,7 @@ async fn wait_until_gone(session: &mut Session, process: Option<DaemonProcess>) 
         client.timeout = Duration::from_secs(1);
         let has_exited = process.is_none_or(DaemonProcess::has_exited);
         match client.get_text("/healthz").await {
-            // The port closes first. Only when the process has ended may another daemon use its directory.
+            // The port closes first. Another daemon can use the data directory only after the process has exited.
             Err(failure) if failure.class == Class::Unreachable && has_exited && session.daemon_has_exited() => {
                 return Ok(());
             }
@@ -202,7 +201,6 @@ async fn wait_until_gone(session: &mut Session, process: Option<DaemonProcess>) 
     }
 }
 
-/// `stop`.
 pub async fn stop(session: &mut Session, args: StopArgs) -> Result<()> {
     let process = session.daemon_process().await;
     let body = StopNode { absence_ms: args.absence.as_millis() as u64 };
@@ -217,14 +215,14 @@ pub async fn stop(session: &mut Session, args: StopArgs) -> Result<()> {
     ))
 }
 
-/// Whether the cluster consists of the asked node alone. Only a voter can tell: a worker does not know all nodes.
+/// Whether this is the cluster's only node. Only a voter can determine that: a worker does not see all nodes.
 fn is_last(status: &Status) -> bool {
     let NodeCounts { alive, suspect, down } = status.nodes;
     status.role == Role::Voter && alive + suspect + down == 1
 }
 
-/// The question before a node leaves. It names the volumes whose only copy the node has. The cluster ends with its last
-/// node.
+/// The confirmation prompt for `leave`. Lists the volumes whose only copy is on the node, and warns that removing the
+/// last node destroys the cluster.
 fn leave_prompt(is_last: bool, machines: u32, last: &[String], args: &LeaveArgs) -> String {
     let data = if args.purge { " and delete its data" } else { "" };
     if !is_last {
@@ -251,7 +249,7 @@ fn leave_prompt(is_last: bool, machines: u32, last: &[String], args: &LeaveArgs)
     format!("This is the last node: {ends} with it. Remove it for good{data}")
 }
 
-/// Describes machines and volumes that a forced leave has ended, since the drain could not move them.
+/// Describes the machines and volumes lost in a forced leave because the drain could not move them.
 fn losses_text(operation: &Operation) -> String {
     let stuck = operation.moves.iter().filter(|machine| machine.reason.is_some());
     let machines: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.machine)).collect();
@@ -267,7 +265,6 @@ fn losses_text(operation: &Operation) -> String {
     message
 }
 
-/// `leave`.
 pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let is_last = is_last(&status);
@@ -287,7 +284,7 @@ pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
         });
     }
     let lost = match session.follow(operation).await {
-        // The daemon ends when it is no longer a member, perhaps before its last answer arrives.
+        // The daemon exits once it is no longer a member, possibly before its last response arrives.
         Err(error) if error.exit == Exit::Unreachable && !session.is_reachable().await => String::new(),
         left => losses_text(&left?),
     };

@@ -1,7 +1,7 @@
-//! All commands of this version. Planned ones are absent, not refused.
+//! The top-level commands. Planned commands are omitted, not stubbed.
 //!
-//! The arguments of a command are defined in the module that runs it. Verbs and flags that docker, kubectl and incus
-//! share are accepted here, too.
+//! Each command's arguments are defined in the module that runs it. Verbs and flags common to docker, kubectl and incus
+//! are accepted here too.
 
 use std::path::PathBuf;
 
@@ -242,7 +242,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Replaces a short form by the full command.
+    /// Expands a shorthand to the full command.
     pub fn expand(self) -> Self {
         match self {
             Command::Exec(args) => Command::Machine(MachineCommand::Exec(args)),

@@ -1,4 +1,4 @@
-//! Flags of `machine create` that are known from `docker run`.
+//! The `machine create` flags that mirror `docker run`.
 
 use std::time::Duration;
 
@@ -137,9 +137,6 @@ pub enum OnFailure {
 }
 
 /// Parses a restart policy, also by its name in docker.
-///
-/// # Errors
-/// When the word is unknown.
 pub fn restart(text: &str) -> Result<Restart, String> {
     match text {
         "always" | "unless-stopped" => Ok(Restart::Always),
@@ -155,7 +152,7 @@ fn seconds(text: &str) -> Result<Duration, units::ParseValueError> {
 }
 
 impl ContainerArgs {
-    /// Adds the flags to a machine's spec, which has its secrets already.
+    /// Applies the flags to a machine spec. Secrets must already be set.
     pub fn add_to(self, spec: MachineSpec) -> MachineSpec {
         let health = self.health();
         MachineSpec {

@@ -17,12 +17,11 @@ use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::Global;
 
-/// The file of contexts that users write themselves.
+/// The user-edited contexts file.
 const FILE: &str = "contexts.toml";
-/// Largest file of contexts.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// In place of a file with CAs: those that this host trusts.
+/// The `ca` value that selects the system trust store instead of a file.
 pub const SYSTEM_CAS: &str = "system";
 
 /// A table of `contexts.toml`.
@@ -42,9 +41,6 @@ pub struct Context {
 }
 
 /// The directory with this user's contexts.
-///
-/// # Errors
-/// When the user has no home.
 pub fn directory() -> Result<PathBuf, CliError> {
     let from_env = std::env::var_os("XDG_CONFIG_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
     let directory = from_env.or_else(|| Some(text::home()?.join(".config")));
@@ -53,9 +49,6 @@ pub fn directory() -> Result<PathBuf, CliError> {
 }
 
 /// All contexts of this user by name.
-///
-/// # Errors
-/// When a file is invalid.
 pub fn all(directory: &Path) -> Result<BTreeMap<String, Context>, CliError> {
     let path = directory.join(FILE);
     let invalid = |path: &Path, message: String| CliError::new(Exit::Usage, format!("{}: {message}", path.display()));
@@ -71,7 +64,7 @@ pub fn all(directory: &Path) -> Result<BTreeMap<String, Context>, CliError> {
     Ok(all)
 }
 
-/// The context that a login has chosen, unless the user means another node: one that a flag names, or that of this host.
+/// The current context, unless a flag selects a node or this host is a cluster member itself.
 pub fn current(global: &Global) -> Option<String> {
     if global.admin.is_some() || global.place.data_dir.is_some() || global.place.config.is_some() {
         return None;
@@ -80,10 +73,10 @@ pub fn current(global: &Global) -> Option<String> {
     if is_member(&data_dir) { None } else { saved::current(&directory().ok()?) }
 }
 
-/// Fills in the flags that were not given from the context.
+/// Fills in unset flags from the context.
 ///
 /// # Errors
-/// `usage` when the context does not exist, or the file is invalid.
+/// `usage` if the context does not exist or the file is invalid.
 pub fn apply(global: Global) -> Result<Global, CliError> {
     let Some(name) = global.context.clone().or_else(|| current(&global)) else { return Ok(global) };
     let directory = directory()?;
@@ -122,7 +115,7 @@ fn merge(global: Global, name: &str, path: &Path, text: &str) -> Result<Global, 
     fill(global, path, context)
 }
 
-/// Fills in the flags that were not given. Paths begin at the file of the context.
+/// Fills in unset flags. Paths are relative to the context's file.
 fn fill(mut global: Global, path: &Path, context: Context) -> Result<Global, String> {
     let admin = context.admin.map(|text| match text.strip_prefix("unix:") {
         Some(socket) => format!("unix:{}", text::resolve_path(path, socket.into()).display()),
@@ -134,7 +127,7 @@ fn fill(mut global: Global, path: &Path, context: Context) -> Result<Global, Str
         fallbacks.push(text.parse::<Address>().map_err(|error| error.to_string())?);
     }
     endpoints::check_fallbacks(admin.as_ref(), &fallbacks).map_err(|error| error.cause)?;
-    // If the user named another admin port, the CA and the token of the context's port do not fit.
+    // The context's CA and token do not apply if the user selected a different admin address.
     if global.admin.as_ref().is_none_or(|value| admin.as_ref() == Some(value) || fallbacks.contains(value)) {
         let resolve = |value: Option<PathBuf>| {
             value.map(|value| if value == Path::new(SYSTEM_CAS) { value } else { text::resolve_path(path, value) })

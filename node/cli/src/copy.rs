@@ -24,9 +24,9 @@ use tokio::time::timeout;
 use super::session::Session;
 use super::terminal::{HEARTBEAT_TIMEOUT, connection_lost, explain_old_node, heartbeat_lost};
 
-/// Bytes of an archive in one message.
+/// Archive bytes per frame.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Most bytes of a machine's error message that are shown.
+/// Limit for the machine's error output that is shown.
 const STDERR_BYTES_MAX: usize = 4096;
 
 /// `machine cp`.
@@ -48,15 +48,17 @@ pub struct CopyArgs {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Location {
     /// Absolute path in a machine.
-    Machine { name: String, path: String },
-    /// Path of this host.
+    Machine {
+        name: String,
+        path: String,
+    },
     Local(String),
     /// An archive on standard input or output.
     Archive,
 }
 
 impl Location {
-    /// Parses an argument like docker: a path of this host that contains a colon needs a slash before it.
+    /// Parses an argument as docker does: a local path that contains a colon needs a slash before it.
     fn parse(text: &str) -> Self {
         match text.split_once(':') {
             _ if text == "-" => Location::Archive,
@@ -69,7 +71,6 @@ impl Location {
     }
 }
 
-/// `machine cp`.
 pub async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
     let CopyArgs { from, to, follow_link: follow, archive: owners } = args;
     match (Location::parse(&from), Location::parse(&to)) {
@@ -111,7 +112,6 @@ fn print_summary(session: &Session, CopyStats { files, bytes, skipped: left_out 
     }
 }
 
-/// Copies files out of a machine.
 async fn copy_out(session: &mut Session, name: &str, files: &CopyFiles, to: Location, owners: bool) -> Result<()> {
     let Location::Local(to) = to else {
         if io::stdout().is_terminal() {
@@ -137,8 +137,8 @@ fn copy_error(path: &str, error: &io::Error) -> CliError {
     CliError::new(Exit::Failed, format!("cannot copy to {path}: {error}"))
 }
 
-/// The directory that receives the files, and the target in it. Symbolic links in the user's own path are followed, but
-/// not those that come with the files.
+/// Returns the destination directory and the target name in it. Follows symbolic links in the user's own path, but not
+/// those in the archive.
 fn destination(to: &str) -> io::Result<(Tree, String)> {
     let path = std::fs::canonicalize(to).unwrap_or_else(|_| to.into());
     if path.is_dir() {
@@ -148,13 +148,12 @@ fn destination(to: &str) -> io::Result<(Tree, String)> {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
         return Err(io::Error::other("there is no such directory"));
     };
-    // A slash after the name demands a directory.
+    // A trailing slash requires a directory.
     let slash = if to.ends_with('/') { "/" } else { "" };
     Ok((Tree::no_symlinks(parent)?, format!("{name}{slash}")))
 }
 
-/// Passes on the output of a machine until its end, or until the reader closes its side. Returns the error of the
-/// machine, if there is one.
+/// Forwards a machine's output until it ends or the reader closes its side. Returns the machine's error, if any.
 async fn receive(mut from: impl AsyncRead + Unpin, to: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
     let mut stderr = Vec::new();
     loop {
@@ -181,13 +180,12 @@ async fn receive(mut from: impl AsyncRead + Unpin, to: &mut (impl AsyncWrite + U
     }
 }
 
-/// Copies files into a machine.
 async fn copy_in(session: &mut Session, name: &str, files: &CopyFiles, from: Location, follow: bool) -> Result<()> {
     let Location::Local(from) = from else {
         let stream = open(session, name, files).await?;
         return exchange(stream, tokio::io::stdin(), async { Ok(()) }).await;
     };
-    // A dot at the end of the path has a meaning, and `Path` would drop it.
+    // A trailing dot is significant, and `Path` would drop it.
     let path = if from.starts_with('/') { from } else { format!("{}/{from}", current_dir()?) };
     std::fs::symlink_metadata(&path).map_err(|error| {
         let exit = if error.kind() == io::ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
@@ -198,11 +196,8 @@ async fn copy_in(session: &mut Session, name: &str, files: &CopyFiles, from: Loc
     Ok(())
 }
 
-/// Sends a file or directory of this host to a machine, by its absolute path, and whether a link there is followed. With
-/// `wanted`, only these files of a directory are sent: their names are those in the archive.
-///
-/// # Errors
-/// When a file cannot be read here or written there.
+/// Sends the local file or directory at the absolute `path` to a machine. `follow` dereferences a link at `path`.
+/// `wanted` limits the copy to these archive entry names.
 pub async fn send(
     session: &mut Session,
     name: &str,
@@ -230,8 +225,7 @@ fn current_dir() -> io::Result<String> {
     path.map_err(|_| io::Error::other("the name of this directory is no text: name the files from / on"))
 }
 
-/// Sends an archive while the machine unpacks it. The end of the archive is sent only when `made` confirms that the
-/// archive is complete.
+/// Sends an archive while the machine unpacks it. The end marker is sent only after `packing` has succeeded.
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite,
     mut archive: impl AsyncRead + Unpin,

@@ -32,17 +32,16 @@ use super::progress::Progress;
 use super::session::{is_locked, local_token};
 use super::stdin::read_join_token;
 
-/// Environment variable that is set for a daemon in the background, which leaves the session of the terminal.
+/// Set for a background daemon, which then leaves the terminal's session.
 const DETACHED_ENV: &str = "SMARTNODE_DETACHED";
-/// Most bytes of the log that are shown when a daemon did not get ready.
+/// How much of the log is shown when a daemon fails to become ready.
 const LOG_TAIL_BYTES: u64 = 4096;
-/// Interval between two checks whether a daemon in the background is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Functions of a node, which `main` passes in so that this package does not depend on the node itself.
+/// Node entry points, passed in by `main` so that this package does not depend on the node.
 #[derive(Debug, Clone, Copy)]
 pub struct Daemon {
-    /// Runs a node until it is told to stop.
+    /// Runs a node until it is stopped.
     pub run: fn(NodeOptions, Start) -> BoxFuture<Result<()>>,
     /// Restores a cluster from a backup.
     pub restore: Restore,
@@ -51,19 +50,19 @@ pub struct Daemon {
 /// Opens a backup at its beginning. It is called twice, since a backup is read twice.
 pub type OpenBackup<'a> = &'a dyn Fn() -> Result<Box<dyn Read>>;
 
-/// Restores a backup into a data directory, which then belongs to the first node of a cluster. The flag allows that
-/// nodes of the old cluster still answer. The callback receives the verified backup before anything is written.
+/// Restores a backup into a data directory, making it a cluster's first node. The flag permits this even if nodes of
+/// the old cluster still respond. The callback receives the verified backup before anything is written.
 pub type Restore =
     for<'a> fn(&'a NodeOptions, OpenBackup<'a>, bool, &'a dyn Fn(&Backup)) -> LocalBoxFuture<'a, Result<Backup>>;
 
-/// The options of a daemon to start.
+/// How to start a daemon.
 #[derive(Debug)]
 pub struct DaemonLaunch {
     /// The options as typed.
     pub node: NodeArgs,
     /// Whether the daemon runs in the background.
     pub detach: bool,
-    /// Whether it creates, joins or continues a cluster.
+    /// Whether to create a cluster, join one, or resume as a member.
     pub start: Start,
 }
 
@@ -108,25 +107,20 @@ pub struct JoinArgs {
 }
 
 impl InitArgs {
-    /// Converts the flags of `init`.
     pub fn into_launch(self) -> DaemonLaunch {
         DaemonLaunch { node: self.run.node, detach: self.run.detach, start: Start::Init }
     }
 }
 
 impl StartArgs {
-    /// Converts the flags of `start`.
     pub fn into_launch(self) -> DaemonLaunch {
         DaemonLaunch { node: self.run.node, detach: self.run.detach, start: Start::Start { peers: self.peers } }
     }
 }
 
 impl JoinArgs {
-    /// Converts the flags of `join`. The node retries its peers until `patience` is over. The token `-` is read from
-    /// standard input.
-    ///
-    /// # Errors
-    /// When standard input holds no token.
+    /// The node retries its peers until `timeout` expires. The token `-` is read from standard input. Fails if the
+    /// token is empty.
     pub fn into_launch(self, timeout: Duration) -> Result<DaemonLaunch> {
         let token = match self.token.trim() {
             "-" => read_join_token()?,
@@ -159,8 +153,8 @@ pub fn run(global: &Global, run: DaemonLaunch, daemon: fn(NodeOptions, Start) ->
     runtime.block_on(daemon(options, run.start))
 }
 
-/// Raises the limit of open files to the maximum of this host: shells set a lower one, and each connection to a machine
-/// uses some. A daemon without free file descriptors cannot even renew the leases of its machines.
+/// Raises the open-file limit to the hard limit. Shells set a low one, and each connection to a machine uses several
+/// descriptors. A daemon that runs out cannot even renew its machines' leases.
 fn raise_open_files() {
     let raised =
         getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -307,7 +301,7 @@ fn startup_status(log_tail: &str) -> String {
     warning.map_or_else(|| "starting".to_owned(), |(_, message)| format!("starting: {message}"))
 }
 
-/// The log since the position `begin`, at most its last 4 KiB.
+/// Reads the log from `log_offset` on, at most its last 4 KiB.
 fn tail(log: &Path, log_offset: u64) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut file = OpenOptions::new().read(true).open(log)?;

@@ -1,7 +1,7 @@
-//! `debug bundle`: collects the information for remote support into one file, without secrets.
+//! `debug bundle`: collects diagnostics for remote support into one file, without secrets.
 //!
-//! All data are collected before anything is written, so that every secret in the API's answers is known when the texts
-//! are redacted. Data that cannot be read are listed as missing: a bundle is needed most when little works.
+//! Everything is collected before anything is written, so that every secret in the API responses is known when the
+//! texts are redacted. Unreadable data is listed as missing, because a bundle is needed most when little works.
 #![expect(clippy::disallowed_methods, reason = "reads the node's log and writes the user's file, which no seam covers")]
 
 use std::fs::{self, File, OpenOptions};
@@ -27,14 +27,14 @@ use crate::doctor::command::{REQUEST_TIMEOUT, events, examine};
 use crate::doctor::facts;
 use crate::doctor::redact::Secrets;
 
-/// Most bytes from the end of a log.
+/// How much of the end of each log is included.
 const LOG_BYTES_MAX: u64 = 10 << 20;
-/// Most bytes of all files together, before compression.
+/// Total size of all files, before compression.
 const BYTES_MAX: usize = 64 << 20;
-/// Most tenants whose machines and networks are included.
+/// Maximum number of tenants whose resources are included.
 const TENANTS_MAX: usize = 50;
 
-/// Requests to the daemon about the whole cluster, each with the file for its answer.
+/// Cluster-wide API requests, as (file name, path).
 const CLUSTER_REQUESTS: [(&str, &str); 5] = [
     ("version.json", "/v1/version"),
     ("status.json", "/v1/status"),
@@ -42,7 +42,6 @@ const CLUSTER_REQUESTS: [(&str, &str); 5] = [
     ("operations.json", "/v1/operations?limit=1000"),
     ("tenants.json", "/v1/tenants?limit=1000"),
 ];
-/// Requests for each tenant.
 const TENANT_RESOURCES: [&str; 3] = ["machines", "networks", "images"];
 /// Commands that describe the host.
 const COMMANDS: [&str; 9] = [
@@ -69,7 +68,6 @@ pub enum DebugCommand {
     },
 }
 
-/// A file of the bundle.
 #[derive(Debug, Serialize)]
 struct BundleFile {
     path: String,
@@ -81,9 +79,7 @@ struct BundleFile {
 /// The bundle, as it is printed.
 #[derive(Debug, Default, Serialize)]
 struct Bundle {
-    /// The path of the bundle.
     file: PathBuf,
-    /// The files in it.
     files: Vec<BundleFile>,
     /// The files that are missing, with the reason.
     missing: Vec<String>,
@@ -109,10 +105,6 @@ impl Bundle {
     }
 }
 
-/// `debug`.
-///
-/// # Errors
-/// When the file cannot be written.
 pub async fn run(global: &Global, command: DebugCommand) -> Result<(), CliError> {
     let DebugCommand::Bundle { file } = command;
     let now_s = output::now_ms() / 1000;
@@ -167,7 +159,7 @@ async fn gather(global: &Global) -> Bundle {
     bundle
 }
 
-/// The answers of the daemon, by file.
+/// Queries the daemon and returns the responses by file name.
 async fn query_daemon(client: &mut Client, missing: &mut Vec<String>) -> Vec<(String, Value)> {
     let mut requests: Vec<(String, String)> =
         CLUSTER_REQUESTS.map(|(file, path)| (file.to_owned(), path.to_owned())).into();

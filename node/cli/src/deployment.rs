@@ -1,5 +1,5 @@
-//! Asks the cluster to change a project or an app, and follows the operation. The cluster does the work: it goes on when this
-//! program ends.
+//! Submits a change to a project or an app and follows the operation. The cluster does the work and continues if this
+//! process exits.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +13,12 @@ use smartnode_settings::error::{CliError, Exit};
 use super::progress::Progress;
 use super::session::Session;
 
-/// Why an operation was not seen to be done.
+/// Why an operation was not observed to succeed.
 #[derive(Debug)]
 pub enum OperationError {
-    /// It was refused, or has failed.
+    /// The operation was rejected or failed.
     Failed(Failure),
-    /// This program has stopped following it.
+    /// The client stopped following the operation, which may still be running.
     Detached(CliError),
 }
 
@@ -31,7 +31,7 @@ impl From<OperationError> for CliError {
     }
 }
 
-/// Explains the answer of a node that knows neither projects nor apps.
+/// Turns the error of a node that predates projects and apps into an upgrade hint.
 pub fn explain_old_node(failure: Failure) -> Failure {
     match failure.refusal.code.as_str() {
         "no-such-path" => {
@@ -42,10 +42,7 @@ pub fn explain_old_node(failure: Failure) -> Failure {
     }
 }
 
-/// The plan of a request.
-///
-/// # Errors
-/// Its refusal.
+/// Sends a request as a dry run and returns its plan.
 pub async fn plan(
     session: &Session,
     method: Method,
@@ -55,10 +52,8 @@ pub async fn plan(
     session.client.duplicate().send(method, &format!("{path}?dry_run=true"), body).await.map_err(explain_old_node)
 }
 
-/// Begins an operation, and shows its notes until it has ended. `look` is the command that shows its result.
-///
-/// # Errors
-/// See [`Unfinished`].
+/// Starts an operation and prints its notes until it finishes. `status_command` is suggested to the user if waiting is
+/// cut short.
 pub async fn execute(
     session: &mut Session,
     (method, path): (Method, &str),
@@ -86,7 +81,7 @@ pub async fn execute(
 
 async fn follow(session: &mut Session, mut operation: Operation) -> Result<Operation, Failure> {
     let path = format!("/v1/operations/{}", operation.id);
-    // A node that goes on with an operation begins its notes anew.
+    // A node that resumes an operation restarts its notes, so deduplicate them.
     let (mut shown, mut progress) = (BTreeSet::new(), None);
     loop {
         for note in operation.notes.iter().filter(|note| shown.insert((*note).clone())) {

@@ -13,7 +13,7 @@ use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 
-/// Time for which lists of machines mention a disk that was left behind: nodes keep it for the same time.
+/// How long machine lists mention a disk that was left behind. Nodes retain it for the same time.
 const DISK_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
 /// `disk`.
@@ -45,9 +45,6 @@ pub enum DiskCommand {
 }
 
 /// Parses `machine create --on-loss`.
-///
-/// # Errors
-/// The expected values.
 pub fn on_loss(text: &str) -> Result<OnLoss, String> {
     match text {
         "restart" => Ok(OnLoss::Restart),
@@ -56,7 +53,7 @@ pub fn on_loss(text: &str) -> Result<OnLoss, String> {
     }
 }
 
-/// An addition to a machine's state in lists, about its deletion or its old disk.
+/// A note for a machine's state column, about its pending deletion or its old disk.
 pub fn state_note(machine: &Machine, now_ms: u64) -> Option<String> {
     if machine.desired == Desired::Deleted {
         // In all other states the output has this reason already.
@@ -85,7 +82,6 @@ impl Row for Disk {
     }
 }
 
-/// `disk`.
 pub async fn run(session: &mut Session, command: DiskCommand) -> Result<(), CliError> {
     let output = session.global.output;
     match command {
@@ -118,7 +114,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     }
     let mut disks = list_all::<Disk>(session, "/v1/disks", &query).await?;
     if matches!(output, Output::Table | Output::Name) && !disks.unreachable.is_empty() {
-        // The usual message of lists is about machines.
+        // The generic warning for lists is about machines, so print a specific one.
         let unreachable = std::mem::take(&mut disks.unreachable);
         session.info(&format!("no answer from {}: disks that they keep are missing here", unreachable.join(", ")));
     }

@@ -19,7 +19,7 @@ use super::{
     node, output, recover, run, secret, service, streams, tenant, token, unit, volume,
 };
 
-/// Runs a command. Returns its exit code: 0, or that of the program that `exec` has run.
+/// Runs a command. Returns its exit code: 0, or that of the process run by `exec`.
 pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
     if cli.global.dry_run {
         check_dry_run(&cli.command)?;
@@ -130,14 +130,14 @@ pub fn supports_idempotency_key(command: &Command) -> bool {
     }
 }
 
-/// Runs a future on the present thread.
+/// Runs a future on the current thread.
 pub fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| CliError::new(Exit::Failed, format!("the program cannot start: {error}")))?;
     let result = runtime.block_on(work);
-    // A read of standard input that is still blocked must not keep the program from ending.
+    // A blocked read of standard input must not prevent the process from exiting.
     runtime.shutdown_background();
     result
 }

@@ -50,7 +50,6 @@ impl Row for OwnedDomain {
     }
 }
 
-/// `domain`.
 pub async fn run(session: &mut Session, command: DomainCommand) -> Result<()> {
     let (output, path) = (session.global.output, session.tenant_path("owned-domains"));
     match command {

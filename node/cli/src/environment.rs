@@ -7,13 +7,9 @@ use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units::{self, ParseValueError};
 
-/// Most bytes of a file with variables.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Parses `K=V`, or `K` for the value that the variable has in this process.
-///
-/// # Errors
-/// When the text is neither.
 pub fn variable(text: &str) -> Result<(String, String), ParseValueError> {
     match std::env::var(text) {
         Ok(value) if !text.contains('=') => Ok((text.to_owned(), value)),
@@ -29,9 +25,6 @@ fn parse_file(text: &str) -> Result<Vec<(String, String)>, ParseValueError> {
 }
 
 /// Collects the variables of a machine. The command line overrides files, and later files override earlier ones.
-///
-/// # Errors
-/// When a file cannot be read.
 pub fn collect(files: &[PathBuf], flags: Vec<(String, String)>) -> Result<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for path in files {

@@ -1,4 +1,4 @@
-//! The user's files: errors for those that cannot be used, and new files that only appear when they are complete.
+//! Helpers for the user's files: I/O error messages and atomic writes.
 #![expect(clippy::disallowed_methods, reason = "writes files of the user, which no seam covers")]
 
 use std::fs::{self, File, OpenOptions};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use smartnode_settings::error::{CliError, Exit};
 
-/// The error for a file of the user that cannot be used.
+/// Builds a `cannot VERB PATH` error with the matching exit code.
 pub fn file_error(verb: &str, path: &Path, error: &io::Error) -> CliError {
     let exit = match error.kind() {
         io::ErrorKind::NotFound => Exit::NotFound,
@@ -25,10 +25,7 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates a temporary file that will get the name `whole`.
-    ///
-    /// # Errors
-    /// When the directory is not writable.
+    /// Creates a temporary file that will be renamed to `target`.
     pub fn create(target: &Path, mode: u32) -> Result<(Self, File), CliError> {
         let mut path = target.to_owned().into_os_string();
         path.push(format!(".{}.tmp", std::process::id()));
@@ -41,9 +38,6 @@ impl AtomicFile {
     }
 
     /// Syncs the file to the disk, and renames it.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn commit(self, file: &File) -> Result<(), CliError> {
         let renamed = file.sync_all().and_then(|()| fs::rename(&self.path, &self.target));
         renamed.map_err(|error| file_error("write", &self.target, &error))
@@ -52,7 +46,7 @@ impl AtomicFile {
 
 impl Drop for AtomicFile {
     fn drop(&mut self) {
-        // After the renaming there is no such file, and this does nothing.
+        // A no-op after the rename.
         let _ = fs::remove_file(&self.path);
     }
 }

@@ -1,4 +1,4 @@
-//! Flags that many commands share: those of every command, and those of lists.
+//! Global flags, and flags shared by list commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -97,7 +97,7 @@ impl Global {
     }
 }
 
-// Conditions of a list. This is no documentation, which `--help` would show in place of that of each command.
+// List filters. Not a doc comment, which `--help` would show instead of each command's own.
 #[derive(Debug, Default, Args)]
 pub struct ListArgs {
     /// Only items that have this label (repeatable; items must have all of them)

@@ -1,4 +1,4 @@
-//! `machine top --since`: what machines have used in the last hours or days.
+//! `machine top --since`: resource usage over the last hours or days.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use smartnode_settings::error::Result;
 use super::output;
 use super::session::Session;
 
-/// Characters of a course.
+/// Width of a sparkline, in characters.
 const WIDTH: usize = 30;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 const COLUMNS: [&str; 5] = ["name", "of", "average", "most", "course"];
 
-/// Bars for the highest value of each part. Unknown times are dots.
+/// Draws one bar for the maximum of each bucket. Buckets without data are dots.
 fn sparkline(points: &[Option<f64>], max: f64) -> String {
     let bar = |bucket: &[Option<f64>]| match bucket.iter().flatten().copied().reduce(f64::max) {
         Some(value) => BARS[((value / max * 7.0).round() as usize).min(7)],
@@ -25,7 +25,7 @@ fn sparkline(points: &[Option<f64>], max: f64) -> String {
     points.chunks(points.len().div_ceil(WIDTH).max(1)).map(bar).collect()
 }
 
-/// A line for each figure.
+/// One row per metric.
 fn rows(name: &str, history: &History) -> Vec<Vec<String>> {
     let row = |metric: &str, points: Vec<Option<f64>>, show: &dyn Fn(f64) -> String| {
         let values: Vec<f64> = points.iter().flatten().copied().collect();
@@ -45,7 +45,7 @@ fn rows(name: &str, history: &History) -> Vec<Vec<String>> {
     ]
 }
 
-/// Prints the history of these machines; without names, the sum of the tenant's.
+/// Prints the history of these machines, or the tenant's total if `names` is empty.
 pub async fn run(session: &mut Session, names: &[String], since: Duration) -> Result<()> {
     let mut targets: Vec<_> = names.iter().map(|name| (name.clone(), format!("machines/{}/", segment(name)))).collect();
     if targets.is_empty() {
@@ -53,7 +53,7 @@ pub async fn run(session: &mut Session, names: &[String], since: Duration) -> Re
     }
     let mut all = BTreeMap::<String, History>::new();
     for (name, path) in targets {
-        // No node remembers more than a week, and the API takes six digits.
+        // Nodes keep at most a week of history, and the API accepts six digits.
         let path = session.tenant_path(&format!("{path}history?since={}s", since.as_secs().min(999_999)));
         let history: History = session.client.get(&path).await?;
         if history.partial {

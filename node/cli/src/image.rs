@@ -1,7 +1,7 @@
-//! `image`: images, their origin and the nodes that have them.
+//! `image`: manages images and shows their origin and the nodes that hold them.
 //!
-//! Users may name an image as the tenant does, or as its registry does. The client reads the logins of registries, and
-//! sends them with the requests that need them.
+//! Users may refer to an image by its name in the tenant or by its registry reference. The client reads registry logins
+//! and sends them with the requests that need them.
 
 mod archive;
 mod login;
@@ -144,7 +144,6 @@ impl Row for Image {
     }
 }
 
-/// `image`.
 pub async fn run(session: &mut Session, command: ImageCommand) -> Result<()> {
     match command {
         ImageCommand::Pull { reference, name, platform } => {
@@ -208,7 +207,7 @@ async fn from_host(session: &mut Session, name: String, paths: Vec<String>) -> R
     print(session, &image)
 }
 
-/// Prints the name of a new image. After a dry run, a message says what it would contain.
+/// Prints the name of a new image. A dry run also reports its size and digest.
 fn print(session: &Session, image: &Image) -> Result<()> {
     if session.global.dry_run {
         let size = human::bytes(image.size_bytes);
@@ -223,8 +222,7 @@ fn absolute(path: String) -> String {
     resolved.unwrap_or(path)
 }
 
-/// Asks the registries whether the names of images stand for newer ones by now. If one does not answer, the others are
-/// still asked.
+/// Checks the registries for newer versions of the images. One failing registry does not stop the other checks.
 async fn check_updates(session: &mut Session, images: &mut [Image]) {
     let progress = Progress::new(session.global.quiet);
     let mut logins: BTreeMap<String, RegistryLogin> = BTreeMap::new();

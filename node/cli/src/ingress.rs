@@ -18,7 +18,7 @@ use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
 
-/// Most machines of one domain that a table lists.
+/// Maximum number of machines listed per domain.
 const LISTED_MAX: usize = 4;
 
 /// `door`.
@@ -68,7 +68,7 @@ pub struct AddCertificateArgs {
     key: PathBuf,
 }
 
-/// The machines of a domain, with their paths: `web, web-2, /api api`. A long list is cut.
+/// Formats a domain's machines with their paths: `web, web-2, /api api`. Long lists are truncated.
 fn upstreams(machines: &[DomainMachine]) -> String {
     let name = |machine: &DomainMachine| match machine.path.as_str() {
         "" => machine.machine.clone(),
@@ -119,7 +119,6 @@ impl Row for Certificate {
     }
 }
 
-/// `door`.
 pub async fn run(session: &mut Session, command: IngressCommand) -> Result<(), CliError> {
     if let IngressCommand::Update { domain, login } = command {
         let (login, who) =
@@ -132,7 +131,6 @@ pub async fn run(session: &mut Session, command: IngressCommand) -> Result<(), C
     output::list(session.global.output, &list_all::<Domain>(session, &path, &list_query(&ListArgs::default())).await?)
 }
 
-/// `certificate`.
 pub async fn certificate(session: &mut Session, command: CertificateCommand) -> Result<(), CliError> {
     let output = session.global.output;
     let path = |session: &Session, domain: &str| session.tenant_path(&format!("certificates/{}", segment(domain)));

@@ -1,5 +1,5 @@
-//! Finds out which unit and which program a host uses if several are named smartnode. Those that an operator has
-//! installed by hand override those of a package. Pure: [`unit`](super::unit) reads the files.
+//! Determines which smartnode unit and binary a host uses when there are several. Manually installed ones override
+//! packaged ones. Pure: [`unit`](super::unit) reads the files.
 
 use std::path::{Path, PathBuf};
 
@@ -9,13 +9,12 @@ pub const UNIT_DIRS: [&str; 2] = ["/etc/systemd/system", "/usr/lib/systemd/syste
 /// A unit file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unit {
-    /// The file.
     pub path: PathBuf,
-    /// The program that it starts; none when the unit is masked.
+    /// The binary that the unit starts; `None` if it is masked.
     pub binary: Option<PathBuf>,
 }
 
-/// The program in a unit's last `ExecStart=`.
+/// The binary in a unit's last `ExecStart=`.
 pub fn exec_start_binary(text: &str) -> Option<&Path> {
     let command = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart=")).next_back()?;
     let command = command.trim_start_matches(['@', '-', ':', '+', '!', ' ']);
@@ -26,14 +25,14 @@ pub fn exec_start_binary(text: &str) -> Option<&Path> {
     binary.filter(|binary| !binary.is_empty()).map(Path::new)
 }
 
-/// Whether a package's unit equals the one that `unit install` would write, so that nothing needs to be written. A unit
-/// that is `there` already overrides the package's, and is updated instead.
+/// Whether the packaged unit equals the one that `unit install` would write, so that nothing needs writing. An
+/// `existing` unit overrides the packaged one and is updated instead.
 pub fn is_packaged(wanted: &str, existing: Option<&str>, packaged: &str) -> bool {
     existing.is_none() && packaged == wanted
 }
 
-/// The reasons why a host does not use `this` program, each with a solution. `units` are in the order in which systemd
-/// searches them; `first_in_path` is the program that a shell finds.
+/// Lists the reasons why the host would not use `this` binary, each with a fix. `units` are in systemd's search order;
+/// `first_in_path` is the binary that a shell finds.
 pub fn conflicts(this: &Path, units: &[Unit], first_in_path: Option<&Path>) -> Vec<String> {
     let mut found = vec![];
     if let Some((used, hidden)) = units.split_first()

@@ -1,8 +1,8 @@
 //! The command line: a client of the admin API, and the only place that starts daemons.
 //!
-//! Data go to stdout, everything else to stderr. An error is its cause, an empty line and the next command to try. Exit
-//! codes are in `smartnode_settings::error`. Commands use the ledger and machines only through the API, but `backup`
-//! and `vault` open backups themselves. The program passes [`Daemon`] in.
+//! Data goes to stdout, everything else to stderr. An error prints its cause, an empty line and a command to try next.
+//! Exit codes are in `smartnode_settings::error`. Commands access the ledger and machines only through the API, but
+//! `backup` and `repository` open backups directly. The binary passes in [`Daemon`].
 //!
 //! `commands` defines all commands, and `dispatch` runs them; no command imports these two. The shared modules
 //! (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command.
@@ -86,7 +86,7 @@ pub use self::commands::{Cli, Command};
 pub use self::daemon::{Daemon, OpenBackup, Restore};
 use self::dispatch::{block_on, dispatch};
 
-/// Parses arguments, the first of which is the program's own name.
+/// Parses the arguments, including `argv[0]`.
 fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let mut matches = argv::parse(&arguments.collect::<Vec<_>>())?;
     let tenant_is_typed = matches.value_source("tenant") == Some(ValueSource::CommandLine);

@@ -1,4 +1,4 @@
-//! Lists of the admin API, which come in pages.
+//! Paginated lists of the admin API.
 
 use serde::de::DeserializeOwned;
 use smartnode_api::client::segment;

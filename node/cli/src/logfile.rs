@@ -14,13 +14,10 @@ use std::path::{Path, PathBuf};
 
 use smartnode_settings::config::{LOG_FILE, LOG_FILE_OLD};
 
-/// Most bytes of each of the two files.
+/// Size limit of each of the two files.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// Opens the log for appending.
-///
-/// # Errors
-/// When the file cannot be opened or created.
 pub fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
@@ -43,9 +40,6 @@ fn redirect_stdio(file: &File) -> io::Result<()> {
 
 impl LogFile {
     /// Opens the log in `data_dir`, and redirects the process's stdout and stderr to it.
-    ///
-    /// # Errors
-    /// When the file cannot be opened.
     pub fn for_process(data_dir: &Path) -> io::Result<Self> {
         Self::new(data_dir, LOG_BYTES_MAX, redirect_stdio)
     }

@@ -1,4 +1,4 @@
-//! `context`: logs in to clusters from hosts that are no nodes, and chooses one of them.
+//! `context`: logs in to clusters from hosts that are not nodes, and switches between them.
 
 use std::io::{IsTerminal, stdin};
 
@@ -86,7 +86,7 @@ impl Row for ContextRow {
     }
 }
 
-/// A name for the context of an address: `cluster` for https://cluster.example.org, and the whole IP address.
+/// The default context name: `cluster` for https://cluster.example.org, or the whole IP address.
 fn default_name(address: &Address) -> String {
     let authority = match address {
         Address::Unix(_) => "local",
@@ -98,10 +98,6 @@ fn default_name(address: &Address) -> String {
     name.trim_matches('-').to_owned()
 }
 
-/// `context`.
-///
-/// # Errors
-/// Those of files and of the cluster.
 pub async fn run(global: &Global, command: ContextCommand) -> Result<()> {
     match command {
         ContextCommand::Login(args) => login(global, args).await,
@@ -147,7 +143,7 @@ fn report(global: &Global, message: &str) {
     }
 }
 
-/// What a choice means on this host.
+/// Explains the effect of selecting a context on this host.
 fn selection_note(global: &Global, name: &str) -> String {
     match global.place.resolve() {
         Ok((data_dir, _)) if is_member(&data_dir) => {

@@ -27,7 +27,7 @@ use super::update::{self, UpdateArgs};
 use super::waiting::{wait, wait_for_restart};
 use super::{disk, image};
 
-/// Most characters of a reason in a list. `machine inspect` shows it in full.
+/// Reasons in a list are truncated to this length. `machine inspect` shows them in full.
 const REASON_CHARS: usize = 80;
 
 /// `machine`.
@@ -171,7 +171,7 @@ impl Row for Machine {
     }
 }
 
-/// The state to show. Its node does not report a machine before the image and the disk are there.
+/// The state to show. A node does not report a machine until its image and disk are ready.
 fn display_state(machine: &Machine) -> MachineState {
     let is_new = machine.placement.as_ref().is_some_and(|placement| !placement.confirmed);
     match machine.status.state {
@@ -180,7 +180,7 @@ fn display_state(machine: &Machine) -> MachineState {
     }
 }
 
-/// The beginning of a reason. A long one, such as the output of a health check, would widen the whole table.
+/// Truncates a reason. A long one, such as health check output, would widen the whole table.
 fn truncate(why: &str) -> String {
     match why.char_indices().nth(REASON_CHARS) {
         Some((end, _)) => format!("{}...", &why[..end]),
@@ -205,7 +205,7 @@ fn path(session: &Session, name: &str, suffix: &str) -> String {
     session.tenant_path(&format!("machines/{}{suffix}", segment(name)))
 }
 
-/// `machine`. Returns the exit code, which for `exec` is that of the program.
+/// Returns the exit code, which for `exec` is the remote command's.
 pub async fn run(session: &mut Session, command: MachineCommand) -> Result<u8> {
     match command {
         MachineCommand::Create(args) => {
@@ -260,7 +260,6 @@ fn print(session: &Session, machine: &Machine) -> Result<()> {
     output::object(session.global.output, machine, &machine.name, || format!("{}\n", machine.name))
 }
 
-/// `machine list`.
 pub async fn list(session: &mut Session, args: MachineListArgs) -> Result<()> {
     let mut query = list_query(&args.list);
     if let Some(state) = args.state {
@@ -358,7 +357,7 @@ mod tests {
 
     use super::*;
 
-    /// The column `state` of a machine that is on a node.
+    /// The `state` column of a scheduled machine.
     fn state_cell(confirmed: bool, state: &str, reason: Option<&str>) -> String {
         let placement =
             json!({"node": "n1", "node_id": "", "epoch": 1, "since_ms": 1, "confirmed": confirmed, "fresh": false});

@@ -1,4 +1,4 @@
-//! `member`: people and programs with rights in a tenant. Also `whoami` and `can-i`.
+//! `member`: users and service accounts with a role in a tenant. Also `whoami` and `can-i`.
 
 use axum::http::Method;
 use clap::{Args, Subcommand};
@@ -62,7 +62,6 @@ fn member_path(name: &str) -> String {
     format!("members/{}", segment(name))
 }
 
-/// `member`.
 pub async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
     let output = session.global.output;
     match command {
@@ -87,13 +86,12 @@ pub async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
     }
 }
 
-/// `whoami`.
 pub async fn whoami(session: &mut Session) -> Result<()> {
     let me: WhoAmI = session.client.get("/v1/whoami").await?;
     output::object(session.global.output, &me, &me.subject, || format!("{}\n", describe_caller(&me)))
 }
 
-/// A caller in one line.
+/// Describes the caller in one line.
 pub fn describe_caller(me: &WhoAmI) -> String {
     let role = me.role.map_or_else(|| "root of a worker".to_owned(), |role| AccessRole::from(role).to_string());
     let scope = me.tenant.as_ref().map_or_else(String::new, |tenant| format!(" in tenant {tenant}"));
@@ -147,7 +145,7 @@ mod tests {
         }
     }
 
-    /// Runs a command line at a fake node with a token.
+    /// Runs a command line against a fake node, using `token`.
     async fn run(served: &TestServer, token: &str, line: &str) -> Result<u8> {
         let args = std::iter::once("smartnode").chain(line.split(' ')).map(Into::into);
         let cli = crate::parse(args).unwrap();

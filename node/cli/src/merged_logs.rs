@@ -1,4 +1,4 @@
-//! Merges the output of several machines: in the order of time or, with `--follow`, in the order of arrival.
+//! Merges the logs of several machines, by timestamp or, with `--follow`, in order of arrival.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,11 +16,11 @@ use super::output;
 use super::session::Session;
 use super::streams::format_timestamp;
 
-/// Most lines that wait to be printed. When there are more, reading pauses.
+/// Lines buffered for printing. Reading pauses when the buffer is full.
 const QUEUED_LINES_MAX: usize = 1_024;
 /// Length at which a line is split.
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// Interval between two searches for new machines.
+/// How often to check for new machines.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A line, and the name of the machine that has printed it.
@@ -29,7 +29,7 @@ type MachineLine = (String, LogLine);
 /// Selects the lines of each machine, and their format.
 #[derive(Debug, Default)]
 pub struct LogSelection {
-    /// Whether to go on with new lines, also of machines that start later.
+    /// Keep printing new lines, including those of machines that start later.
     pub follow: bool,
     /// Whether to print the time before each line.
     pub timestamps: bool,
@@ -51,10 +51,8 @@ impl LogSelection {
     }
 }
 
-/// Prints the logs of machines. `machines` returns their present names, and is called repeatedly with `follow`.
-///
-/// # Errors
-/// Errors of `machines`, and of stdout. If a log cannot be read, a message says so, and the others continue.
+/// Prints the logs of several machines. `machines` returns their current names, and is called repeatedly when
+/// following. An unreadable log is reported, and the others continue.
 pub async fn print_logs(
     session: &mut Session,
     selection: &LogSelection,
@@ -100,7 +98,7 @@ pub async fn print_logs(
     Ok(())
 }
 
-/// Reads the log of one machine. It is no error if the machine is gone.
+/// Reads one machine's log. A missing machine is not an error.
 async fn read(
     mut client: Client,
     path: String,
@@ -111,7 +109,7 @@ async fn read(
         Err(failure) if matches!(failure.class, Class::NotFound | Class::Conflict) => return Ok(()),
         lines => lines?,
     };
-    // Very long lines come in pieces, and those of both streams may alternate.
+    // Very long lines arrive in chunks, and those of stdout and stderr may interleave.
     let mut partial = [String::new(), String::new()];
     while let Some(line) = lines.next().await? {
         let Ok(mut line) = serde_json::from_slice::<LogLine>(&line) else {

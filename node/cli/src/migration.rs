@@ -54,7 +54,7 @@ pub async fn balance(session: &mut Session) -> Result<(), CliError> {
 pub async fn finish(session: &mut Session, operation: Operation) -> Result<(), CliError> {
     let operation = if session.should_wait() { session.follow(operation).await? } else { operation };
     let dry_run = session.global.dry_run;
-    // Machines that share volumes move together, and all are named.
+    // Machines that share volumes move together, so list them all.
     if !dry_run && (operation.kind == "move" || operation.moves.len() == 1) {
         let lines = operation.moves.iter().filter_map(|migration| describe_destination(migration, operation.state));
         lines.for_each(|line| session.info(&line));

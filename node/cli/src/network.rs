@@ -147,7 +147,6 @@ impl Row for Network {
     }
 }
 
-/// `network`.
 pub async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), CliError> {
     let output = session.global.output;
     let path = |session: &Session, name: &str| session.tenant_path(&format!("networks/{}", segment(name)));

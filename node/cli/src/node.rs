@@ -19,7 +19,7 @@ use super::migration;
 use super::output::{self, Row};
 use super::session::Session;
 
-/// Default for the time that nodes are unbalanced before the cluster moves machines.
+/// How long nodes must be unbalanced, by default, before the cluster moves machines.
 const BALANCE_AFTER: Duration = Duration::from_secs(300);
 
 /// `node`.
@@ -205,7 +205,8 @@ impl Row for Node {
     }
 }
 
-/// What `node upgrade` would be good for: a program that is older than this one, a reboot for which packages ask.
+/// The maintenance that a node needs: an upgrade if it is older than this binary, or a reboot requested by its
+/// packages.
 fn maintenance(node: &Node) -> String {
     let is_old = |version: &str| super::hosts::is_older(version, env!("CARGO_PKG_VERSION"));
     let due = node.gossip.iter().flat_map(|it| [("upgrade", is_old(&it.version)), ("reboot", it.reboot_due)]);
@@ -213,7 +214,7 @@ fn maintenance(node: &Node) -> String {
     if due.is_empty() { "-".into() } else { due.join(",") }
 }
 
-/// Most volumes that a message lists.
+/// Maximum number of volumes listed in a message.
 const LISTED_MAX: usize = 8;
 
 /// Lists volumes: `volume default/a`, or `volumes default/a, default/b and 3 more`.
@@ -226,7 +227,7 @@ pub fn format_volumes(names: &[String]) -> String {
     }
 }
 
-/// The resource for which the tasks of a host wait most.
+/// Formats the resource with the highest pressure.
 fn pressure(stats: Pressure) -> String {
     let all = [("cpu", stats.cpu_percent), ("memory", stats.memory_percent), ("io", stats.io_percent)];
     match all.into_iter().max_by_key(|(_, percent)| *percent) {
@@ -239,7 +240,6 @@ fn path(node: &str, suffix: &str) -> String {
     format!("/v1/nodes/{}{suffix}", segment(node))
 }
 
-/// `node`.
 pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliError> {
     let output = session.global.output;
     let empty_body = json!({});
@@ -285,8 +285,8 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
             })
         }
         NodeCommand::Remove { node, force } => {
-            // A worker does not know the other nodes. The answer to the request will say that a worker may not remove
-            // them.
+            // A worker cannot look up other nodes. Ignore that here: the removal request will report that a worker may
+            // not remove nodes.
             let lookup = session.client.get::<ItemResponse<Node>>(&path(&node, "")).await;
             lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
             let last_copies = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();

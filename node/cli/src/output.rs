@@ -16,11 +16,10 @@ pub trait Row {
     const COLUMNS: &'static [&'static str];
     /// The name, which `-o name` prints.
     fn name(&self) -> String;
-    /// The cells.
     fn cells(&self, now_ms: u64) -> Vec<String>;
 }
 
-/// The note on answers of a worker.
+/// Printed with responses from a worker.
 pub const WORKER_NOTE: &str = "this node is a worker and knows only its own part of the cluster";
 
 /// The wall clock, for computing ages.
@@ -28,27 +27,18 @@ pub fn now_ms() -> u64 {
     KernelClock.wall().as_millis() as u64
 }
 
-/// Writes text to stdout. On a terminal, control characters are escaped.
-///
-/// # Errors
-/// When stdout fails. A reader that has closed the pipe is no error.
+/// Writes text to stdout. On a terminal, control characters are escaped. A closed pipe is not an error.
 pub fn print(text: &str) -> Result<(), CliError> {
     try_print(text).map(drop)
 }
 
-/// Like [`print`], for endless output: returns false when the reader has closed the pipe.
-///
-/// # Errors
-/// As for [`print`].
+/// Like [`print`], for streaming output: returns false once the reader has closed the pipe.
 pub fn try_print(text: &str) -> Result<bool, CliError> {
     let out = anstream::stdout().lock();
     if out.is_terminal() { try_write(out, escape::coloured(text)) } else { try_write(out, text) }
 }
 
-/// Like [`is_read`], for a machine's output: files and pipes receive it unchanged.
-///
-/// # Errors
-/// As for [`print`].
+/// Like [`try_print`], for a machine's output: files and pipes receive it unchanged.
 pub fn write_log(out: impl Write + IsTerminal, text: &str) -> Result<bool, CliError> {
     if out.is_terminal() { try_write(out, escape::coloured(text)) } else { try_write(out, text) }
 }
@@ -58,10 +48,7 @@ pub fn diagnostic(text: &str) {
     let _ = writeln!(anstream::stderr(), "{}", escape::plain(text));
 }
 
-/// Like [`is_read`], for any output stream, and without escaping.
-///
-/// # Errors
-/// As for [`print`].
+/// Like [`try_print`], for any output stream, and without escaping.
 pub fn try_write(mut out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, CliError> {
     match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -89,10 +76,7 @@ pub fn document<T: Serialize>(value: &T) -> String {
     format!("---\n{}", serde_saphyr::to_string(value).unwrap_or_default())
 }
 
-/// Prints one object. `table` formats it for people.
-///
-/// # Errors
-/// When stdout fails.
+/// Prints one object. `table` produces the human-readable form.
 pub fn object<T: Serialize>(
     output: Output,
     value: &T,
@@ -106,10 +90,7 @@ pub fn object<T: Serialize>(
     }
 }
 
-/// Prints one object with all its fields. People get YAML.
-///
-/// # Errors
-/// When stdout fails.
+/// Prints one object with all its fields. The human-readable form is YAML.
 pub fn inspect<T: Serialize>(output: Output, value: &T, name: &str) -> Result<(), CliError> {
     match output {
         Output::Name => print(&format!("{name}\n")),
@@ -119,9 +100,6 @@ pub fn inspect<T: Serialize>(output: Output, value: &T, name: &str) -> Result<()
 }
 
 /// Prints a list. Notes on missing items go to stderr.
-///
-/// # Errors
-/// When stdout fails.
 pub fn list<T: Row + Serialize>(output: Output, list: &List<T>) -> Result<(), CliError> {
     match output {
         Output::Table => {

@@ -1,4 +1,4 @@
-//! Shows the progress of waiting: a spinner on a terminal, otherwise a line for each change.
+//! Progress output: a spinner on a terminal, otherwise one line per change.
 
 use std::cell::RefCell;
 use std::io::{IsTerminal, Write};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use smartnode_api::types::{Operation, OperationState};
 
-/// The progress of one wait, on stderr. It is removed when dropped.
+/// A progress indicator on stderr. Cleared when dropped.
 pub struct Progress {
     bar: Option<ProgressBar>,
     quiet: bool,
@@ -15,7 +15,6 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Creates the progress. It shows nothing yet.
     pub fn new(quiet: bool) -> Self {
         let bar = (!quiet && std::io::stderr().is_terminal()).then(|| {
             let bar = ProgressBar::new_spinner();
@@ -27,7 +26,6 @@ impl Progress {
         Progress { bar, quiet, last: RefCell::default() }
     }
 
-    /// Shows the present state.
     pub fn update(&self, message: &str) {
         let message = &smartnode_settings::escape::plain(message.strip_prefix("not yet: ").unwrap_or(message));
         let last = self.last.replace(message.to_owned());
@@ -38,7 +36,6 @@ impl Progress {
         }
     }
 
-    /// Shows the present state of an operation.
     pub fn operation(&self, operation: &Operation) {
         let percent = operation.progress_permille / 10;
         let span = |ms| fabric::human::duration(Duration::from_millis(ms));

@@ -1,4 +1,4 @@
-//! `recover`.
+//! `recover`: rebuilds the ledger after a permanent loss of quorum.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! `volume backup` and `volume restore`; `volume backups list`, `verify`, `prune` and `key`.
 //!
-//! Nodes write backups, and this program reads them, so no node gets the secret key.
+//! Nodes write backups and the client reads them, so no node receives the secret key.
 #![expect(clippy::disallowed_methods, reason = "reads and makes key files of the user, which no seam covers")]
 
 mod group;
@@ -42,15 +42,13 @@ use super::output::{self, Row};
 use super::progress::Progress;
 use super::session::Session;
 
-/// Most bytes of a key file.
 const KEY_FILE_BYTES_MAX: u64 = 4096;
 /// Size of the buffer between a volume's backup and the node that restores it.
 const PIPE_BYTES: usize = 1 << 20;
-/// Interval between two updates of the shown progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Default for the number of backups that a schedule keeps.
+/// Number of backups that a schedule retains by default.
 pub const DEFAULT_KEEP: u32 = 7;
-/// Default for the time between two backups.
+/// The default backup interval.
 pub const DAY_MS: u64 = 86_400_000;
 
 /// What opens backups.
@@ -67,14 +65,11 @@ pub struct AccessArgs {
     region: Option<String>,
 }
 
-/// Time between two backups; none ends the schedule.
+/// The interval between backups; `None` disables the schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupInterval(pub Option<Duration>);
 
 /// Parses the time between two backups, or `never`.
-///
-/// # Errors
-/// The expected values.
 pub fn every(text: &str) -> Result<BackupInterval, String> {
     match text {
         "never" => Ok(BackupInterval(None)),
@@ -141,9 +136,6 @@ pub struct RestoreArgs {
 }
 
 /// Parses the time of the wanted backup.
-///
-/// # Errors
-/// The expected values.
 pub fn time_arg(text: &str) -> Result<TimeArg, String> {
     text.parse::<TimeArg>()
         .map_err(|()| "expected a time such as 2026-01-31T12:00:00Z, or an age such as 2d".to_owned())
@@ -174,16 +166,12 @@ pub enum BackupsCommand {
     },
 }
 
-/// Converts an error of the backup store.
 pub fn repository_error(error: impl Into<RepoError>) -> CliError {
     Refusal::from(error.into()).into()
 }
 
 impl AccessArgs {
     /// Reads the secret key. A file that other users can read is refused, as ssh does with keys.
-    ///
-    /// # Errors
-    /// When no key is named, or it cannot be read.
     pub fn key(&self) -> Result<BackupKey, CliError> {
         let path = self.key.as_deref().ok_or_else(|| {
             CliError::new(Exit::Usage, "backups are encrypted, and no key is named")
@@ -199,10 +187,7 @@ impl AccessArgs {
         text.parse::<BackupKey>().map_err(|error| CliError::of(Exit::Usage, &error))
     }
 
-    /// The backup store that the user has typed, with the user's credentials for it if it needs some.
-    ///
-    /// # Errors
-    /// When the credentials cannot be read.
+    /// Builds the backup target for a URL or directory, with the user's credentials if it needs any.
     pub fn target(&self, location: &str) -> Result<BackupTarget, CliError> {
         let is_bucket = location.starts_with("s3://");
         let (endpoint, region) = (self.endpoint.clone(), self.region.clone());
@@ -212,10 +197,7 @@ impl AccessArgs {
     }
 }
 
-/// The backup store as the ledger keeps it for a schedule.
-///
-/// # Errors
-/// When the credentials are temporary.
+/// Converts a target for storage in a schedule. Rejects temporary credentials.
 pub fn for_schedule(target: BackupTarget, key: &BackupKey) -> Result<BackupTarget, CliError> {
     let target = for_nodes(target, key);
     if target.session_token.is_some() {
@@ -225,12 +207,12 @@ pub fn for_schedule(target: BackupTarget, key: &BackupKey) -> Result<BackupTarge
     Ok(target)
 }
 
-/// Clock and randomness of this host.
+/// The host's clock and entropy source.
 pub fn host_env() -> BackupEnv {
     BackupEnv { clock: Arc::new(KernelClock), entropy: Arc::new(KernelEntropy) }
 }
 
-/// The backup store as a node needs it to write backups. The secret key is not included.
+/// Converts a target into the form that nodes need to write backups. The secret key is not included.
 fn for_nodes(target: BackupTarget, key: &BackupKey) -> BackupTarget {
     let (recipient, write_key) = key.write_key().parts();
     let BackupTarget { location: to, endpoint, region, login } = target;
@@ -246,12 +228,11 @@ fn for_nodes(target: BackupTarget, key: &BackupKey) -> BackupTarget {
     }
 }
 
-/// Wraps a shell command of the user as a program with arguments.
+/// Wraps a shell command in an argv for `/bin/sh -c`.
 fn shell_argv(command: Option<String>) -> Vec<String> {
     command.map_or_else(Vec::new, |command| vec!["/bin/sh".to_owned(), "-c".to_owned(), command])
 }
 
-/// `volume backup`.
 pub async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
     let BackupArgs { name, to, every, keep, before, after, group, access } = args;
     let (before, after) = (shell_argv(before), shell_argv(after));
@@ -297,14 +278,14 @@ struct StoredBackup {
 }
 
 impl StoredBackup {
-    /// The name of the repository's directory. It is unique, but several volumes may have the same name.
+    /// The repository's directory name. Unlike the volume name, it is unique.
     fn directory(&self) -> String {
         self.repository.folder.clone()
     }
 }
 
-/// All backups of volumes in a store, oldest first, with those of clusters if `clusters` is set. Reports backups that
-/// cannot be read.
+/// Lists the volume backups on a target, oldest first, plus cluster backups if `clusters` is set. Warns about
+/// unreadable backups.
 async fn list_backups(
     global: &Global,
     args: &FromArgs,
@@ -341,7 +322,6 @@ async fn list_backups(
     Ok(found)
 }
 
-/// A backup, as it is printed.
 #[derive(Debug, Serialize)]
 struct BackupRow {
     volume: String,
@@ -352,9 +332,9 @@ struct BackupRow {
     made_ms: u64,
     size_bytes: u64,
     sent_bytes: u64,
-    /// Name of the backup's directory. It is unique, but several volumes may have the same name.
+    /// The repository's directory name. Unlike the volume name, it is unique.
     volume_id: String,
-    /// Equal in the backups that were taken at one instant.
+    /// Shared by backups that were taken at the same instant.
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<String>,
 }
@@ -397,7 +377,7 @@ impl Row for BackupRow {
     }
 }
 
-/// Runs some work, and shows its progress. `far` is the progress in thousandths.
+/// Runs `work` while displaying the progress in `permille`.
 async fn with_progress<T>(quiet: bool, label: &str, permille: &AtomicU64, work: impl Future<Output = T>) -> T {
     let progress = Progress::new(quiet);
     let mut work = pin!(work);
@@ -409,7 +389,6 @@ async fn with_progress<T>(quiet: bool, label: &str, permille: &AtomicU64, work: 
     }
 }
 
-/// `volume backups`.
 pub async fn backups(global: &Global, command: BackupsCommand) -> Result<(), CliError> {
     match command {
         BackupsCommand::List(args) => {
@@ -429,7 +408,7 @@ pub async fn backups(global: &Global, command: BackupsCommand) -> Result<(), Cli
     }
 }
 
-/// One backup of each volume and each cluster.
+/// One representative backup per volume or cluster.
 async fn one_per_repository(global: &Global, args: &FromArgs, key: &BackupKey) -> Result<Vec<StoredBackup>, CliError> {
     let mut found = list_backups(global, args, (key, true)).await?;
     found.sort_by_key(StoredBackup::directory);
@@ -437,7 +416,6 @@ async fn one_per_repository(global: &Global, args: &FromArgs, key: &BackupKey) -
     Ok(found)
 }
 
-/// `volume backups prune`.
 async fn prune(global: &Global, args: &FromArgs, keep: usize) -> Result<(), CliError> {
     let report = |volume: &str, count: usize, action: &str| {
         if !global.quiet {
@@ -496,8 +474,8 @@ async fn verify(global: &Global, args: &FromArgs) -> Result<(), CliError> {
         .hint(repair_hint(&packs)))
 }
 
-/// Advice for damaged backups. It only names packs for deletion that were read twice: a pack that a store does not list
-/// may still exist.
+/// The hint for damaged backups. Suggests deleting only packs that were read twice: a pack that the target does not
+/// list may still exist.
 fn repair_hint(damaged: &BTreeSet<String>) -> String {
     let sent_again = "the next backup sends again what the volume still has of what is missing";
     match damaged.iter().cloned().collect::<Vec<_>>().join(" ") {
@@ -554,7 +532,7 @@ fn choose(found: Vec<StoredBackup>, name: &str, at_ms: Option<u64>) -> Result<(S
     Ok((chosen, volumes.len() - 1))
 }
 
-/// Leaves the backups of one tenant: the target tenant's, or another one's that `--volume` selects unambiguously.
+/// Keeps only one tenant's backups: the target tenant's, or another's that `--volume` selects unambiguously.
 fn filter_by_tenant(
     mut found: Vec<StoredBackup>,
     tenant: &str,
@@ -579,7 +557,6 @@ fn filter_by_tenant(
         .hint(format!("to restore another tenant's data, add {}", options.join(" or "))))
 }
 
-/// `volume restore`.
 pub async fn restore(session: &mut Session, args: RestoreArgs) -> Result<(), CliError> {
     let RestoreArgs { name, from, at, copies, group } = args;
     let key = Arc::new(from.access.key()?);
@@ -631,7 +608,7 @@ async fn upload(
     let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
     let permille = AtomicU64::new(0);
     let on_progress = |packs: u64, all: u64| permille.store(packs * 1000 / all.max(1), Ordering::Relaxed);
-    // This end of the pipe is dropped with the future, which tells the node that the data are complete.
+    // Dropping the writer with the future signals the end of the data to the node.
     let sending = async {
         let mut writer = writer;
         repository.send(key, backup, &mut writer, &on_progress).await
@@ -639,7 +616,7 @@ async fn upload(
     let uploading = session.client.upload::<Volume>(&path, Body::from_stream(ReaderStream::new(reader)));
     let both = async { tokio::join!(sending, uploading) };
     let volume = match with_progress(session.global.quiet, "restoring", &permille, both).await {
-        // If the node refuses, the stream breaks, too. Then the error of the node is the relevant one.
+        // A rejection by the node also breaks the stream. In that case, report the node's error.
         (Err(error), uploaded) if uploaded.is_ok() || !matches!(error, RepoError::Stream(_)) => {
             return Err(repository_error(error));
         }

@@ -50,13 +50,12 @@ pub enum RetainedCommand {
 }
 
 impl RetainedCommand {
-    /// Whether the command changes nothing.
     pub fn is_read_only(&self) -> bool {
         matches!(self, RetainedCommand::List)
     }
 }
 
-/// Describes why the content is kept.
+/// Describes why the content was retained.
 fn reason(code: &str) -> &str {
     match code {
         "deleted" => "deleted",
@@ -68,7 +67,8 @@ fn reason(code: &str) -> &str {
     }
 }
 
-/// Says which old contents a node keeps that is about to go. One that does not answer has none that could be restored.
+/// Warns about retained volume content on a node that is about to be removed. An unreachable node has none that could
+/// be restored.
 pub async fn warn_before_removal(session: &mut Session, node: &str) {
     let Ok(retained) = list_all::<RetainedVolume>(session, "/v1/kept-volumes", "").await else { return };
     for retained in retained.items.iter().filter(|retained| retained.node == node) {
@@ -99,7 +99,6 @@ impl Row for RetainedVolume {
     }
 }
 
-/// `volume kept`.
 pub async fn run(session: &mut Session, command: RetainedCommand) -> Result<(), CliError> {
     match command {
         RetainedCommand::List => list(session).await,
@@ -114,7 +113,7 @@ pub async fn run(session: &mut Session, command: RetainedCommand) -> Result<(), 
             if session.global.dry_run {
                 return Ok(());
             }
-            // Its machine does not start before the operation has ended.
+            // Always wait: the volume's machine cannot start until the operation has finished.
             let name = operation.subject.clone();
             for note in session.follow_or_cancel(operation).await?.notes {
                 session.info(&note);
@@ -152,7 +151,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     }
     let mut retained: List<RetainedVolume> = list_all(session, "/v1/kept-volumes", &query).await?;
     if matches!(output, Output::Table | Output::Name) && !retained.unreachable.is_empty() {
-        // The usual message of lists is about machines.
+        // The generic warning for lists is about machines, so print a specific one.
         let unreachable = std::mem::take(&mut retained.unreachable);
         let nodes = list_all::<Node>(session, "/v1/nodes", "").await.map(|list| list.items).unwrap_or_default();
         for name in unreachable {
@@ -163,7 +162,6 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     output::list(output, &retained)
 }
 
-/// `volume move`.
 pub async fn move_volume(session: &mut Session, name: &str, to: Option<String>) -> Result<(), CliError> {
     let path = session.tenant_path(&format!("volumes/{}/move", segment(name)));
     let operation: Operation = session.write(Method::POST, &path, &MoveVolume { to }).await?;

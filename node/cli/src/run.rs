@@ -13,7 +13,7 @@ use self::once::OnceArgs;
 use super::machine::create::{self, MachineFlags};
 use super::session::Session;
 
-/// Most characters of the image's name in a generated name.
+/// Maximum length of the image part of a generated name.
 const IMAGE_CHARS_MAX: usize = 40;
 /// Number of hexadecimal digits that make a generated name unique.
 const SUFFIX_DIGITS: usize = 5;
@@ -29,13 +29,13 @@ pub struct RunArgs {
     #[command(flatten)]
     flags: MachineFlags,
     /// Its image, such as nginx:1.27, then program and arguments [default: the image's]
-    // Everything after the image belongs to the program, including flags.
+    // Everything after the image, including flags, belongs to the command.
     #[arg(required_unless_present = "like", trailing_var_arg = true, value_name = "IMAGE [CMD]")]
     argv: Vec<String>,
 }
 
 impl RunArgs {
-    /// Whether it only creates a machine.
+    /// Whether the command only creates a machine.
     pub fn is_one_request(&self) -> bool {
         self.once.like.is_none()
     }
@@ -53,7 +53,7 @@ fn generate_name(image: &str, key: Option<&str>) -> String {
     format!("{}-{}", label.trim_end_matches('-'), &suffix[..SUFFIX_DIGITS])
 }
 
-/// `run`. Returns the exit code, which with `--like` is that of the program.
+/// Returns the exit code, which with `--like` is the remote command's.
 pub async fn run(session: &mut Session, args: RunArgs) -> Result<u8, CliError> {
     if let Some(service) = args.once.like {
         let name = args.name.unwrap_or_else(|| generate_name(&format!("{service}-run"), None));

@@ -55,7 +55,6 @@ pub async fn search(session: &mut Session, params: [(&str, Option<String>); 5]) 
     Ok(())
 }
 
-/// `log-retention`.
 pub async fn retention(session: &mut Session, RetentionArgs { size, length }: RetentionArgs) -> Result<()> {
     let path = session.tenant_path("log-retention");
     let mut policy: LogRetention = session.client.get(&path).await?;

@@ -63,10 +63,6 @@ pub struct SecretArg {
     file: Option<String>,
 }
 
-/// Parses a secret on the command line.
-///
-/// # Errors
-/// When the name is invalid.
 pub fn parse_arg(text: &str) -> std::result::Result<SecretArg, String> {
     let (name, file) = match text.split_once('=') {
         Some((name, file)) => (name, Some(file.to_owned()).filter(|file| !file.is_empty())),
@@ -92,10 +88,8 @@ pub struct SecretFlags {
 }
 
 impl SecretFlags {
-    /// The change of a spec's field `secrets`; none if nothing changes. `present` is its present value.
-    ///
-    /// # Errors
-    /// Errors of the API; also when a secret to be removed is not there.
+    /// Builds the patch for a spec's `secrets` field, whose value is `current`. Returns `None` if nothing changes.
+    /// Fails if a secret to remove is not mounted.
     pub async fn patch(self, session: &mut Session, current: &BTreeMap<String, String>) -> Result<Option<Value>> {
         let mount_paths = |name: &Name| {
             let uses = |text: &String| SecretRef::parse(text).is_some_and(|used| used.name == *name);
@@ -123,10 +117,7 @@ impl SecretFlags {
     }
 }
 
-/// The field `secrets` in the spec of a new machine.
-///
-/// # Errors
-/// Errors of the API.
+/// Builds the `secrets` field for a new machine's spec.
 pub async fn for_spec(session: &mut Session, input: &[SecretArg]) -> Result<BTreeMap<String, String>> {
     let mut secrets = BTreeMap::new();
     for input in input {
@@ -137,8 +128,8 @@ pub async fn for_spec(session: &mut Session, input: &[SecretArg]) -> Result<BTre
     Ok(secrets)
 }
 
-/// The reference to a secret with its present version, as in a spec. If there is a file, the secret is set first.
-/// Returns none if a dry run would have set it.
+/// A reference to the secret's current version, as used in a spec. If a file is given, sets the secret first. Returns
+/// `None` if a dry run would have set it.
 async fn versioned_ref(session: &mut Session, arg: &SecretArg) -> Result<Option<String>> {
     let name = &arg.name;
     let secret = match &arg.file {
@@ -153,34 +144,19 @@ fn path(session: &Session, name: &str) -> String {
     session.tenant_path(&format!("secrets/{}", segment(name)))
 }
 
-/// Requests a secret, which must exist.
-///
-/// # Errors
-/// Errors of the API.
 pub async fn get(session: &mut Session, name: &str) -> Result<Secret> {
     Ok(session.client.get::<ItemResponse<Secret>>(&path(session, name)).await?.item)
 }
 
-/// Sets the value of a secret.
-///
-/// # Errors
-/// Errors of the API.
 pub async fn set(session: &mut Session, name: &str, value: &SetSecret) -> Result<Secret> {
     session.write(Method::PUT, &path(session, name), value).await
 }
 
-/// Deletes a secret.
-///
-/// # Errors
-/// Errors of the API, for example if the secret is in use.
 pub async fn delete(session: &mut Session, name: &str) -> Result<()> {
     session.write_only(Method::DELETE, &path(session, name), &json!({})).await
 }
 
 /// All secrets of the tenant.
-///
-/// # Errors
-/// Errors of the API.
 pub async fn list(session: &mut Session) -> Result<smartnode_api::types::List<Secret>> {
     let path = session.tenant_path("secrets");
     list_all::<Secret>(session, &path, &list_query(&ListArgs::default())).await
@@ -209,10 +185,6 @@ impl Row for Secret {
     }
 }
 
-/// `secret`.
-///
-/// # Errors
-/// Errors of the API.
 pub async fn run(session: &mut Session, command: SecretCommand) -> Result<()> {
     let output = session.global.output;
     match command {

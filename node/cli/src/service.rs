@@ -27,10 +27,8 @@ use super::unit::UnitCommand;
 use super::waiting::wait_for_service;
 
 impl ServiceCommand {
-    /// Converts the commands for the systemd unit, which the first release had under `service`.
-    ///
-    /// # Errors
-    /// The command itself if it is about services.
+    /// Converts the systemd unit commands, which the first release had under `service`. Returns any other command
+    /// unchanged as `Err`.
     pub fn into_unit(self) -> std::result::Result<UnitCommand, Self> {
         match self {
             ServiceCommand::Install(args) => Ok(UnitCommand::Install(args)),
@@ -97,10 +95,6 @@ fn path(session: &Session, name: &str, suffix: &str) -> String {
     session.tenant_path(&format!("services/{}{suffix}", segment(name)))
 }
 
-/// `service`.
-///
-/// # Errors
-/// Errors of the API.
 pub async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
     match command {
         ServiceCommand::Create(args) => create(session, *args).await,
@@ -123,7 +117,7 @@ pub async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
         ServiceCommand::Run { name } => post_action(session, &name, "/run", &json!({})).await,
         ServiceCommand::Delete { names, force } => delete(session, &names, force).await,
         ServiceCommand::Logs(args) => logs::run(session, args).await,
-        // These are commands for the systemd unit, and were converted before.
+        // Already converted by `into_unit`.
         ServiceCommand::Install(_) | ServiceCommand::Uninstall(_) => Ok(()),
     }
 }
@@ -150,7 +144,7 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     }
     let Some(machine) = machine::create::spec(session, (&name, &image), flags, command).await? else { return Ok(()) };
     let spec = ServiceSpec {
-        // A service that may scale to zero starts with one machine, as a test.
+        // A service that can scale to zero starts with one machine, to verify that it works.
         replicas: args.replicas.or(scaling.as_ref().map(|scaling| scaling.min.max(1))).unwrap_or(1),
         every_node: args.every_node,
         update: args.policy.policy(),
@@ -176,8 +170,8 @@ fn describe_changes(name: &str, changes: &ServiceChanges, dry_run: bool) -> Stri
     summary(name, [(&changes.at_once[..], "at once"), (&changes.by_replacement[..], replaced)], None, dry_run)
 }
 
-/// Makes sure that the cluster has the image that a change names, or with `pull` the newest version of the present one.
-/// Returns false if a dry run cannot tell more without that image.
+/// Ensures that the cluster has the update's image or, with `pull`, the latest version of the current one. Returns
+/// false if a dry run cannot continue without it.
 async fn fetch_image(session: &mut Session, name: &str, body: &mut UpdateService) -> Result<bool> {
     if let Some(Value::String(wanted)) = body.spec.get_mut("machine").and_then(|machine| machine.get_mut("image")) {
         let policy = if body.pull { PullPolicy::Always } else { PullPolicy::Missing };

@@ -1,4 +1,4 @@
-//! One run of a client command: its connection to a node, its waiting and its messages.
+//! The state of one client command: its connection to a node, plus helpers for waiting and for messages.
 #![expect(clippy::disallowed_methods, reason = "reads the token file of the user, which no seam covers")]
 
 use std::io::{self, IsTerminal, Write};
@@ -23,20 +23,16 @@ use super::output;
 use super::progress::Progress;
 use super::stdin::read_stdin_line;
 
-/// Largest token file.
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
-/// Largest file of CAs.
 const CA_FILE_BYTES_MAX: u64 = 64 * 1024;
-/// File in the data directory of a node with the token of its operator.
+/// The operator token's file in a node's data directory.
 pub const TOKEN_FILE: &str = "admin.token";
 
-/// One run of a client command.
 pub struct Session {
-    /// The global flags.
     pub global: Global,
     /// The client of the admin port.
     pub client: Client,
-    /// Data directory of the asked node, if that is on this host.
+    /// The target node's data directory, if it is on this host.
     local_data_dir: Option<PathBuf>,
 }
 
@@ -44,14 +40,11 @@ fn read_token(path: &Path) -> io::Result<String> {
     text::read(path, TOKEN_FILE_BYTES_MAX).map(|text| text::clean_pasted(&text))
 }
 
-/// Directory of a container's secrets. All programs in the container may read them.
+/// Files here are meant to be readable by every process in the container.
 const CONTAINER_SECRETS_DIR: &str = "/run/secrets";
 
-/// Reads the token from a file that the user has named. A file that other users can read is refused, as ssh does with
-/// keys.
-///
-/// # Errors
-/// When there is no token in it, or it is a token itself.
+/// Reads the token from `--token-file`. Like ssh with keys, rejects a file that other users can read. Also rejects an
+/// empty file, and a token passed in place of the path.
 pub fn read_token_file(path: &Path) -> Result<String, CliError> {
     use std::os::unix::fs::MetadataExt;
     if fabric::token::contains_token(&path.to_string_lossy()) {
@@ -71,21 +64,18 @@ pub fn read_token_file(path: &Path) -> Result<String, CliError> {
     }
 }
 
-/// The operator's token of this host's node, if this user may read it.
+/// The local node's operator token, if this user can read it.
 pub fn local_token(data_dir: &Path) -> Option<String> {
     read_token(&data_dir.join(TOKEN_FILE)).ok().filter(|token| !token.is_empty())
 }
 
-/// Whether a daemon uses the data directory. False if this user may not see that.
+/// Whether a daemon holds the data directory's lock. False if this user cannot open the lock file.
 pub fn is_locked(data_dir: &Path) -> bool {
     let Ok(file) = std::fs::File::open(data_dir.join(LOCK_FILE)) else { return false };
     nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockSharedNonblock).is_err()
 }
 
 /// The CAs in a file.
-///
-/// # Errors
-/// When there are none.
 pub fn read_ca_file(path: &Path) -> Result<Trust, CliError> {
     const HINT: &str = "copy ca.pem from a node's data directory, and pass it with --ca; \
                         for a reverse proxy, use --ca system, and SSL_CERT_FILE for a company CA";
@@ -97,8 +87,7 @@ pub fn read_ca_file(path: &Path) -> Result<Trust, CliError> {
     })
 }
 
-/// Removes additions from a PEM that was copied from a mail or another format: indentation, blank lines and escaped
-/// line ends.
+/// Cleans up a PEM pasted from an email or another format: indentation, blank lines and escaped newlines.
 fn normalize_pem(text: &str) -> String {
     let text = text.replace("\\n", "\n");
     let lines = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty());
@@ -107,9 +96,6 @@ fn normalize_pem(text: &str) -> String {
 
 impl Session {
     /// Finds the admin port and the token.
-    ///
-    /// # Errors
-    /// Errors of the configuration, of a named context and of a named token file.
     pub fn new(global: Global) -> Result<Self, CliError> {
         let global = super::context::apply(global)?;
         let (data_dir, socket) = global.place.resolve()?;
@@ -154,9 +140,6 @@ impl Session {
     }
 
     /// Reports a completed write that returns no data. With `-o json` or `-o yaml` the report is in that format.
-    ///
-    /// # Errors
-    /// When stdout fails.
     pub fn report_done(&self, message: &str) -> Result<(), CliError> {
         let done = !self.global.dry_run;
         match self.global.output {
@@ -185,17 +168,16 @@ impl Session {
         self.local_data_dir.as_deref().is_none_or(|data_dir| !is_locked(data_dir))
     }
 
-    /// Whether the asked node is on this host, and so reads the same files.
+    /// Whether the target node is on this host, and so sees the same files.
     pub fn is_local(&self) -> bool {
         self.local_data_dir.is_some()
     }
 
-    /// Whether the node on this host is a member of a cluster. False if the asked node is elsewhere.
+    /// Whether the local node is a cluster member. False if the target node is remote.
     pub fn is_member(&self) -> bool {
         self.local_data_dir.as_deref().is_some_and(smartnode_settings::config::is_member)
     }
 
-    /// Whether the daemon answers at all.
     pub async fn is_reachable(&self) -> bool {
         let mut client = self.client.duplicate();
         client.timeout = Duration::from_secs(1);
@@ -221,15 +203,12 @@ impl Session {
         }
     }
 
-    /// The path of an object of the tenant.
+    /// The API path of one of the tenant's objects.
     pub fn tenant_path(&self, rest: &str) -> String {
         format!("/v1/tenants/{}/{rest}", segment(self.global.tenant()))
     }
 
     /// Sends a write. With `--dry-run` it is only checked.
-    ///
-    /// # Errors
-    /// Errors of the API.
     pub async fn write<B: Serialize, T: DeserializeOwned>(
         &mut self,
         method: Method,
@@ -242,10 +221,7 @@ impl Session {
         Ok(response)
     }
 
-    /// Sends a write whose answer has no data of interest.
-    ///
-    /// # Errors
-    /// Errors of the API.
+    /// Like [`Session::write`], but discards the response body.
     pub async fn write_only<B: Serialize>(&mut self, method: Method, path: &str, body: &B) -> Result<(), CliError> {
         let path = self.with_dry_run(path);
         self.client.send_only(method, &path, body).await?;
@@ -268,9 +244,6 @@ impl Session {
     }
 
     /// Prints the cost of a destructive command, then asks for confirmation. `--quiet` hides the cost only with `--yes`.
-    ///
-    /// # Errors
-    /// As for [`Session::confirm`].
     pub fn confirm_cost(&self, cost: &str, question: &str) -> Result<(), CliError> {
         if !(self.global.quiet && self.global.yes) {
             output::diagnostic(cost);
@@ -297,12 +270,11 @@ impl Session {
         }
     }
 
-    /// Repeats a waiting request until it succeeds, or until `--timeout`. `path` lacks the parameter `timeout_ms`.
-    /// Returns none if the object is gone, as requested. `look` is the command that shows the state after an
-    /// interruption.
+    /// Long-polls `path` until it succeeds or `--timeout` expires. `path` must not include `timeout_ms`. Returns `None`
+    /// if the awaited deletion has happened. `status_command` is suggested after an interrupt.
     ///
     /// # Errors
-    /// Errors of the API; `timeout` with the last reason.
+    /// API errors; `timeout` with the last reason.
     pub async fn wait_for<T: DeserializeOwned>(
         &mut self,
         path: &str,
@@ -339,10 +311,7 @@ impl Session {
         }
     }
 
-    /// Waits for the end of an operation, until `--timeout`.
-    ///
-    /// # Errors
-    /// The error of the operation; errors of the API; `timeout`.
+    /// Waits up to `--timeout` for an operation to finish. Returns its error if it fails.
     pub async fn follow(&mut self, operation: Operation) -> Result<Operation, CliError> {
         let status_command = match operation.kind.as_str() {
             "move" | "restore" => format!("smartnode machine inspect {}", operation.subject),
@@ -358,11 +327,8 @@ impl Session {
         }
     }
 
-    /// Waits for the end of an operation that is the purpose of this command. There is no time-out, and an interruption
-    /// cancels the operation.
-    ///
-    /// # Errors
-    /// The error of the operation; errors of the API.
+    /// Waits for an operation that is this command's whole purpose. There is no timeout, and an interrupt cancels the
+    /// operation.
     pub async fn follow_or_cancel(&mut self, operation: Operation) -> Result<Operation, CliError> {
         let path = format!("/v1/operations/{}", operation.id);
         let message = format!("interrupted: {} of {} is stopped", operation.kind, operation.subject);
@@ -371,7 +337,7 @@ impl Session {
             Ok(()) = tokio::signal::ctrl_c() => {}
             followed = self.poll_operation(operation, None) => return followed,
         }
-        // If the node is not reachable any more, this client cannot cancel the operation.
+        // Best effort: the node may no longer be reachable.
         let _ = self.client.duplicate().send_only(Method::DELETE, &path, &serde_json::json!({})).await;
         Err(CliError::new(Exit::Interrupted, message))
     }
@@ -419,7 +385,7 @@ impl Session {
 /// Returns when the user interrupts a wait. That does not cancel the request.
 async fn interrupted(status_command: &str) -> CliError {
     if tokio::signal::ctrl_c().await.is_err() {
-        // Without a signal handler, the interrupt ends this program anyway.
+        // Without a signal handler, an interrupt terminates the process anyway.
         std::future::pending::<()>().await;
     }
     CliError::new(Exit::Interrupted, "stopped waiting; the request is still being carried out")

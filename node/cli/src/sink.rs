@@ -1,4 +1,4 @@
-//! `sink` and `alarm`: who is told what happens, and what is not well.
+//! `sink` and `alarm`: notification destinations and active alerts.
 
 use std::time::Duration;
 
@@ -19,7 +19,6 @@ use super::output::{self, Row};
 use super::session::Session;
 use super::stdin::read_stdin_line;
 
-/// Pause between two looks at a sink that is tested.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `sink`.
@@ -122,7 +121,7 @@ impl Row for Sink {
     }
 }
 
-/// The query that names the tenant of the command line, if there is one.
+/// The query parameter for `--tenant`, if set.
 pub fn tenant_query(session: &Session) -> String {
     session.global.tenant.as_deref().map(|tenant| format!("tenant={}", segment(tenant))).unwrap_or_default()
 }
@@ -156,7 +155,6 @@ async fn test(session: &mut Session, name: &str) -> Result<()> {
     session.report_done(&format!("sink {name} has got the test"))
 }
 
-/// `sink`.
 pub async fn run(session: &mut Session, command: SinkCommand) -> Result<()> {
     let output = session.global.output;
     match command {
@@ -218,7 +216,6 @@ fn table(Alarms { items, count, mutes }: &Alarms) -> String {
     text
 }
 
-/// `alarm`.
 pub async fn alarm(session: &mut Session, command: AlarmCommand) -> Result<()> {
     let (what, length, why) = match command {
         AlarmCommand::List => {

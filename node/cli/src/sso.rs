@@ -1,4 +1,4 @@
-//! `sso`: the provider through which people log in, and the login of the command line there.
+//! `sso`: configures the identity provider, and logs the command line in through it.
 
 mod flows;
 mod loopback;
@@ -19,7 +19,6 @@ use super::files::file_error;
 use super::output;
 use super::session::Session;
 
-/// Longest file with a secret.
 const SECRET_BYTES_MAX: u64 = 4_096;
 
 /// `sso`.
@@ -60,7 +59,7 @@ pub struct SetSsoArgs {
 }
 
 fn grant(text: &str) -> Result<Grant, String> {
-    // The names of groups in LDAP have "=" in them.
+    // LDAP group names contain "=".
     let (group, target) = text.rsplit_once('=').ok_or("expected GROUP=ROLE@TENANT, GROUP=operator or GROUP=auditor")?;
     let (role, tenant) =
         target.split_once('@').map_or((target, None), |(role, tenant)| (role, Some(tenant.to_owned())));
@@ -99,7 +98,6 @@ async fn set(session: &mut Session, args: SetSsoArgs) -> Result<()> {
     })
 }
 
-/// `sso`.
 pub async fn run(session: &mut Session, command: SsoCommand) -> Result<()> {
     match command {
         SsoCommand::Set(args) => set(session, args).await,

@@ -1,4 +1,4 @@
-//! Reads answers, tokens and passwords from standard input: from a person or from a pipe.
+//! Reads confirmations, tokens and passwords from standard input, which may be a terminal or a pipe.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -7,23 +7,17 @@ use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use smartnode_settings::config::text;
 use smartnode_settings::error::CliError;
 
-/// Longest line, which is also the limit of terminals.
+/// Matches the line length limit of terminals.
 const LINE_BYTES_MAX: u64 = 4096;
 
 /// Reads the first line, without its line end.
-///
-/// # Errors
-/// When reading fails.
 pub fn line(from: impl BufRead) -> io::Result<String> {
     let mut line = String::new();
     io::Read::take(from, LINE_BYTES_MAX).read_line(&mut line)?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Reads a line without showing it on the terminal.
-///
-/// # Errors
-/// When the terminal cannot be used.
+/// Prompts for a line with terminal echo turned off.
 pub fn prompt_hidden(question: &str) -> io::Result<String> {
     let stdin = io::stdin();
     let original = tcgetattr(&stdin)?;
@@ -37,19 +31,12 @@ pub fn prompt_hidden(question: &str) -> io::Result<String> {
     input
 }
 
-/// Reads the first line of standard input.
-///
-/// # Errors
-/// When reading fails.
 pub fn read_stdin_line() -> Result<String, CliError> {
     Ok(line(io::stdin().lock())?.trim().to_owned())
 }
 
 /// Reads a join token from standard input. In a pipe it may be split into several lines, but at a terminal it is one
 /// line.
-///
-/// # Errors
-/// When reading fails.
 pub fn read_join_token() -> Result<String, CliError> {
     let mut token = text::clean_pasted(&read_stdin_line()?);
     while !io::stdin().is_terminal() && matches!(token.parse::<JoinToken>(), Err(TokenError::Length(_))) {

@@ -50,13 +50,13 @@ pub struct LogsArgs {
     pub timestamps: bool,
 }
 
-/// Checks a time, and passes it on as text: the node interprets it by its own clock.
+/// Validates a time but keeps it as text, since the node interprets it with its own clock.
 pub fn time_arg(text: &str) -> Result<String, String> {
     let invalid = |()| "expected a duration such as 10m, or a time such as 2026-01-31T12:00:00Z".to_owned();
     text.parse::<TimeArg>().map(|_| text.to_owned()).map_err(invalid)
 }
 
-/// Formats a time for people, in UTC.
+/// Formats a timestamp in UTC.
 pub fn format_timestamp(at_ms: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(i64::try_from(at_ms).unwrap_or(0)).unwrap_or_default();
     format!("{time:.3}")
@@ -79,7 +79,6 @@ fn print_event(output: Output, event: &Event) -> Result<bool> {
     })
 }
 
-/// The reason why a stream of events ended.
 enum StreamEnd {
     /// All events were sent.
     Complete,
@@ -140,7 +139,6 @@ async fn read_events(
     }
 }
 
-/// `machine logs`.
 pub async fn logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<()> {
     let tail = args.tail.map(|lines| ("tail", lines.to_string()));
     let bounds = [("since", args.since), ("until", args.until)].map(|(key, time)| Some((key, time?)));
@@ -150,10 +148,10 @@ pub async fn logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<(
     print_log(&mut session.client, &path, session.global.output, args.timestamps).await
 }
 
-/// Prints a log to its end. What a machine has printed to stderr goes to the stderr of this process.
+/// Prints a log until it ends. The machine's stderr goes to this process's stderr.
 pub async fn print_log(client: &mut Client, path: &str, output: Output, timestamps: bool) -> Result<()> {
     let mut lines = client.lines(path, None).await?;
-    // Whether a line of stdout and one of stderr is incomplete: very long lines come in pieces.
+    // Whether stdout and stderr are each in the middle of a line: very long lines arrive in chunks.
     let mut mid_line = [false; 2];
     while let Some(line) = lines.next().await? {
         let Ok(parsed) = serde_json::from_slice::<LogLine>(&line) else {
@@ -172,7 +170,7 @@ pub async fn print_log(client: &mut Client, path: &str, output: Output, timestam
             Output::Json => output::try_print(&(String::from_utf8_lossy(&line).into_owned() + "\n"))?,
             Output::Yaml => output::try_print(&output::document(&parsed))?,
             _ if is_stderr => output::write_log(std::io::stderr(), &text)?,
-            // Not by `is_read`, which takes colours and control characters out of what goes into a file.
+            // Not `try_print`, which strips colours and control characters when writing to a file.
             _ => output::write_log(std::io::stdout(), &text)?,
         };
         if !is_open {
@@ -208,7 +206,7 @@ pub async fn forward(session: &mut Session, path: &str, name: &str, (local, port
         tokio::spawn(async move {
             let _permit = permit;
             match client.upgrade(&path, &json!({})).await {
-                // Either end may close the connection at any time, which is no error in TCP.
+                // Either side may close the connection at any time, so errors are ignored.
                 Ok(tunnel) => drop(proxy::join(stream, tunnel, ProxyTimeouts::DEFAULT).await),
                 Err(failure) => CliError::from(failure).print(quiet),
             }

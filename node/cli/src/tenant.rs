@@ -63,7 +63,7 @@ fn number(text: &str) -> Result<OrNone<u32>, String> {
     or_none(text, |text| text.parse::<u32>().map_err(|_| "expected a number, or none".to_owned()))
 }
 
-/// A further limit. Its name may have dashes, and lack the word `bytes`.
+/// Parses `--limit NAME=VALUE`. The name may use dashes and omit the `bytes` suffix.
 fn limit(text: &str) -> Result<(String, Option<u64>), String> {
     let (name, max) = text.split_once('=').ok_or("expected NAME=MOST, such as services=500")?;
     let name = name.trim().to_ascii_lowercase().replace('-', "_");
@@ -106,7 +106,6 @@ pub struct LimitFlags {
 }
 
 impl LimitFlags {
-    /// What the flags change.
     fn into_update(mut self) -> UpdateTenant {
         let expand = |items: Vec<String>| {
             let all =
@@ -194,7 +193,6 @@ fn path(name: &str) -> String {
     format!("/v1/tenants/{}", segment(name))
 }
 
-/// `tenant`.
 pub async fn run(session: &mut Session, command: TenantCommand) -> Result<(), CliError> {
     let output = session.global.output;
     match command {

@@ -1,7 +1,7 @@
-//! `machine exec` and `machine console`: connect standard input and output with a program in a machine.
+//! `machine exec` and `machine console`: connect standard input and output to a process in a machine.
 //!
-//! If both ends have a terminal, all keys are passed on, including Ctrl-C, until the program ends or the user detaches.
-//! The settings of the terminal are restored in any case.
+//! If both ends have a terminal, all keys are forwarded, including Ctrl-C, until the process exits or the user
+//! detaches. The terminal settings are always restored.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -22,13 +22,13 @@ use tokio::time::timeout;
 use super::environment::variable;
 use super::session::Session;
 
-/// The keys that detach from a running program: Ctrl-P Ctrl-Q.
+/// Ctrl-P Ctrl-Q.
 const DETACH_KEYS: [u8; 2] = [16, 17];
-/// Most bytes of input in one message.
+/// Maximum input bytes per frame.
 const INPUT_BYTES: usize = 16 * 1024;
-/// Silence after which a node counts as lost. Nodes send a heartbeat every [`EXEC_BEAT`].
+/// A node that sends nothing for this long is considered lost. Nodes send a heartbeat every [`EXEC_HEARTBEAT`].
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4 * EXEC_HEARTBEAT.as_secs());
-/// Time for which a detaching client waits for the node's answer.
+/// How long a detaching client waits for the node to close the stream.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `machine exec`.
@@ -52,14 +52,14 @@ pub struct ExecArgs {
     #[arg(short, long, value_name = "PATH")]
     pub workdir: Option<String>,
     /// Program and arguments.
-    // Everything after the program belongs to it, so `--` may be omitted.
+    // Everything after the command name belongs to it, so `--` may be omitted.
     #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
     pub argv: Vec<String>,
 }
 
-/// `machine exec`: passes on standard input and both outputs, and returns the program's exit code.
+/// `machine exec`: forwards stdin, stdout and stderr, and returns the command's exit code.
 pub async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u8> {
-    // A program with a terminal does not notice the end of a pipe or a file, and would wait for more input.
+    // A process with a terminal does not see the EOF of a pipe or file, and would wait for more input.
     let has_terminal = args.tty && io::stdin().is_terminal();
     if args.tty && !has_terminal {
         session.info("standard input is not a terminal, so the program gets none");
@@ -79,14 +79,14 @@ pub async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u
     let stream = session.client.upgrade(path, &body).await.map_err(explain_old_node)?;
     let raw_mode = if has_terminal { RawMode::enable() } else { None };
     let exit_code = relay(stream, raw_mode, has_terminal).await?;
-    // Without a terminal, the program ends with the connection.
+    // Without a terminal, the process exits when the connection closes.
     if has_terminal {
         report_detached(session, exit_code);
     }
     Ok(exit_code.unwrap_or(0))
 }
 
-/// The error for a refused session. Nodes of earlier versions refuse a field or a path that they do not know.
+/// Converts the error for a rejected session. Adds an upgrade hint if an older node did not recognize a field or path.
 pub fn explain_old_node(failure: Failure) -> CliError {
     let refusal = &failure.refusal;
     let is_unknown = match refusal.code.as_str() {
@@ -102,7 +102,7 @@ pub fn explain_old_node(failure: Failure) -> CliError {
         .hint("upgrade that node, or ask another one with --admin")
 }
 
-/// `machine console`: shows the output of the machine's main program from now on, and passes on input.
+/// `machine console`: attaches to the input and output of the machine's main process.
 pub async fn console(session: &mut Session, path: &str) -> Result<()> {
     let mut stream = session.client.upgrade(path, &serde_json::json!({})).await.map_err(explain_old_node)?;
     let first = timeout(HEARTBEAT_TIMEOUT, ExecFrame::read(&mut stream))
@@ -134,19 +134,17 @@ fn report_detached(session: &Session, exit_code: Option<u8>) {
     }
 }
 
-/// The error for a broken connection.
 pub fn connection_lost(error: io::Error) -> CliError {
     Failure::unreachable(format!("lost the connection to the machine: {error}")).into()
 }
 
-/// The error for a node that was silent for too long.
 pub fn heartbeat_lost() -> CliError {
     let message =
         format!("lost the connection to the machine: nothing has come from its node for {HEARTBEAT_TIMEOUT:?}");
     Failure::unreachable(message).into()
 }
 
-/// The terminal in raw mode, in which it passes on all keys. Dropping this restores its settings.
+/// Keeps the terminal in raw mode. Restores its settings on drop.
 pub struct RawMode {
     original: Termios,
 }
@@ -179,15 +177,16 @@ fn window() -> Option<Window> {
     window_size(io::stdout()).or_else(|| window_size(io::stdin())).map(to_api_window)
 }
 
-/// Filters the keys that detach from the typed input.
+/// Detects the detach sequence in terminal input.
 #[derive(Debug, Default)]
 struct DetachFilter {
-    /// The first key of [`LEAVE`] was typed. It is passed on with the next key, unless that is the second one.
+    /// The first of the [`DETACH_KEYS`] is being held back. It is forwarded with the next key, unless that completes
+    /// the sequence.
     is_held: bool,
 }
 
 impl DetachFilter {
-    /// The frames for the machine. An empty frame ends the input.
+    /// Converts input into frames for the machine. An empty frame signals EOF.
     fn feed(&mut self, typed: &[u8]) -> Vec<ExecFrame> {
         let mut forwarded = Vec::with_capacity(typed.len() + 1);
         let mut detaches = false;
@@ -212,9 +211,8 @@ impl DetachFilter {
     }
 }
 
-/// Passes on input and output. Returns the program's exit code, or none after detaching or when the reader has closed
-/// the pipe. `keys` is the terminal, if standard input is one. `beats` says that the node sends heartbeats, so silence
-/// is an error.
+/// Relays input and output. Returns the exit code, or `None` after a detach or when the reader has closed the pipe.
+/// `raw_mode` is set if standard input is a terminal. With `has_heartbeats`, silence from the node is an error.
 async fn relay<S>(stream: S, raw_mode: Option<RawMode>, has_heartbeats: bool) -> Result<Option<u8>>
 where
     S: AsyncRead + AsyncWrite,
@@ -227,14 +225,14 @@ where
         () = termination_signal(), if raw_mode.is_some() => Err(CliError::new(Exit::Interrupted, "interrupted by a signal")),
         result = &mut output => result,
         () = forward_input(&mut to, raw_mode.is_some()) => {
-            // The node ends the stream after it has received the message.
+            // The node closes the stream once it receives the detach frame.
             let _ = timeout(DETACH_TIMEOUT, output).await;
             Ok(None)
         }
     }
 }
 
-/// Waits for a signal that would end this program at once, without restoring the terminal or deleting what it has made.
+/// Waits for a signal that would otherwise kill this process before it could restore the terminal or clean up.
 pub async fn termination_signal() {
     let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [mut terminated, mut hung_up, mut interrupted] = kinds.map(|kind| signal(kind).ok());
@@ -256,7 +254,7 @@ async fn recv_signal(signal: &mut Option<Signal>) {
     }
 }
 
-/// Writes output of the program. Returns false if the reader has closed the pipe, as `head` does.
+/// Returns false if the reader has closed the pipe, as `head` does.
 async fn try_write(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<bool> {
     let written = match out.write_all(bytes).await {
         Ok(()) => out.flush().await,
@@ -268,7 +266,7 @@ async fn try_write(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<
     }
 }
 
-/// Shows the program's output. Returns its exit code, or none if the reader has closed the pipe.
+/// Prints the process's output. Returns its exit code, or `None` if the reader has closed the pipe.
 async fn forward_output(from: &mut (impl AsyncRead + Unpin), idle_timeout: Option<Duration>) -> Result<Option<u8>> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
     loop {
@@ -291,7 +289,7 @@ async fn forward_output(from: &mut (impl AsyncRead + Unpin), idle_timeout: Optio
     }
 }
 
-/// Sends the typed input, and the new size of the terminal when it changes. Returns when the user detaches.
+/// Sends input and terminal size changes. Returns when the user detaches.
 async fn forward_input(to: &mut (impl AsyncWrite + Unpin), is_terminal: bool) {
     let resize_frame = || window().map(|Window { rows, columns }| ExecFrame::Resize { rows, columns });
     let mut resized = if is_terminal { signal(SignalKind::window_change()).ok() } else { None };
@@ -302,7 +300,7 @@ async fn forward_input(to: &mut (impl AsyncWrite + Unpin), is_terminal: bool) {
     loop {
         for frame in &frames {
             if frame.write(to).await.is_err() {
-                // A program that has ended reads no input. Its exit code follows on the other half of the stream.
+                // An exited process reads no input. Its exit code arrives on the other half of the stream.
                 return std::future::pending().await;
             }
         }

@@ -694,7 +694,8 @@ async fn wait_returns_on_success_and_reports_failed_move() {
 async fn exec_returns_the_remote_exit_code() {
     let served = TestServer::new().await;
     served.fake.add("web");
-    // The fake's exit code is the number of arguments. Without a terminal it ends at once, else after its input.
+    // The fake's exit code is the argument count. It exits immediately without a terminal, otherwise after its input
+    // ends.
     assert_eq!(run(&served, "machine exec none -- true").await.unwrap_err().exit, Exit::NotFound);
     let path = "/v1/tenants/acme/machines/web/exec";
     let mut session = Session::new(parse("status").unwrap().global).unwrap();

@@ -1,4 +1,4 @@
-//! `token`: tokens that admit hosts to the cluster, and tokens of the admin API for people and programs.
+//! `token`: join tokens for hosts, and admin API tokens for users and automation.
 
 use std::time::Duration;
 
@@ -17,9 +17,7 @@ use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
 
-/// How long a join token is valid.
 const DEFAULT_JOIN_TTL: Duration = Duration::from_secs(3600);
-/// How long an API token is valid.
 const DEFAULT_API_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// `token`.
@@ -39,7 +37,7 @@ pub enum TokenCommand {
     },
 }
 
-/// What a token gives: a role of a node, or one of a person or program.
+/// The role that a token grants: a node role or an API access role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TokenRole {
     Node(Role),
@@ -59,7 +57,6 @@ fn role(text: &str) -> Result<TokenRole, String> {
     }
 }
 
-/// The role of a node.
 pub fn node_role(text: &str) -> Result<Role, String> {
     if let Ok(TokenRole::Node(role)) = role(text) {
         Ok(role)
@@ -120,7 +117,6 @@ fn usage(message: &str, hint: &str) -> CliError {
 }
 
 impl CreateArgs {
-    /// The request for a join token.
     fn join_request(&self) -> Result<CreateToken> {
         let role = match self.role {
             None => Role::Voter,
@@ -134,7 +130,6 @@ impl CreateArgs {
         Ok(CreateToken { role, ttl_ms, uses: self.uses })
     }
 
-    /// The request for an API token.
     fn api_request(self, tenant: &str) -> Result<CreateApiToken> {
         let role = match (self.role, &self.member) {
             (Some(TokenRole::Access(role)), _) => Some(role),
@@ -203,7 +198,6 @@ impl Row for ApiToken {
     }
 }
 
-/// `token`.
 pub async fn run(session: &mut Session, command: TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create(args) if args.api => create_api(session, args).await,
@@ -242,14 +236,15 @@ async fn create_api(session: &mut Session, args: CreateArgs) -> Result<()> {
     output::object(output, &created, &created.id, || format!("{}\n", created.token))
 }
 
-/// Lists both kinds for people. Programs get join tokens, as ever, or API tokens if they ask for these.
+/// Table output lists both kinds of token. For compatibility, machine-readable output lists only join tokens, or only
+/// API tokens with `--api`.
 async fn list(session: &mut Session, is_api: bool) -> Result<()> {
     let (output, query) = (session.global.output, list_query(&ListArgs::default()));
     let is_table = output == Output::Table;
     let mut shown = false;
     if !is_api {
         match list_all::<Token>(session, "/v1/tokens", &query).await {
-            // A tenant's admin may still see the API tokens there.
+            // A tenant admin may still list the tenant's API tokens.
             Err(error) if error.exit == Exit::Denied && is_table => {}
             tokens => {
                 output::list(output, &tokens?)?;
@@ -264,7 +259,7 @@ async fn list(session: &mut Session, is_api: bool) -> Result<()> {
     let tenant_query = tenant.map_or_else(String::new, |tenant| format!("&tenant={}", segment(tenant)));
     match list_all::<ApiToken>(session, "/v1/api-tokens", &format!("{query}{tenant_query}")).await {
         Ok(tokens) if shown && tokens.items.is_empty() => Ok(()),
-        // A node of an earlier version has none.
+        // Older nodes have no API tokens.
         Err(_) if shown => Ok(()),
         tokens => {
             let tokens = tokens?;
@@ -276,7 +271,7 @@ async fn list(session: &mut Session, is_api: bool) -> Result<()> {
     }
 }
 
-/// Revokes a token of either kind: their ids do not tell them apart.
+/// Tries both kinds of token, since an id does not identify its kind.
 async fn revoke(session: &mut Session, id: &str) -> Result<()> {
     let path = |kind: &str| format!("/v1/{kind}/{}", segment(id));
     let revoked = session.write_only(Method::DELETE, &path("api-tokens"), &json!({})).await;

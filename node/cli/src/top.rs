@@ -1,4 +1,4 @@
-//! `machine top`: the present use of machines, beside their guaranteed resources and their limits.
+//! `machine top`: current resource usage of machines, next to their guarantees and limits.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -20,12 +20,10 @@ use super::session::Session;
 
 /// Moves the cursor to the upper left corner.
 const CURSOR_HOME: &str = "\u{1b}[H";
-/// Clears the rest of a line. `REST` also clears all lines below.
 const CLEAR_LINE_END: &str = "\u{1b}[K";
 const CLEAR_BELOW: &str = "\u{1b}[J";
-/// Clears the screen.
 const CLEAR_SCREEN: &str = "\u{1b}[2J";
-/// Interval between the first two measurements, which are needed to compute the use of CPU.
+/// Delay between the first two samples, which are both needed to compute CPU usage.
 const FIRST_INTERVAL: Duration = Duration::from_millis(500);
 
 const COLUMNS: [&str; 8] = ["name", "node", "cpu", "guaranteed", "at most", "memory", "guaranteed", "at most"];
@@ -51,13 +49,12 @@ pub struct TopArgs {
 }
 
 impl TopArgs {
-    /// Whether neither machines nor a kind of measurement are named.
+    /// Whether no machine filter or measurement option was given.
     pub fn is_bare(&self) -> bool {
         self.names.is_empty() && self.list.labels.is_empty() && !self.once && self.since.is_none()
     }
 }
 
-/// The present use of a machine.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct MachineUsage {
     name: String,
@@ -72,7 +69,7 @@ struct MachineUsage {
 }
 
 impl MachineUsage {
-    /// Computes the use. `before` is the CPU time in microseconds at the last measurement, which was `since` ago.
+    /// `before` is the CPU time in microseconds at the previous sample, taken `elapsed` ago.
     fn new(machine: &Machine, before: Option<u64>, elapsed: Duration) -> Self {
         let used = before.and_then(|before| machine.status.cpu_micros.checked_sub(before));
         let elapsed_micros = elapsed.as_micros().max(1);

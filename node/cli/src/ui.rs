@@ -1,7 +1,7 @@
-//! `smartnode ui`: opens the console in a browser, logged in by a code that works once.
+//! `smartnode ui`: opens the console in a browser, logged in with a one-time code.
 //!
-//! Browsers do not accept the keys of a cluster's own certificates. For a port with such a one, this command listens at a
-//! loopback address and carries the browser's connections to the node. It adds no token to them.
+//! Browsers do not accept the keys of a cluster's own certificates. For an admin port that uses one, this command
+//! listens on loopback and tunnels the browser's connections to the node. It adds no token to them.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,7 +27,7 @@ use super::terminal::termination_signal;
 
 /// The loopback port for browsers, if it is free.
 const PORT: u16 = 7422;
-/// Connections of browsers that are carried at once.
+/// Concurrent tunnelled connections.
 const CONNECTIONS_MAX: usize = 256;
 
 /// `smartnode ui`.
@@ -46,7 +46,7 @@ fn url(text: &str) -> std::result::Result<String, &'static str> {
     is_url.then(|| text.trim_end_matches('/').to_owned()).ok_or("it begins with https:// or http://")
 }
 
-/// A client of the TCP port of the node that was asked. `told` is the address that the node has named.
+/// A client for the node's TCP admin port. `advertised` is the address that the node reported.
 fn tcp_client(session: &Session, advertised: Option<&str>) -> Result<Client> {
     if !matches!(session.client.address(), Address::Unix(_)) {
         return Ok(session.client.duplicate());
@@ -65,7 +65,8 @@ fn tcp_client(session: &Session, advertised: Option<&str>) -> Result<Client> {
     }
 }
 
-/// Writes a page that leads to the link, for this user alone: all users of a host can read the arguments of programs.
+/// Writes a private page that redirects to the link. Passing the link as an argument would expose it to all users of
+/// the host.
 #[expect(clippy::disallowed_methods, reason = "writes a file for the user's browser")]
 fn write_redirect_page(link: &str) -> std::io::Result<PathBuf> {
     let directory = std::env::var_os("XDG_RUNTIME_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
@@ -76,7 +77,7 @@ fn write_redirect_page(link: &str) -> std::io::Result<PathBuf> {
     Ok(path)
 }
 
-/// The program that opens the user's browser, if there is one.
+/// The command that opens the user's browser, if any.
 pub fn browser_command() -> Option<std::ffi::OsString> {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let desktop_default = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into());
@@ -90,14 +91,14 @@ fn open(link: &str) -> bool {
     Command::new(program).arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
 }
 
-/// Carries each connection to the node.
+/// Tunnels each connection to the node.
 async fn serve_tunnel(listener: TcpListener, node: Client) -> Result<()> {
     let (node, mut tunnels) = (Arc::new(node), JoinSet::new());
     loop {
         let ((mut browser, _), node) = (listener.accept().await?, node.clone());
         while tunnels.try_join_next().is_some() {}
         if tunnels.len() < CONNECTIONS_MAX {
-            // The page tells its user of a connection that fails.
+            // Errors are ignored: the web page reports failed connections.
             tunnels.spawn(async move {
                 browser.set_nodelay(true)?;
                 tokio::io::copy_bidirectional(&mut browser, &mut node.tunnel().await?).await
@@ -106,7 +107,6 @@ async fn serve_tunnel(listener: TcpListener, node: Client) -> Result<()> {
     }
 }
 
-/// `smartnode ui`.
 pub async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
     let issued = session.client.send(Method::POST, "/v1/session/codes", &serde_json::json!({})).await;
     let issued: SessionCode = issued.map_err(|failure| match failure.class {

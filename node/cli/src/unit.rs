@@ -1,4 +1,4 @@
-//! `unit`: installs and removes the systemd unit, which is made from `contrib/smartnode.service`.
+//! `unit`: installs and removes the systemd unit, which is generated from `contrib/smartnode.service`.
 #![expect(clippy::disallowed_methods, reason = "writes the host's unit file, which no seam covers")]
 
 use std::io::{self, Write};
@@ -54,7 +54,7 @@ fn info(message: &str) {
     let _ = writeln!(anstream::stderr(), "{message}");
 }
 
-/// The unit for this program, with the data directory and the configuration if they are not the default ones.
+/// Renders the unit for this binary, adding the data directory and configuration file if they are not the defaults.
 fn render_unit(binary: &Path, data_dir: &Path, config: Option<&Path>) -> String {
     let mut start = " start".to_owned();
     if data_dir != Path::new(DATA_DIR) {
@@ -67,7 +67,7 @@ fn render_unit(binary: &Path, data_dir: &Path, config: Option<&Path>) -> String 
     text.replace(DATA_DIR, &data_dir.to_string_lossy()).replace(" start\n", &format!("{start}\n"))
 }
 
-/// Reports the change, or in a dry run the planned change with the text of the unit.
+/// Reports the change. A dry run also prints the unit's text.
 fn report(global: &Global, path: &Path, message: &str, text: Option<&str>) -> Result<(), CliError> {
     match global.output {
         Output::Json | Output::Yaml | Output::Csv | Output::Focus => {
@@ -92,7 +92,7 @@ fn systemctl(verb: &str) -> Option<process::Output> {
     Command::new(binaries::find("systemctl")).args([verb, UNIT_NAME]).stdin(Stdio::null()).output().ok()
 }
 
-/// Whether this output of `systemctl is-active` means a unit that has a process, or will have one soon.
+/// Whether this `systemctl is-active` state means that the unit has a process or is about to.
 fn has_process(state: &[u8]) -> bool {
     !matches!(state.trim_ascii(), b"" | b"inactive" | b"failed" | b"unknown")
 }
@@ -128,7 +128,6 @@ fn packaged(directory: &Path) -> Option<(PathBuf, String)> {
     (directory == Path::new(UNIT_DIRS[0])).then_some((path, text))
 }
 
-/// `unit`.
 pub fn run(command: UnitCommand, global: &Global) -> Result<(), CliError> {
     match command {
         UnitCommand::Install(args) => install(global, &args.unit_dir),
@@ -219,7 +218,7 @@ fn uninstall(global: &Global, directory: &Path) -> Result<(), CliError> {
 }
 
 fn inspect(global: &Global) -> Result<(), CliError> {
-    // Symbolic links to the same program count as the same program.
+    // Resolve symbolic links before comparing binaries.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let units = UNIT_DIRS.map(|directory| Path::new(directory).join(UNIT_NAME)).into_iter().filter_map(|path| {
         let text = std::fs::read_to_string(&path).ok()?;

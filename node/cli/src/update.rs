@@ -146,8 +146,8 @@ fn describe_changes(name: &str, changes: &Changes, dry_run: bool) -> String {
     summary(name, fields, changes.new_disk.then_some(disk), dry_run)
 }
 
-/// Makes sure that the cluster has the image that a change names, or with `pull` the newest version of the present one.
-/// Returns false if a dry run cannot tell more without that image.
+/// Ensures that the cluster has the update's image or, with `pull`, the latest version of the current one. Returns
+/// false if a dry run cannot continue without it.
 async fn fetch_image(session: &mut Session, path: &str, body: &mut UpdateMachine) -> Result<bool, CliError> {
     if let Some(Value::String(wanted)) = body.spec.get_mut("image") {
         let policy = if body.pull { PullPolicy::Always } else { PullPolicy::Missing };
@@ -160,7 +160,6 @@ async fn fetch_image(session: &mut Session, path: &str, body: &mut UpdateMachine
     Ok(true)
 }
 
-/// `machine update`.
 pub async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliError> {
     let (name, secrets) = (args.name.clone(), std::mem::take(&mut args.secrets));
     let (path, mut body) = (session.tenant_path(&format!("machines/{}", segment(&name))), args.body());
@@ -190,7 +189,7 @@ pub async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliE
     if let Some(ItemResponse { item: before, .. }) = before.filter(|before| before.item.desired == Desired::Running) {
         let (changes, name) = (&updated.changes, &before.name);
         if !changes.by_restart.is_empty() {
-            // The machine may be in a crash loop, which the change is to end. So only a new start counts.
+            // The change may be meant to fix a crash loop, so wait for a new start.
             updated.machine = wait_for_restart(session, &before).await?;
         } else if before.placement.is_none() || changes.at_once.iter().any(|field| field.starts_with("publish")) {
             updated.machine = wait(session, name, "running").await?.unwrap_or(updated.machine);

@@ -1,6 +1,6 @@
-//! Sends large content to the cluster in chunks, and only those that it lacks.
+//! Uploads large content in chunks, skipping those that the cluster already has.
 //!
-//! Chunks end where their content says, so that a change in one place leaves the others as they were.
+//! Chunk boundaries are content-defined, so a local change leaves the other chunks unchanged.
 #![expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
 
 use std::io::{self, Read};
@@ -17,13 +17,10 @@ use tokio::sync::mpsc;
 use super::progress::Progress;
 use super::session::Session;
 
-/// Chunks that the node is asked about at once.
+/// Chunks checked with the node per request.
 const BATCH_SIZE: usize = 8;
 
-/// Sends all that `content` gives, and returns the digests of its chunks. `what` names it for the user.
-///
-/// # Errors
-/// Of the reader, and of the API.
+/// Uploads `content` and returns the digests of its chunks. `label` names it in progress messages.
 pub async fn upload(session: &Session, label: &str, content: impl Read + Send + 'static) -> Result<Vec<String>> {
     let (sender, mut chunks) = mpsc::channel(BATCH_SIZE);
     tokio::task::spawn_blocking(move || {

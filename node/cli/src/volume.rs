@@ -1,5 +1,5 @@
 //! `volume create`, `list`, `inspect`, `grow`, `copies`, `clone` and `delete`; `snapshot create`, `list`, `restore` and
-//! `delete`. Backups are in [`super::vault`], and former contents in [`super::kept`].
+//! `delete`. Backups are in [`super::repository`], and retained content in [`super::retained`].
 
 pub mod destructive;
 mod group;
@@ -22,7 +22,6 @@ use super::repository::{self, BackupArgs, BackupsCommand, RestoreArgs};
 use super::retained::{self, RetainedCommand};
 use super::session::Session;
 
-/// Interval between two checks of a volume whose content is not complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `volume`.
@@ -178,11 +177,8 @@ pub struct DiskFlags {
 }
 
 impl DiskFlags {
-    /// Creates the volume for a machine's disk, and returns it as in a spec. The volume may exist already, from a
-    /// former machine with this name.
-    ///
-    /// # Errors
-    /// Errors of the API.
+    /// Creates the volume for a machine's disk and returns its mount entry for the spec. Reuses a volume left by an
+    /// earlier machine with this name.
     pub async fn volume(
         &self,
         session: &mut Session,
@@ -206,7 +202,7 @@ impl DiskFlags {
         self.copies.unwrap_or(0)
     }
 
-    /// Whether they ask for a volume.
+    /// Whether the flags request a disk volume.
     pub fn wants_volume(&self) -> bool {
         self.copies.is_some() || self.size.is_some()
     }
@@ -253,7 +249,6 @@ pub async fn warn_uncopied(session: &mut Session, mounts: &[String], copies: u32
 }
 
 impl VolumeCommand {
-    /// Whether the command changes nothing in the cluster.
     pub fn is_read_only(&self) -> bool {
         match self {
             VolumeCommand::Kept(command) => command.is_read_only(),
@@ -264,13 +259,13 @@ impl VolumeCommand {
 }
 
 impl SnapshotCommand {
-    /// Whether the command changes nothing in the cluster.
     pub fn is_read_only(&self) -> bool {
         matches!(self, SnapshotCommand::List)
     }
 }
 
-/// Formats complete replicas, from which a machine could continue, and the age of the oldest: `2 of 2, 3s ago`.
+/// Formats the number of complete copies, which a machine can fail over to, and the age of the oldest: `2 of 2, 3s
+/// ago`.
 fn copies(volume: &Volume, now_ms: u64) -> String {
     let complete: Vec<_> = volume.copies.iter().filter(|copy| copy.complete).collect();
     if volume.copies_wanted == 0 && complete.is_empty() {
@@ -283,7 +278,7 @@ fn copies(volume: &Volume, now_ms: u64) -> String {
     }
 }
 
-/// Where the content of a volume is that no node keeps: `nas:/srv/media`.
+/// The location of an external volume, such as `nas:/srv/media`.
 fn external_location(volume: &Volume) -> Option<String> {
     let on_host = |path| format!("{}:{path}", volume.node.as_deref().unwrap_or_default());
     volume.host_path.as_ref().map(on_host).or_else(|| volume.nfs.clone())
@@ -323,9 +318,8 @@ fn path(session: &Session, name: &str) -> String {
     session.tenant_path(&format!("volumes/{}", segment(name)))
 }
 
-/// Creates a volume. With `--wait` its content must be complete. The copy of another volume is always waited for: until
-/// it is complete, it also takes in later writes to that volume, for example those of an upgrade before which a
-/// snapshot was made.
+/// Creates a volume. With `--wait`, waits until its content is complete. Always waits for a clone or snapshot: until it
+/// is complete it also picks up later writes to the source, such as those of the upgrade that it was meant to precede.
 async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliError> {
     let created: Volume = session.write(Method::POST, &session.tenant_path("volumes"), &body).await?;
     if !created.snapshot_group.is_empty() {
@@ -366,7 +360,7 @@ async fn change(session: &mut Session, name: &str, update: UpdateVolume) -> Resu
     output::object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }
 
-/// Tells when a volume will get its new size; none if it has that already.
+/// Explains when a pending resize will take effect; `None` if there is none.
 fn pending_resize_note(volume: &Volume) -> Option<String> {
     let (name, present) = (&volume.name, human::bytes(volume.present_bytes?));
     let prefix = format!("{name} still has {present}: it gets {}", human::bytes(volume.size_bytes));
@@ -388,7 +382,6 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `volume`.
 pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create { name, size, outside, copies, every } => {
@@ -422,7 +415,6 @@ pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), Cl
     }
 }
 
-/// `snapshot`.
 pub async fn snapshot(session: &mut Session, command: SnapshotCommand) -> Result<(), CliError> {
     match command {
         SnapshotCommand::Create { volume, name, group } => {

@@ -22,7 +22,7 @@ use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
 
-/// Seconds between the keep-alives of a client: NATs forget a flow after 30.
+/// Below 30 s, after which NATs drop an idle flow.
 const KEEPALIVE_SECS: u32 = 25;
 
 /// `vpn`.
@@ -119,7 +119,7 @@ fn configuration(client: &VpnClient, private_key: &str, with_dns: bool) -> Strin
     text
 }
 
-/// The code for a terminal with a dark background.
+/// Renders a QR code for a terminal with a dark background.
 fn qr_code(text: &str) -> Option<String> {
     let code = QrCode::with_error_correction_level(text, EcLevel::L).ok()?;
     Some(code.render::<Dense1x2>().dark_color(Dense1x2::Light).light_color(Dense1x2::Dark).build())
@@ -156,7 +156,6 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
     Ok(())
 }
 
-/// `vpn`.
 pub async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
     let path = session.tenant_path("vpn-clients");
     match command {

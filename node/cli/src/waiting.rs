@@ -1,4 +1,4 @@
-//! Waits until a machine or a service works, and shows the last output of a program that does not.
+//! Waits until a machine or service is ready, and shows the last log lines if it fails.
 
 use std::time::Duration;
 
@@ -12,16 +12,14 @@ use super::session::Session;
 
 /// Number of log lines that are shown when a machine does not stay up.
 const LAST_LINES: u64 = 10;
-/// Interval between two checks of a machine that is to restart.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between two looks at the machines of a service that is waited for.
 const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits for a state. Returns none if the machine is gone, as requested. A running machine must have stayed up for a
-/// moment, or pass its health check. Remaining problems are reported.
+/// Waits for a state and warns about remaining problems. Returns `None` once an awaited deletion is complete. To count
+/// as running, a machine must stay up briefly or pass its health check.
 ///
 /// # Errors
-/// Errors of the API. If the machine does not stay up, the error has the last lines of its log.
+/// API errors. If the machine does not stay up, the error includes the end of its log.
 pub async fn wait(session: &mut Session, name: &str, wanted: &str) -> Result<Option<Machine>> {
     let machine = wait_quietly(session, name, wanted).await?;
     machine.iter().for_each(|machine| warn_if_unhealthy(session, machine));
@@ -56,8 +54,7 @@ async fn with_log(session: &mut Session, path: &str, mut error: CliError) -> Cli
     error
 }
 
-/// The last lines of a machine's log, each on an indented line of its own; empty if there are none. `path` is that of the
-/// machine.
+/// The last log lines of the machine at `path`, indented; empty if there are none.
 pub async fn last_lines(client: &mut Client, path: &str) -> String {
     let Ok(mut lines) = client.lines(&format!("{path}/logs?tail={LAST_LINES}"), None).await else {
         return String::new();
@@ -71,8 +68,8 @@ pub async fn last_lines(client: &mut Client, path: &str) -> String {
     last
 }
 
-/// The last output of a new machine that does not work. When an update fails, such machines are removed with their logs, so
-/// the output is read while a command waits.
+/// The last output of a failing new machine. A failed update removes such machines and their logs, so the output is
+/// captured while the command waits.
 #[derive(Debug, Default)]
 pub struct LastOutput {
     /// Name of the machine, and its last lines.
@@ -80,8 +77,8 @@ pub struct LastOutput {
 }
 
 impl LastOutput {
-    /// Reads the output of a machine that fails, of those that an update has made. `path` is that of the tenant's machines,
-    /// and `template` the service's present template.
+    /// Captures the output of a failing machine created by the update. `path` is the tenant's machine collection, and
+    /// `template` the service's current template.
     pub async fn capture(
         &mut self,
         client: &mut Client,
@@ -96,7 +93,7 @@ impl LastOutput {
         }
     }
 
-    /// Reads the output of a failing machine of a service after a pause. `path` is that of the service.
+    /// Sleeps, then captures the output of a failing machine of the service at `path`.
     async fn poll(&mut self, client: &mut Client, path: &str, machines: &str) {
         sleep(SERVICE_POLL_INTERVAL).await;
         if let Ok(ItemResponse { item, .. }) = client.get::<ItemResponse<Service>>(path).await {
@@ -104,7 +101,7 @@ impl LastOutput {
         }
     }
 
-    /// Adds the output to the error of a command that has waited in vain.
+    /// Appends the output to the error of a failed wait.
     pub fn add_to(&self, mut error: CliError) -> CliError {
         if let (Some((name, lines)), Exit::Failed | Exit::Conflict | Exit::Timeout) = (&self.captured, error.exit) {
             error.cause.push_str(&format!("\n\nThe last lines of the log of {name}:{lines}"));
@@ -113,11 +110,10 @@ impl LastOutput {
     }
 }
 
-/// Waits until a service is as asked for, or its job has run. `look` is the command that shows the state after an
-/// interruption.
+/// Waits until a service is ready or its job has run. `status_command` is suggested after an interrupt.
 ///
 /// # Errors
-/// Errors of the API. If new machines fail, the error has the last output of one.
+/// API errors. If new machines fail, the error includes the last output of one.
 pub async fn wait_for_service<T: DeserializeOwned>(
     session: &mut Session,
     name: &str,

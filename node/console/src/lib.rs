@@ -1,7 +1,7 @@
-//! The files of the web console, which are part of the program. They are plain modules, without a bundler.
+//! The web console's files, embedded in the binary. They are plain modules, without a bundler.
 //!
-//! The console is a client of the admin API like any other: nothing here knows the cluster. `page/app.js` joins the browser
-//! with the views, which are functions from what the page knows to a tree.
+//! The console is an ordinary admin API client; this crate has no access to the cluster. `page/app.js` connects the
+//! browser to the views, which are functions from page state to an element tree.
 
 use std::io::Write;
 use std::sync::LazyLock;
@@ -30,9 +30,9 @@ const MODULES: &[(&str, &[u8])] = files!(
     "plots.js" "projects.js" "search.js" "secrets.js" "send.js" "services.js" "spec.js" "state.js" "usage.js"
     "volumes.js" "words.js"
 );
-/// Its other files.
+/// Other files of the first view.
 const ASSETS: &[(&str, &[u8])] = files!("icon.svg" "style.css");
-/// The files of terminal and screen. xterm.js is version 6.0.0, and its addon 0.11.0.
+/// Files of the terminal and screen pages. xterm.js is version 6.0.0, and its addon 0.11.0.
 const TERMINAL: &[(&str, &[u8])] = &[
     ("terminal.html", compressed!("terminal.html")),
     ("terminal.js", compressed!("terminal.js")),
@@ -43,10 +43,10 @@ const TERMINAL: &[(&str, &[u8])] = &[
     ("xterm-fit.js", compressed!("addon-fit.mjs")),
 ];
 
-/// A page loads and asks nothing but its own origin, makes no markup of text, and is in no other page's frame.
+/// Content Security Policy: same-origin requests only, no markup from strings, and no framing.
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'";
-/// xterm.js writes styles.
+/// xterm.js needs inline styles.
 const TERMINAL_POLICY: &str =
     "default-src 'self'; style-src 'self' 'unsafe-inline'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
 
@@ -84,7 +84,7 @@ fn console_file((name, bytes): &(&str, &[u8])) -> File {
     File::new(format!("/console/{name}"), decompress(bytes).leak())
 }
 
-/// The files of the first view. The page names all modules, so that a browser need not find one after the other.
+/// The files of the first view. The page preloads all modules, so that the browser does not discover them one by one.
 static FIRST_VIEW_FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
     let links = MODULES.iter().map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"console/{name}\">"));
     let page = include_str!("../page/index.html").replace("<!-- modules -->", &links.collect::<Vec<_>>().join("\n"));
@@ -92,7 +92,7 @@ static FIRST_VIEW_FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
 });
 static TERMINAL_FILES: LazyLock<Vec<File>> = LazyLock::new(|| TERMINAL.iter().map(console_file).collect());
 
-/// The answer to a `GET` of a file of the console; none for other paths.
+/// Serves a console file. Returns `None` for other paths.
 pub fn serve(path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
     if path != "/" && !path.starts_with("/console/") {
         return None;

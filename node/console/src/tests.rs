@@ -1,4 +1,4 @@
-//! The files as they are served, and the views in QuickJS, with answers that are made from the API's description.
+//! Tests the served files, and runs the views in QuickJS with responses generated from the OpenAPI document.
 
 use rquickjs::loader::{BuiltinLoader, ImportAttributes, Resolver};
 use rquickjs::{CatchResultExt, Context, Ctx, Module, Runtime};
@@ -9,7 +9,7 @@ use super::*;
 const FIRST_VIEW_BYTES_MAX: usize = 150_000;
 const API: &str = include_str!("../../openapi.v1.json");
 
-/// All modules lie in one directory.
+/// Resolves all modules in a single directory.
 struct FlatResolver;
 
 impl Resolver for FlatResolver {
@@ -24,7 +24,7 @@ impl Resolver for FlatResolver {
     }
 }
 
-/// Runs a module that throws when something is wrong.
+/// Runs a test module, which throws on failure.
 fn run(test: &str) {
     let runtime = Runtime::new().unwrap();
     let samples = BuiltinLoader::default().with_module("samples.js", include_str!("../tests/samples.js"));

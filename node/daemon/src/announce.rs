@@ -1,4 +1,4 @@
-//! Tells the ledger where this node listens, what it offers, and what its operator has declared.
+//! Publishes this node's address, capacity, zone and labels to the ledger.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,9 +10,8 @@ use smartnode_machines::lease::Lease;
 use smartnode_member::cluster::{Cluster, pause};
 use smartnode_settings::dir::ClusterFile;
 
-/// Pause between two tries to announce this node.
 const ANNOUNCE_RETRY: Duration = Duration::from_secs(2);
-/// Pause after the ledger has refused a change.
+/// Retry delay after the ledger has refused a change.
 const REFUSED_RETRY: Duration = Duration::from_secs(60);
 
 /// Zone and labels that the operator gave at this node's start. None means no change.
@@ -25,7 +24,7 @@ pub struct DeclaredSettings {
 }
 
 impl DeclaredSettings {
-    /// Copies them to the node's file, for its next start.
+    /// Stores the settings in the node's file for its next start.
     pub fn save_to(&self, file: &mut ClusterFile) {
         self.zone.iter().for_each(|zone| file.zone.clone_from(zone));
         self.labels.iter().for_each(|labels| file.labels.clone_from(labels));
@@ -45,7 +44,7 @@ impl DeclaredSettings {
         all.into_iter().filter(|patch| *patch != none()).collect()
     }
 
-    /// The declared zone and labels, as far as the ledger has other ones.
+    /// The declared zone and labels, where they differ from the ledger.
     fn patch(&self, record: &NodeRecord) -> (Option<String>, LabelPatch) {
         let zone = self.zone.clone().filter(|zone| *zone != record.zone);
         let labels = self.labels.as_ref().filter(|labels| **labels != record.labels);
@@ -57,8 +56,8 @@ impl DeclaredSettings {
     }
 }
 
-/// After each start, tells the ledger that this node is back, and its address, capacity, and declared zone and labels.
-/// Later tells it whenever the address changes.
+/// After each start, reports to the ledger that this node is back, with its address, capacity, zone and labels. Then
+/// reports every address change.
 pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut declared: DeclaredSettings) {
     let (mut renewals, mut addresses) = (lease.subscribe(), cluster.advertise.subscribe());
     let mut logged = BTreeSet::new();
@@ -103,7 +102,7 @@ pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut dec
                     }
                     continue;
                 }
-                // The pause is long: each try is an entry of the ledger, and only time can change its answer.
+                // The delay is long: each attempt adds a ledger entry, and the result will not change soon.
                 (true, true) if !pause(&cluster, REFUSED_RETRY).await => return,
                 _ => {}
             }

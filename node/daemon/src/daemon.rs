@@ -1,4 +1,5 @@
-//! The daemon: builds the real seams, becomes a member if asked to, runs the node and its admin port until told to stop.
+//! The daemon: builds the real host interfaces, bootstraps or joins a cluster if requested, and runs the node and its
+//! admin port until shutdown.
 #![expect(clippy::disallowed_methods, reason = "builds the real world: sockets, lock file, host name")]
 
 mod admin;
@@ -52,19 +53,20 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::power::Shutdown;
 use super::{HostServices, Node};
 
-/// Time after its removal in which the daemon of a leaving node is told to stop.
+/// How long after its removal a leaving node waits for its own shutdown request.
 const LEAVE_GRACE: Duration = Duration::from_secs(3);
 
 /// Time-out for announcing this node's absence to the ledger when the daemon stops.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same before a reboot. It is longer, since machines lose their disks if other nodes take them over meanwhile.
+/// The announcement timeout before a reboot. It is longer because machines lose their disks if other nodes take them
+/// over.
 const REBOOT_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// SIGTERM to SIGKILL of machines that end with their node.
+/// Time between SIGTERM and SIGKILL for machines that stop with their node.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
-/// Runs a node until it is told to stop.
+/// Runs a node until shutdown.
 pub fn run(options: NodeOptions, start: Start) -> BoxFuture<Result<(), CliError>> {
     Box::pin(async move {
         let data_dir = options.data_dir.clone();
@@ -72,7 +74,7 @@ pub fn run(options: NodeOptions, start: Start) -> BoxFuture<Result<(), CliError>
     })
 }
 
-/// Adds the next step, which is the same for everything that a full disk has stopped.
+/// Adds the common hint to any error caused by a full disk.
 fn with_disk_full_hint(error: CliError, data_dir: &Path) -> CliError {
     if !error.is_disk_full {
         return error;
@@ -88,7 +90,7 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
         .with_core_millis(options.core_millis)
         .with_excluded_memory(options.keep_memory);
     smartnode_machines::disk_space::before_start(&host);
-    // The ports are tried before the node joins: one that cannot listen must not be admitted.
+    // Check the ports before joining: a node that cannot listen must not be admitted.
     retry_while_busy(|| try_ports(&options)).await?;
     let certificate = admin::load_certificate(&options)?;
     check_secret_modes(&options.data_dir)?;
@@ -146,11 +148,11 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     outcome
 }
 
-/// Time-out for getting the ports and the lock from the last daemon.
+/// How long to wait for the previous daemon to release the ports and the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Retries to take what the last daemon may still have for a moment: its ports while it stops or, if it was killed, its
-/// lock. A child that it was just starting has the lock until that child executes its own program.
+/// Retries acquiring a resource that the previous daemon may still hold briefly: its ports while it stops, or its lock
+/// if it was killed. A child that it had just forked holds the lock until it calls `exec`.
 async fn retry_while_busy<T>(acquire: impl Fn() -> Result<T, CliError>) -> Result<T, CliError> {
     let start = tokio::time::Instant::now();
     loop {
@@ -163,19 +165,19 @@ async fn retry_while_busy<T>(acquire: impl Fn() -> Result<T, CliError>) -> Resul
     }
 }
 
-/// Why a daemon has ended without a failure of its own.
+/// Why a daemon stopped, other than by failing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StopReason {
-    /// A signal or the admin port told it to stop.
+    /// By a signal or through the admin port.
     Requested,
-    /// Its peers say that this node was removed.
+    /// Peers report that this node was removed.
     Removed,
     /// The same node runs on another host, at this address: one of the two data directories is a copy.
     Cloned(SocketAddr),
 }
 
-/// Ends the machines of a node whose membership is over: they start elsewhere, or their cluster has ended, and no
-/// daemon would ever end them on this host. Their disks stay.
+/// Stops the machines of a node that is no longer a member, since no daemon would ever stop them on this host. They
+/// start elsewhere unless the cluster was dissolved. Their disks are kept.
 async fn stop_all_machines(runtime: &dyn Runtime) {
     let observed = runtime.list().await.unwrap_or_default();
     let stops = observed.iter().filter(|machine| machine.is_up()).map(|machine| async {
@@ -186,7 +188,7 @@ async fn stop_all_machines(runtime: &dyn Runtime) {
     futures_util::future::join_all(stops).await;
 }
 
-/// Removes or marks the data of a node whose membership is over.
+/// Purges or marks the data of a node that is no longer a member.
 fn clean_up(context: &Context, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
     match (reason, context.purge_on_exit.get()) {
         (_, Some(true)) => {
@@ -212,18 +214,19 @@ fn clean_up(context: &Context, data_dir: &Path, reason: StopReason) -> Result<()
     }
 }
 
-/// Notes the removal, so that later starts fail at once, before a peer answers. No other task may write the file meanwhile.
+/// Records the removal, so that later starts fail without waiting for a peer. No other task may write the file
+/// meanwhile.
 fn mark_removed(disk: &dyn Disk) {
     let result = ClusterFile::load(disk)
         .and_then(|file| file.map_or(Ok(()), |file| ClusterFile { removed: true, ..file }.save(disk)));
     if let Err(error) = result {
-        // Without the note, the next start learns of the removal from peers.
+        // Without the mark, the next start learns of the removal from peers.
         tracing::warn!(%error, "that this node is no member any more could not be written down");
     }
 }
 
-/// Returns when the node was told to stop, by a signal or by the admin port, and is prepared for it. Fails when the
-/// ledger has stopped: such a voter must not stay alive in membership, or others would count on it.
+/// Waits for a stop request from a signal or the admin port, and prepares for it. Fails if the ledger halts: such a
+/// voter must not stay alive in membership, or others would count on it.
 async fn wait_for_stop(
     context: &Arc<Context>,
     backend: &NodeBackend,
@@ -242,7 +245,7 @@ async fn wait_for_stop(
             return Err(CliError { is_disk_full: context.cluster.ledger.is_disk_full(), ..stopped });
         }
         () = context.cluster.transport.wait_removed() => {
-            // A node that leaves is expelled shortly before its daemon is told to stop.
+            // A leaving node is expelled shortly before its daemon receives the stop request.
             let left = tokio::time::timeout(LEAVE_GRACE, context.cluster.shutdown.cancelled()).await;
             return Ok(if left.is_ok() { StopReason::Requested } else { StopReason::Removed });
         }
@@ -288,12 +291,12 @@ async fn announce(context: &Context, absence: Duration, timeout: Duration) {
     }
 }
 
-/// Tells systemd that the node is alive, if it asks for that. Never returns.
+/// Pings the systemd watchdog if it is enabled. Never returns.
 async fn watchdog(context: Arc<Context>) {
     if let Some(interval) = sd_notify::watchdog_enabled() {
         loop {
             tokio::time::sleep(interval / 2).await;
-            // Blocks if the node is stuck, so that systemd gets no sign of life.
+            // Blocks if the node is stuck, so that systemd gets no ping.
             let _ = context.cluster.ledger.status();
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
         }
@@ -491,7 +494,7 @@ fn check_not_removed(seams: &Seams, options: &NodeOptions) -> Result<(), CliErro
     }
 }
 
-/// Writes down how this node is run, for its next start and for clients that look for its socket.
+/// Saves the node's options for its next start and for clients that need to find its socket.
 fn save_options(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> {
     match cluster_file(seams, options)? {
         Some(mut file) if file.saved != options.saved => {
@@ -523,10 +526,10 @@ fn not_member(error: &StartError) -> CliError {
 const PORT_HINT: &str = "is another node on this port? Choose one with --listen IP:PORT";
 const ADMIN_PORT_HINT: &str = "choose another with --admin-listen IP:PORT or --admin-socket PATH";
 
-/// Maximum number of volumes that the error of a former member names.
+/// Maximum volumes listed in a former member's error.
 const VOLUMES_NAMED_MAX: usize = 8;
 
-/// The error of a node that is no longer a member, whatever its data directory says.
+/// The error for a node that is no longer a member.
 fn expelled(cause: &str, data_dir: &Path) -> CliError {
     let (data, volumes) = (data_dir.display(), smartnode_storage::volumes::in_data_dir(data_dir));
     let error = CliError::new(Exit::Denied, cause);
@@ -535,7 +538,7 @@ fn expelled(cause: &str, data_dir: &Path) -> CliError {
             "to join anew, move {data} aside (or rm -rf {data}: its machines' disks go too), then: smartnode join PEER --token T"
         ));
     }
-    // The directory may have their only copies.
+    // The directory may hold the only copies of these volumes.
     let summary = match volumes.len() {
         number @ 0..=VOLUMES_NAMED_MAX => format!("{}: {}", human::count(number, "volume"), volumes.join(", ")),
         number => format!("{number} volumes, {} among them", volumes[..VOLUMES_NAMED_MAX].join(", ")),
@@ -546,8 +549,8 @@ fn expelled(cause: &str, data_dir: &Path) -> CliError {
     ))
 }
 
-/// Exit code of a start that cannot use its data. Under systemd it is the one that the unit names, so that systemd does
-/// not try again every second; otherwise it is that of any failure.
+/// The exit code for unusable data. Under systemd it is the code for which the unit prevents restarts. Otherwise it is
+/// the generic failure code.
 fn bad_data() -> Exit {
     if std::env::var_os("NOTIFY_SOCKET").is_some() { Exit::BadData } else { Exit::Failed }
 }
@@ -570,8 +573,8 @@ fn start_error(error: &StartError, data_dir: &Path) -> CliError {
             "its stamps must grow, and follow the clock: if this host's clock is right (date), rm {} and: smartnode start",
             data_dir.join("boot").display()
         )),
-        // Without these notes, the node could start a machine that another node has taken, or on an old copy of its
-        // disk. So the moves must be settled first.
+        // Without these markers, the node could start a machine that another node has taken over, or start it on a
+        // stale disk. The moves must be settled first.
         StartError::Moves { file, .. } => CliError::of(bad_data(), error).hint(format!(
             "when no machine that was moving {} this node is its any more (on another one: smartnode machine list), \
              rm {} and: smartnode start",
@@ -613,7 +616,7 @@ fn identity_error(error: &dyn std::error::Error, identity: &IdentityError, data_
 fn bootstrap_error(error: &BootstrapError, data_dir: &Path) -> CliError {
     let refused = |refusal: &fabric::rpc::Refusal| {
         let failure = Failure::from(refusal.clone());
-        // An invalid token is a matter of rights, whatever class the ledger's refusal has.
+        // An invalid token always counts as denied, whatever the class of the ledger's refusal.
         let exit = if refusal.code.starts_with("token-") { Exit::Denied } else { failure.class.into() };
         let hint =
             refusal.hint.clone().unwrap_or_else(|| "smartnode token create, on a member, prints a new command".into());
@@ -658,7 +661,7 @@ mod tests {
         (NodeOptions::resolve(&paths, args).unwrap(), real::seams(data).unwrap())
     }
 
-    /// The file of a member about itself.
+    /// A member's cluster file.
     fn member_file() -> ClusterFile {
         let local = MemberOptions {
             name: "n1".parse().unwrap(),

@@ -1,7 +1,7 @@
-//! One node: its parts, how it starts, and how it stops.
+//! Assembles a node from its components, starts it and stops it.
 //!
-//! [`Node::start`] takes seams and gives a running node; [`daemon`] builds the real seams, the simulator its own. This package puts
-//! the parts together and starts their tasks: they talk through the ledger, membership, gossip and the runtime.
+//! [`Node::start`] takes [`Seams`] and returns a running node. [`daemon`] supplies the real ones, and the simulator its
+//! own. The components' tasks communicate through the ledger, membership, gossip and the runtime.
 
 pub mod announce;
 pub mod daemon;
@@ -62,37 +62,36 @@ use tokio_util::sync::CancellationToken;
 
 use self::wiring::ServerParts;
 
-/// Makes the image store once there is a transport to fetch through.
+/// Creates the image store once the transport is available.
 pub type ImageStoreFactory = Box<dyn FnOnce(&Transport) -> Arc<dyn Images> + Send>;
 
 /// Interfaces to the host that a node needs besides [`Seams`].
 pub struct HostServices {
-    /// The host's facts.
+    /// Reports the host's capacity and usage.
     pub host: Arc<dyn Host>,
     /// Runs machines.
     pub runtime: Arc<dyn Runtime>,
-    /// Takes the layers of machines from node to node.
+    /// Transfers machines' writable layers between nodes.
     pub layers: Arc<dyn Layers>,
-    /// Keeps the volumes of machines.
+    /// Stores volumes.
     pub volumes: Arc<dyn Volumes>,
     /// Opens published ports.
     pub ports: Arc<dyn Ports>,
     /// Joins machines of several nodes into networks.
     pub overlay: Overlay,
-    /// Makes the image store, which fetches through the transport.
     pub images: ImageStoreFactory,
-    /// Carries messages to sinks.
+    /// Delivers messages to sinks.
     pub sink_transport: Arc<dyn SinkTransport>,
 }
 
-/// A running node. Dropping it stops its tasks; [`Node::stop`] also tells peers.
+/// A running node. Dropping it stops its tasks; [`Node::stop`] also notifies peers.
 pub struct Node {
     context: Arc<Context>,
     traffic: Arc<traffic::Context>,
     backend: NodeBackend,
     identity: Arc<Identity>,
     tasks: JoinSet<()>,
-    /// The guard of exclusive machines. It ends last, since leases may end while the other tasks stop.
+    /// The lease guard for exclusive machines. It stops last, since leases may expire while the other tasks stop.
     guard: JoinSet<()>,
 }
 
@@ -104,7 +103,7 @@ struct StoredState {
     boot: u64,
 }
 
-/// Values that single tasks of a node need at their start.
+/// Startup values for individual tasks.
 struct TaskInputs {
     file: ClusterFile,
     declared: announce::DeclaredSettings,
@@ -131,7 +130,7 @@ fn load(seams: &Seams) -> Result<StoredState, StartError> {
     Ok(StoredState { file, credentials, trust, boot })
 }
 
-/// Founds the cluster if that is this node's task and not done yet. Then notes that the node's ledger exists.
+/// Bootstraps the cluster if this node has that pending, then records that its ledger exists.
 async fn bootstrap_if_pending(seams: &Seams, ledger: &Ledger, file: &mut ClusterFile) -> Result<(), StartError> {
     if let Some(frame) = file.bootstrap.take() {
         let first =
@@ -144,8 +143,8 @@ async fn bootstrap_if_pending(seams: &Seams, ledger: &Ledger, file: &mut Cluster
     Ok(file.save(&*seams.disk)?)
 }
 
-/// Reads the notes of an earlier daemon about moves, so that damage ends the start. Found later, it would keep the
-/// affected machines from starting, on a node that is otherwise well.
+/// Reads the previous daemon's move markers, so that corruption fails the start. If found later, it would block the
+/// affected machines on an otherwise healthy node.
 fn check_move_markers(seams: &Seams) -> Result<(), StartError> {
     let markers = MoveMarkers::new(&seams.disk);
     for marker in [&markers.outgoing, &markers.incoming, &markers.given_up] {
@@ -157,7 +156,7 @@ fn check_move_markers(seams: &Seams) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Opens this node's ledger, and founds the cluster if that is this node's task.
+/// Opens this node's ledger and bootstraps the cluster if needed.
 async fn open_ledger(
     seams: &Seams,
     registration: Registration,
@@ -178,7 +177,7 @@ async fn open_ledger(
     Ok(ledger)
 }
 
-/// The parts of a node that lead traffic.
+/// Builds the node's traffic components.
 fn traffic_of(cluster: &Cluster, hosting: &Hosting, (overlay, seams): (&Overlay, &Seams)) -> Arc<traffic::Context> {
     Arc::new(traffic::Context {
         kv: kv::replica(cluster, hosting, &seams.disk),
@@ -191,7 +190,7 @@ fn traffic_of(cluster: &Cluster, hosting: &Hosting, (overlay, seams): (&Overlay,
     })
 }
 
-/// Takes up the moves and releases of machines that an earlier daemon had begun, before anything else is decided about them.
+/// Resumes the moves and releases that an earlier daemon started, before anything else acts on those machines.
 fn resume(context: &Arc<Context>) -> std::io::Result<()> {
     migration::driver::resume(context)?;
     reconcile::driver::resume(context)
@@ -207,7 +206,7 @@ impl Tasks {
     }
 }
 
-/// Starts the tasks that count what machines use, keep their logs, and tell sinks.
+/// Starts the tasks for usage metering, log retention and sink delivery.
 fn spawn_reporting(tasks: &mut Tasks, context: &Arc<Context>, backend: &NodeBackend) {
     let (sender, readings) = watch::channel(Default::default());
     tasks.spawn(smartnode_backend::history::sample(backend.clone(), sender));
@@ -224,12 +223,9 @@ fn spawn_reporting(tasks: &mut Tasks, context: &Arc<Context>, backend: &NodeBack
 }
 
 impl Node {
-    /// Starts the member that the data directory describes.
-    ///
-    /// # Errors
-    /// See [`StartError`]; nothing keeps running then.
+    /// Starts the node that the data directory describes. On error, nothing is left running.
     pub fn start(seams: Seams, parts: HostServices, config: NodeConfig) -> BoxFuture<Result<Node, StartError>> {
-        // Boxed here, so that programs which start nodes need not compile it again.
+        // Boxed here so that dependent crates do not compile the future again.
         Box::pin(Node::compose(seams, parts, config))
     }
 
@@ -373,26 +369,23 @@ impl Node {
         Node { context, traffic, backend, identity, tasks: tasks.0, guard }
     }
 
-    /// The node as its admin port uses it.
     pub fn backend(&self) -> NodeBackend {
         self.backend.clone()
     }
 
-    /// The node's handles.
     pub fn context(&self) -> &Arc<Context> {
         &self.context
     }
 
-    /// The parts that lead traffic.
     pub fn traffic(&self) -> &Arc<traffic::Context> {
         &self.traffic
     }
 
-    /// Stops the node; its machines go on.
+    /// Stops the node. Its machines keep running.
     pub fn stop(mut self) -> BoxFuture<()> {
         Box::pin(async move {
             self.context.cluster.shutdown.cancel();
-            // Each task ends when it next checks for the shutdown; a second is more than any of them needs.
+            // Tasks exit at their next shutdown check, which takes well under a second.
             let joined = async { while self.tasks.join_next().await.is_some() {} };
             let _ = tokio::time::timeout(std::time::Duration::from_secs(1), joined).await;
             self.tasks.abort_all();

@@ -121,7 +121,7 @@ proptest! {
         feed_all(&body);
     }
 
-    /// Small changes of a valid message get further than noise does.
+    /// Mutations of a valid message reach deeper into the decoders than random bytes.
     #[test]
     fn mutated_message_does_not_panic(at in any::<prop::sample::Index>(), bits in 1u8..) {
         let valid = ExecRequestV1 { machine: MachineId([3; 16]), argv: vec!["a".into(), "long".repeat(9)], stdin: true };

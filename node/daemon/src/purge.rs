@@ -15,7 +15,7 @@ use smartnode_settings::config::{CA_FILE, LOCK_FILE, LOG_FILE, LOG_FILE_OLD, SOC
 use smartnode_storage::images;
 use smartnode_storage::logs;
 
-/// Files of a node, directly in its data directory. A file that is being replaced has `.tmp` or `.new` behind its name.
+/// A node's files directly in its data directory. A file that is being replaced has a `.tmp` or `.new` suffix.
 const FILES: &[&str] = &[
     KEY_FILE,
     CERTIFICATE_FILE,
@@ -38,10 +38,9 @@ const FILES: &[&str] = &[
     smartnode_machines::usage::FILE,
 ];
 
-/// A directory of a node, and which names in it are its own.
+/// A subdirectory, and a predicate for the entries that belong to the node.
 type Directory = (&'static str, fn(&str) -> bool);
 
-/// Directories of a node.
 const DIRECTORIES: &[Directory] = &[
     (smartnode_backend::audit::DIRECTORY, |name| smartnode_backend::audit::FILES.contains(&name)),
     ("images", |name| images::store::DIRECTORIES.contains(&name)),
@@ -53,12 +52,13 @@ const DIRECTORIES: &[Directory] = &[
     ("volumes", |name| leading_id(name).parse::<VolumeId>().is_ok()),
 ];
 
-/// The id with which a name begins. Names of quarantined and half-removed directories have more behind it.
+/// The id at the start of a name. Quarantined and partly removed directories have a suffix.
 fn leading_id(name: &str) -> &str {
     name.trim_start_matches(".gone-").split(['.', '-']).next().unwrap_or_default()
 }
 
-/// Removes a node's data, its lock last, and the directory if nothing else is in it. Returns what is left, by name.
+/// Removes a node's data, its lock last, and the directory if it is then empty. Returns the names of the remaining
+/// entries.
 pub fn purge(data_dir: &Path) -> Vec<String> {
     let log_error = |path: &Path, result: io::Result<()>| match result {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -80,7 +80,7 @@ pub fn purge(data_dir: &Path) -> Vec<String> {
             None => {}
         }
     }
-    // The lock goes last, since commands that wait for the end of this daemon look at it.
+    // Remove the lock last, since commands that wait for this daemon to exit check it.
     log_error(data_dir, fs::remove_file(data_dir.join(LOCK_FILE)));
     let left = names(data_dir);
     if left.is_empty() {
@@ -91,8 +91,8 @@ pub fn purge(data_dir: &Path) -> Vec<String> {
     left
 }
 
-/// Puts the ledger's database before the files that belong to it. If the removal is interrupted, the next start finds
-/// that the ledger is gone, and not a ledger without its journal or its note.
+/// Sorts the ledger's database before its companion files. After an interrupted purge, the next start then finds no
+/// ledger, rather than one without its journal or id file.
 fn removal_order(mut names: Vec<String>) -> Vec<String> {
     names.sort_by_key(|name| ledger::FILES.iter().position(|file| file == name).unwrap_or(ledger::FILES.len()));
     names

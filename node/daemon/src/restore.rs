@@ -1,7 +1,7 @@
-//! Restores a cluster from a backup, as its first node.
+//! Restores a cluster from a backup, with this node as its first member.
 //!
-//! As in `founding`, the file `cluster` is written last and is the commit point: after a crash before that, the same
-//! command can be run again. Nothing is written before the whole backup has been read once.
+//! As in bootstrap, the `cluster` file is written last and is the commit point: after a crash before that, the same
+//! command can be rerun. Nothing is written until the whole backup has been read once.
 
 use std::io::Read;
 use std::net::SocketAddr;
@@ -39,11 +39,12 @@ fn failed(error: impl std::error::Error) -> CliError {
     CliError::of(Exit::Failed, &error)
 }
 
-/// Turns the data directory into that of the cluster's first node, with the content of the backup. All former nodes are
-/// removed from the cluster.
+/// Initializes the data directory from a backup as the cluster's first node. All former nodes are removed from the
+/// cluster.
 ///
 /// # Errors
-/// When the directory is a member's, the backup is not complete, or a former node answers and `even_if_alive` is false.
+/// Fails if the directory belongs to a member, the backup is incomplete, or a former node responds and `even_if_alive`
+/// is false.
 pub fn restore<'a>(
     options: &'a NodeOptions,
     open: OpenBackup<'a>,
@@ -80,7 +81,7 @@ async fn restore_inner(
     Ok(backup)
 }
 
-/// Fails if a node answers at the address of a former one: there would be two clusters with the same machines.
+/// Fails if a node responds at a former node's address, since two clusters would then run the same machines.
 async fn check_cluster_is_down(seams: &Seams, state: &State) -> Result<(), CliError> {
     let trust = Trust::new(state.cas.values().map(|ca| ca.cert_der.clone())).map_err(failed)?;
     let key = NodeKey::generate(&*seams.entropy);
@@ -152,7 +153,7 @@ async fn init_first_node(
     let restored = raft_store::ledger::restore(seams, backup.state.clone(), backup.header.term, &record).await;
     let mut trust = Trust::new(backup.state.cas.values().map(|ca| ca.cert_der.clone())).map_err(failed)?;
     for tombstone in restored.map_err(failed)? {
-        // A tombstone that no present CA has signed is of no use: no node trusts the removed one anyway.
+        // A tombstone that no current CA has signed can be ignored: no node trusts the removed one anyway.
         let _ = trust.merge([tombstone]);
     }
     trust.save(disk).map_err(failed)?;

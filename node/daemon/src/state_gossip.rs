@@ -12,10 +12,10 @@ use smartnode_runtime::Observed;
 use smartnode_storage::space::usable_bytes;
 use smartnode_tend::alerts::local::{self, DowntimeTracker};
 
-/// Pause between two looks at the node's state. Changes are gossiped at once.
+/// Interval for checking the node's state. Changes are gossiped immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Changes of the host's load alone are gossiped only after this many looks, since each statement costs every node of
-/// the cell a signature check.
+/// Changes in load alone are gossiped only after this many polls, since each update costs every node in the cell a
+/// signature check.
 const USAGE_POLLS: u32 = 10;
 
 /// Gossips this node's state.
@@ -53,7 +53,7 @@ fn facts(cluster: &Cluster, hosting: &Hosting) -> HostFacts {
     HostFacts { kernel, is_reboot_due, nat: cluster.advertise.nat(), hypervisor }
 }
 
-/// Whether two statements differ only in values that change all the time: the load of the host, and the index of its ledger.
+/// Whether two states differ only in constantly changing values: host load and ledger index.
 fn eq_ignoring_usage(last: &NodeState, current: &NodeState) -> bool {
     let mut free = current.free;
     if (last.free.disk_bytes == 0) == (free.disk_bytes == 0) {

@@ -27,9 +27,7 @@ use tokio::sync::{mpsc, watch};
 /// The parts of a node that serve requests of peers. They are set when the node has started.
 #[derive(Clone, Default)]
 pub struct ServerParts {
-    /// Its membership.
     pub member: Starting<Cluster>,
-    /// Its certificates.
     pub identity: Starting<Identity>,
     machines: Starting<Context>,
     traffic: Starting<traffic::Context>,
@@ -54,7 +52,6 @@ pub struct LiveNodes {
 }
 
 impl LiveNodes {
-    /// Over running membership and gossip.
     pub fn new(me: NodeId, membership: Membership, gossip: Gossip) -> Self {
         LiveNodes { me, membership, gossip }
     }
@@ -87,7 +84,7 @@ impl GossipHints for LiveNodes {
             .collect();
         nodes.sort_unstable();
         let mut nodes: Vec<NodeId> = nodes.into_iter().map(|(_, node)| node).collect();
-        // A node that has just joined has heard no gossip yet: any member knows more than it does.
+        // A node that has just joined has received no gossip yet, so any member is a better source.
         if nodes.is_empty() {
             nodes.extend(active.into_keys());
         }
@@ -110,7 +107,7 @@ pub fn link(transport: &Transport, plane: &Plane) -> Arc<Transport> {
     link
 }
 
-/// The task that keeps the overlay networks of this node as the ledger has them.
+/// The task that reconciles this node's overlay networks with the ledger.
 pub fn overlay(traffic: &Arc<traffic::Context>) -> impl Future<Output = ()> + Send + 'static {
     let (cluster, runtime) = (traffic.cluster.clone(), traffic.hosting.runtime.clone());
     let (member, host, gossip) = (cluster.clone(), traffic.hosting.host.clone(), cluster.gossip.clone());
@@ -124,7 +121,7 @@ pub fn overlay(traffic: &Arc<traffic::Context>) -> impl Future<Output = ()> + Se
     traffic.overlay.clone().run(cluster.ledger.clone(), runtime, nodes, is_unready, cluster.shutdown.clone())
 }
 
-/// Increases one number with each change that a client could wait for.
+/// Increments a counter on every change that a client could be waiting for.
 pub async fn fan_in(context: Arc<Context>, changes: watch::Sender<u64>) {
     let (mut ledger, mut members) = (context.cluster.ledger.changed(), context.cluster.membership.members());
     let (mut operations, mut runtime) = (context.operations.watch(), context.hosting.runtime.watch());
@@ -144,7 +141,7 @@ pub async fn fan_in(context: Arc<Context>, changes: watch::Sender<u64>) {
     }
 }
 
-/// Everything that this node serves to peers.
+/// Registers all RPC and stream handlers.
 pub fn handlers(servers: &ServerParts, plane: &Plane) -> (Handlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
     let mut router = Router::default();
     let registration = Ledger::register(&mut router);

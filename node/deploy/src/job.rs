@@ -1,4 +1,4 @@
-//! Requests of the admin API about the things of one tenant, and waiting for them.
+//! Helpers for admin API requests and waits within one tenant.
 
 use std::time::Duration;
 
@@ -16,15 +16,14 @@ use tokio::time::Instant;
 
 use crate::DeployContext;
 
-/// The longest single request that waits. After each one the phase is shown anew.
+/// Maximum duration of one long poll. The phase is updated after each one.
 const WAIT_STEP: Duration = Duration::from_secs(1);
 
-/// Work at a site.
+/// An API client for one deployment.
 #[derive(Clone, Copy)]
 pub struct DeployJob<'a> {
-    /// The node.
     pub context: &'a dyn DeployContext,
-    /// How long each wait may take.
+    /// Timeout for each wait.
     pub timeout: Duration,
 }
 
@@ -33,7 +32,7 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     serde_json::from_slice(body).map_err(|error| Failure::internal(format!("an answer is not understood: {error}")))
 }
 
-/// None in place of `not-found`.
+/// Maps `not-found` to `None`.
 pub(crate) fn optional<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(failure) if failure.class == Class::NotFound => Ok(None),
@@ -46,12 +45,11 @@ impl DeployJob<'_> {
         self.context.note(message.into());
     }
 
-    /// The path of the things of a kind, such as `services`.
+    /// The path of a collection, such as `services`.
     pub(crate) fn list_path(&self, kind: &str) -> String {
         format!("/v1/tenants/{}/{kind}", self.context.tenant())
     }
 
-    /// The path of one of them.
     pub(crate) fn item_path(&self, kind: &str, name: &str) -> String {
         format!("{}/{}", self.list_path(kind), segment(name))
     }
@@ -60,12 +58,12 @@ impl DeployJob<'_> {
         parse(&self.context.request(Method::GET, path, Bytes::new()).await?)
     }
 
-    /// One thing; none if it does not exist.
+    /// Gets a resource, or `None` if it does not exist.
     pub(crate) async fn find<T: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<Option<T>> {
         Ok(optional(self.get::<ItemResponse<T>>(&self.item_path(kind, name)).await)?.map(|response| response.item))
     }
 
-    /// All things of a kind, or those with a label.
+    /// Lists all resources of a kind, optionally filtered by label.
     pub(crate) async fn list<T: DeserializeOwned>(&self, kind: &str, label: Option<&str>) -> Result<Vec<T>> {
         let label = label.map(|label| format!("&label={}", segment(label))).unwrap_or_default();
         let first = format!("{}?limit={API_LIST_MAX}{label}", self.list_path(kind));
@@ -92,12 +90,12 @@ impl DeployJob<'_> {
         self.send::<Value>(method, path, body).await.map(drop)
     }
 
-    /// Deletes a thing; false if it was gone already.
+    /// Deletes a resource. Returns false if it did not exist.
     pub(crate) async fn delete(&self, kind: &str, name: &str) -> Result<bool> {
         Ok(optional(self.write(Method::DELETE, &self.item_path(kind, name), &json!({})).await)?.is_some())
     }
 
-    /// Repeats a request with the parameter `wait` until it succeeds, or the patience is over.
+    /// Repeats a long poll until it succeeds or the timeout expires.
     pub(crate) async fn wait_for(&self, path: &str) -> Result<()> {
         let deadline = Instant::now() + self.timeout;
         loop {

@@ -1,8 +1,8 @@
-//! Brings projects and apps about, by requests of the admin API in the name of the caller who has asked for it.
+//! Deploys projects and apps by calling the admin API on behalf of the caller.
 //!
-//! A request becomes an [`Order`], which the ledger keeps, and which any node can run, also from the middle: every step compares
-//! what is wished with what is there. [`Site`] is all that this package asks of a node. It knows no ledger, and runs no
-//! code of tenants.
+//! An API request becomes a [`DeploymentRequest`], which is stored in the ledger. Any node can run or resume it,
+//! because every step compares desired and actual state. [`DeployContext`] is this package's only interface to the
+//! node. The package does not access the ledger and runs no tenant code.
 
 pub mod app;
 mod job;
@@ -23,8 +23,8 @@ use smartnode_api::direct::Method;
 pub use job::DeployJob;
 pub use request::{DeploymentRequest, PreparedDeployment, pack, unpack};
 
-/// The feature level from which the ledger keeps orders, machines have volumes and host names of their own, and nodes have an
-/// engine for apps.
+/// The feature level that adds deployment requests in the ledger, per-machine volumes and host names, and the built-in
+/// app engine.
 pub const DEPLOY_LEVEL: u32 = 4;
 /// The feature level from which the ledger records the origins of volumes, and machines can mount subpaths.
 const ORIGIN_LEVEL: u32 = 5;
@@ -35,41 +35,35 @@ pub type Claims = BTreeMap<String, BTreeSet<String>>;
 /// A file of an image, with its content as uploaded chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageFile {
-    /// Its absolute path.
+    /// Absolute path.
     pub path: String,
-    /// Its mode.
     pub mode: u32,
-    /// Its chunks, one after the other.
+    /// Content chunks, in order.
     pub chunks: Vec<Digest>,
 }
 
-/// A node, for the work of one caller in one tenant.
+/// The node's services for a deployment by one caller in one tenant.
 #[async_trait]
 pub trait DeployContext: Send + Sync {
-    /// The tenant.
     fn tenant(&self) -> &Name;
     /// The cluster's feature level.
     fn level(&self) -> u32;
-    /// The number of the cluster's nodes.
     fn node_count(&self) -> usize;
     /// Describes the first limit that the machines of these services would exceed once the `removed` services are gone.
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
-    /// The body of the answer to a request of the admin API.
+    /// Sends an admin API request and returns the response body.
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
-    /// Whether an earlier runner of the order has made a write, given by its verb in the audit and the name of its object.
+    /// Whether a previous executor of this deployment made a write, identified by its audit verb and resource name.
     fn has_written(&self, verb: &str, name: &str) -> bool;
     /// Adds a note to the operation.
     fn note(&self, message: String);
-    /// Shows what the operation is doing.
+    /// Sets the operation's current phase.
     fn set_phase(&self, message: &str);
-    /// The name that an image of a registry gets in the cluster.
-    ///
-    /// # Errors
-    /// When the text names none.
+    /// The cluster name for a registry image. Fails if the reference is invalid.
     fn pulled_image_name(&self, reference: &str) -> Result<String>;
-    /// Keeps content as chunks, on this node and on another one.
+    /// Stores content as chunks on this node and one other.
     async fn store(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
-    /// Reads the content that [`Site::keep`] stored.
+    /// Reads content written by [`DeployContext::store`].
     async fn read(&self, chunks: &[Digest]) -> Result<Vec<u8>>;
     /// The time of day, in Unix milliseconds.
     fn now_ms(&self) -> u64;
@@ -87,10 +81,10 @@ pub trait DeployContext: Send + Sync {
     async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()>;
     /// Deletes files in a running machine.
     async fn remove(&self, machine: &str, paths: &[String]) -> Result<()>;
-    /// Makes an image of files. `with_program` adds the node's program, whose path is the result.
+    /// Creates an image from files. With `with_binary`, also adds the node's binary and returns its path.
     async fn pack(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
-    /// Makes an image of the host's `/bin/sleep`.
+    /// Creates an image from the host's `/bin/sleep`.
     async fn pack_sleep_image(&self, image: &str) -> Result<()>;
-    /// Deletes an image that an order has made, whatever role the caller has.
+    /// Deletes an image that a deployment created, regardless of the caller's role.
     async fn delete_image(&self, image: &str) -> Result<()>;
 }

@@ -1,4 +1,4 @@
-//! The last output of programs that do not work.
+//! Captures the last output of failing machines.
 
 use bytes::Bytes;
 use smartnode_api::LAST_LINES;
@@ -21,13 +21,13 @@ pub async fn last_lines(job: &DeployJob<'_>, machine: &str) -> String {
     lines.map(|line| format!("\n  {}", line.text.chars().take(LINE_CHARS_MAX).collect::<String>())).collect()
 }
 
-/// The last output of a new machine that does not work. When an update fails, such machines are removed with their logs, so
-/// the output is read while an operation waits.
+/// The last output of a failing new machine. A failed update deletes such machines and their logs, so the output is
+/// read while the operation waits.
 #[derive(Debug, Default)]
 pub struct LastOutput(Option<(String, String)>);
 
 impl LastOutput {
-    /// Reads the output of a machine that fails, of those that an update has made. `template` is the service's present one.
+    /// Reads the output of a failing machine that the update created. `template` is the service's current template.
     pub async fn read(&mut self, job: &DeployJob<'_>, rollout: &Rollout, template: u64, machines: &[ServiceMachine]) {
         let Some(machine) = machines.iter().find(|machine| machine.fails_update(rollout, template)) else { return };
         let lines = last_lines(job, &machine.name).await;
@@ -36,7 +36,7 @@ impl LastOutput {
         }
     }
 
-    /// Adds the output to the failure of a wait.
+    /// Appends the output to a failure's message.
     pub fn add_to(&self, mut failure: Failure) -> Failure {
         if let Some((name, lines)) = &self.0 {
             failure.refusal.message.push_str(&format!("\n\n{LAST_LINES}the log of {name}:{lines}"));

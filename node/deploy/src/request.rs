@@ -1,4 +1,4 @@
-//! Orders, as the ledger keeps them: JSON, compressed.
+//! Deployment requests, stored in the ledger as compressed JSON.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -14,35 +14,33 @@ use smartnode_api::types::{DeploymentPlan, RegistryLogin};
 
 use crate::{DeployJob, app, project};
 
-/// Most bytes of JSON that are unpacked.
+/// Maximum decompressed size.
 const UNPACKED_BYTES_MAX: u64 = 64 << 20;
 
-/// What is to be done with a project or an app.
+/// A requested change to a project or an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeploymentRequest {
-    /// Makes a project as its version says.
+    /// Deploys a version of a project.
     Up(project::Up),
-    /// Ends a project.
+    /// Takes a project down.
     Down(project::Down),
-    /// Changes an app.
     App(app::Change),
 }
 
-/// A request that was checked.
+/// A validated request and its plan.
 #[derive(Debug)]
 pub struct PreparedDeployment {
-    /// What it would do.
     pub plan: DeploymentPlan,
-    /// The kind of its operation.
+    /// The operation kind.
     pub kind: &'static str,
-    /// Its order, which may be run unless the request was a dry run.
+    /// The request to execute. Must not be run after a dry run.
     pub request: DeploymentRequest,
-    /// The version that it brings about; 0 for none.
+    /// The version being deployed, or 0 for none.
     pub version: u64,
-    /// The wishes of that version of a project, packed; empty for all others.
+    /// The packed spec of that project version. Empty for other requests.
     pub spec: Vec<u8>,
-    /// Logins at registries by image, which only its first runner has.
+    /// Registry logins by image. Only the first executor has them.
     pub logins: BTreeMap<String, RegistryLogin>,
 }
 
@@ -53,10 +51,7 @@ impl PreparedDeployment {
 }
 
 impl DeploymentRequest {
-    /// Does what is left of the order of the project or app `name`. `wishes` are those of its version.
-    ///
-    /// # Errors
-    /// Why the rest is not done.
+    /// Runs the remaining steps for the project or app `name`. `spec` is the packed spec of its version.
     pub async fn run(
         &self,
         job: &DeployJob<'_>,
@@ -72,18 +67,18 @@ impl DeploymentRequest {
     }
 }
 
-/// A value for the ledger. Equal values give equal bytes.
+/// Serializes and compresses a value for the ledger. The output is deterministic.
 pub fn pack(value: &impl Serialize) -> Vec<u8> {
     let mut packed = DeflateEncoder::new(Vec::new(), Compression::default());
-    // Neither fails in memory.
+    // In-memory serialization and writes cannot fail.
     let _ = packed.write_all(&serde_json::to_vec(value).unwrap_or_default());
     packed.finish().unwrap_or_default()
 }
 
-/// Reads what [`pack`] wrote.
+/// Reverses [`pack`].
 ///
 /// # Errors
-/// When a later version of this program has written it.
+/// If a later smartnode version wrote the data.
 pub fn unpack<T: DeserializeOwned>(packed: &[u8]) -> Result<T> {
     let unreadable =
         |error: &dyn std::error::Error| Failure::internal(format!("this node cannot read the order: {error}"));

@@ -1,6 +1,6 @@
-//! Orders certificates from an ACME server (RFC 8555), which checks a domain by asking for an answer at its port 80 (HTTP-01).
+//! Orders certificates from an ACME server (RFC 8555), which validates a domain with an HTTP-01 challenge on port 80.
 //!
-//! The answer follows from the account's key alone, so that any front door can give it once it knows the key's thumbprint.
+//! The challenge response depends only on the account key, so any ingress node with the key's thumbprint can serve it.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -17,28 +17,26 @@ use thiserror::Error;
 
 use crate::limits::{ACME_BYTES_MAX, ACME_TIMEOUT, ORDER_TIMEOUT};
 
-/// Why there is no certificate.
 #[derive(Debug, Error)]
 pub enum AcmeError {
     /// The server refuses, or cannot be reached.
     #[error("the ACME server gives no certificate")]
     Server(#[from] ClientError),
-    /// No client could be made.
+    /// The HTTP client could not be created.
     #[error("this host has no certificate authorities to trust an ACME server by")]
     Trust(#[source] reqwest::Error),
     /// The account's record is damaged.
     #[error("the ACME account cannot be read")]
     Account(#[from] serde_json::Error),
-    /// The server does not check domains by HTTP.
     #[error("the ACME server offers no check by HTTP for {0}")]
     NoChallenge(String),
-    /// The server did not find the answer to its check.
+    /// The server did not receive the challenge response.
     #[error("the ACME server could not check {0}: does the domain lead to port 80 of a front door?")]
     ChallengeFailed(String),
 }
 
 impl AcmeError {
-    /// Whether another account may help: the server does not know this one any more.
+    /// Whether the server no longer recognizes the account, so a new one may help.
     pub fn is_unknown_account(&self) -> bool {
         let kind = match self {
             AcmeError::Server(ClientError::Api(problem)) => problem.r#type.as_deref(),
@@ -48,7 +46,6 @@ impl AcmeError {
     }
 }
 
-/// The HTTP client for an ACME server.
 struct AcmeHttpClient(reqwest::Client);
 
 impl AcmeHttpClient {
@@ -102,10 +99,7 @@ pub struct AcmeClient {
 }
 
 impl AcmeClient {
-    /// Makes an account at a server, and so agrees to its terms.
-    ///
-    /// # Errors
-    /// See [`AcmeError`].
+    /// Creates an account, which accepts the server's terms of service.
     pub async fn register(directory: &str, contact: Option<&str>) -> Result<Self, AcmeError> {
         let contact: Vec<String> = contact.iter().map(|address| format!("mailto:{address}")).collect();
         let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
@@ -116,25 +110,19 @@ impl AcmeClient {
     }
 
     /// Uses an existing account.
-    ///
-    /// # Errors
-    /// See [`AcmeError`].
     pub async fn restore(directory: &str, credentials: &str) -> Result<Self, AcmeError> {
         let credentials: AccountCredentials = serde_json::from_str(credentials)?;
         let account = Account::builder_with_http(AcmeHttpClient::new(directory)?).from_credentials(credentials).await?;
         Ok(AcmeClient { account, credentials: None })
     }
 
-    /// The thumbprint of the account's key. The answer to a check of the server is its token, a dot, and this.
+    /// The account key's thumbprint. A challenge response is `TOKEN.THUMBPRINT`.
     pub fn thumbprint(&self) -> &str {
         self.account.key_thumbprint()
     }
 
-    /// Orders a certificate for a domain, and returns certificate and key in PEM. All front doors must know the
-    /// thumbprint by now.
-    ///
-    /// # Errors
-    /// See [`AcmeError`].
+    /// Orders a certificate for a domain and returns the chain and key in PEM. All ingress nodes must already have the
+    /// thumbprint.
     pub async fn order(&self, domain: &str) -> Result<(String, String), AcmeError> {
         let identifiers = [Identifier::Dns(domain.to_owned())];
         let mut order = self.account.new_order(&NewOrder::new(&identifiers)).await?;

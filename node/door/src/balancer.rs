@@ -2,18 +2,17 @@
 
 use crate::table::{MachinePort, Target};
 
-/// Step between the percents of consecutive requests: any hundred of them get each percent once, and alternate between
-/// machines.
+/// Step between the percentiles of consecutive requests. Any 100 in a row hit each percentile once, and alternate
+/// between machines.
 const STRIDE: usize = 61;
 
-/// Whether the request of this turn belongs to a share, which is a range in percent.
+/// Whether request number `turn` falls in a traffic share, given as a range in percent.
 pub fn in_share([from, to]: [u8; 2], turn: usize) -> bool {
     (from..to).contains(&((turn % 100 * STRIDE % 100) as u8))
 }
 
-/// Chooses the least busy of the machines that are ready; equally busy ones take turns. Machines whose share does not
-/// cover this turn come after the others, and one that has just failed comes last. Machines in `failed`, where this
-/// very request has failed, are left out.
+/// Chooses the least busy ready machine, round-robin among equals. Machines whose share does not cover this request
+/// rank lower, and recently failed ones last. Machines in `failed` have already failed this request and are skipped.
 pub fn choose<'a>(targets: &'a [Target], failed: &[MachinePort], turn: usize) -> Option<&'a Target> {
     let all = (0..targets.len()).map(|at| &targets[(at + turn % targets.len()) % targets.len()]);
     let eligible = all.filter(|target| {

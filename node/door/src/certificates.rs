@@ -1,4 +1,4 @@
-//! Certificates: read from PEM, and chosen by the name that a TLS client asks for.
+//! Parses PEM certificates and selects one by the client's SNI name.
 
 use std::sync::Arc;
 
@@ -14,25 +14,21 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::table::Table;
 
-/// Name in the self-signed certificate of a front door: nobody can own it (RFC 6761).
+/// Name in the ingress's self-signed certificate. `.invalid` cannot be registered (RFC 6761).
 const FALLBACK_NAME: &str = "front-door.invalid";
 
-/// Why a certificate is of no use.
 #[derive(Debug, Error)]
 pub enum CertificateError {
-    /// The text has none.
     #[error("there is no certificate in PEM")]
     NoCertificate,
-    /// The text is damaged.
     #[error("the PEM cannot be read")]
     Pem(#[from] pem::Error),
-    /// It is no certificate.
     #[error("it is not an X.509 certificate")]
     Malformed,
-    /// Certificate and key do not belong together, or are of an unknown kind.
+    /// The certificate and key do not match or have an unsupported type.
     #[error("certificate and key cannot be used together")]
     Key(#[from] rustls::Error),
-    /// No self-signed certificate could be made.
+    /// Generating the self-signed certificate failed.
     #[error("no certificate could be made")]
     Generate(#[from] rcgen::Error),
 }
@@ -42,7 +38,7 @@ pub enum CertificateError {
 pub struct Certificate {
     /// Certificate chain and key, for TLS.
     pub key: Arc<CertifiedKey>,
-    /// The names that it is for, in lower case; `*.` stands for one part.
+    /// The DNS names, in lower case. `*.` matches one label.
     pub names: Vec<String>,
     /// Start of its validity, Unix milliseconds.
     pub not_before_ms: u64,
@@ -52,9 +48,6 @@ pub struct Certificate {
 
 impl Certificate {
     /// Reads a certificate, followed by the chain of its issuers, and its key.
-    ///
-    /// # Errors
-    /// See [`CertificateError`].
     pub fn read(chain: &str, key: &str) -> Result<Self, CertificateError> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>()?;
         let (names, [not_before_ms, not_after_ms]) =
@@ -64,7 +57,7 @@ impl Certificate {
         Ok(Certificate { key, names, not_before_ms, not_after_ms })
     }
 
-    /// Whether it is for a domain: `shop.example.org`, or `*.example.org` for all names beside it.
+    /// Whether the certificate matches a domain, exactly or by wildcard.
     pub fn covers(&self, domain: &str) -> bool {
         let wildcard = domain.split_once('.').map(|(_, wildcard)| format!("*.{wildcard}"));
         self.names.iter().any(|name| name == domain || wildcard.as_ref() == Some(name))
@@ -87,7 +80,7 @@ fn names_and_validity(der: &[u8]) -> Result<(Vec<String>, [u64; 2]), Certificate
     Ok((names, times.map(|seconds| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))))
 }
 
-/// Chooses the certificate for a TLS client: that of the domain it asks for, or else a self-signed one.
+/// Selects the certificate for the requested domain, falling back to a self-signed one.
 #[derive(Debug)]
 pub struct CertificateResolver {
     tables: watch::Receiver<Arc<Table>>,
@@ -95,10 +88,7 @@ pub struct CertificateResolver {
 }
 
 impl CertificateResolver {
-    /// Makes the self-signed certificate for domains that have none.
-    ///
-    /// # Errors
-    /// When it cannot be made.
+    /// Generates the self-signed fallback certificate.
     pub fn new(tables: watch::Receiver<Arc<Table>>) -> Result<Self, CertificateError> {
         let generated = rcgen::generate_simple_self_signed([FALLBACK_NAME.to_owned()])?;
         let key = PrivateKeyDer::from_pem_slice(generated.signing_key.serialize_pem().as_bytes())?;

@@ -1,4 +1,4 @@
-//! Limits the connections and requests of each client, so that no client uses up those of the others.
+//! Limits connections and requests per client, so that one client cannot starve the others.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -45,7 +45,7 @@ impl Clients {
         self.admit_up_to(CLIENT_CONNECTIONS_MAX, address)
     }
 
-    /// The same for a proxy, which has the connections of many clients.
+    /// Like [`Self::admit`], but without the per-client limit, since a proxy serves many clients.
     pub fn admit_proxy(&self, address: IpAddr) -> Option<ClientConnection> {
         self.admit_up_to(CONNECTIONS_MAX, address)
     }
@@ -81,18 +81,16 @@ impl LoginRate {
     }
 }
 
-/// A connection of a client.
 #[derive(Debug)]
 pub struct ClientConnection {
     clients: Clients,
     key: IpAddr,
-    /// The client.
     pub address: IpAddr,
     requests: Arc<AtomicUsize>,
 }
 
 impl ClientConnection {
-    /// Admits a request, which counts until it is dropped. None when the client has too many under way.
+    /// Admits a request, which counts until it is dropped. `None` if the client has too many in flight.
     pub fn admit_request(&self) -> Option<PendingRequest> {
         let pending = PendingRequest(self.requests.clone());
         (pending.0.fetch_add(1, Ordering::Relaxed) < CLIENT_REQUESTS_MAX).then_some(pending)
@@ -111,7 +109,7 @@ impl Drop for ClientConnection {
     }
 }
 
-/// A request that waits for its answer.
+/// A request that is waiting for its response.
 #[derive(Debug)]
 pub struct PendingRequest(Arc<AtomicUsize>);
 

@@ -1,7 +1,7 @@
-//! Connections to machines on which a failed write does not hide the answer.
+//! Upstream connections on which a failed write does not hide the response.
 //!
-//! A server that refuses an upload says why, and closes the connection with the rest unread. hyper gives up at the first
-//! write that fails then, and drops the answer that is there already.
+//! A server that rejects an upload sends its response and closes the connection without reading the rest. hyper then
+//! gives up at the first failed write and drops the response that has already arrived.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,24 +9,20 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection that accepts and discards data once the other end takes no more, until the other end has been read to its
-/// end.
+/// After a write error, discards further writes until the read side reaches EOF.
 #[derive(Debug)]
 pub struct EarlyResponseStream<S> {
     stream: S,
-    /// The other end takes no more.
     write_failed: bool,
-    /// Everything that the other end has said was read.
     read_done: bool,
 }
 
 impl<S> EarlyResponseStream<S> {
-    /// Wraps a connection.
     pub fn new(stream: S) -> Self {
         EarlyResponseStream { stream, write_failed: false, read_done: false }
     }
 
-    /// The outcome of a write of so many bytes.
+    /// Reports a failed write of `bytes` bytes as successful while there is still data to read.
     fn mask_error(&mut self, written: io::Result<usize>, bytes: usize) -> io::Result<usize> {
         self.write_failed |= written.is_err();
         if self.write_failed && !self.read_done { Ok(bytes) } else { written }

@@ -1,4 +1,4 @@
-//! Proxies before a front door: those that are trusted say for whom they ask. Pure.
+//! Determines the real client from the forwarding headers of trusted proxies. Pure.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,29 +8,27 @@ use hyper::header::{FORWARDED, HeaderMap, HeaderName};
 static FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// Addresses of proxies that are trusted.
 #[derive(Debug, Clone, Default)]
 pub struct TrustedProxies(pub Vec<Subnet>);
 
-/// The client of a request, as a trusted proxy names it.
+/// The client of a request, as reported by a trusted proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardedClient {
-    /// Its address; that of the proxy if it names none.
+    /// The client's address, or the proxy's if none was reported.
     pub address: IpAddr,
-    /// `http` or `https`, by which the client came to the proxy; none if the proxy does not tell.
+    /// The scheme between client and proxy (`http` or `https`), if reported.
     pub scheme: Option<&'static str>,
 }
 
 impl TrustedProxies {
-    /// Whether a proxy with this address is trusted.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|subnet| subnet.contains(address))
     }
 
-    /// The client of a request that comes from `peer`; none if that is no trusted proxy.
+    /// The client of a request from `peer`, or `None` if `peer` is not a trusted proxy.
     ///
-    /// Each proxy adds the address that it was asked from to those that it was told. So the last one that is no trusted
-    /// proxy is the client's, and whatever stands before it may be invented.
+    /// Each proxy appends its own peer's address to the list. The last untrusted address is therefore the client's, and
+    /// anything before it may be forged.
     pub fn client_of(&self, headers: &HeaderMap, peer: IpAddr) -> Option<ForwardedClient> {
         if !self.contains(peer) {
             return None;
@@ -40,7 +38,8 @@ impl TrustedProxies {
             values.flat_map(|value| value.split(',')).map(str::trim).collect::<Vec<_>>()
         };
         let (mut addresses, mut schemes) = (parts(&FOR), parts(&PROTO));
-        // Many proxies pass on what clients say in headers that they do not know themselves. The older ones are known to all.
+        // Many proxies pass through client-supplied headers that they do not support. Prefer `X-Forwarded-*`, which all
+        // of them support.
         let standard = if addresses.is_empty() || schemes.is_empty() { parts(&FORWARDED) } else { Vec::new() };
         let values_of = |key: &str| standard.iter().filter_map(|&part| parameter(part, key)).collect::<Vec<_>>();
         if addresses.is_empty() {
@@ -70,7 +69,7 @@ fn parameter<'a>(element: &'a str, key: &str) -> Option<&'a str> {
     found.next().map(|(_, value)| value.trim().trim_matches('"'))
 }
 
-/// The address in a text that may have a port, too: `192.0.2.7:5000`, `[2001:db8::7]:5000`, `2001:db8::7`.
+/// Parses an address with an optional port: `192.0.2.7:5000`, `[2001:db8::7]:5000`, `2001:db8::7`.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
     let bare = || text.strip_prefix('[')?.strip_suffix(']')?.parse().ok();

@@ -36,42 +36,39 @@ use crate::pool::{Pool, PooledConnection, Sender};
 use crate::table::{MachinePort, Table, Target, VirtualHost, host_of};
 use crate::{Duplex, Upstreams};
 
-/// Path at which an ACME server looks for its challenge (RFC 8555, section 8.3).
+/// Path prefix of ACME challenges (RFC 8555, section 8.3).
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
-/// The port of HTTPS that addresses need not name.
+/// The default HTTPS port, which URLs omit.
 const HTTPS_PORT: u16 = 443;
 
-/// Forwards requests.
 pub struct Gateway {
     pub(crate) upstreams: Arc<dyn Upstreams>,
     pub(crate) tables: watch::Receiver<Arc<Table>>,
-    /// Proxies that say for whom they ask.
     pub(crate) trusted: TrustedProxies,
     pub(crate) clients: Clients,
     pub(crate) logins: LoginRate,
     pub(crate) pool: Pool,
-    /// Requests that wait for their answers, by tenant.
+    /// Requests in flight, by tenant.
     pub(crate) waiting: Arc<Shares<Arc<str>>>,
-    /// Counts requests, so that machines take turns.
+    /// Request counter for round-robin balancing.
     pub(crate) turn: AtomicUsize,
     /// Counts machines that became ready while requests waited for them.
     pub(crate) became_ready: watch::Sender<u64>,
     /// Connections that were upgraded to another protocol.
     pub(crate) upgraded: TaskTracker,
-    /// Cancelled when the door closes, which ends these connections.
+    /// Cancelled when the ingress stops, which closes the upgraded connections.
     pub(crate) stop: CancellationToken,
 }
 
-/// For whom a request is made.
+/// The original client of a request.
 struct Caller {
     conn: Arc<ClientConnection>,
-    /// By which the client has come.
+    /// The scheme that the client used.
     scheme: &'static str,
-    /// The port of HTTPS, if the client may be sent there.
+    /// The HTTPS port, if the client may be redirected to it.
     https: Option<u16>,
 }
 
-/// The address that a client requests.
 struct RequestedUrl {
     /// Host and port, as the client wrote them.
     authority: String,
@@ -115,20 +112,20 @@ impl RetryableRequest {
     }
 }
 
-/// Why a machine gave no answer.
+/// Why a machine returned no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExchangeFailure {
     /// The machine has not received the request.
     Unsent,
     /// The machine may have received the request.
     Lost,
-    /// The machine takes too long to answer.
+    /// The machine took too long to respond.
     ResponseTimeout,
     /// The client takes too long to send the request.
     UploadTimeout,
 }
 
-/// The head of a machine's answer, with the connection that brings its body.
+/// A machine's response head, with the connection that carries the body.
 struct UpstreamResponse {
     response: Response<Incoming>,
     pooled: PooledConnection,
@@ -136,7 +133,7 @@ struct UpstreamResponse {
 }
 
 impl Gateway {
-    /// Answers a request that came by `scheme`.
+    /// Handles a request received over `scheme`.
     pub async fn respond(
         &self,
         conn: &Arc<ClientConnection>,
@@ -199,7 +196,8 @@ impl Gateway {
         self.forward(&conn, (origin, identity), url, request).await
     }
 
-    /// For whom a request is made: a trusted proxy asks for its clients. None when such a client has too many requests.
+    /// Identifies the original client, which a trusted proxy reports in headers. `None` if that client is over its
+    /// limit.
     fn caller(
         &self,
         conn: &Arc<ClientConnection>,
@@ -212,8 +210,8 @@ impl Gateway {
         };
         let is_direct = client.address == conn.address;
         let conn = if is_direct { conn.clone() } else { Arc::new(self.clients.admit(client.address)?) };
-        // Clients come to ports of the proxy. If it does not say by which scheme, they may have used HTTPS already, and a
-        // redirect would lead them in a circle.
+        // Clients connect to the proxy's ports. If the proxy does not report the scheme, they may already use HTTPS,
+        // and a redirect would loop.
         let https = https.and(client.scheme).map(|_| HTTPS_PORT);
         Some(Caller { conn, scheme: client.scheme.unwrap_or(scheme), https })
     }
@@ -246,7 +244,7 @@ impl Gateway {
         }
     }
 
-    /// Finds a machine that answers.
+    /// Tries machines until one responds.
     async fn send_with_retries(
         &self,
         url: &RequestedUrl,
@@ -296,7 +294,7 @@ impl Gateway {
         }
     }
 
-    /// Has a machine started for a service that has none. Does not wait for it: this request may find another machine.
+    /// Requests a machine for a service that has none. Does not wait, since this request may find another machine.
     fn wake(&self, host: &str, path: &str) {
         let (upstreams, host, path) = (self.upstreams.clone(), host.to_owned(), path.to_owned());
         tokio::spawn(async move { upstreams.wake(&host, &path).await });
@@ -331,8 +329,7 @@ impl Gateway {
         while let Some(sender) = self.pool.take(endpoint, max_idle) {
             match self.send(sender, endpoint, message).await {
                 Ok((response, pooled)) => return Ok(UpstreamResponse { response, pooled, busy }),
-                // The machine has closed this idle connection. That is no failure, and the next idle one may still
-                // work.
+                // The machine closed this idle connection. That is not a failure, and the next one may still work.
                 Err(ExchangeFailure::Unsent) => {}
                 Err(ExchangeFailure::Lost) if message.can_retry => break,
                 Err(failed) => return Err(failed),
@@ -356,7 +353,7 @@ impl Gateway {
         handshake(endpoint, stream).await
     }
 
-    /// Sends a request, and waits for the head of its answer.
+    /// Sends a request and waits for the response head.
     async fn send(
         &self,
         mut sender: Sender,
@@ -393,7 +390,7 @@ impl Gateway {
         }
     }
 
-    /// Forwards a machine's answer to the client, and joins both connections if they change to another protocol.
+    /// Returns a machine's response to the client, and bridges the two connections after a protocol upgrade.
     fn relay_response(
         &self,
         upstream: UpstreamResponse,
@@ -405,7 +402,7 @@ impl Gateway {
             headers::to_client(response.headers_mut(), false);
             return response.map(|body| Reply::from_machine(body, pooled, busy));
         }
-        // The client has asked for no other protocol: the answer is invalid.
+        // The client did not request an upgrade, so the response is invalid.
         let Some((client, conn)) = client else { return pages::page(StatusCode::BAD_GATEWAY) };
         let machine = upgrade::on(&mut response);
         let stop = self.stop.clone();
@@ -429,7 +426,7 @@ impl Gateway {
     }
 }
 
-/// Begins to speak HTTP on a connection to a machine.
+/// Starts an HTTP/1.1 client on a connection to a machine.
 async fn handshake(endpoint: MachinePort, stream: Box<dyn Duplex>) -> Option<Sender> {
     let stream = TokioIo::new(EarlyResponseStream::new(stream));
     let result = http1::Builder::new().max_header_size(HEAD_BYTES_MAX).handshake(stream).await;
@@ -442,14 +439,14 @@ async fn handshake(endpoint: MachinePort, stream: Box<dyn Duplex>) -> Option<Sen
     Some(sender)
 }
 
-/// Answers a request without reading its body.
+/// Responds without reading the request body.
 fn respond_early(request: Request<Incoming>, response: Response<Reply>) -> Response<Reply> {
     let (parts, body) = request.into_parts();
     drop(Upload::new(&parts, body));
     response
 }
 
-/// Answers that need no machine: ACME challenges, refusals, and redirects to HTTPS.
+/// Responses that need no machine: ACME challenges, refusals and redirects to HTTPS.
 fn local_response(
     scheme: &str,
     url: &RequestedUrl,

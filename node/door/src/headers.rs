@@ -1,5 +1,5 @@
-//! Rewrites headers on the way: removes those that concern one connection only, and lets nobody but the front door say
-//! who the client is. Pure.
+//! Rewrites proxied headers: removes hop-by-hop headers, and ensures that only the ingress sets the client's identity.
+//! Pure.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use hyper::header::{
     TRANSFER_ENCODING, UPGRADE,
 };
 
-/// Headers of one connection (RFC 9110, section 7.6.1), beside those that `Connection` names.
+/// Hop-by-hop headers (RFC 9110, section 7.6.1), in addition to those listed in `Connection`.
 static HOP_BY_HOP: [HeaderName; 8] = [
     CONNECTION,
     PROXY_AUTHENTICATE,
@@ -20,16 +20,15 @@ static HOP_BY_HOP: [HeaderName; 8] = [
     HeaderName::from_static("proxy-connection"),
 ];
 
-/// Headers that programs expect from a proxy only, beside those that begin with [`CLAIM`]. Those of clients are
-/// removed. Names are compared without punctuation.
+/// Headers that applications expect only from a proxy, in addition to those starting with [`PROXY_PREFIX`]. They are
+/// removed from client requests. Names are compared without punctuation.
 const PROXY_HEADERS: [&str; 3] = ["forwarded", "proxy", "xrealip"];
-/// Some programs also trust `x-forwarded-ssl` or `x-forwarded-prefix`, for example.
+/// A prefix, because some applications also trust headers such as `x-forwarded-ssl` or `x-forwarded-prefix`.
 const PROXY_PREFIX: &str = "xforwarded";
 
-/// Origin of a request, for the headers that tell a machine about it.
+/// A request's origin, as reported in the forwarding headers.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin<'a> {
-    /// The client.
     pub client: IpAddr,
     /// `http` or `https`.
     pub scheme: &'static str,
@@ -37,7 +36,7 @@ pub struct Origin<'a> {
     pub authority: &'a str,
 }
 
-/// The protocol of an upgrade; none without a request for one.
+/// The requested upgrade protocol, if any.
 pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
     let mut values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let is_upgrade = values.any(|value| value.split(',').any(|word| word.trim().eq_ignore_ascii_case("upgrade")));
@@ -77,7 +76,7 @@ pub fn to_machine(headers: &mut HeaderMap, origin: Origin<'_>) {
     if let Some(protocol) = protocol {
         set_upgrade(headers, protocol);
     }
-    // The front door's HTTP server asks the client for the body itself, if the client waits for that.
+    // The ingress's own HTTP server sends `100 Continue` if the client expects it.
     headers.remove(EXPECT);
     remove_identity_claims(headers);
     // HTTP/2 may split cookies into several headers (RFC 9113, section 8.2.3).
@@ -103,8 +102,7 @@ pub fn to_machine(headers: &mut HeaderMap, origin: Origin<'_>) {
     }
 }
 
-/// Turns the headers of a machine's answer into those of the answer to a client; `switches` when both ends change to
-/// another protocol.
+/// Rewrites a machine's response headers for the client.
 pub fn to_client(headers: &mut HeaderMap, is_upgrade: bool) {
     let protocol = upgrade_of(headers).filter(|_| is_upgrade);
     remove_hop_by_hop(headers);

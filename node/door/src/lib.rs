@@ -1,11 +1,11 @@
-//! The front door, an HTTP reverse proxy: accepts HTTP and HTTPS, and forwards each request to a machine by its domain
-//! and path.
+//! The ingress, an HTTP reverse proxy: accepts HTTP and HTTPS and forwards each request to a machine by domain and
+//! path.
 //!
-//! [`table`], [`headers`], [`forwarded`] and [`choice`] decide, and are pure. [`gateway`] forwards requests over connections that
-//! [`pool`] keeps; [`port`] listens. The user of this package provides the domains, and the [`Ways`] to machines.
-//! [`certificates`] are read here, and ordered by [`acme`].
+//! [`table`], [`headers`], [`forwarded`] and [`balancer`] hold the pure logic. [`gateway`] forwards requests over
+//! connections from [`pool`], and [`port`] listens. The caller supplies the routing table and the [`Upstreams`] that
+//! connect to machines. [`certificates`] parses certificates, and [`acme`] orders them.
 //!
-//! This package knows no ledger, and does not find out on which node a machine runs.
+//! This package does not use the ledger or locate machines.
 
 pub mod acme;
 pub mod balancer;
@@ -43,9 +43,6 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 #[async_trait]
 pub trait Upstreams: Send + Sync + 'static {
     /// Connects to a port of a machine.
-    ///
-    /// # Errors
-    /// When the machine does not accept the connection.
     async fn connect(&self, endpoint: MachinePort) -> io::Result<Box<dyn Duplex>>;
 
     /// Connects to a machine that is starting: its node waits, and connects as soon as the machine is ready.
@@ -54,9 +51,9 @@ pub trait Upstreams: Send + Sync + 'static {
     /// When that takes longer than some seconds, or the node does not answer.
     async fn connect_when_ready(&self, endpoint: MachinePort) -> io::Result<Box<dyn Duplex>>;
 
-    /// Has a machine started for a service that has none: a request for this host and path prefix waits for it.
+    /// Starts a machine for a service that has none, because a request for this host and path prefix is waiting.
     async fn wake(&self, host: &str, path: &str);
 
-    /// Decides about what a visitor shows at a host with a login.
+    /// Checks the credentials presented at a login-protected host.
     async fn auth_check(&self, tenant: &str, host: &str, knock: login::AuthCheckV1) -> login::AuthVerdictV1;
 }

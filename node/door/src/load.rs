@@ -1,4 +1,4 @@
-//! The load of each machine, as far as it comes from this front door.
+//! Tracks the load that this ingress puts on each machine.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ pub struct Load {
     requests: AtomicU64,
     /// Milliseconds after `since`.
     avoided_until: AtomicU64,
-    /// The same.
+    /// Milliseconds after `since`.
     ready_until: AtomicU64,
     is_awaited: AtomicBool,
 }
@@ -35,7 +35,7 @@ impl Default for Load {
 }
 
 impl Load {
-    /// Requests under way.
+    /// Requests in flight.
     pub fn busy(&self) -> usize {
         self.busy.load(Ordering::Relaxed)
     }
@@ -45,23 +45,23 @@ impl Load {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Whether the machine did not accept a request a moment ago.
+    /// Whether the machine recently failed to accept a request.
     pub fn is_avoided(&self) -> bool {
         self.avoided_until.load(Ordering::Relaxed) > millis(self.since.elapsed())
     }
 
-    /// Notes that the machine did not accept a request: others come first for a while.
+    /// Deprioritizes the machine for a while after it failed to accept a request.
     pub fn avoid(&self) {
         self.avoided_until.store(millis(self.since.elapsed() + AVOID_FOR), Ordering::Relaxed);
         self.ready_until.store(0, Ordering::Relaxed);
     }
 
-    /// Whether its node has reported a moment ago that it is ready.
+    /// Whether the machine's node recently reported it ready.
     pub fn is_reported_ready(&self) -> bool {
         self.ready_until.load(Ordering::Relaxed) > millis(self.since.elapsed())
     }
 
-    /// Begins to wait for the machine on behalf of all requests; none if another request has begun already.
+    /// Starts waiting for the machine on behalf of all requests. `None` if another request is already waiting.
     pub fn wait(self: &Arc<Self>) -> Option<WaitGuard> {
         (!self.is_awaited.swap(true, Ordering::Relaxed)).then(|| WaitGuard(self.clone()))
     }
@@ -83,7 +83,7 @@ fn millis(time: Duration) -> u64 {
 pub struct WaitGuard(Arc<Load>);
 
 impl WaitGuard {
-    /// Notes its node's report that it is ready.
+    /// Records the node's report that the machine is ready.
     pub fn mark_ready(&self) {
         self.0.avoided_until.store(0, Ordering::Relaxed);
         self.0.ready_until.store(millis(self.0.since.elapsed() + READY_REPORT_TTL), Ordering::Relaxed);
@@ -96,7 +96,7 @@ impl Drop for WaitGuard {
     }
 }
 
-/// A request that is under way.
+/// Counts a request as in flight until dropped.
 #[derive(Debug)]
 pub struct BusyGuard(Arc<Load>);
 

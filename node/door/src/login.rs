@@ -1,4 +1,5 @@
-//! The login before a domain: cookies, pages and headers. Who may pass is decided behind [`Ways::knock`](crate::Ways::knock).
+//! Cookies, pages and headers for login-protected domains. [`Upstreams::auth_check`](crate::Upstreams::auth_check)
+//! decides who gets access.
 
 mod cookies;
 
@@ -15,40 +16,40 @@ pub use self::cookies::{PENDING_SECONDS, SESSION_SECONDS, VERSION_PREFIX};
 use crate::body::Reply;
 use crate::pages;
 
-/// Paths below this one are the door's own, at a domain with a login.
+/// On a login-protected domain, the ingress itself serves the paths under this prefix.
 pub(crate) const AUTH_PREFIX: &str = "/.smartnode/";
 /// The path to which a provider sends browsers back.
 pub const CALLBACK: &str = "/.smartnode/callback";
 /// Shows that the browser stores cookies. Restarting a login would otherwise redirect forever.
 const PROBE: Kind = Kind::Pending("probe");
-/// Most characters of a message on the login page.
+/// Maximum length of a message on the login page.
 const NOTE_CHARS_MAX: usize = 1_500;
-/// Longest form with a token, and the time for it.
+/// Size limit and timeout for the token form.
 const FORM_MAX: (usize, std::time::Duration) = (4_096, std::time::Duration::from_secs(10));
-/// Longest path to which somebody returns after a login.
+/// Maximum length of the path to return to after a login.
 const RETURN_BYTES_MAX: usize = 2_048;
-/// What is escaped in names and groups, beside all that is not ASCII.
+/// Characters escaped in names and groups, in addition to non-ASCII ones.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b',').add(b'%');
 
-/// What a visitor shows.
+/// The credentials or login step that a client presents.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum AuthCheckV1 {
-    /// The cookie of an earlier login.
+    /// A session cookie from an earlier login.
     Session(String),
-    /// Nothing yet: the origin of the domain, and the path that is wanted.
+    /// Starts a login: the domain's origin and the requested path.
     Begin(String, String),
-    /// The cookie of a login under way, and the state and the code from the provider.
+    /// The pending login's cookie, and the state and code from the provider.
     Callback([String; 3]),
     /// The API token of a member.
     Token(String),
 }
 
-/// Somebody who may pass.
+/// An authenticated user.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdentityV1 {
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// Never changes, and is nobody else's.
+    /// Stable and unique.
     pub id: String,
     /// A verified address.
     pub email: Option<String>,
@@ -58,32 +59,31 @@ pub struct IdentityV1 {
     pub role: String,
 }
 
-/// The answer to a knock.
+/// The result of an authentication check.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum AuthVerdictV1 {
-    /// The pass is good.
+    /// The session is valid.
     Allow(IdentityV1),
-    /// A new pass, and the path to go on to.
+    /// A new session cookie and the path to redirect to.
     NewSession(String, String),
-    /// The address of the provider, and the cookie of this login.
+    /// The provider URL to redirect to, and the pending login's cookie.
     Provider(String, String),
-    /// There is no provider.
+    /// No provider is configured: show the token form.
     Form,
-    /// No.
     Refused,
-    /// Nobody can decide now.
+    /// No node can decide at the moment.
     Unavailable,
     /// A failed login: the reason for the user, and the path at which it started. Sent from feature level 5 on.
     Denied(String, String),
 }
 
-/// The pass that a request shows, unless it is for a page of the door itself.
+/// The request's session cookie. `None` for the ingress's own login pages.
 pub(crate) fn session_cookie(request: &Request<Incoming>, scheme: &str) -> Option<String> {
     let cookies = Cookies { request: request.headers(), is_https: scheme == "https" };
     cookies.get(Kind::Session).filter(|_| !request.uri().path().starts_with(AUTH_PREFIX))
 }
 
-/// Tells the machine who asks, and keeps the door's cookies from it. Call it after the client's own claims were removed.
+/// Adds the identity headers and strips the login cookies. Call it after removing the client's own identity headers.
 pub(crate) fn set_identity(headers: &mut HeaderMap, identity: &IdentityV1) {
     cookies::strip(headers);
     let escaped = |text: &String| utf8_percent_encode(text, ESCAPED).to_string();
@@ -104,7 +104,7 @@ fn field(form: &[u8], name: &str) -> Option<String> {
     form_urlencoded::parse(form).find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
-/// The path to return to: one of this domain, whatever a link has said.
+/// The path to return to after a login. Always on this domain, to prevent open redirects.
 fn return_path(query: &str) -> String {
     let is_local = |path: &String| {
         let is_plain =
@@ -215,7 +215,7 @@ fn start(path: &str) -> Response<Reply> {
     ))
 }
 
-/// The answer to a request without a good pass, or for a page of the door itself.
+/// Handles a request that has no valid session or targets a login page.
 pub(crate) async fn handle<F: Future<Output = AuthVerdictV1>>(
     origin: &str,
     request: Request<Incoming>,
@@ -230,7 +230,7 @@ pub(crate) async fn handle<F: Future<Output = AuthVerdictV1>>(
         .get(ACCEPT)
         .and_then(|kinds| kinds.to_str().ok())
         .is_some_and(|kinds| kinds.contains("text/html"));
-    // A proxy before the door may have ended TLS without saying so.
+    // A proxy in front of the ingress may have terminated TLS without reporting it.
     let is_same_origin = |value: &HeaderValue| {
         value.to_str().is_ok_and(|it| it.split_once("://").map(|it| it.1) == origin.split_once("://").map(|it| it.1))
     };

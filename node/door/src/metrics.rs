@@ -16,7 +16,7 @@ use crate::limits::METRIC_DOMAINS_MAX;
 
 /// Upper bounds of the histogram's buckets, in seconds.
 const BUCKETS: [f64; 10] = [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0];
-/// Label for all domains beyond [`MEASURED_MAX`].
+/// Label for all domains beyond [`METRIC_DOMAINS_MAX`].
 const OTHERS: &str = "other";
 /// First digits of statuses.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -46,14 +46,13 @@ impl Default for DomainMetrics {
 }
 
 impl DomainMetrics {
-    /// Counts an answer, and the time until its first byte.
+    /// Records a response and its time to first byte.
     pub fn record(&self, status: u16, latency: Duration) {
         let class = usize::from(status / 100).clamp(1, CLASSES.len()) - 1;
         self.responses[class].inc();
         self.seconds.observe(latency.as_secs_f64());
     }
 
-    /// Answers so far.
     pub fn total(&self) -> u64 {
         self.responses.iter().map(Counter::get).sum()
     }
@@ -69,7 +68,7 @@ pub struct IngressMetrics {
     responses: Family<ResponseLabels, Counter>,
     seconds: Family<DomainLabels, Histogram>,
     domains: Mutex<BTreeMap<String, DomainMetrics>>,
-    /// Requests that no bill has yet, by tenant and host.
+    /// Unbilled requests, by tenant and host.
     unbilled: Mutex<BTreeMap<(Name, String), Arc<AtomicU64>>>,
 }
 
@@ -98,7 +97,7 @@ impl IngressMetrics {
         metrics.clone()
     }
 
-    /// The counter of a tenant's host for the bill.
+    /// The billing counter for a tenant's host.
     pub fn billing_counter(&self, tenant: &Name, host: &str) -> Arc<AtomicU64> {
         self.unbilled
             .lock()
@@ -121,7 +120,7 @@ impl IngressMetrics {
         taken
     }
 
-    /// Forgets domains that are gone.
+    /// Drops the metrics of domains that no longer exist.
     pub fn retain(&self, exists: impl Fn(&str) -> bool) {
         let mut domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
         domains.retain(|domain, _| {

@@ -12,7 +12,7 @@ use crate::body::{Progress, Upload};
 use crate::limits::{IDLE_MAX, IDLE_PER_PORT_MAX};
 use crate::table::MachinePort;
 
-/// The front door's end of a connection to a machine.
+/// The ingress end of a connection to a machine.
 pub type Sender = SendRequest<Upload>;
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Pool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A connection that has not waited longer than `longest`.
+    /// Takes a connection that has been idle for at most `max_idle`.
     pub fn take(&self, endpoint: MachinePort, max_idle: Duration) -> Option<Sender> {
         let mut all = self.idle();
         let idle = all.get_mut(&endpoint)?;
@@ -65,13 +65,10 @@ impl Pool {
     }
 }
 
-/// A connection that carries an answer, lent by the pool.
+/// A connection borrowed from the pool while it carries a response.
 pub struct PooledConnection {
-    /// The pool that gets it back.
     pub pool: Pool,
-    /// Its destination.
     pub endpoint: MachinePort,
-    /// The connection itself.
     pub sender: Sender,
     /// Progress of the request.
     pub progress: Arc<Progress>,
@@ -84,8 +81,7 @@ impl fmt::Debug for PooledConnection {
 }
 
 impl PooledConnection {
-    /// Returns the connection after the answer. It can carry another request, unless the machine answered before it had
-    /// read all of this one.
+    /// Returns the connection to the pool, unless the machine responded before reading the whole request.
     pub fn release(self) {
         if self.progress.has_ended() && !self.sender.is_closed() {
             self.pool.put(self.endpoint, self.sender);

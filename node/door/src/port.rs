@@ -1,4 +1,4 @@
-//! Listens, and serves connections: plain ones by HTTP/1.1, those of TLS by HTTP/1.1 or HTTP/2.
+//! Listens and serves connections: HTTP/1.1 in plain text, and HTTP/1.1 or HTTP/2 over TLS.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -38,13 +38,11 @@ const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// Protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
-    /// Plain.
     Http,
-    /// By TLS.
     Https,
 }
 
-/// A front door. Its ports are opened one by one.
+/// The ingress server. Ports are opened individually with [`Self::listen`].
 #[derive(Clone)]
 pub struct Ingress {
     gateway: Arc<Gateway>,
@@ -57,16 +55,15 @@ pub struct Ingress {
 /// An open port. Dropping it closes the port, but not its connections.
 #[derive(Debug)]
 pub struct ListenerHandle {
-    /// Where it listens.
     pub address: SocketAddr,
     _guard: DropGuard,
 }
 
 impl Ingress {
-    /// Makes a front door that forwards requests by the newest table, and believes the trusted proxies before it.
+    /// Creates an ingress that routes by the latest table and accepts forwarding headers from `trusted` proxies.
     ///
     /// # Errors
-    /// When no certificate can be made for clients that come without a name.
+    /// Fails if the fallback certificate cannot be generated.
     pub fn new(
         upstreams: Arc<dyn Upstreams>,
         tables: watch::Receiver<Arc<Table>>,
@@ -96,9 +93,6 @@ impl Ingress {
     }
 
     /// Opens a port.
-    ///
-    /// # Errors
-    /// When the port cannot be opened.
     pub fn listen(&self, address: SocketAddr, scheme: Scheme) -> Result<ListenerHandle, ProxyError> {
         let listener = proxy::listen(address)?;
         let address = listener.local_addr().unwrap_or(address);
@@ -112,7 +106,7 @@ impl Ingress {
         self.gateway.pool.prune(exists);
     }
 
-    /// Closes the ports, and waits a moment for requests under way.
+    /// Closes the ports and waits briefly for requests in flight.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -128,7 +122,7 @@ impl Ingress {
             };
             match accepted {
                 Ok((stream, client)) => {
-                    // Nagle's algorithm would hold back small answers.
+                    // Nagle's algorithm would delay small responses.
                     let _ = stream.set_nodelay(true);
                     let is_proxy = self.gateway.trusted.contains(client.ip().to_canonical());
                     let admit = if is_proxy { Clients::admit_proxy } else { Clients::admit };

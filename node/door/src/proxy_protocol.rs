@@ -1,5 +1,4 @@
-//! The PROXY protocol, versions 1 and 2: a proxy that passes on connections as they are names the client of each at its
-//! beginning.
+//! PROXY protocol v1 and v2: a TCP-level proxy sends the client's address at the start of each connection.
 
 use std::io;
 use std::net::IpAddr;
@@ -7,7 +6,7 @@ use std::net::IpAddr;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-/// Bytes of a header, with whatever a proxy adds to it. A proxy sends all of it at once.
+/// Maximum header size, including extensions. Proxies send the header in one write.
 const HEADER_BYTES_MAX: usize = 1_024;
 const V1_SIGNATURE: &[u8] = b"PROXY ";
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";

@@ -10,48 +10,43 @@ use rustls::sign::CertifiedKey;
 use crate::load::Load;
 use crate::metrics::DomainMetrics;
 
-/// A port of a machine on its node, to which connections lead.
+/// A machine port that connections are routed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MachinePort {
-    /// The machine.
     pub machine: MachineId,
-    /// Its owner.
+    /// The node that runs the machine.
     pub node: NodeId,
-    /// Its port; none means the one that its image exposes.
+    /// `None` means the port that the image exposes.
     pub port: Option<u16>,
 }
 
 /// A machine behind a domain.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// The port that gets its requests.
     pub endpoint: MachinePort,
-    /// Whether it is ready to serve.
     pub is_ready: bool,
-    /// Its share of the requests, a range in percent. A machine with an empty range gets none.
+    /// The machine's share of requests, as a range in percent. An empty range gets none.
     pub share: [u8; 2],
-    /// Its load.
     pub load: Arc<Load>,
 }
 
-/// A domain.
+/// The routes and settings of one domain.
 #[derive(Debug, Clone, Default)]
 pub struct VirtualHost {
     /// Path prefixes, each with its machines.
     pub paths: BTreeMap<String, Vec<Target>>,
-    /// Path prefixes that lead to services without machines, each with the shares of the requests for these services.
+    /// Path prefixes of services that have scaled to zero, with those services' traffic shares.
     pub asleep: BTreeMap<String, Vec<[u8; 2]>>,
-    /// Its certificate; none when it has none of its own.
+    /// The domain's certificate, if it has one.
     pub key: Option<Arc<CertifiedKey>>,
-    /// Thumbprint of the ACME account whose server checks the domain now; none without a check.
+    /// The ACME account thumbprint, while a challenge for the domain is pending.
     pub thumbprint: Option<String>,
-    /// Counts its requests.
     pub metrics: DomainMetrics,
-    /// Its tenant, whose domains share their places for requests.
+    /// The owning tenant. A tenant's domains share one limit on requests in flight.
     pub tenant: Arc<str>,
-    /// Only the people of its tenant get through.
+    /// Whether access is restricted to the tenant's members.
     pub has_login: bool,
-    /// Counts its requests for the bill.
+    /// Request counter for billing.
     pub billable: Arc<AtomicU64>,
 }
 
@@ -67,24 +62,24 @@ impl VirtualHost {
     }
 }
 
-/// All domains.
+/// The routing table for all domains.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
-    /// By the names of their hosts, in lower case.
+    /// Keyed by lower-case host name.
     pub hosts: BTreeMap<String, VirtualHost>,
     /// The port of HTTPS, if it is open.
     pub https: Option<u16>,
 }
 
 impl Table {
-    /// All ports of machines that it leads to.
+    /// All machine ports in the table.
     pub fn endpoints(&self) -> impl Iterator<Item = MachinePort> + '_ {
         let paths = self.hosts.values().flat_map(|vhost| vhost.paths.values());
         paths.flatten().map(|target| target.endpoint)
     }
 }
 
-/// Name of the host in `host:port`, as the table has it.
+/// Normalizes `host:port` to the table's key.
 pub fn host_of(authority: &str) -> String {
     let is_port = |port: &str| port.bytes().all(|byte| byte.is_ascii_digit());
     let host = match authority.rsplit_once(':') {

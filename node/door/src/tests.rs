@@ -1,4 +1,4 @@
-//! Tests of a front door on loopback, in front of simple machines in memory.
+//! Tests an ingress on loopback with simple in-memory machines.
 
 mod acme;
 
@@ -27,9 +27,9 @@ const HOST: &str = "shop.example.org";
 /// How a machine treats requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Behavior {
-    /// Answers with its number and the request's head.
+    /// Responds with its number and the request head.
     Responds,
-    /// Takes no connection.
+    /// Refuses connections.
     Refuses,
     /// Reads a request, and closes the connection.
     Disconnects,
@@ -44,7 +44,7 @@ struct Machines {
     behaviors: Mutex<Vec<Behavior>>,
     connections: AtomicUsize,
     woken: Notify,
-    /// One of them has started.
+    /// Signals that a machine has started.
     started: Notify,
 }
 
@@ -119,12 +119,12 @@ struct World {
     http: ListenerHandle,
 }
 
-/// Makes a front door with one domain, whose machines behave like this.
+/// Creates an ingress with one domain and one machine per behavior.
 fn world(behaviors: &[Behavior]) -> World {
     world_behind(behaviors, &[])
 }
 
-/// The same behind proxies.
+/// Like [`world`], with trusted proxies.
 fn world_behind(behaviors: &[Behavior], proxies: &[&str]) -> World {
     let (shared, connections) = (Mutex::new(behaviors.to_vec()), AtomicUsize::new(0));
     let (woken, started) = (Notify::new(), Notify::new());
@@ -143,7 +143,7 @@ fn world_behind(behaviors: &[Behavior], proxies: &[&str]) -> World {
     World { machines, tables, ingress, http }
 }
 
-/// Sends a request, and reads an answer with its body.
+/// Sends a request and reads the whole response.
 async fn send(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), request: &str) -> String {
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = head(stream).await.expect("an answer");
@@ -215,7 +215,7 @@ async fn rejected_upload_receives_the_early_response() {
             reader.read_exact(&mut body).await.unwrap();
             (response, body)
         };
-        // The rest is read nonetheless, so that the client can go on with the same connection.
+        // The rest of the upload is still read, so that the client can reuse the connection.
         let ((), (response, body)) = tokio::join!(sending, receiving);
         assert!(response.starts_with("HTTP/1.1 413") && &body == b"big\n", "{response}");
     }
@@ -257,7 +257,7 @@ async fn a_request_waits_for_its_machine() {
 #[tokio::test]
 async fn node_readiness_report_overrides_stale_table() {
     let world = world(&[Behavior::Responds]);
-    // The table goes on saying that the machine is not ready.
+    // The table keeps listing the machine as not ready.
     world.tables.send_modify(|table| {
         let vhost = Arc::make_mut(table).hosts.get_mut(HOST).unwrap();
         vhost.paths.values_mut().flatten().for_each(|target| target.is_ready = false);
@@ -314,7 +314,7 @@ async fn protocol_upgrade_is_proxied() {
     assert_eq!(client.read(&mut echo).await.unwrap_or(0), 0, "it ends with the door");
 }
 
-/// Gives the domain a certificate, which is returned, and the door a port of HTTPS.
+/// Sets the HTTPS port, installs a certificate for the domain and returns it.
 fn enable_https(world: &World, port: u16) -> String {
     let generated = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
     let (chain, key) = (generated.cert.pem(), generated.signing_key.serialize_pem());
@@ -332,7 +332,7 @@ async fn trusted_proxy_headers_identify_the_client() {
     enable_https(&world, 8443);
     let mut proxy = TcpStream::connect(world.http.address).await.unwrap();
     let request = |lines: &str| format!("GET /a HTTP/1.1\r\nHost: {HOST}\r\nX-Forwarded-For: 192.0.2.7\r\n{lines}\r\n");
-    // The proxy has ended TLS: no redirect leads to HTTPS again.
+    // The proxy has terminated TLS, so there must be no redirect to HTTPS.
     for (lines, scheme) in [("X-Forwarded-Proto: https\r\n", "https"), ("", "http")] {
         let response = send(&mut proxy, &request(lines)).await;
         assert!(

@@ -1,7 +1,7 @@
-//! Reads all stores for a backup, and makes a replica's file from a backup.
+//! Exports all stores for a backup, and restores a replica's file from one.
 //!
-//! A backup is read by the requests of an empty replica, so any complete replica can serve it, on whatever node. It is
-//! no snapshot of one moment: keys are independent of each other, and each is read at some time during the backup.
+//! The export uses the same requests as an empty replica, so any complete replica can serve it. It is not a
+//! point-in-time snapshot: keys are independent, and each is read at some time during the backup.
 
 use std::collections::VecDeque;
 
@@ -19,16 +19,16 @@ use crate::messages::{
 use crate::replica::{NOT_READY, Replica};
 use crate::storage::{Storage, Write, WriteOrigin};
 
-/// Most bytes of a part. A part also ends after each key whose hash begins with a zero byte: so a changed key changes
-/// one part only, and the others are the same as in the last backup.
+/// Maximum size of a part. A part also ends after any key whose hash starts with a zero byte, so a changed key affects
+/// only one part and the rest match the previous backup.
 const PART_BYTES: u64 = 1 << 20;
 
-/// Reads all keys that have a value, in parts.
+/// Reads all live keys, in parts.
 pub struct KvExport<'a> {
     replica: &'a Replica,
     source: NodeId,
     stores: VecDeque<String>,
-    /// The last key of the page that was read last; none at the beginning of a store, and empty at its end.
+    /// The last key of the previous page: `None` at the start of a store, and empty at its end.
     after: Option<String>,
     page: VecDeque<EntryV1>,
 }
@@ -38,15 +38,15 @@ fn is_boundary(entry: &EntryV1) -> bool {
 }
 
 impl Replica {
-    /// Begins to read all keys that have a value.
+    /// Starts exporting all live keys.
     ///
     /// # Errors
-    /// [`NOT_READY`] when no complete replica answers.
+    /// [`NOT_READY`] if no complete replica responds.
     pub async fn export(&self) -> Result<KvExport<'_>, Refusal> {
         let me = self.env().node();
         let local = self.env().replica_nodes().into_iter().find(|node| *node == me);
         if local.is_some() {
-            // This replica may be filled in a moment; if not, another one may answer.
+            // The local replica may finish its initial sync soon. If not, try the others.
             let _ = self.wait_until_synced().await;
         }
         let mut reason = None;
@@ -79,10 +79,7 @@ impl Replica {
 }
 
 impl KvExport<'_> {
-    /// The next part; none at the end.
-    ///
-    /// # Errors
-    /// When the replica that is read fails.
+    /// Returns the next part, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<PushV1>, Refusal> {
         let now_ms = self.replica.env().now_ms();
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -126,7 +123,7 @@ impl KvExport<'_> {
     }
 }
 
-/// A replica's file that is being filled from a backup.
+/// Restores a replica's file from a backup.
 pub struct KvRestore {
     storage: Storage,
     now_ms: u64,
@@ -134,17 +131,10 @@ pub struct KvRestore {
 
 impl KvRestore {
     /// Creates the file on this disk.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn begin(disk: &dyn Disk, now_ms: u64) -> Result<Self, Error> {
         Ok(KvRestore { storage: Storage::open(disk)?, now_ms })
     }
 
-    /// Adds a part.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn add(&self, part: PushV1) -> Result<(), Error> {
         let origin = WriteOrigin { node: 0, now_ms: self.now_ms, confirmed_ms: self.now_ms };
         self.storage.write(vec![Write::Replicated(part)], origin, &mut HybridClock::default())?;

@@ -1,5 +1,5 @@
-//! The hybrid clock that decides which write is the last one: Unix milliseconds, and a counter. The counter orders
-//! writes within one millisecond, and those of a host whose clock is behind the clocks of others. Pure.
+//! The hybrid logical clock that orders writes: Unix milliseconds plus a counter. The counter orders writes within one
+//! millisecond, and writes from a host whose clock is behind. No IO.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -29,13 +29,13 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// Returns a time later than `than`, and later than all that this clock has returned or seen.
+    /// Returns a time later than `after` and than every time that this clock has returned or observed.
     pub fn tick(&mut self, now_ms: u64, after: u64) -> u64 {
         self.last = (now_ms << COUNT_BITS).max(self.last.max(after).saturating_add(1));
         self.last
     }
 
-    /// Takes note of another node's write: the next writes of this node get later times.
+    /// Records another node's write, so that subsequent local writes get later times.
     pub fn observe(&mut self, time: u64) {
         self.last = self.last.max(time);
     }

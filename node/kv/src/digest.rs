@@ -1,7 +1,7 @@
-//! Finds the keys in which two replicas differ, without an exchange of all keys. Pure.
+//! Finds the keys on which two replicas differ without exchanging all keys. No IO.
 //!
-//! Each key has a mark, a hash of its name and its last write. The sum of all marks is the checksum of a range of keys.
-//! Only where checksums differ are keys compared one by one.
+//! Each key is hashed together with the stamp of its last write. A range's checksum is the sum of those hashes. Keys
+//! are compared individually only in ranges whose checksums differ.
 
 use std::cmp::Ordering;
 
@@ -9,25 +9,23 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::clock::StampV1;
 
-/// A key and its last write.
+/// A key and the stamp of its last write.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct KeyVersionV1 {
-    /// The key.
     pub key: String,
-    /// When it was written.
     pub stamp: StampV1,
 }
 
-/// Consecutive keys.
+/// A range of consecutive keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RangeV1 {
     /// The last key; none for a range without an end.
     pub until: Option<String>,
-    /// The sum of their marks.
+    /// The sum of the key hashes.
     pub sum: u64,
 }
 
-/// The mark of a key, which it adds to the sum of its range.
+/// A key's contribution to its range's checksum.
 pub fn key_hash(key: &str, stamp: StampV1) -> u64 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&stamp.time.to_le_bytes()).update(&stamp.node.to_le_bytes()).update(key.as_bytes());
@@ -46,12 +44,11 @@ pub struct RangeBuilder {
 }
 
 impl RangeBuilder {
-    /// No keys yet.
     pub fn new(keys_each: u64) -> Self {
         RangeBuilder { keys_each, keys: 0, sum: 0, done: Vec::new() }
     }
 
-    /// The next key.
+    /// Adds the next key in sorted order.
     pub fn add(&mut self, key: &str, stamp: StampV1) {
         self.sum = self.sum.wrapping_add(key_hash(key, stamp));
         self.keys += 1;
@@ -68,7 +65,7 @@ impl RangeBuilder {
     }
 }
 
-/// Sums this node's marks by the ranges of another node.
+/// Computes local checksums over another node's ranges.
 #[derive(Debug)]
 pub struct RangeSums<'a> {
     ranges: &'a [RangeV1],
@@ -77,12 +74,11 @@ pub struct RangeSums<'a> {
 }
 
 impl<'a> RangeSums<'a> {
-    /// No keys yet.
     pub fn new(ranges: &'a [RangeV1]) -> Self {
         RangeSums { ranges, sums: vec![0; ranges.len()], at: 0 }
     }
 
-    /// The next key, in order.
+    /// Adds the next key in sorted order.
     pub fn add(&mut self, key: &str, stamp: StampV1) {
         let ends_before = |range: &RangeV1| range.until.as_deref().is_some_and(|until| until < key);
         while self.ranges.get(self.at).is_some_and(ends_before) {
@@ -169,7 +165,7 @@ mod tests {
         let remote_ranges = ranges(&theirs, 2);
         let mut sums = RangeSums::new(&remote_ranges);
         versions(&ours).iter().for_each(|version| sums.add(&version.key, version.stamp));
-        // Theirs end at ab and c.
+        // The remote ranges end at `ab` and `c`.
         assert_eq!(sums.differing(), [0]);
     }
 

@@ -1,37 +1,34 @@
-//! The last write of a key, and how two nodes merge what they know of it. Pure.
+//! A key's last write, and how two replicas merge it. No IO.
 //!
-//! Deleted and expired keys are remembered for a while: otherwise a node that missed the deletion would bring the older
-//! value back. A key is forgotten at once when no older value of it could still be alive.
+//! Deleted and expired keys are kept as tombstones for a while; otherwise a node that missed the deletion would
+//! resurrect the old value. A key is purged immediately if no older value of it could still be live.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::clock::StampV1;
 use crate::limits::{KEY_OVERHEAD_BYTES, TOMBSTONE_RETENTION};
 
-/// All of a key but its value.
+/// An entry without its key and value.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeadV1 {
-    /// When it was written.
     pub stamp: StampV1,
-    /// Bytes of its value; none when that is deleted or has expired.
+    /// Size of the value; `None` if deleted or expired.
     pub length: Option<u32>,
-    /// When its value expires, Unix milliseconds.
+    /// Expiry time, Unix milliseconds.
     pub expires_ms: Option<u64>,
-    /// Metadata of the writer, as JSON.
+    /// User metadata, as JSON.
     pub metadata: Option<String>,
-    /// The latest expiry of all values that this write has replaced, Unix milliseconds: a deletion is remembered no
-    /// longer than that.
+    /// The latest expiry of all values that this write replaced, Unix milliseconds. A tombstone is not needed beyond
+    /// it.
     pub covers_ms: u64,
 }
 
 /// A key with its value, as replicas exchange it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct EntryV1 {
-    /// The key.
     pub key: String,
-    /// All but its value.
     pub head: HeadV1,
-    /// Its value; none when that is deleted or has expired.
+    /// `None` if deleted or expired.
     pub value: Option<Vec<u8>>,
 }
 
@@ -46,7 +43,7 @@ impl HeadV1 {
         now_ms < self.lives_until_ms()
     }
 
-    /// When [`HeadV1::at`] changes it next: its value expires, or it need not be remembered any more.
+    /// When the result of [`HeadV1::at`] next changes: the value expires or the tombstone is purged.
     pub fn due_ms(&self) -> Option<u64> {
         if self.length.is_some() {
             return self.expires_ms;
@@ -56,7 +53,7 @@ impl HeadV1 {
         Some(deleted_ms.max(self.covers_ms.min(deleted_ms.saturating_add(retention_ms))))
     }
 
-    /// Its state at that time: without a value that has expired, and none when it need not be remembered.
+    /// The state at `now_ms`: a tombstone once the value has expired, and `None` once it can be purged.
     pub fn at(&self, now_ms: u64) -> Option<HeadV1> {
         if self.due_ms().is_none_or(|due_ms| due_ms > now_ms) {
             return Some(self.clone());
@@ -65,14 +62,14 @@ impl HeadV1 {
         HeadV1 { length: None, metadata: None, ..self.clone() }.at(now_ms)
     }
 
-    /// Merges the knowledge of two nodes: the later write wins, and covers the values that either write has replaced.
+    /// Merges two versions. The later write wins and covers the values that either one replaced.
     pub fn merged(&self, other: &HeadV1) -> HeadV1 {
         let (winner, loser) = if other.stamp > self.stamp { (other, self) } else { (self, other) };
         let replaced_ms = if winner.stamp == loser.stamp { 0 } else { loser.lives_until_ms() };
         HeadV1 { covers_ms: winner.covers_ms.max(loser.covers_ms).max(replaced_ms), ..winner.clone() }
     }
 
-    /// Bytes that it counts for in the limits of its store.
+    /// The size charged against the store's limit.
     pub fn weight(&self, key: &str) -> u64 {
         let metadata = self.metadata.as_ref().map_or(0, String::len);
         KEY_OVERHEAD_BYTES + (key.len() + metadata) as u64 + u64::from(self.length.unwrap_or(0))

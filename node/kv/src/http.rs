@@ -33,7 +33,7 @@ use crate::limits::{ACCEPT_RETRY_DELAY, CONNECTIONS_MAX, HEAD_TIMEOUT, LIST_MAX,
 use crate::replica::NOT_READY;
 use crate::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
 
-/// Answers the requests to one store.
+/// Handles requests for one store.
 pub type KvHandler = Arc<dyn Fn(KvRequestV1) -> BoxFuture<Result<KvResponseV1, Refusal>> + Send + Sync>;
 
 /// The header with a key's metadata, as JSON.
@@ -51,7 +51,7 @@ pub async fn serve(listener: UnixListener, handler: KvHandler) {
             continue;
         };
         if slots.available_permits() == 0 {
-            // Idle connections hold places, too: without this, the new one would wait until they time out.
+            // Idle connections hold slots too. Close them so that the new one need not wait for their timeout.
             at_capacity.send_replace(());
         }
         // The semaphore is never closed.
@@ -64,7 +64,8 @@ pub async fn serve(listener: UnixListener, handler: KvHandler) {
     }
 }
 
-/// Serves one connection. When others wait for its place, it ends at once if it is idle, else after its present answer.
+/// Serves one connection. If others are waiting for a slot, it closes immediately when idle, or else after the current
+/// response.
 async fn handle_connection(stream: UnixStream, handler: KvHandler, mut at_capacity: watch::Receiver<()>) {
     let service = service_fn(move |request| {
         let handler = handler.clone();
@@ -122,7 +123,7 @@ fn percent_decode(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// Translates an HTTP request into one to the store.
+/// Converts an HTTP request into a store request.
 fn parse_request(method: &Method, uri: &Uri, headers: &HeaderMap, value: Vec<u8>) -> Result<KvRequestV1, Refusal> {
     let invalid = |what: &str| Refusal::new(codes::INVALID, format!("invalid {what}"));
     let key = percent_decode(uri.path().trim_start_matches('/')).ok_or_else(|| invalid("key: it is no text"))?;
@@ -254,7 +255,7 @@ mod tests {
         assert_eq!(page_json(PageV1::default()), json!({ "keys": [], "list_complete": true }));
     }
 
-    /// Asks for a key, and leaves the connection open.
+    /// Requests a key and leaves the connection open.
     async fn get_key(stream: &mut UnixStream) -> String {
         stream.write_all(b"GET /a HTTP/1.1\r\nHost: kv\r\n\r\n").await.unwrap();
         let mut reply = Vec::new();

@@ -1,9 +1,9 @@
-//! Key-value stores that nodes replicate among each other: the last writer wins, by a hybrid clock.
+//! Replicated key-value stores with last-writer-wins semantics, ordered by a hybrid logical clock.
 //!
-//! A node that is cut off goes on reading and writing. After a partition, the writes of both sides are merged key by
-//! key (`entry`). Replicas find their differences by checksums of key ranges (`digest`).
+//! A partitioned node keeps serving reads and writes. When the partition heals, writes are merged key by key (`entry`).
+//! Replicas find differences by comparing checksums of key ranges (`digest`).
 //!
-//! This package knows no ledger and no machines: its caller tells it which nodes have replicas ([`Surroundings`]).
+//! This package does not depend on the ledger or on machines: the caller supplies the nodes that hold replicas.
 
 mod backup;
 mod clock;

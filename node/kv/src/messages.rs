@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::digest::{KeyVersionV1, RangeV1};
 use crate::entry::{EntryV1, HeadV1};
 
-/// Sends entries to be merged; the answer is empty.
+/// Sends entries to be merged; the response is empty.
 pub const PUSH: Kind = 342;
 /// Compares checksums, of stores or of ranges of keys.
 pub const COMPARE: Kind = 343;
@@ -19,13 +19,11 @@ pub const EXCHANGE: Kind = 344;
 /// The request of [`PUSH`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PushV1 {
-    /// The store.
     pub store: String,
-    /// Some of its entries.
     pub entries: Vec<EntryV1>,
 }
 
-/// Tenant and name of a store, from its name among replicas: `TENANT.CREATED_MS/NAME`.
+/// Parses the tenant and name from a store id of the form `TENANT.CREATED_MS/NAME`.
 pub fn parse_store_id(store: &str) -> Option<(Name, Name)> {
     let (owner, name) = store.split_once('/')?;
     Some((owner.split_once('.')?.0.parse().ok()?, name.parse().ok()?))
@@ -34,9 +32,8 @@ pub fn parse_store_id(store: &str) -> Option<(Name, Name)> {
 /// The checksum of a store.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct StoreSumV1 {
-    /// Its name.
     pub store: String,
-    /// The sum of its keys' marks.
+    /// The sum of the key hashes.
     pub sum: u64,
 }
 
@@ -45,55 +42,52 @@ pub struct StoreSumV1 {
 pub enum CompareRequestV1 {
     /// All stores.
     Stores {
-        /// The stores of the asking node.
+        /// The requester's stores.
         sums: Vec<StoreSumV1>,
-        /// The replica of the asking node is complete.
+        /// Whether the requester's replica is complete.
         is_complete: bool,
     },
     /// The keys of one store.
     Ranges {
-        /// The store.
         store: String,
-        /// All ranges of the asking node.
+        /// All of the requester's ranges.
         ranges: Vec<RangeV1>,
     },
 }
 
-/// The answer to [`COMPARE`].
+/// The response to [`COMPARE`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum CompareResponseV1 {
-    /// To `Stores`.
     Stores {
         /// Names of the stores that differ.
         differing: Vec<String>,
-        /// The replica of the answering node is complete.
+        /// Whether the responder's replica is complete.
         is_complete: bool,
     },
-    /// To `Ranges`: the indexes of those that differ.
+    /// Indexes of the ranges that differ.
     Ranges(Vec<u32>),
 }
 
 /// The request of [`EXCHANGE`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeRequestV1 {
-    /// The store.
     pub store: String,
     /// Only keys after this one; none for the beginning.
     pub after: Option<String>,
     /// The last key; none for the end.
     pub until: Option<String>,
-    /// All keys that the asking node has in this range.
+    /// All of the requester's keys in this range.
     pub versions: Vec<KeyVersionV1>,
 }
 
-/// The answer to [`EXCHANGE`].
+/// The response to [`EXCHANGE`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeResponseV1 {
-    /// Entries that the asking node lacks.
+    /// Entries that the requester lacks.
     pub entries: Vec<EntryV1>,
-    /// Keys of which the asking node has later writes.
+    /// Keys for which the requester has newer writes.
     pub wanted: Vec<String>,
-    /// The last key that was compared, when the message was full; none when all were compared.
+    /// The last key compared if the message was full; `None` if the range is complete.
     pub cursor: Option<String>,
 }
 
@@ -106,10 +100,10 @@ records!(
     ExchangeResponseV1 = (507, 1),
 );
 
-/// Reads a peer's message.
+/// Decodes a peer's message.
 ///
 /// # Errors
-/// `garbled` when the frame holds no such message.
+/// `garbled` if the frame is not a valid message of this type.
 pub fn read<T: Record>(frame: &[u8]) -> Result<T, Refusal>
 where
     T::Archived: Readable<T>,

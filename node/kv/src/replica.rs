@@ -1,6 +1,6 @@
-//! One node's replica: it answers requests to all stores, and sends each write to the other replicas at once.
+//! One node's replica. It serves requests for all stores and pushes each write to the other replicas immediately.
 //!
-//! Its file is created by the first request. Concurrent writes share a transaction.
+//! The first request creates the database file. Concurrent writes share a transaction.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,12 +21,11 @@ use crate::messages::{PUSH, PushV1};
 use crate::request::{KvRequestV1, KvResponseV1, ValueV1};
 use crate::storage::{Change, FILE, Storage, Write, WriteOrigin, WriteResult};
 
-/// The code of a refusal after which another replica may answer.
+/// Error code that means the request can be retried on another replica.
 pub const NOT_READY: &str = "not-ready";
 
-/// The node and the cluster, as a replica sees them.
+/// The node and cluster state that a replica depends on.
 pub trait ReplicaEnv: Send + Sync {
-    /// This node.
     fn node(&self) -> NodeId;
     /// The cluster's time, Unix milliseconds.
     fn now_ms(&self) -> u64;
@@ -34,22 +33,19 @@ pub trait ReplicaEnv: Send + Sync {
     fn confirmed_ms(&self) -> u64 {
         self.now_ms()
     }
-    /// The nodes that should have a replica, maybe this one among them.
+    /// The nodes that should have a replica, possibly including this one.
     fn replica_nodes(&self) -> Vec<NodeId>;
-    /// Whether a node is expected to answer.
     fn is_alive(&self, node: NodeId) -> bool;
-    /// Whether this node's disk has room for more.
     fn has_disk_space(&self) -> bool;
-    /// Whether a store still exists. Others are not compared, and are removed after a while.
+    /// Deleted stores are not synced, and are removed after a while.
     fn store_exists(&self, store: &str) -> bool;
 }
 
-/// Whether a replica can answer, and when it was complete last.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SyncState {
-    /// It can answer: since this daemon started it was compared with others, or found that none answers.
+    /// The replica can serve reads: since startup it has synced with its peers, or found none reachable.
     pub is_ready: bool,
-    /// When it had all that the others had, Unix milliseconds; 0 for never.
+    /// When the replica was last fully synced, in Unix milliseconds; 0 for never.
     pub last_ms: u64,
 }
 
@@ -79,7 +75,7 @@ pub struct Replica {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Values behind these locks are replaced as a whole, so a panic leaves no half of one.
+    // These values are replaced as a whole, so a panic cannot leave one partly updated.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -103,7 +99,7 @@ fn storage_error(cause: &str) -> Refusal {
 }
 
 impl Replica {
-    /// A replica with its file on this disk. [`Replica::run`] keeps it equal to the others.
+    /// Creates a replica stored on `disk`. [`Replica::run`] keeps it in sync with its peers.
     pub fn new(env: Arc<dyn ReplicaEnv>, rpc: Arc<dyn Rpc>, disk: Arc<dyn Disk>) -> Self {
         let shared = Shared {
             env,
@@ -127,7 +123,6 @@ impl Replica {
         &*self.shared.rpc
     }
 
-    /// The other nodes that have replicas and answer.
     pub(crate) fn live_peers(&self) -> Vec<NodeId> {
         let me = self.env().node();
         let holders = self.env().replica_nodes().into_iter();
@@ -139,7 +134,7 @@ impl Replica {
         lock(&self.shared.storage).is_some() || self.shared.disk.exists(FILE).unwrap_or(false)
     }
 
-    /// Requests a comparison with the others.
+    /// Triggers a sync with the peers.
     pub(crate) fn wake(&self) {
         self.shared.wake.notify_one();
     }
@@ -166,7 +161,7 @@ impl Replica {
         Ok(storage)
     }
 
-    /// Reads or writes the file. After a failure it is opened anew.
+    /// Runs `work` on the database. After a failure, the next call reopens the file.
     pub(crate) fn with_storage<T>(&self, work: impl FnOnce(&Storage) -> Result<T, redb::Error>) -> Result<T, Refusal> {
         let storage = self.storage()?;
         run_blocking(|| work(&storage)).map_err(|cause| {
@@ -176,7 +171,6 @@ impl Replica {
         })
     }
 
-    /// Whether this replica can answer, and since when it may lack something.
     pub(crate) fn sync_state(&self) -> SyncState {
         *self.shared.sync_state.borrow()
     }
@@ -185,7 +179,7 @@ impl Replica {
         self.shared.sync_state.send_replace(state);
     }
 
-    /// Whether this replica was cut off for so long that the others may have forgotten deletions that it missed.
+    /// Whether this replica was partitioned for so long that its peers may have dropped tombstones that it missed.
     pub(crate) fn is_outdated(&self) -> bool {
         let last_ms = self.sync_state().last_ms;
         last_ms != 0 && self.env().now_ms().saturating_sub(last_ms) >= TOMBSTONE_RETENTION.as_millis() as u64
@@ -196,7 +190,7 @@ impl Replica {
         self.sync_state().is_ready && !self.is_outdated()
     }
 
-    /// Waits a moment for a replica that is being filled: before that it would report existing keys as missing.
+    /// Waits briefly for the initial sync. Until then, existing keys could be reported as missing.
     pub(crate) async fn wait_until_synced(&self) -> Result<(), Refusal> {
         self.storage()?;
         if self.sync_state().is_ready {
@@ -211,10 +205,10 @@ impl Replica {
         }
     }
 
-    /// Answers a request to a store. A write is then on the disk of this node and, if other nodes answer, of one more.
+    /// Handles a request. On return, a write is durable on this node and, if any peer is reachable, on one more.
     ///
     /// # Errors
-    /// When the request breaks a rule; [`NOT_READY`] when this replica cannot answer and another one may.
+    /// The request is invalid, or [`NOT_READY`] if it should be retried on another replica.
     pub async fn handle(&self, store: &str, request: KvRequestV1) -> Result<KvResponseV1, Refusal> {
         let now_ms = self.env().now_ms();
         request.check(now_ms)?;
@@ -247,7 +241,7 @@ impl Replica {
         Ok(KvResponseV1::Done)
     }
 
-    /// Writes in one transaction with all writes that wait.
+    /// Commits the write in one transaction with all other queued writes.
     pub(crate) async fn commit(&self, write: Write) -> WriteResult {
         let (reply, written) = oneshot::channel();
         lock(&self.shared.queue).push(QueuedWrite { write, reply });
@@ -256,7 +250,7 @@ impl Replica {
         // A client that has given up may have written through another node since: a later stamp would let its older
         // value win.
         waiting.retain(|one| !one.reply.is_closed());
-        // If none waits, the task that wrote before has taken this write along.
+        // An empty queue means that the previous writer has already committed this write.
         if !waiting.is_empty() {
             self.write(waiting, &mut clock);
         }
@@ -280,8 +274,7 @@ impl Replica {
         }
     }
 
-    /// Sends a write to the other replicas, and waits until the first one has it on its disk. Replicas that miss it get
-    /// it by the next comparison.
+    /// Pushes a write to the peers and waits until one has persisted it. Peers that miss it get it in the next sync.
     async fn replicate(&self, store: String, entry: EntryV1) {
         let others = self.live_peers();
         let frame = wire::encode(&PushV1 { store, entries: vec![entry] });

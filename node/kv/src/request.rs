@@ -1,4 +1,4 @@
-//! Requests to a store with their limits, and the answers. Pure.
+//! Store requests, their validation, and responses. No IO.
 
 #![expect(missing_docs, reason = "rkyv's derive makes undocumented structs of an enum's variants")]
 
@@ -12,93 +12,79 @@ use crate::limits::{KEY_BYTES_MAX, LIST_MAX, METADATA_BYTES_MAX, TTL_MIN, VALUE_
 /// When a value expires.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpiryV1 {
-    /// So many seconds after it was written.
+    /// Seconds after the write.
     After(u64),
     /// At this time, Unix seconds.
     At(u64),
 }
 
-/// A request to a store.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum KvRequestV1 {
-    /// The value of a key.
     Get {
-        /// The key.
         key: String,
     },
-    /// Keys in their order.
+    /// Lists keys in sorted order.
     List {
-        /// The beginning of their names.
         prefix: String,
         /// Only keys after this one.
         after: Option<String>,
-        /// How many at most.
         limit: u32,
     },
-    /// Write a value.
     Put {
-        /// The key.
         key: String,
-        /// The value.
         value: Vec<u8>,
         /// Metadata, as JSON.
         metadata: Option<String>,
-        /// When it expires; none for never.
+        /// `None` never expires.
         expiry: Option<ExpiryV1>,
     },
-    /// Delete a key.
     Delete {
-        /// The key.
         key: String,
     },
 }
 
-/// A value.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ValueV1 {
-    /// The value.
     pub bytes: Vec<u8>,
     /// Metadata, as JSON.
     pub metadata: Option<String>,
 }
 
-/// A key of a list.
+/// An entry in a key listing.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct KeyV1 {
-    /// The key.
     pub name: String,
-    /// Bytes of its value.
+    /// Size of the value.
     pub bytes: u32,
-    /// When that expires, Unix milliseconds.
+    /// Expiry time, Unix milliseconds.
     pub expires_ms: Option<u64>,
     /// Metadata, as JSON.
     pub metadata: Option<String>,
 }
 
-/// A part of a list.
+/// One page of a key listing.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct PageV1 {
-    /// In their order.
+    /// In sorted order.
     pub keys: Vec<KeyV1>,
     /// The last key of this page, if there may be more; none at the end.
     pub next: Option<String>,
 }
 
-/// The answer to a request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum KvResponseV1 {
-    /// To `Get`; none where there is no such key.
+    /// Response to `Get`; `None` if the key does not exist.
     Value(Option<ValueV1>),
-    /// To `List`.
+    /// Response to `List`.
     Page(PageV1),
-    /// To `Put` and `Delete`.
+    /// Response to `Put` and `Delete`.
     Done,
 }
 
 records!(KvRequestV1 = (500, 1), KvResponseV1 = (501, 1));
 
 impl ExpiryV1 {
-    /// Unix milliseconds.
+    /// The expiry time in Unix milliseconds.
     pub fn ms(self, now_ms: u64) -> u64 {
         match self {
             ExpiryV1::After(seconds) => now_ms.saturating_add(seconds.saturating_mul(1_000)),
@@ -118,7 +104,7 @@ fn invalid(field: &str, value: impl ToString, rule: &str) -> Refusal {
 
 fn check_key(key: &str) -> Result<(), Refusal> {
     match key {
-        // Paths of URLs cannot name the last two.
+        // URL paths cannot express `.` and `..`.
         "" | "." | ".." => Err(invalid("key", key, "a text that is not empty, \".\" or \"..\"")),
         key if key.len() > KEY_BYTES_MAX => Err(too_large("key", key.len(), KEY_BYTES_MAX)),
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! A single replica for `app dev`: apps get the same answers as in a cluster.
+//! A standalone replica for `app dev` that behaves like a cluster.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -28,7 +28,7 @@ use crate::request::{KeyV1, PageV1};
 
 /// The database's name in the data directory.
 pub const FILE: &str = "kv.redb";
-/// Version of the database's layout that this program writes.
+/// Database format version that this binary writes.
 const FORMAT: u64 = 1;
 
 /// A store and a key in it.
@@ -38,12 +38,12 @@ const HEADS: TableDefinition<(&str, &str), &[u8]> = TableDefinition::new("heads"
 const VALUES: TableDefinition<(&str, &str), &[u8]> = TableDefinition::new("values");
 /// Keys by the time when their value expires or they need not be remembered, Unix milliseconds: see [`HeadV1::due_ms`].
 const DUE: TableDefinition<(u64, &str, &str), ()> = TableDefinition::new("due");
-/// Keys, bytes and the sum of all marks of each store.
+/// Key count, size in bytes and checksum of each store.
 const STORES: TableDefinition<&str, (u64, u64, u64)> = TableDefinition::new("stores");
 const META: TableDefinition<&str, u64> = TableDefinition::new("meta");
 
 const KEY_FORMAT: &str = "format";
-/// When the replica was complete last, Unix milliseconds.
+/// When the replica was last complete, in Unix milliseconds.
 const KEY_COMPLETE: &str = "complete";
 
 type Result<T> = std::result::Result<T, Error>;
@@ -51,11 +51,9 @@ type Result<T> = std::result::Result<T, Error>;
 /// A key that this node writes or deletes.
 #[derive(Debug)]
 pub struct Change {
-    /// The store.
     pub store: String,
-    /// The key.
     pub key: String,
-    /// Its value; none deletes it.
+    /// `None` deletes the key.
     pub value: Option<Vec<u8>>,
     /// Metadata, as JSON.
     pub metadata: Option<String>,
@@ -63,16 +61,13 @@ pub struct Change {
     pub expires_ms: Option<u64>,
 }
 
-/// A write to the database.
 #[derive(Debug)]
 pub enum Write {
-    /// A write of this node.
     Local(Change),
-    /// Entries from another replica.
     Replicated(PushV1),
 }
 
-/// The result of a write: for one of this node, the entry that the other replicas get.
+/// For a local write, holds the entry to replicate.
 pub type WriteResult = std::result::Result<Option<EntryV1>, Refusal>;
 
 /// Node and time of a write.
@@ -86,7 +81,6 @@ pub struct WriteOrigin {
     pub confirmed_ms: u64,
 }
 
-/// An open replica.
 pub struct Storage {
     database: Database,
 }
@@ -117,7 +111,7 @@ impl<'t> Tables<'t> {
         self.heads.get((store, key))?.map(|frame| read_head(frame.value())).transpose()
     }
 
-    /// Keys, bytes and sum of a store.
+    /// Key count, size in bytes and checksum of a store.
     fn totals(&self, store: &str) -> Result<(u64, u64, u64)> {
         Ok(self.stores.get(store)?.map(|totals| totals.value()).unwrap_or_default())
     }
@@ -177,7 +171,6 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Writes for a client of this node.
     fn write_local(&mut self, change: Change, origin: WriteOrigin, clock: &mut HybridClock) -> Result<WriteResult> {
         let Change { store, key, value, metadata, expires_ms } = change;
         let old = self.head(&store, &key)?;
@@ -196,7 +189,7 @@ impl<'t> Tables<'t> {
         Ok(Ok(Some(EntryV1 { key, head: new, value })))
     }
 
-    /// Number and bytes of all stores of this store's tenant: their names all begin with the tenant's.
+    /// Store count and total bytes of the tenant that owns `store`.
     fn tenant_totals(&self, store: &str) -> Result<(u64, u64)> {
         let tenant = store.split('/').next().unwrap_or_default();
         // `0` follows `/` in ASCII, so the range has all names that begin with `TENANT/`.
@@ -210,7 +203,7 @@ impl<'t> Tables<'t> {
         Ok((stores, bytes))
     }
 
-    /// The refusal of a write that exceeds a limit.
+    /// Returns an error if the write would exceed a limit.
     fn check_limits(&self, store: &str, key: &str, old: Option<&HeadV1>, new: &HeadV1) -> Result<Option<Refusal>> {
         let (keys, bytes, _) = self.totals(store)?;
         let (before, after) = (old.map_or(0, |old| old.weight(key)), new.weight(key));
@@ -279,7 +272,7 @@ impl ReadTables {
         Ok(())
     }
 
-    /// The first keys behind `after`, up to `until`.
+    /// The first keys in `(after, until]`.
     fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<KeyVersionV1>> {
         let mut marks = Vec::new();
         self.scan(store, (after.map_or(Bound::Unbounded, Bound::Excluded), until), |key, head| {
@@ -310,7 +303,7 @@ fn prepare(database: &Database) -> Result<()> {
 }
 
 impl Storage {
-    /// Opens the replica, or makes an empty one.
+    /// Opens the database, creating it if necessary.
     pub fn open(disk: &dyn Disk) -> Result<Self> {
         if !disk.exists(FILE)? {
             return Ok(Storage { database: open_database(disk, FILE, CACHE_BYTES, prepare)? });
@@ -332,7 +325,7 @@ impl Storage {
         Ok(self.read_tables()?.entry(store, key)?.filter(|entry| entry.head.is_live(now_ms)))
     }
 
-    /// Some of the given keys: as many as fit a message.
+    /// Reads as many of the given keys as fit in one message.
     pub fn entries(&self, store: &str, keys: &[String]) -> Result<Vec<EntryV1>> {
         let read_tables = self.read_tables()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -348,7 +341,7 @@ impl Storage {
         Ok(entries)
     }
 
-    /// Keys that have a value, in their order.
+    /// Lists live keys in order.
     pub fn list(&self, store: &str, prefix: &str, after: Option<&str>, limit: u32, now_ms: u64) -> Result<PageV1> {
         let begin = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
@@ -374,7 +367,7 @@ impl Storage {
         Ok(page)
     }
 
-    /// All stores with their sums.
+    /// The checksum of each store.
     pub fn sums(&self) -> Result<Vec<StoreSumV1>> {
         let stores = self.database.begin_read()?.open_table(STORES)?;
         let mut sums = Vec::new();
@@ -407,7 +400,7 @@ impl Storage {
         Ok(sums.differing())
     }
 
-    /// The next keys of a store to be compared one by one: those behind `after`, up to `until`.
+    /// The next batch of keys in `(after, until]` to compare one by one.
     pub fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<KeyVersionV1>> {
         self.read_tables()?.marks(store, after, until)
     }
@@ -416,7 +409,7 @@ impl Storage {
     pub fn exchange(&self, request: &ExchangeRequestV1) -> Result<ExchangeResponseV1> {
         let read_tables = self.read_tables()?;
         let ours = read_tables.marks(&request.store, request.after.as_deref(), request.until.as_deref())?;
-        // There may be more keys than this request compares: the next one goes on after the last key.
+        // There may be more keys than one request compares. The next request resumes after the last key.
         let mut reached = ours.last().filter(|_| ours.len() >= EXCHANGE_KEYS_MAX).map(|mark| mark.key.clone());
         let compared = reached
             .as_ref()
@@ -439,7 +432,7 @@ impl Storage {
         Ok(ExchangeResponseV1 { entries, wanted, cursor: reached })
     }
 
-    /// Writes all of this in one transaction, which is on the disk when this returns.
+    /// Applies all writes in one transaction, which is durable on return.
     pub fn write(&self, writes: Vec<Write>, origin: WriteOrigin, clock: &mut HybridClock) -> Result<Vec<WriteResult>> {
         let transaction = self.database.begin_write()?;
         let mut tables = Tables::open(&transaction)?;
@@ -461,7 +454,7 @@ impl Storage {
         Ok(written)
     }
 
-    /// Removes values that have expired, and forgets keys that need not be remembered.
+    /// Removes expired values and tombstones.
     pub fn purge_expired(&self, now_ms: u64) -> Result<()> {
         loop {
             let table = self.database.begin_read()?.open_table(DUE)?;
@@ -490,7 +483,7 @@ impl Storage {
         }
     }
 
-    /// Removes keys without a trace, as if this replica had never had them.
+    /// Removes keys without leaving tombstones.
     pub fn drop_where(&self, should_drop: impl Fn(&str, &HeadV1) -> bool) -> Result<()> {
         let mut last = (String::new(), String::new());
         loop {
@@ -524,13 +517,12 @@ impl Storage {
         }
     }
 
-    /// When this replica was complete last, Unix milliseconds; 0 for never.
+    /// When this replica was last complete, in Unix milliseconds; 0 for never.
     pub fn complete_ms(&self) -> Result<u64> {
         let meta = self.database.begin_read()?.open_table(META)?;
         Ok(meta.get(KEY_COMPLETE)?.map_or(0, |ms| ms.value()))
     }
 
-    /// Records when this replica was complete last.
     pub fn set_complete_ms(&self, ms: u64) -> Result<()> {
         let transaction = self.database.begin_write()?;
         transaction.open_table(META)?.insert(KEY_COMPLETE, ms)?;

@@ -1,5 +1,5 @@
-//! Comparisons between replicas: each replica regularly compares itself with the others, and both sides get the entries
-//! that they lack. So a node catches up on writes that it missed during a partition or a restart.
+//! Anti-entropy: each replica periodically compares itself with its peers, and both sides exchange missing entries.
+//! This recovers writes missed during a partition or a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ fn require_voter(peer: Peer) -> Result<(), Refusal> {
     }
 }
 
-/// Serves the other replicas; `replica` gives that of this node, or a refusal while the node starts.
+/// Registers the replication RPCs. `replica` returns the local replica, or an error during startup.
 pub fn register(router: &mut Router, replica: impl Fn() -> Result<Replica, Refusal> + Clone + Send + Sync + 'static) {
     for kind in [PUSH, COMPARE, EXCHANGE] {
         let replica = replica.clone();
@@ -51,7 +51,7 @@ fn unexpected_response() -> Refusal {
 }
 
 impl Replica {
-    /// Keeps this replica and the others equal for as long as it is polled.
+    /// Runs the sync loop.
     pub async fn run(&self) {
         while !self.is_created() {
             self.woken().await;
@@ -69,11 +69,10 @@ impl Replica {
         }
     }
 
-    /// Compares this replica with every other one that answers.
+    /// Syncs with every reachable peer.
     ///
-    /// This replica is complete once it agrees with a complete one. If none is complete, as in a new cluster, a
-    /// majority of replicas has all entries between them. If no other replica answers, this one goes on with the
-    /// entries that it has.
+    /// This replica is complete once it matches a complete peer. If none is complete, as in a new cluster, any majority
+    /// of replicas holds all entries. If no peer is reachable, it keeps serving the entries that it has.
     pub(crate) async fn sync_once(&self) -> Result<(), Refusal> {
         let (me, now_ms) = (self.env().node(), self.env().now_ms());
         self.with_storage(|storage| storage.purge_expired(self.env().confirmed_ms()))?;
@@ -113,14 +112,14 @@ impl Replica {
         read(&self.rpc().call(node, kind, wire::encode(request), CALL_TIMEOUT).await?)
     }
 
-    /// All stores with their sums.
+    /// The checksum of each store.
     fn sums(&self) -> Result<Vec<StoreSumV1>, Refusal> {
         let mut sums = self.with_storage(Storage::sums)?;
         sums.retain(|one| self.env().store_exists(&one.store));
         Ok(sums)
     }
 
-    /// Whether there are stores of deleted tenants here: see [`Surroundings::is_known`](crate::Surroundings::is_known).
+    /// Whether stores of deleted tenants remain: see [`ReplicaEnv::store_exists`](crate::ReplicaEnv::store_exists).
     pub fn has_orphans(&self) -> bool {
         let sums = if self.is_created() { self.with_storage(Storage::sums) } else { Ok(Vec::new()) };
         sums.is_ok_and(|sums| sums.iter().any(|one| !self.env().store_exists(&one.store)))
@@ -132,7 +131,7 @@ impl Replica {
         let _ = self.with_storage(|storage| storage.drop_where(|store, _| !self.env().store_exists(store)));
     }
 
-    /// Makes this replica and another one equal. Returns whether the other one was complete.
+    /// Syncs with one peer in both directions. Returns whether the peer was complete.
     async fn sync_with(&self, other: NodeId) -> Result<bool, Refusal> {
         loop {
             let request = CompareRequestV1::Stores { sums: self.sums()?, is_complete: self.is_complete() };
@@ -151,8 +150,8 @@ impl Replica {
         }
     }
 
-    /// Empties a replica that was cut off for so long that the others have forgotten deletions that it missed. Entries
-    /// from before that time are removed here and come back from the others; later writes of this node stay.
+    /// Resets a replica that may have missed tombstones that have since expired. Entries from before the partition are
+    /// dropped and fetched again; later local writes are kept.
     fn reset(&self) -> Result<(), Refusal> {
         let common_ms = self.sync_state().last_ms;
         tracing::info!("this node was cut off for long: its key-value stores are filled anew");
@@ -162,7 +161,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Makes one store equal on both sides.
     async fn sync_store(&self, other: NodeId, store: &str) -> Result<(), Refusal> {
         let ranges = self.with_storage(|storage| storage.ranges(store))?;
         let request = CompareRequestV1::Ranges { store: store.to_owned(), ranges: ranges.clone() };
@@ -177,7 +175,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Compares keys one by one: those behind `after`, up to `until`.
+    /// Compares the keys in `(after, until]` one by one.
     async fn exchange(
         &self,
         other: NodeId,
@@ -209,7 +207,6 @@ impl Replica {
         }
     }
 
-    /// Gives another replica the keys that it lacks.
     async fn push_missing(&self, other: NodeId, store: &str, mut wanted: &[String]) -> Result<(), Refusal> {
         while !wanted.is_empty() {
             let entries = self.with_storage(|storage| storage.entries(store, wanted))?;
@@ -223,7 +220,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Answers a request of another replica.
     pub(crate) async fn serve(&self, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         match kind {
             PUSH => {
@@ -242,7 +238,7 @@ impl Replica {
         match request {
             CompareRequestV1::Stores { sums, is_complete } => {
                 if is_complete && self.is_outdated() {
-                    // From this replica, deleted keys would come back everywhere.
+                    // Syncing from this replica would resurrect deleted keys everywhere.
                     self.wake();
                     return Err(Refusal::new(NOT_READY, "this node was cut off for long, and is to be filled anew"));
                 }

@@ -162,7 +162,7 @@ async fn new_replica_syncs_before_serving_reads() {
     let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
     let first = net.add(1, data.path());
     net.advance(1_000);
-    // More keys than one question compares, and more bytes than one message takes.
+    // More keys than one request compares, and more bytes than fit in one message.
     let entry = |number: u64| {
         let value = vec![7; if number.is_multiple_of(500) { 1 << 20 } else { 1 }];
         let stamp = StampV1 { time: number + 1, node: 1 };
@@ -237,7 +237,7 @@ async fn replica_is_restored_from_its_backup() {
     let parts = contents(&all[1]).await;
     assert_eq!(parts.iter().map(|part| part.entries.len()).sum::<usize>(), 3_000, "what is deleted is not there");
 
-    // A further key changes its own part alone.
+    // Adding a key changes only the part that contains it.
     put(&all[0], "00100x", "new", None).await;
     sync_all(&all).await;
     let new_parts = contents(&all[1]).await;

@@ -1,5 +1,5 @@
-//! Customers of the demo's shop. One customer per node sends requests all the time, some of them orders, and records
-//! the answers.
+//! Load generator for the demo's shop. One customer per node continuously sends requests, some of them orders, and
+//! records the responses.
 #![expect(clippy::disallowed_methods, reason = "clients of their own threads and clock; never part of a node")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,21 +14,20 @@ use crate::external_client::thread_in;
 
 /// Interval between two requests of a customer.
 const PERIOD: Duration = Duration::from_millis(20);
-/// Timeout of a request. It is long, so that a slow answer on a busy host is not counted as a failure.
+/// Request timeout. Long, so that a slow response on a busy host does not count as a failure.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout during an outage, when the answer to a request may never come.
+/// Request timeout during an outage, when a response may never arrive.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// One request in this many is an order.
 const ORDERS_EVERY: u64 = 10;
-/// Most visits that are recorded, enough for minutes.
+/// Enough for several minutes.
 const VISITS_MAX: usize = 100_000;
-/// Most bytes of an answer.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// A request and its result.
 #[derive(Debug, Clone, Copy)]
 struct Visit {
-    /// Index of the node that was asked.
+    /// Index of the target node.
     node: usize,
     finished_at: Instant,
     ok: bool,
@@ -39,20 +38,19 @@ struct CustomerRecords {
     visits: VecDeque<Visit>,
     /// Orders that the shop has confirmed.
     orders: BTreeSet<String>,
-    /// The last answer of each node.
+    /// The last response body from each node.
     last_response: BTreeMap<usize, String>,
     /// Whether [`OUTAGE_TIMEOUT`] applies.
     outage: bool,
 }
 
-/// The results of requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestStats {
     /// Number of requests, including orders.
     pub total: u64,
-    /// Number of requests without a good answer.
+    /// Number of requests without a successful response.
     pub failed: u64,
-    /// The longest time without a good answer at any single node.
+    /// The longest gap between successful responses at any single node.
     pub longest_gap: Duration,
 }
 
@@ -72,9 +70,6 @@ fn lock(records: &Mutex<CustomerRecords>) -> MutexGuard<'_, CustomerRecords> {
 
 impl Customers {
     /// Starts the customers of `nodes` in this network namespace.
-    ///
-    /// # Errors
-    /// When the namespace does not exist, or may not be entered.
     pub fn start(namespace: String, nodes: Vec<SocketAddr>) -> io::Result<Self> {
         let (records, stop) = (Arc::default(), Arc::default());
         let mut customers = Customers { namespace, nodes, records, stop, threads: Vec::new() };
@@ -92,7 +87,7 @@ impl Customers {
         lock(&self.records).outage = true;
     }
 
-    /// The results at some nodes since a moment.
+    /// Statistics for the given nodes since `since`.
     pub fn stats(&self, since: Instant, nodes: &[usize]) -> RequestStats {
         let records = lock(&self.records);
         let mut tally = RequestStats::default();
@@ -111,7 +106,7 @@ impl Customers {
         tally
     }
 
-    /// Whether this was the last answer of each of these nodes.
+    /// Whether `expected` was the last response from each of these nodes.
     pub fn all_responded(&self, nodes: &[usize], expected: &str) -> bool {
         let records = lock(&self.records);
         nodes.iter().all(|node| records.last_response.get(node).is_some_and(|body| body == expected))
@@ -122,10 +117,7 @@ impl Customers {
         lock(&self.records).orders.clone()
     }
 
-    /// The answer of a node for a path.
-    ///
-    /// # Errors
-    /// When there is no good answer.
+    /// Sends a GET request to a node and returns the body.
     pub fn get(&self, node: usize, path: &str) -> io::Result<String> {
         let (address, request, response) = (self.nodes[node], format!("GET {path}"), Arc::new(Mutex::new(None)));
         let slot = response.clone();
@@ -178,7 +170,7 @@ fn run_customer(node: usize, address: SocketAddr, records: &Mutex<CustomerRecord
     }
 }
 
-/// Sends a request, and returns the body of a good answer.
+/// Returns the body of a 2xx response.
 fn send_request(address: SocketAddr, request: &str, outage: &dyn Fn() -> bool) -> io::Result<String> {
     let started = Instant::now();
     let mut stream = TcpStream::connect_timeout(&address, OUTAGE_TIMEOUT)?;

@@ -1,7 +1,8 @@
-//! A client outside the cluster: requests the published port of every node each 10 ms, and records the good answers.
+//! A client outside the cluster that requests every node's published port every 10 ms and records the successful
+//! responses.
 //!
-//! It runs in the network namespace of the switch. Each node has its own thread, since a node that does not answer must
-//! not delay the requests to others.
+//! It runs in the switch's network namespace, with one thread per node so that an unresponsive node does not delay the
+//! others.
 #![expect(clippy::disallowed_methods, reason = "a client of its own threads and clock; never part of a node")]
 
 use std::collections::VecDeque;
@@ -17,30 +18,25 @@ use nix::sched::{CloneFlags, setns};
 
 /// Interval between two requests to a node.
 const PERIOD: Duration = Duration::from_millis(10);
-/// Time-out for connecting to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(50);
-/// Time-out for the answer of the machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Most good answers that are kept, enough for minutes.
+/// Enough for several minutes.
 const RESPONSES_MAX: usize = 50_000;
-/// Most bytes of an answer.
 const RESPONSE_BYTES_MAX: u64 = 4096;
 
-/// A good answer.
+/// A successful response.
 #[derive(Debug, Clone, Copy)]
 pub struct CounterResponse {
-    /// Time of the request.
     pub sent_at: Instant,
-    /// Time of the answer.
     pub received_at: Instant,
     /// The value of the machine's counter.
     pub count: u64,
 }
 
-/// Good answers, in the order of their arrival.
+/// In order of arrival.
 type Responses = Arc<Mutex<VecDeque<CounterResponse>>>;
 
-/// The client. It stops when dropped.
+/// Stops when dropped.
 #[derive(Debug)]
 pub struct ExternalClient {
     responses: Responses,
@@ -49,9 +45,6 @@ pub struct ExternalClient {
 }
 
 /// Runs `work` on a new thread in this network namespace.
-///
-/// # Errors
-/// When the namespace does not exist, or may not be entered.
 pub fn thread_in(namespace: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     let network = File::open(format!("/run/netns/{namespace}"))?;
     let (sender, receiver) = mpsc::channel();
@@ -69,9 +62,6 @@ pub fn thread_in(namespace: &str, work: impl FnOnce() + Send + 'static) -> io::R
 
 impl ExternalClient {
     /// Starts to send requests to `nodes` from this network namespace.
-    ///
-    /// # Errors
-    /// When the namespace does not exist, or may not be entered.
     pub fn start(namespace: &str, nodes: Vec<SocketAddr>) -> io::Result<Self> {
         let mut client = ExternalClient { responses: Responses::default(), stop: Arc::default(), threads: Vec::new() };
         for address in nodes {
@@ -81,19 +71,19 @@ impl ExternalClient {
         Ok(client)
     }
 
-    /// The first good answer to a request that was sent after `since`. The counter cannot tell a new machine from its
-    /// predecessor, since a slow machine also counts requests whose clients have given up.
+    /// The first successful response to a request sent after `since`. The count cannot distinguish a new machine from
+    /// its predecessor, since a slow machine also counts requests that timed out.
     pub fn first(&self, since: Instant) -> Option<CounterResponse> {
         let responses = self.responses.lock().expect("no holder of this lock panics");
         responses.iter().find(|response| response.sent_at > since).copied()
     }
 
-    /// The latest good answer.
+    /// The latest successful response.
     pub fn last(&self) -> Option<CounterResponse> {
         self.responses.lock().expect("no holder of this lock panics").back().copied()
     }
 
-    /// The longest gap between answers that ended after `since`: the answers before and after it.
+    /// The two responses around the longest gap that ended after `since`.
     pub fn longest_gap(&self, since: Instant) -> Option<(CounterResponse, CounterResponse)> {
         let responses = self.responses.lock().expect("no holder of this lock panics");
         let gaps = responses.iter().zip(responses.iter().skip(1)).filter(|(_, after)| after.received_at > since);
@@ -136,10 +126,9 @@ fn request_count(address: SocketAddr) -> io::Result<u64> {
     parse_count(&text).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// The request to the machine.
 pub const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: counter\r\nConnection: close\r\n\r\n";
 
-/// The counter's value in an answer.
+/// Extracts the counter value from a 200 response.
 pub fn parse_count(response: &str) -> Option<u64> {
     let (head, body) = response.split_once("\r\n\r\n")?;
     let is_ok = head.starts_with("HTTP/1.1 200 ");

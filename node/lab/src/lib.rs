@@ -20,37 +20,26 @@ pub mod customers;
 pub mod external_client;
 pub mod processes;
 
-/// Most hosts in one lab.
 pub const HOSTS_MAX: usize = 32;
 /// The daemons' empty configuration file, in the lab's directory.
 const CONFIG: &str = "smartnode.toml";
 
-/// An error of the lab.
 #[derive(Debug, Error)]
 pub enum LabError {
-    /// A program could not be started.
+    /// A command could not be started.
     #[error("cannot run {program}")]
     Spawn {
-        /// The program.
         program: String,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// A program failed.
+    /// A command exited with an error.
     #[error("{command} failed: {stderr}")]
-    Failed {
-        /// The command line.
-        command: String,
-        /// Its standard error.
-        stderr: String,
-    },
+    Failed { command: String, stderr: String },
     /// A directory or file could not be created.
     #[error("cannot use {path}")]
     File {
-        /// The path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -85,13 +74,13 @@ impl Isolation {
 pub struct Host {
     /// `n1`, `n2`, ...
     pub name: String,
-    /// Its address. The node listens on port 7420 of it.
+    /// The node listens on port 7420 of this address.
     pub address: IpAddr,
     /// The node's data directory.
     pub data_dir: PathBuf,
     /// Standard error of the daemon.
     pub log: PathBuf,
-    /// The program of its daemon and clients: a cluster may have nodes of several versions.
+    /// The binary for this host's daemon and clients. Hosts may run different versions.
     pub binary: PathBuf,
     /// A directory from which the daemon reads `loadavg` and `pressure/*` instead of `/proc`.
     pub load_dir: Option<PathBuf>,
@@ -110,7 +99,7 @@ pub struct Lab {
 }
 
 fn run(command: &mut Command) -> Result<Output, LabError> {
-    // Ctrl-C at the terminal is meant for the lab's owner: it must not end the commands that clean up.
+    // Ctrl-C is meant for the lab's owner and must not interrupt cleanup commands.
     command.process_group(0).stdin(Stdio::null());
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|source| LabError::Spawn { program: program.clone(), source })?;
@@ -128,9 +117,6 @@ fn ip(arguments: &str) -> Result<Output, LabError> {
 
 impl Lab {
     /// An empty lab whose files live in `root` and whose daemons are `program`. `tag` is at most 6 letters.
-    ///
-    /// # Errors
-    /// When the switch cannot be created.
     pub fn new(tag: &str, root: &Path, program: &Path, isolation: Isolation) -> Result<Self, LabError> {
         let file = |source| LabError::File { path: root.to_owned(), source };
         fs::create_dir_all(root).map_err(file)?;
@@ -155,15 +141,11 @@ impl Lab {
         format!("{}sw", self.prefix)
     }
 
-    /// How hosts are isolated from each other.
     pub fn isolation(&self) -> Isolation {
         self.isolation
     }
 
     /// Adds the next host.
-    ///
-    /// # Errors
-    /// When its namespace or directory cannot be created.
     pub fn add_host(&mut self) -> Result<&mut Host, LabError> {
         let number = self.hosts.len() + 1;
         assert!(number <= HOSTS_MAX, "a lab has at most {HOSTS_MAX} hosts");
@@ -201,22 +183,15 @@ impl Lab {
     }
 
     /// A host by its position, from 0.
-    ///
-    /// # Panics
-    /// When there is no such host.
     pub fn host(&self, index: usize) -> &Host {
         &self.hosts[index]
     }
 
     /// A host by its position, to change it while its daemon does not run.
-    ///
-    /// # Panics
-    /// When there is no such host.
     pub fn host_mut(&mut self, index: usize) -> &mut Host {
         &mut self.hosts[index]
     }
 
-    /// All hosts.
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }
@@ -263,7 +238,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Kills the daemon alone, with SIGKILL.
+    /// Kills only the daemon, with SIGKILL.
     pub fn kill_daemon(&mut self, index: usize) {
         if let Some(mut daemon) = self.hosts[index].daemon.take() {
             let _ = daemon.kill();
@@ -293,20 +268,16 @@ impl Lab {
         }
     }
 
-    /// The daemon's exit status if it has ended.
+    /// `None` while the daemon is running.
     pub fn daemon_exit_status(&mut self, index: usize) -> Option<std::process::ExitStatus> {
         self.hosts[index].daemon.as_mut()?.try_wait().ok().flatten()
     }
 
-    /// The daemon's process id.
     pub fn daemon_pid(&self, index: usize) -> Option<u32> {
         self.hosts[index].daemon.as_ref().map(Child::id)
     }
 
     /// Drops packets from host `from` to host `to`: call it both ways for a full cut. Needs namespaces.
-    ///
-    /// # Errors
-    /// When nft fails.
     pub fn cut(&self, from: usize, to: usize) -> Result<(), LabError> {
         let (source, target) = (self.hosts[from].address, &self.hosts[to]);
         let rules = format!(
@@ -316,10 +287,7 @@ impl Lab {
         self.nft(target, &rules)
     }
 
-    /// Ends all cuts of packets to a host.
-    ///
-    /// # Errors
-    /// When nft fails.
+    /// Removes all drop rules for packets to a host.
     pub fn heal(&self, index: usize) -> Result<(), LabError> {
         self.nft(&self.hosts[index], "add table ip lab\ndelete table ip lab\n")
     }
@@ -330,7 +298,7 @@ impl Lab {
         run(host.command(Path::new("nft")).arg("-f").arg(&path)).map(drop)
     }
 
-    /// Ends all processes of the lab and removes its namespaces. The caller removes the files in the root directory.
+    /// Kills all of the lab's processes and removes its namespaces. The caller removes the files in the root directory.
     pub fn tear_down(&mut self) {
         for index in 0..self.hosts.len() {
             self.kill_host(index);

@@ -1,5 +1,4 @@
-//! Finds and ends the processes that a lab's nodes started: supervisors by their data directory, machines by their
-//! control groups.
+//! Finds and kills the processes started by a lab's nodes: supervisors by data directory, machines by cgroup.
 #![expect(clippy::disallowed_methods, reason = "reads /proc, and waits for the kernel to let go")]
 
 use std::fs;
@@ -15,7 +14,6 @@ use smartnode_runtime::cgroup::{Group, Host};
 
 /// Time after which a killed process counts as stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Process ids of the supervisors whose machines are in this directory: a node's data directory, or that of a machine.
@@ -69,8 +67,8 @@ pub fn kill_machines(data_dir: &Path) {
     }
 }
 
-/// Kills the remaining supervisors and machines, waits for their end, removes their control groups and networks, and
-/// unmounts everything at and below the data directory.
+/// Kills the remaining supervisors and machines, waits for them to exit, removes their cgroups and networks, and
+/// unmounts everything at or below the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
     let deadline = Instant::now() + KILL_TIMEOUT;
     let pids = || [supervisors_of(data_dir), find_processes("smartnode-nursery", data_dir)].concat();

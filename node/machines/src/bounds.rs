@@ -1,7 +1,7 @@
-//! Keeps machines down that have taken more than their tenant may, and measures their disks for that.
+//! Stops machines that exceed their tenant's bounds, and measures their disks for that purpose.
 //!
-//! Few file systems have quotas, so a disk is measured by walking it. That is done only when the host's disk has lost enough
-//! space for the machine to have reached its cap, and now and then.
+//! Few file systems have quotas, so a disk is measured by walking it. That happens only occasionally, or when the host
+//! has lost enough free space for the machine to have reached its cap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,14 +14,13 @@ use tokio::time::Instant;
 
 use crate::hosting::Hosting;
 
-/// Pause between two looks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A disk is measured again after this at the latest: others may have freed what it has taken.
+/// Maximum age of a measurement, since space freed by others can mask a machine's growth.
 const REMEASURE_INTERVAL: Duration = Duration::from_secs(120);
-/// After a measurement a disk rests so many times as long as that took.
+/// Minimum time between measurements, as a multiple of the last one's duration.
 const COOLDOWN_FACTOR: u32 = 20;
 
-/// The event of a machine that this node has stopped.
+/// Logs and returns the event for a machine stopped over a limit.
 pub fn over_limit_event(cluster: &Cluster, machine: MachineId, reason: &str) -> NewEvent {
     let names = cluster
         .ledger
@@ -33,7 +32,7 @@ pub fn over_limit_event(cluster: &Cluster, machine: MachineId, reason: &str) -> 
     NewEvent { kind: "machine-over-limit", subject, message, data }
 }
 
-/// Has the reconciler keep a machine down for a reason, and tells its tenant; or lets it start again.
+/// With a reason, has the reconciler keep a machine down and records an event. With `None`, lets it start again.
 pub fn set_blocked(cluster: &Cluster, hosting: &Hosting, machine: MachineId, reason: Option<String>) {
     reason.iter().for_each(|reason| _ = cluster.events.record(over_limit_event(cluster, machine, reason)));
     hosting.disk_space.send_modify(|state| match reason {
@@ -42,17 +41,16 @@ pub fn set_blocked(cluster: &Cluster, hosting: &Hosting, machine: MachineId, rea
     });
 }
 
-/// What is known of the disk of a machine.
 struct DiskMeasurement {
     bytes: u64,
-    /// What the host's disk had lost by then.
+    /// Cumulative free space that the host had lost at the time.
     consumed: u64,
     at: Instant,
     took: Duration,
     is_over: bool,
 }
 
-/// The machines of this node whose disks have a cap, with it.
+/// The disk caps of this node's machines.
 fn caps(cluster: &Cluster) -> BTreeMap<MachineId, u64> {
     let local: Vec<_> =
         cluster.ledger.read(|state| state.machines_on(cluster.me).map(|it| (it.id, it.tenant.clone())).collect());
@@ -65,7 +63,7 @@ fn caps(cluster: &Cluster) -> BTreeMap<MachineId, u64> {
     capped.collect()
 }
 
-/// Keeps the machines of this node down whose budget is used up, and lets them start when that is over.
+/// Blocks this node's machines while their tenant's budget is exhausted.
 fn enforce_budgets(cluster: &Cluster, hosting: &Hosting) {
     const REASON: &str = "the budget of this month is used up";
     let local: Vec<_> =

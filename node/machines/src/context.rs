@@ -17,21 +17,19 @@ use crate::reconcile::locks::MachineLocks;
 /// The networks of machines, as far as starting a machine depends on them.
 #[async_trait]
 pub trait Networks: Send + Sync {
-    /// Waits until the networks on this host match the ledger as of this index, but only for a short time.
+    /// Waits briefly until this host's networks match the ledger at `revision`.
     async fn wait_synced(&self, revision: u64);
 }
 
-/// A running node's parts for machines.
+/// The machine-related components of a running node.
 pub struct Context {
-    /// Its membership.
     pub cluster: Cluster,
-    /// The host: its runtime, images, volumes and disk space.
     pub hosting: Hosting,
-    /// Its right to run exclusive machines.
+    /// The node's right to run exclusive machines.
     pub lease: Lease,
-    /// Locks on machines that an action or a move works on.
+    /// Locks on machines with an action or move in progress.
     pub locks: MachineLocks,
-    /// Notes about moves, on disk.
+    /// On-disk markers of moves.
     pub markers: MoveMarkers,
     /// Joins machines of several nodes into networks.
     pub networks: Arc<dyn Networks>,
@@ -39,11 +37,11 @@ pub struct Context {
     pub operations: Arc<Operations>,
     /// Clock, entropy, disk.
     pub seams: Seams,
-    /// Set once this node has left its cluster: whether its data is deleted when the daemon ends.
+    /// Set once this node has left its cluster. True if its data is to be deleted when the daemon exits.
     pub purge_on_exit: OnceLock<bool>,
 }
 
 fabric::declare_send_sync!(Context);
 
-/// These parts of a node that may still be starting.
+/// A [`Context`] that may not be initialized yet.
 pub type Starting = smartnode_member::starting::Starting<Context>;

@@ -16,8 +16,7 @@ use smartnode_runtime::supervisor::describe_exit;
 use smartnode_runtime::{LogQuery, Observed, Runtime};
 use tokio::time::{sleep, timeout};
 
-/// Pause between two checks: shorter than the first pause before a machine restarts, during which the reason can be
-/// read.
+/// Poll delay. Shorter than the first restart delay, during which the exit reason can be read.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 /// Pause between the first two events of a machine. It doubles with each event.
 const BACKOFF_FIRST: Duration = Duration::from_secs(1);
@@ -25,30 +24,25 @@ const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// After this time without a crash, the next one is reported at once.
 pub const STABLE_AFTER: Duration = Duration::from_secs(120);
-/// How long reading the last line of a machine's log may take.
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most characters of that line in an event.
+/// Maximum length of the last log line in an event.
 const LAST_LINE_CHARS: usize = 200;
 
 /// Crashes to be reported by one event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Crash {
-    /// The machine.
     pub machine: MachineId,
-    /// How many there were since the last event.
+    /// Number of crashes since the last event.
     pub count: u32,
-    /// The reason of the last one.
+    /// Reason for the latest crash.
     pub reason: String,
-    /// The exit code of its program.
     pub exit_code: Option<i32>,
 }
 
-/// The crashes of one machine.
 #[derive(Debug, Default)]
 struct CrashRecord {
-    /// How often its program has ended under its current supervisor.
+    /// Number of exits under the current supervisor.
     exits: u32,
-    /// Crashes that no event has reported.
     unreported: u32,
     last_crash: Duration,
     /// No event before this.
@@ -56,7 +50,6 @@ struct CrashRecord {
     backoff: Duration,
 }
 
-/// The crashes of this node's machines.
 #[derive(Debug, Default)]
 pub struct CrashTracker {
     records: BTreeMap<MachineId, CrashRecord>,
@@ -64,13 +57,13 @@ pub struct CrashTracker {
     initialized: bool,
 }
 
-/// How often the program has ended under its current supervisor.
+/// Number of exits under the current supervisor.
 fn exit_count(status: &MachineStatus) -> u32 {
     let is_down = matches!(status.state, MachineState::Restarting | MachineState::Exited | MachineState::Failed);
     status.restarts.saturating_add(u32::from(is_down))
 }
 
-/// Why it has ended. While it waits for its restart, its status also names the next attempt: that part is left out.
+/// The exit reason, without the restart attempt that a restarting machine's status includes.
 pub fn exit_reason(status: &MachineStatus) -> String {
     let reason = status.reason.as_deref().and_then(|reason| reason.split("; attempt ").next());
     let code = || status.exit_code.map_or_else(|| "its program has ended".to_owned(), describe_exit);
@@ -78,7 +71,7 @@ pub fn exit_reason(status: &MachineStatus) -> String {
 }
 
 impl CrashTracker {
-    /// The crashes to report at `now`, by the state of all machines of this node.
+    /// Returns the crashes to report at `now`, given all of this node's machines.
     pub fn observe(&mut self, now: Duration, observed: &[Observed]) -> Vec<Crash> {
         let initialized = std::mem::replace(&mut self.initialized, true);
         let ids: BTreeSet<MachineId> = observed.iter().map(|machine| machine.id).collect();
@@ -101,7 +94,7 @@ impl CrashTracker {
 }
 
 impl CrashRecord {
-    /// Counts crashes. Gives the number that an event reports now, if one is due.
+    /// Counts crashes. Returns the number to report if an event is due.
     fn add(&mut self, now: Duration, count: u32) -> Option<u32> {
         if now.saturating_sub(self.last_crash) >= STABLE_AFTER {
             (self.unreported, self.quiet_until, self.backoff) = (0, now, Duration::ZERO);

@@ -1,4 +1,4 @@
-//! Watches the free space on the host's disk, and carries out what [`smartnode_member::room::decide`] decides.
+//! Monitors the host's free disk space and applies the decisions of [`smartnode_member::disk_space::decide`].
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    /// One check. The disks of machines are not measured before `rest`.
+    /// Runs one check. Machines' disks are not measured before `retry_at`.
     async fn check(&self, disk: DiskSpace, retry_at: &mut Option<Instant>) {
         let state = self.hosting.disk_space.borrow().clone();
         let observed = match state.stopped.is_empty() {
@@ -66,7 +66,7 @@ impl DiskMonitor {
         let sample = DiskSample { disk, has_reserve: self.hosting.host.has_reserve(), stopping };
         let step = decide(&state, &sample);
         let full = is_full(&state, &sample);
-        // Volume contents that are kept aside are removed before any machine is stopped.
+        // Remove quarantined volume contents before stopping any machine.
         if full && let Some(event) = retained::evict_oldest(&self.cluster, &self.hosting).await {
             tracing::warn!("{}", event.message);
             self.events.record(event);
@@ -112,7 +112,7 @@ impl DiskMonitor {
         self.events.record(NewEvent { kind, subject: self.cluster.name.to_string(), message, data: vec![] });
     }
 
-    /// Changes the size of the reserve; 0 frees it. Gives whether that succeeded.
+    /// Resizes the reserve; 0 releases it. Returns whether that succeeded.
     fn set_reserve(&self, bytes: u64) -> bool {
         let result = self.hosting.host.set_reserve(bytes);
         match &result {
@@ -123,8 +123,7 @@ impl DiskMonitor {
         result.is_ok()
     }
 
-    /// Bytes that volumes take on the disk, by the machines that write to them. Only those in `up` are looked at. If
-    /// several write to one volume, it counts for the first.
+    /// Volume disk usage by writing machine, for the machines in `up`. A shared volume counts for its first writer.
     async fn volume_bytes(&self, up: &BTreeMap<MachineId, u64>) -> BTreeMap<MachineId, u64> {
         let stored = self.hosting.volumes.list_local().await.unwrap_or_default();
         let mut written: BTreeMap<MachineId, u64> = BTreeMap::new();
@@ -140,7 +139,7 @@ impl DiskMonitor {
         written
     }
 
-    /// What each tenant at the top of a tree has here; `machines` are those that run, with their bytes.
+    /// Local disk usage of each top-level tenant. `machines` maps the running machines to their bytes.
     fn tenants(&self, machines: &BTreeMap<MachineId, u64>) -> Vec<TenantDiskUsage> {
         let (ledger, stored) = (&self.cluster.ledger, self.hosting.images.held());
         let mut owned: Vec<(Name, Option<MachineId>, u64)> = Vec::new();
@@ -164,9 +163,9 @@ impl DiskMonitor {
         tenants.into_values().collect()
     }
 
-    /// The running machine to stop. A tenant above its share loses its largest one. Else it is the machine of the largest tenant
-    /// whose disk takes most, or if no disk is large enough to matter, whose volumes do. While there `is_reserve`, nobody pays
-    /// for a tenant that runs nothing here.
+    /// Picks the running machine to stop: the largest one of a tenant above its share; otherwise the largest tenant's
+    /// machine with the largest disk or, if no disk is significant, the largest volumes. While the reserve exists, no
+    /// machine is stopped on account of a tenant that runs nothing here.
     async fn pick_victim(&self, disk: DiskSpace, has_reserve: bool) -> Option<MachineId> {
         let observed = self.hosting.runtime.list().await.ok()?;
         let mut layers = BTreeMap::new();
@@ -196,7 +195,7 @@ impl DiskMonitor {
         largest_of(&|id| offender.machines.contains_key(id)).or_else(|| largest_of(&|_| true))
     }
 
-    /// Marks the machine: the reconciler stops it.
+    /// Marks the machine for the reconciler to stop.
     fn stop(&self, machine: MachineId, disk: DiskSpace) {
         self.hosting.disk_space.send_modify(|state| {
             state.stopped.insert(machine);

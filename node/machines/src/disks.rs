@@ -1,8 +1,8 @@
-//! Disks that nodes keep aside: lists them, deletes them, and restores one to a machine.
+//! Lists, deletes and restores quarantined disks.
 //!
-//! The node that receives the request for a restore drives it. It moves the machine to the node that has the disk; that
-//! node stops the machine, exchanges the two disks in one step, and lets the reconciler start the machine again. An
-//! interruption at any point loses neither disk.
+//! The node that receives a restore request drives it. It moves the machine to the node that has the disk; that node
+//! stops the machine, swaps the two disks atomically, and lets the reconciler restart it. No interruption loses either
+//! disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,46 +24,40 @@ use crate::cleanup::driver::quarantine_time;
 use crate::migration;
 use crate::reconcile::driver::build_launch;
 
-/// Ask a node which disks it keeps aside.
+/// Lists a node's quarantined disks.
 pub const DISKS: Kind = 310;
-/// Ask a node to restore one of them to a machine of its own.
+/// Restores a quarantined disk to a machine on the same node.
 pub const RESTORE: Kind = 311;
-/// Ask a node to delete one of them.
+/// Deletes a quarantined disk.
 pub const DELETE: Kind = 312;
 
-/// SIGTERM to SIGKILL of a machine whose disk is exchanged.
+/// Stop grace period of a machine whose disk is swapped.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long a restore waits for a machine that is being started: it may have been created for this disk a moment ago.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a restore may take on the disk's node: all files of a large disk may need a new owner.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The answer to [`DISKS`].
+/// The response to [`DISKS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct DisksV1 {
-    /// All disks that the node keeps aside.
     pub disks: Vec<QuarantinedDisk>,
 }
 
-/// [`RESTORE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct RestoreRequestV1 {
-    /// The disk.
     pub disk: String,
-    /// The machine that is to have it.
     pub machine: MachineId,
 }
 
-/// [`DELETE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct DeleteRequestV1 {
-    /// The disk.
     pub disk: String,
 }
 
 records!(DisksV1 = (380, 1), RestoreRequestV1 = (381, 1), DeleteRequestV1 = (382, 1));
 
-/// Serves what peers ask about disks.
+/// Registers the disk RPC handlers.
 pub fn register(router: &mut Router, starting: &Starting) {
     let handle = starting.clone();
     router.on(DISKS, move |peer, _| serve_list(handle.clone(), peer));
@@ -93,10 +87,10 @@ async fn serve_delete(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<V
     Ok(Vec::new())
 }
 
-/// Restores a disk that a node keeps aside to a machine, on behalf of `actor`.
+/// Restores a quarantined disk to a machine on behalf of `actor`.
 ///
 /// # Errors
-/// When the restore has failed: the machine keeps the disk that it had, though perhaps on the other node by now.
+/// On failure the machine keeps its current disk, but may have moved to the other node.
 pub async fn restore(
     context: &Arc<Context>,
     actor: Actor,
@@ -120,7 +114,7 @@ pub async fn restore(
     } else {
         cluster.call(node, RESTORE, wire::encode(&request), RESTORE_TIMEOUT).await?;
     }
-    // The ledger notes that the machine has its own disk again, and the audit log shows who restored it.
+    // Record that the machine has its own disk again. The audit log then shows who restored it.
     let command = Command::UseDisk { machine: record.id, own: true, expected_revision: None };
     if let Err(error) = cluster.ledger.write(actor, None, command).await {
         tracing::warn!(machine = %record.name, %error, "the ledger has not heard that the machine has its old disk");
@@ -133,7 +127,7 @@ fn has_settled(record: &MachineRecord) -> bool {
     record.placement.is_some_and(|at| at.confirmed && at.moving.is_none())
 }
 
-/// Waits until the machine has settled, and gives its record.
+/// Waits until the machine has settled and returns its record.
 async fn wait_settled(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -178,7 +172,7 @@ async fn move_to_disk(
     moved
 }
 
-/// Restores a disk that is kept here to a machine of this node. Runs to its end even if the caller stops waiting.
+/// Restores a local quarantined disk to a local machine. Completes even if the caller is cancelled.
 async fn restore_local(context: Arc<Context>, request: RestoreRequestV1) -> Result<(), Refusal> {
     let exchanged = tokio::spawn(async move { swap_disks(&context, &request).await }).await;
     exchanged.unwrap_or_else(|error| Err(Refusal::internal(format!("the exchange of two disks ended early: {error}"))))

@@ -1,7 +1,7 @@
-//! The engine of JavaScript apps and virtual machines: this node's own program, as an image that only this node needs.
+//! The engine for JavaScript apps and VMs: this node's own binary, packed as a local image.
 //!
-//! Machines get a copy of the program and not the host's file, which they could otherwise reach through the page cache. It is
-//! packed once in the life of a daemon, so machines that start after an upgrade get the new one.
+//! Machines get a copy rather than the host's file, which they could otherwise reach through the page cache. It is
+//! packed once per daemon run, so machines that start after an upgrade get the new version.
 
 use std::sync::Arc;
 
@@ -12,27 +12,24 @@ use smartnode_member::host::Host;
 use smartnode_storage::images::service::Images;
 use tokio::sync::OnceCell;
 
-/// An image of this node's program, with the path of the program in it.
+/// An engine image and the path of the binary in it.
 type LazyImage = Arc<OnceCell<(EngineImage, String)>>;
 
-/// The images of this node's program. Clones share them.
+/// The engine images, shared between clones.
 #[derive(Debug, Clone, Default)]
 pub struct Engine {
     app_image: LazyImage,
-    /// With QEMU.
+    /// Also contains QEMU.
     vm_image: LazyImage,
 }
 
 impl Engine {
-    /// The digests of those that a machine has needed.
+    /// Digests of the images packed so far.
     pub fn digests(&self) -> impl Iterator<Item = Digest> {
         [&self.app_image, &self.vm_image].into_iter().filter_map(|packed| packed.get().map(|(image, _)| image.digest))
     }
 
-    /// Fills in the image and the entry point for an app that asks for the engine, or a virtual machine.
-    ///
-    /// # Errors
-    /// When the program cannot be packed.
+    /// Sets the engine image and entry point for a VM or an app that uses the engine.
     pub async fn apply(
         &self,
         images: &dyn Images,

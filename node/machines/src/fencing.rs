@@ -1,14 +1,14 @@
-//! The second guard of exclusive machines: the daemon fences (kills) those whose supervisor misses the lease deadline.
+//! Second line of defense for exclusive machines: the daemon fences (kills) those whose supervisor misses the lease
+//! deadline.
 //!
-//! A supervisor freezes its machine in time, and kills it if it does not freeze. A supervisor that hangs (it was
-//! stopped, or waits for a disk) does neither: its machine runs on, while another node may take it over. The daemon
-//! knows the deadline that the supervisor last confirmed, and can kill supervisor and machine without an answer. It
-//! guards to its very end, since a daemon takes some seconds to stop.
+//! A supervisor freezes its machine in time, or kills it. A hung supervisor (stopped, or blocked on a disk) does
+//! neither, so its machine would keep running while another node takes it over. The daemon tracks the deadline that the
+//! supervisor last confirmed and can kill both without cooperation. Fencing stays active during shutdown, which takes
+//! several seconds.
 //!
-//! A deadline does not help on a host whose clocks all stood still, such as a virtual host that was paused: its
-//! machines would run for the rest of a lease that ended long ago. Only the other nodes can tell, since they have
-//! declared this one dead. From their first answer on, its exclusive machines are frozen until a new lease is granted
-//! ([`rest_when_doubted`]).
+//! Deadlines do not help if all of a host's clocks stop, as in a paused VM: its machines would run for the rest of a
+//! long-expired lease. Only the peers that declared this node dead can reveal that. From their first response,
+//! exclusive machines are frozen until a new lease is granted ([`freeze_on_revival`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,17 +25,16 @@ use super::lease::Lease;
 /// A machine is fenced this long before its deadline: later than a working supervisor kills it (`LEASE_KILL_MARGIN`),
 /// and early enough for the signals to arrive.
 const FENCE_MARGIN: Duration = Duration::from_millis(250);
-/// Longest pause between two checks: a new deadline, or a clock that stood still, is seen in time.
+/// Maximum poll interval, so that a new deadline or a stopped clock is noticed in time.
 const POLL_INTERVAL: Duration = Duration::from_millis(LEASE_TTL.as_millis() as u64 / 3);
 /// Pause before a machine that was fenced and is still up is fenced again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Changes within this time are handled by one check.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 
-/// The result of a check.
 #[derive(Debug, PartialEq, Eq)]
 struct FencePlan {
-    /// Machines whose deadline is about to end: no process of theirs may run.
+    /// Machines whose deadline is about to expire.
     fence: Vec<MachineId>,
     /// Pause before the next check.
     next: Duration,
@@ -52,7 +51,7 @@ fn decide(machines: &[Observed], now: Duration) -> FencePlan {
         if remaining.is_zero() {
             plan.fence.push(machine.id);
         }
-        // What is held for good is looked at in passing.
+        // A frozen machine past its deadline only needs the regular poll.
         plan.next = match (remaining.is_zero(), frozen) {
             (true, true) => plan.next,
             (true, false) => plan.next.min(RETRY_DELAY),
@@ -62,7 +61,7 @@ fn decide(machines: &[Observed], now: Duration) -> FencePlan {
     plan
 }
 
-/// Guards until the caller drops it.
+/// Runs until the future is dropped.
 pub async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
     let mut changed = runtime.watch();
     loop {
@@ -88,7 +87,7 @@ pub async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
     }
 }
 
-/// Freezes exclusive machines whenever other nodes had declared this node dead. Returns when the node stops.
+/// Freezes exclusive machines whenever this node learns that it was declared dead. Returns on shutdown.
 pub async fn freeze_on_revival(cluster: Cluster, lease: Lease) {
     let mut revivals = cluster.membership.rejoins();
     loop {

@@ -1,4 +1,4 @@
-//! Turns the launch of a virtual machine into that of a container whose program is the monitor around QEMU.
+//! Converts a VM's launch into the launch of a container that runs the QEMU monitor.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -14,21 +14,18 @@ use smartnode_vm::plan::{self, Disk, Hardware, Plan};
 
 use crate::context::Context;
 
-/// How long a guest may take to shut down, unless its spec says.
+/// Default guest shutdown timeout.
 const SHUTDOWN_MS: u64 = 60_000;
-/// Failures of a health check do not count for so long after a start, unless its spec says: a guest has to boot.
+/// Default health check start period, which gives the guest time to boot.
 const BOOT_MS: u64 = 300_000;
-/// Pause between two looks whether the host has been probed.
+/// Poll interval while the hypervisor probe is pending.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest serial number of a disk.
 const SERIAL_BYTES: usize = 20;
 /// Feature level from which guests get CPU mitigation features. An older node would drop them in a live migration.
 const MITIGATIONS_LEVEL: u32 = 5;
 
-/// How this host runs a machine.
-///
-/// # Errors
-/// When it cannot.
+/// Waits for the hypervisor probe. Fails if this host cannot run the machine.
 pub async fn hypervisor(context: &Context, record: &MachineRecord) -> Result<Hypervisor, Refusal> {
     loop {
         if let Poll::Ready(probed) = context.hosting.host.hypervisor() {
@@ -41,7 +38,7 @@ pub async fn hypervisor(context: &Context, record: &MachineRecord) -> Result<Hyp
     }
 }
 
-/// Its volumes in the order of its disks.
+/// The volume mounts in guest disk order.
 fn disks(spec: &MachineSpec) -> Vec<VolumeMount> {
     let mut mounts: Vec<VolumeMount> = spec.options.mounts().collect();
     mounts.sort_by_key(|mount| !mount.is_disk());
@@ -74,13 +71,13 @@ fn folders(state: &State, record: &MachineRecord) -> Vec<(usize, String)> {
     disks(&record.spec).into_iter().enumerate().filter_map(folder).collect()
 }
 
-/// The plan of a virtual machine on this node.
+/// Builds the plan for running a VM on this node.
 ///
 /// # Errors
-/// When this host cannot run it, or its image is no disk.
+/// Fails if this host cannot run the VM or its image is not a disk image.
 pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) -> Result<Plan, Refusal> {
     let (spec, options, labels) = (&record.spec, &record.spec.options, &launch.config.labels);
-    // Any further file could be a library that the monitor loads, with devices that tenants do not get.
+    // Any extra file could be a library that the monitor loads, and the monitor has devices that tenants must not get.
     let is_bare = context.hosting.images.inspect(record.image).await?.entries <= 2;
     let Some(format) = labels.get(DISK_FORMAT_LABEL).filter(|_| is_bare) else {
         let message =
@@ -124,11 +121,11 @@ pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) ->
     })
 }
 
-/// Makes the launch one of the monitor with this plan. It has this node's program as its entry point already.
+/// Rewrites the launch to run the monitor with `plan`. Its entry point must already be the node binary.
 pub fn configure_monitor(launch: &mut Launch, record: &MachineRecord, plan: &Plan) {
     let strings = |items: &[&str]| items.iter().map(|item| (*item).to_owned()).collect::<Vec<_>>();
     let (spec, order) = (&mut launch.spec, disks(&record.spec));
-    // An image has no say in how the monitor runs.
+    // The image must not influence how the monitor runs.
     launch.config = ImageConfig::default();
     spec.command = strings(&[GUEST_ROLE, "monitor"]);
     let options = &mut spec.options;
@@ -155,10 +152,7 @@ pub fn configure_monitor(launch: &mut Launch, record: &MachineRecord, plan: &Pla
     }
 }
 
-/// Makes a launch that of a monitor, if the machine is a virtual one.
-///
-/// # Errors
-/// As [`plan`].
+/// Rewrites the launch to run the monitor if the machine is a VM.
 pub async fn adapt_launch(context: &Context, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
     if record.spec.options.is_vm() {
         let plan = plan(context, record, launch).await?;

@@ -1,5 +1,4 @@
-//! The host of machines: its runtime, images, volumes and disk space, and observations about its machines beside their
-//! state.
+//! The host-side services and shared state for machines: runtime, images, volumes and disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,19 +34,16 @@ pub struct PortProgress {
 /// A host of machines. Clones share it.
 #[derive(Clone)]
 pub struct Hosting {
-    /// The host's facts.
     pub host: Arc<dyn Host>,
     /// The resources that the host offers to machines.
     pub offered: Capacity,
-    /// Runs machines.
     pub runtime: Arc<dyn Runtime>,
-    /// Images of this node; fetches others.
+    /// The local image store, which fetches missing images.
     pub images: Arc<dyn Images>,
-    /// This node's program, for machines that run it.
+    /// The node binary, for machines that run it.
     pub engine: Engine,
     /// Transfers the disk layers of machines between nodes.
     pub layers: Arc<dyn Layers>,
-    /// Keeps the volumes of machines.
     pub volumes: Arc<dyn Volumes>,
     /// State of the copies of this node's volumes.
     pub replication: ReplicationState,
@@ -59,24 +55,22 @@ pub struct Hosting {
     pub incoming_bytes: IncomingBytes,
     /// Machines of this node that lost their supervisor, for `reconcile` and for status requests.
     pub retries: watch::Sender<Retries>,
-    /// Machines of this node with published ports that it could not open, each with the reason in words.
+    /// Local machines whose published ports could not be opened, with the reason.
     pub port_errors: watch::Sender<BTreeMap<MachineId, String>>,
-    /// Progress in opening published ports.
     pub port_progress: watch::Sender<PortProgress>,
-    /// This node's own problems.
+    /// This node's health conditions.
     pub conditions: watch::Sender<NodeCondition>,
     /// Readings of the metrics by which services scale.
     pub readings: Readings,
-    /// What machines have used.
     pub history: History,
-    /// Logs on their way to voters, and those that this node keeps.
+    /// Logs being shipped to voters, and logs retained on this node.
     pub logs: Arc<Logs>,
 }
 
 fabric::declare_send_sync!(Hosting);
 
 impl Hosting {
-    /// For this host, whose disk space is checked at once.
+    /// Checks the host's disk space immediately.
     pub fn new(
         host: Arc<dyn Host>,
         runtime: Arc<dyn Runtime>,

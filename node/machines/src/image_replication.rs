@@ -1,8 +1,7 @@
-//! Keeps copies of images: no image may be on one node alone, or its machines could not start elsewhere without that
-//! node.
+//! Replicates images, so that machines can start elsewhere when a node is lost.
 //!
-//! The nodes that keep a copy are a pure function of the ledger: every node computes the same ones, without messages. A
-//! node that packed an image or runs a machine of it has it besides.
+//! The nodes that store an image are a pure function of the ledger, so no coordination is needed. A node that packed an
+//! image or runs it has an additional copy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +18,7 @@ const COPIES: usize = 3;
 /// Pause before an image that could not be fetched is requested again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Nodes that can run machines and know of images (workers do not).
+/// Nodes that can run machines and have the image records, which excludes workers.
 fn eligible<'a>(nodes: impl Iterator<Item = &'a NodeRecord>) -> BTreeSet<NodeId> {
     let able = |node: &&NodeRecord| node.role == Role::Voter && node.capacity.memory_bytes > 0 && !node.draining;
     nodes.filter(able).map(|node| node.id).collect()
@@ -37,7 +36,7 @@ fn should_store(nodes: &BTreeSet<NodeId>, me: NodeId, image: Digest) -> bool {
     nodes.contains(&me) && nodes.iter().filter(|node| rank(**node) < own_rank).take(COPIES).count() < COPIES
 }
 
-/// Fetches the images that this node is to keep, one after the other.
+/// Fetches the images assigned to this node, one at a time.
 pub async fn run(cluster: Cluster, hosting: Hosting) {
     let mut ledger = cluster.ledger.changed();
     let mut stored: BTreeSet<Digest> = BTreeSet::new();
@@ -72,8 +71,8 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
                 }
             }
         }
-        // After a failure, not at every change of the ledger: looking for an image that no node has takes a request to
-        // each node.
+        // After a failure, wait instead of retrying on every ledger change: searching for a missing image costs one
+        // request per node.
         let changed = async {
             match failed {
                 true => tokio::time::sleep(RETRY_DELAY).await,

@@ -1,7 +1,7 @@
-//! Images on other nodes: lists which node has which image, fetches images to a node on request, and reads archives of
-//! images that are elsewhere.
+//! Cluster-wide image operations: listing which node has which image, prefetching, and streaming archives from other
+//! nodes.
 //!
-//! Gossip announces only the first images of each node. Nodes that have more are asked, so that lists are complete.
+//! Gossip only announces a node's first images, so nodes with more are queried directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,21 +26,19 @@ use tokio_util::io::ReaderStream;
 use super::context::{Context, Starting, started};
 use super::hosting::Hosting;
 
-/// Ask a node which of some images it has. The messages are those of [`asks::NAMED`].
+/// Queries which of the given images a node stores. Uses the same messages as `IMAGE_REFS`.
 pub const STORED: Kind = 315;
-/// A stream that makes a node fetch an image, the first one that its header names. It ends when the image is there; if
-/// that fails, it carries the refusal.
+/// Has a node fetch the first image in the header. The stream closes on success and carries the error on failure.
 pub const PREFETCH: Kind = 358;
-/// A stream with the archive of an image, the first one that its header names.
+/// Streams the archive of the first image in the header.
 pub const ARCHIVE: Kind = 359;
 
-/// How long a list of images waits for nodes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long fetching an image may take: enough for the largest one.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 /// How long a peer may take to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most nodes that are tried for an archive, not counting those that answer that they lack the image.
+/// Maximum number of nodes tried for an archive, not counting those that lack the image.
 const ATTEMPTS_MAX: usize = 4;
 /// Bytes of an archive that are sent at once.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -50,7 +48,7 @@ const PIPE_BYTES: usize = 4 * CHUNK_BYTES;
 /// An archive that is being read. If it is cut short, it ends with an error.
 pub type Archive = BoxStream<'static, io::Result<Bytes>>;
 
-/// Serves what peers ask about images.
+/// Registers the image RPC handlers.
 pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting) {
     let handle = starting.clone();
     router.on(STORED, move |peer, body| serve_stored(handle.clone(), peer, body));
@@ -60,7 +58,7 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
     streams.on(ARCHIVE, move |request| serve_archive(handle.clone(), request));
 }
 
-/// Reads and checks a peer's request; gives its images with this node's parts.
+/// Authorizes and decodes a peer's request.
 fn parse_request(starting: &Starting, peer: Peer, request: &[u8]) -> Result<(Arc<Context>, Vec<Digest>), Refusal> {
     rpc::require_voter(peer)?;
     let ImageRefsRequestV1 { images } = rpc::read(request)?;
@@ -86,7 +84,7 @@ async fn serve_prefetch(starting: Starting, request: StreamRequest) {
         Err(refusal) => return request.refuse(refusal).await,
     };
     let Ok(mut stream) = request.accept().await else { return };
-    // It is fetched to the end even if the peer has stopped waiting.
+    // The fetch completes even if the peer stops waiting.
     if let Err(refusal) = fetch_local(&context.cluster, &context.hosting, digest).await {
         let _ = write_record(&mut stream.writer, &refusal).await;
     }
@@ -121,9 +119,6 @@ async fn fetch_local(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Re
 }
 
 /// Fetches an image to a node, unless it is there.
-///
-/// # Errors
-/// When that node refuses or does not answer, or no node delivers the image.
 pub async fn fetch(cluster: &Cluster, hosting: &Hosting, node: NodeId, digest: Digest) -> Result<(), Refusal> {
     if node == cluster.me {
         return fetch_local(cluster, hosting, digest).await;
@@ -139,7 +134,7 @@ pub async fn fetch(cluster: &Cluster, hosting: &Hosting, node: NodeId, digest: D
     }
 }
 
-/// The nodes that have each of some images, and the nodes that did not answer.
+/// The nodes that store each image, and the nodes that did not respond.
 pub async fn copies(
     cluster: &Cluster,
     hosting: &Hosting,
@@ -148,7 +143,7 @@ pub async fn copies(
     let admitted: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
     let (gossiped, alive) = (cluster.gossip_states(), cluster.membership.active());
     let (mut by_node, mut to_query) = (vec![(cluster.me, hosting.images.held())], Vec::new());
-    // Dead nodes are left out: their last gossip says nothing about the present.
+    // Skip dead nodes, whose gossip is stale.
     for node in admitted.into_iter().filter(|node| *node != cluster.me && alive.contains_key(node)) {
         match gossiped.get(&node) {
             Some(said) if said.images.len() < GOSSIPED_IMAGES_MAX => by_node.push((node, said.images.clone())),
@@ -177,9 +172,6 @@ pub async fn copies(
 }
 
 /// An image as an archive, written by a node that has it.
-///
-/// # Errors
-/// When no node that has it answers.
 pub async fn archive(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Result<Archive, Refusal> {
     if hosting.images.held().contains(&digest) {
         return Ok(archive_of(hosting.images.clone(), digest));

@@ -1,13 +1,12 @@
-//! The holder's side of the lease: renewing it, and passing its deadline to the supervisors of exclusive machines.
+//! The holder's side of the lease: renews it and passes its deadline to the supervisors of exclusive machines.
 //!
-//! The deadline counts from before the request was sent, on CLOCK_BOOTTIME, so that it ends here before it ends for the
-//! leader. A machine's deadline is extended only when this node's ledger replica has reached the grant's revision and
-//! still names this node as the owner: such a replica includes any takeover that was committed while the lease had
-//! lapsed.
+//! The deadline counts from before the request was sent, on CLOCK_BOOTTIME, so it expires here before it does on the
+//! leader. A machine's deadline is extended only if the local ledger replica has reached the grant's revision and still
+//! names this node as owner. Such a replica includes any takeover committed while the lease had lapsed.
 //!
-//! A planned absence extends the deadline beyond the lease ([`Lease::leave`]), since the leader delays takeovers until
-//! it is over. When the node is back ([`Lease::back`]), only the lease counts again: its supervisors return to the
-//! lease before the ledger is told.
+//! A planned absence ([`Lease::begin_absence`]) extends the deadline beyond the lease, since the leader delays
+//! takeovers until it ends. [`Lease::end_absence`] returns the supervisors to the lease deadline before it updates the
+//! ledger.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +38,7 @@ pub struct Lease {
     absence: Arc<Mutex<Absence>>,
 }
 
-/// This node's absence, as this daemon has told it to the ledger. Locked while it tells more.
+/// The planned absence as submitted to the ledger. Locked during each submission.
 #[derive(Debug, Default)]
 struct Absence {
     /// The daemon is stopping: the absence that it has announced must not be ended.
@@ -50,12 +49,11 @@ struct Absence {
 }
 
 impl Lease {
-    /// No lease yet, for the machines of `runtime`.
+    /// Starts without a lease.
     pub fn new(cluster: Cluster, runtime: Arc<dyn Runtime>) -> Self {
         Lease { cluster, runtime, holder: watch::Sender::default(), absence: Arc::default() }
     }
 
-    /// The lease as it is now.
     pub fn current(&self) -> LeaseHolder {
         self.holder.borrow().clone()
     }
@@ -101,7 +99,7 @@ impl Lease {
                 () = self.cluster.shutdown.cancelled() => return,
                 () = tokio::time::sleep_until(next) => {}
                 changed = ledger.changed() => {
-                    // A new exclusive machine here needs a lease now; everything else can wait for the next round.
+                    // A new exclusive machine needs a lease now; anything else can wait for the next renewal.
                     if changed.is_err() || !self.is_needed() {
                         continue;
                     }
@@ -171,9 +169,8 @@ impl Lease {
         while renewals.join_next().await.is_some() {}
     }
 
-    /// Gives up the lease, which may have ended although this host's clock says otherwise. Exclusive machines are
-    /// frozen until a new lease is granted, which is requested at once. A machine that was taken over meanwhile never
-    /// runs here again.
+    /// Invalidates the lease, which may have expired despite this host's clock. Freezes exclusive machines and
+    /// immediately requests a new lease. A machine that was taken over meanwhile never runs here again.
     pub async fn invalidate(&self) {
         let absence = self.absence.lock().await;
         if absence.leaving {
@@ -221,9 +218,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Ends this node's planned absence, once after a start: first every supervisor returns to the deadline of the
-    /// lease, then the ledger is told. Gives whether both are done; if not, the caller tries again, since a lease may
-    /// be missing until its next renewal.
+    /// Ends this node's planned absence after a start: returns every supervisor to the lease deadline, then updates the
+    /// ledger. Returns false if the caller must retry, e.g. because there is no lease yet.
     pub async fn end_absence(&self) -> bool {
         let mut absence = self.absence.lock().await;
         if absence.leaving {

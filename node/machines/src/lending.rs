@@ -1,12 +1,12 @@
-//! Decides what guarded tenants may take beyond their guarantees, so that others do not wait for it.
+//! Limits what restricted tenants may use beyond their guarantees, so that others are not delayed.
 //!
-//! **CPU.** Machines compete with the host's own programs as one group, which weighs as much as all guarantees. While a
-//! tenant borrows, that weight is lowered to the borrowers' own, so that the daemon and the kernel's threads come first.
-//! No guarantee suffers: within the group, time is divided by guarantees, so as long as one tenant gets more than its
-//! own, every machine can. When none does and no core is idle, the group gets its weight back.
+//! **CPU.** Machines compete with host processes as one cgroup, weighted by the sum of all guarantees. While a tenant
+//! borrows, that weight is lowered to the borrowers' guarantees, so that the daemon and kernel threads come first. No
+//! guarantee suffers: time within the cgroup is divided by guarantee, so while one tenant exceeds its own, every
+//! machine can. The weight is restored when no tenant does and no core is idle.
 //!
-//! **Memory.** At the cap of all machines, every machine that needs a page waits while the kernel reclaims or kills. So
-//! a tenant has a lower cap, which leaves others what they use of their guarantees, and room to grow.
+//! **Memory.** At the cap for all machines, every allocation stalls while the kernel reclaims or kills. So each tenant
+//! gets a lower cap, which leaves others the used part of their guarantees plus headroom.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use fabric::model::Name;
 use smartnode_runtime::{CpuUse, Pool};
 use tokio::time::Instant;
 
-/// Thousandths of a core: less use above a guarantee is no borrowing, less idle time is none, and no weight is lower.
+/// In millicores. Smaller excess usage and idle time are ignored. Also the minimum weight.
 const THRESHOLD_MILLIS: u64 = 100;
 /// The weight stays low for this long after the last use above a guarantee, so that a tenant gains nothing by pauses.
 const HOLD_TIME: Duration = Duration::from_secs(60);
-/// A weight that had to be given back is not lowered for this long.
+/// A restored weight is not lowered again for this long.
 const COOLDOWN: Duration = Duration::from_secs(10);
 /// The part of a node's memory that is kept for guarantees that are not used yet, as a divisor.
 const HEADROOM_DIVISOR: u64 = 16;
 
-/// Follows the CPU time of guarded tenants.
+/// Tracks the CPU usage of restricted tenants.
 #[derive(Debug, Default)]
 pub struct Borrowers {
     previous: Option<(Instant, Pool)>,
@@ -34,12 +34,12 @@ pub struct Borrowers {
 }
 
 impl Borrowers {
-    /// Takes the counters of this moment. Returns [`smartnode_runtime::Loans::cpu_millis`].
+    /// Records the current counters and returns the CPU weight to apply, if lowered.
     pub fn observe(&mut self, now: Instant, pool: &Pool) -> Option<u64> {
         let (then, before) = self.previous.replace((now, pool.clone()))?;
         let millis = |micros: u64| micros / ((now - then).as_millis() as u64).max(1);
         let excess = |(tenant, cpu): (&Name, &CpuUse)| {
-            // A tenant that is new here has used all its time since the last look.
+            // A new tenant's entire CPU time was used since the last sample.
             let last_micros = before.tenants.get(tenant).map_or(0, |cpu| cpu.used_micros);
             let used = millis(cpu.used_micros.saturating_sub(last_micros));
             (used > cpu.guaranteed_millis).then(|| (used - cpu.guaranteed_millis, cpu.guaranteed_millis))
@@ -61,18 +61,15 @@ impl Borrowers {
     }
 }
 
-/// The memory of one machine.
 #[derive(Debug)]
 pub struct MachineMemory {
-    /// The tenant whose share it uses, if that is guarded.
+    /// The tenant whose share the machine uses, if restricted.
     pub tenant: Option<Name>,
-    /// Its guarantee.
     pub guaranteed_bytes: u64,
-    /// What it uses.
     pub used_bytes: u64,
 }
 
-/// The memory that each guarded tenant may use of `offered` bytes. Never less than it is guaranteed.
+/// Each restricted tenant's memory cap out of `offered` bytes. Never below its guarantee.
 pub fn memory_caps(machines: &[MachineMemory], offered: u64) -> BTreeMap<Name, u64> {
     let (mut all, mut tenants) = ([0; 2], BTreeMap::<&Name, [u64; 2]>::new());
     for machine in machines {
@@ -94,7 +91,7 @@ pub fn memory_caps(machines: &[MachineMemory], offered: u64) -> BTreeMap<Name, u
 mod tests {
     use super::*;
 
-    /// The weight after each second, in which a tenant with this guarantee uses so much, and cores are idle so much.
+    /// The weight after each second, given (used, idle) millicores per second.
     fn weights(guaranteed_millis: u64, seconds: &[(u64, u64)]) -> Vec<Option<u64>> {
         let (mut borrowers, mut now, mut pool) = (Borrowers::default(), Instant::now(), Pool::default());
         let mut second = |(used, idle): &(u64, u64)| {

@@ -1,9 +1,9 @@
-//! Runs the machines of one node: starts and stops them, moves them to other nodes, and keeps their disks and volumes.
+//! Runs the machines of one node: starts, stops and moves them, and manages their disks and volumes.
 //!
-//! [`reconcile`] makes this node run the machines that the ledger assigns to it; [`moving`] moves machines to other
-//! nodes, [`volumes`] keeps their data, [`lease`] says whether exclusive machines may run. All use the parts in
-//! [`context`]. Decisions are pure functions, in the `mod.rs` of each folder; drivers beside them run the effects. Not
-//! in this package: choosing nodes for machines, and connecting clients to them.
+//! [`reconcile`] runs the machines that the ledger assigns to this node, [`migration`] moves them to other nodes,
+//! [`volumes`] stores their data, and [`lease`] decides whether exclusive machines may run. All use [`context`].
+//! Decisions are pure functions in each directory's `mod.rs`; the drivers next to them run the effects. Scheduling and
+//! connecting clients are in other packages.
 
 pub mod bounds;
 pub mod cleanup;

@@ -1,5 +1,5 @@
-//! Asks the owners of machines for their status, in parallel and with a deadline. The result names those that did not
-//! answer.
+//! Queries the owners of machines for their status, in parallel and with a timeout. The result lists owners that did
+//! not respond.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,24 +23,22 @@ use crate::readings::scrape;
 use crate::reconcile::backoff::Retry;
 use crate::reconcile::limits;
 
-/// Inaccuracy of a control group's count of memory.
+/// Tolerance of a cgroup's memory counter.
 const MEMORY_SLACK_BYTES: u64 = 4 << 20;
 /// How long a list of machines waits for owners.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Statuses by machine, and the names of owners that did not answer.
 pub struct Observations {
-    /// The statuses that arrived.
     pub statuses: BTreeMap<MachineId, MachineStatus>,
-    /// Owners that did not answer.
+    /// Owners that did not respond.
     pub unreachable: Vec<Name>,
 }
 
-/// Asks the owners of these machines.
+/// Queries the owners of these machines.
 pub async fn observe(cluster: &Cluster, hosting: &Hosting, records: &[MachineRecord]) -> Observations {
     let mut by_owner: BTreeMap<NodeId, Vec<MachineId>> = BTreeMap::new();
     for record in records {
-        // A node that was removed will never answer.
+        // A removed node will never respond.
         if let Some(placement) = record.placement.filter(|placement| !cluster.is_removed(placement.node)) {
             by_owner.entry(placement.node).or_default().push(record.id);
         }
@@ -67,7 +65,7 @@ async fn query_owner(
     if owner == cluster.me {
         return Some(statuses(cluster, hosting, &machines, &extras_for(cluster, &machines)).await);
     }
-    // Asking a dead node would only take until the deadline.
+    // A request to a dead node would only time out.
     if matches!(liveness(cluster, owner).0, Liveness::Down) {
         return None;
     }
@@ -80,8 +78,8 @@ async fn query_owner(
     Some(result)
 }
 
-/// What services have to know of these machines besides their status: the metrics by which they scale, and whether
-/// clients still use a machine that is being replaced.
+/// The extra data that services need: their scaling metrics, and whether clients still use a machine that is being
+/// replaced.
 fn extras_for(cluster: &Cluster, machines: &[MachineId]) -> StatusExtras {
     cluster.ledger.read(|state| {
         let metric = |id: &MachineId| Some((*id, state.service_of(*id)?.spec.options.metric.clone()?));
@@ -90,7 +88,7 @@ fn extras_for(cluster: &Cluster, machines: &[MachineId]) -> StatusExtras {
     })
 }
 
-/// Statuses of machines of this node, with what else is asked of them; machines that it does not have are left out.
+/// Statuses of local machines, with the requested extras. Unknown machines are omitted.
 pub async fn statuses(
     cluster: &Cluster,
     hosting: &Hosting,
@@ -117,7 +115,7 @@ pub async fn statuses(
     result
 }
 
-/// The statuses of machines that the runtime has just listed, with the reasons that this node knows besides.
+/// The statuses of listed machines, with node-level reasons added.
 pub fn explained<'a>(
     cluster: &Cluster,
     hosting: &Hosting,
@@ -132,7 +130,7 @@ pub fn explained<'a>(
     observed.map(explain).collect()
 }
 
-/// Explains in statuses why machines of this node are not as they should be, where their supervisors cannot know it.
+/// Adds node-level reasons, which supervisors cannot see, to machine statuses.
 struct Explainer<'a> {
     cluster: &'a Cluster,
     hosting: &'a Hosting,
@@ -186,7 +184,7 @@ fn has_networks(cluster: &Cluster, machine: MachineId) -> bool {
     cluster.ledger.read(|state| state.machines.get(&machine).is_some_and(|record| !record.interfaces.is_empty()))
 }
 
-/// Whether the ledger wants the machine to run here.
+/// Whether the machine's desired state is to run on this node.
 fn should_run(cluster: &Cluster, machine: MachineId) -> bool {
     cluster.ledger.read(|state| {
         state.machines.get(&machine).is_some_and(|record| {

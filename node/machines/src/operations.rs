@@ -1,7 +1,6 @@
-//! Long-running operations that clients follow, such as moves and drains: a bounded registry of those of this node.
+//! A bounded registry of this node's long-running operations, such as moves and drains.
 //!
-//! An operation's id begins with bytes of its node's id, so that any other node knows which node to ask about it
-//! ([`elsewhere`]).
+//! An operation's ID starts with bytes of its node's ID, so that any node can route requests for it ([`remote`]).
 
 pub mod remote;
 mod tenants;
@@ -23,16 +22,15 @@ use tokio_util::sync::CancellationToken;
 
 use self::tenants::{Incarnation, Tenants};
 
-/// Leading bytes of an operation's id that are those of its node's id.
+/// Length of the node ID prefix in an operation ID.
 const NODE_BYTES: usize = 5;
-/// Most machines, and most volumes, that one operation lists.
+/// Maximum number of machines, and of volumes, listed per operation.
 const MOVES_MAX: usize = 256;
-/// Most notes of one operation.
 const NOTES_MAX: usize = 1_000;
 /// Progress within a phase is shown in steps of this size, in thousandths.
 const STEP: u32 = 10;
 
-/// The operations of this node: those under way, and the last ones that ended.
+/// This node's running and recently finished operations.
 #[derive(Debug)]
 pub struct Operations {
     node: NodeId,
@@ -51,18 +49,18 @@ struct Entry {
     request: Option<IdempotentRequest>,
 }
 
-/// A client's request with an `Idempotency-Key`. If it is repeated, it gets the operation that it began the first time,
-/// as long as this registry has it. On other nodes, and later, the ledger knows the request (`moving::repeated`).
+/// A request with an `Idempotency-Key`. A repeat gets the original operation while this registry has it. Later, and on
+/// other nodes, the ledger recognizes the request (`migration::idempotency`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotentRequest {
     /// The key in its client's scope.
     key: Digest,
-    /// Hash of what was requested.
+    /// Hash of the request's parameters.
     params_hash: Digest,
 }
 
 impl IdempotentRequest {
-    /// A request of `caller`; the words say what is requested.
+    /// `params` identify what is requested.
     pub fn new(caller: &str, key: IdempotencyKey, params: &[&str]) -> Self {
         let mut hasher = blake3::Hasher::new();
         for param in params {
@@ -78,13 +76,12 @@ impl IdempotentRequest {
 /// The result of a request for an operation.
 #[derive(Debug)]
 pub enum BeginOutcome {
-    /// It begins now.
     New(Progress),
-    /// The same request began it before.
+    /// An identical earlier request started the operation.
     Existing(Box<OperationView>),
 }
 
-/// Shows the progress of an operation's current phase. It can be handed to the code that does the work.
+/// Reports progress within an operation's current phase.
 #[derive(Debug)]
 pub struct ProgressMeter {
     id: OperationId,
@@ -93,7 +90,7 @@ pub struct ProgressMeter {
 }
 
 impl ProgressMeter {
-    /// May be called often: clients that follow the operation are woken only for each hundredth.
+    /// Cheap to call often: watchers are woken only once per percent.
     pub fn set(&self, permille: u32) {
         if permille >= self.reported.load(Ordering::Relaxed) + STEP {
             self.reported.store(permille, Ordering::Relaxed);
@@ -102,7 +99,7 @@ impl ProgressMeter {
     }
 }
 
-/// An operation, for the task that does its work. If it is dropped before it has ended, the operation counts as failed.
+/// The working task's handle to an operation. Dropping it unfinished marks the operation as failed.
 #[derive(Debug)]
 pub struct Progress {
     id: OperationId,
@@ -134,19 +131,16 @@ impl Operations {
         self.entries.lock().expect("no holder of this lock panics")
     }
 
-    /// Registers an operation that begins now. In a full registry, it replaces the one that ended first.
+    /// Registers a new operation. A full registry evicts the oldest finished one.
     ///
     /// # Errors
-    /// `busy` when the registry is full of operations under way.
+    /// `busy` if all entries are still running.
     pub fn begin(self: &Arc<Self>, kind: &str, tenant: Option<Name>, subject: &str) -> Result<Progress, Refusal> {
         let incarnation = self.incarnation(tenant.as_ref());
         self.insert(&mut self.entries(), (self.new_id(), kind), tenant, incarnation, subject, None)
     }
 
-    /// As [`Operations::begin`], for one that has its id already: the ledger keeps it, and this node runs it now.
-    ///
-    /// # Errors
-    /// As [`Operations::begin`].
+    /// Like [`Operations::begin`], for an operation whose ID is already in the ledger.
     pub fn begin_as(
         self: &Arc<Self>,
         id: OperationId,
@@ -182,10 +176,7 @@ impl Operations {
         self.insert(&mut entries, (self.new_id(), kind), tenant, incarnation, subject, request).map(BeginOutcome::New)
     }
 
-    /// Refuses one more operation of a token whose tenants, `is_own`, have half of the places that are left for tokens.
-    ///
-    /// # Errors
-    /// `busy`.
+    /// Returns `busy` if a token's tenants (`is_own`) already use half of the slots that remain for tokens.
     pub fn check_share(&self, is_own: impl Fn(&Name) -> bool) -> Result<(), Refusal> {
         let entries = self.entries();
         let running: Vec<_> = entries
@@ -252,7 +243,6 @@ impl Operations {
         Ok(Progress { id, operations: self.clone(), cancelled: cancel, finished: false })
     }
 
-    /// The operation with this id.
     pub fn get(&self, id: OperationId) -> Option<OperationView> {
         self.entries().get(&id).map(|entry| entry.view.clone())
     }
@@ -263,7 +253,7 @@ impl Operations {
         self.entries().values().map(|entry| entry.view.clone()).collect()
     }
 
-    /// Asks an operation to stop; it ends when its current phase allows.
+    /// Requests cancellation, which takes effect when the current phase allows.
     pub fn cancel(&self, id: OperationId) {
         if let Some(entry) = self.entries().get(&id) {
             entry.cancel.cancel();
@@ -300,7 +290,6 @@ fn repeated(
 }
 
 impl Progress {
-    /// The operation's id.
     pub fn id(&self) -> OperationId {
         self.id
     }
@@ -324,17 +313,16 @@ impl Progress {
         ProgressMeter { id: self.id, operations: self.operations.clone(), reported: AtomicU32::new(0) }
     }
 
-    /// Shows the predicted outage of a move.
     pub fn set_predicted_outage(&self, outage_ms: u64) {
         self.operations.update(self.id, |view| view.predicted_outage_ms = Some(outage_ms));
     }
 
-    /// Shows the measured outage of a move.
     pub fn set_outage(&self, outage_ms: u64) {
         self.operations.update(self.id, |view| view.outage_ms = Some(outage_ms));
     }
 
-    /// Lists machines that the operation moves, each with its last try. Those beyond the limit are moved, but not listed.
+    /// Lists the machines that the operation moves, each with its latest attempt. Those beyond the limit are not
+    /// listed.
     pub fn report_moves(&self, moves: impl IntoIterator<Item = MachineMove>) {
         self.operations.update(self.id, |view| {
             for entry in moves {
@@ -352,23 +340,22 @@ impl Progress {
         });
     }
 
-    /// Adds a note for people, up to a limit.
+    /// Adds a user-facing note, up to a limit.
     pub fn note(&self, text: String) {
         self.operations.update(self.id, |view| view.notes.extend((view.notes.len() < NOTES_MAX).then_some(text)));
     }
 
-    /// Ends it as done.
     pub fn done(mut self) {
         self.end(OperationState::Done, None);
     }
 
-    /// Ends it as cancelled if a client asked for that, here or at another node, else as failed.
+    /// Marks the operation as cancelled if a client requested that on any node, otherwise as failed.
     pub fn failed(mut self, error: Refusal) {
         let cancelled = self.cancelled.is_cancelled() || error.code == "cancelled";
         self.end(if cancelled { OperationState::Cancelled } else { OperationState::Failed }, Some(error));
     }
 
-    /// Ends it with the result of its work.
+    /// Completes the operation with its result.
     pub fn finish(self, outcome: Result<(), Refusal>) {
         match outcome {
             Ok(()) => self.done(),

@@ -1,8 +1,8 @@
-//! CPU time, memory and processes that all machines of a node share: caps them together, and chooses who pays when they run short.
+//! Caps the CPU time, memory and processes that a node's machines share, and picks a victim when they run short.
 //!
-//! Machines may use more memory than their guarantee while others do not need it. When it runs short, the kernel first reclaims
-//! pages, from machines above their guarantee before all others. If that is not enough, it kills a program: by default the largest
-//! one. So each machine has a score that takes its guarantee off its size, and those above their guarantees are marked.
+//! Machines may exceed their memory guarantee while memory is free. Under pressure, the kernel first reclaims pages,
+//! starting with machines above their guarantee. If that is not enough, it kills a process, by default the largest. So
+//! each machine's OOM score discounts its guarantee, and machines above their guarantee get a higher score.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,21 +17,20 @@ use super::hosting::Hosting;
 use crate::bounds::set_blocked;
 use crate::lending::{Borrowers, MachineMemory, memory_caps};
 
-/// Pause between two checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Caps of guarded tenants follow what others use at least this often, and at each check while memory is short.
+/// Maximum interval between updates of restricted tenants' caps. While memory is short, every poll updates them.
 const CAP_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Memory is short when less is available than this part of what machines are offered, as a divisor.
+/// Memory is short when less than 1/N of the offered memory is available.
 const SHORT_DIVISOR: u64 = 4;
-/// Scores, see [`smartnode_runtime::Runtime::expose`]: of a machine without a guarantee, of one above its guarantee while memory
-/// is short, and of the one that is furthest above.
+/// OOM scores of a machine without a guarantee, of one above its guarantee while memory is short, and of the one
+/// furthest above.
 const SCORE_DEFAULT: u32 = smartnode_runtime::limits::OOM_SCORE_ADJ as u32;
 const SCORE_BORROWER: u32 = 900;
 const SCORE_TOP_BORROWER: u32 = 1_000;
-/// A machine that was stopped for its processes starts again after this.
+/// How long a machine that was stopped for having too many processes stays down.
 const BLOCK_DURATION: Duration = Duration::from_secs(60);
 
-/// Looks after them until the node stops.
+/// Enforces the caps until shutdown.
 pub async fn run(cluster: Cluster, hosting: Hosting) {
     let (offered, mut changes) = (hosting.offered.memory_bytes, hosting.runtime.watch());
     let (mut applied, mut blocked, mut was_short) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
@@ -52,7 +51,7 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
             up.retain(Observed::is_up);
             loans = BurstLimits { cpu_millis, memory_bytes: memory_caps(&memory_usage(&cluster, &up), offered) };
             for tenant in pool.tenants.keys() {
-                // Its machines stay in its group when it is no longer guarded.
+                // A tenant's machines stay in its cgroup after it stops being restricted.
                 loans.memory_bytes.entry(tenant.clone()).or_insert(offered);
             }
             hosting.runtime.lend(&loans);
@@ -72,20 +71,20 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
             .for_each(|(machine, _)| set_blocked(&cluster, &hosting, machine, None));
         was_short = is_short;
         if !pause(&cluster, POLL_INTERVAL).await {
-            // Machines run on, and nobody would give them their weight back.
+            // Machines keep running without the daemon, so restore their weight.
             return hosting.runtime.lend(&BurstLimits::default());
         }
     }
 }
 
-/// The tenant whose share a machine uses, and whether that is guarded.
+/// The tenant whose share a machine uses, and whether it is restricted.
 fn share_owner(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
     let tenant = cluster.ledger.read(|state| state.machines.get(&machine).map(|it| it.tenant.clone()))?;
     Some(cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.root, bounds.is_restricted)))
 }
 
 fn memory_usage(cluster: &Cluster, up: &[Observed]) -> Vec<MachineMemory> {
-    // A guest that fills its memory must not be killed for its QEMU's.
+    // A guest that fills its memory must not be killed for QEMU's overhead.
     let qemu_overhead = |machine: &Observed| {
         cluster.ledger.read(|state| {
             let spec = state.machines.get(&machine.id).map(|it| &it.spec).filter(|spec| spec.options.is_vm());
@@ -104,7 +103,7 @@ fn guaranteed(machine: &Observed) -> u64 {
     machine.limits.map_or(0, |limits| limits.resources.memory_bytes)
 }
 
-/// Gives machines the scores that they lack. `given` has those from before, each with the process that the machine had then.
+/// Applies changed OOM scores. `applied` has the previous ones, each with the machine's PID at the time.
 async fn apply_scores(
     hosting: &Hosting,
     up: &[Observed],
@@ -114,7 +113,7 @@ async fn apply_scores(
     applied.retain(|machine, _| scores.contains_key(machine));
     for (machine, score) in up.iter().filter_map(|machine| Some((machine, *scores.get(&machine.id)?))) {
         let wanted = (score, machine.status.pid);
-        // A failure does not matter: the machine may have ended meanwhile.
+        // Errors are harmless: the machine may have exited.
         if applied.insert(machine.id, wanted) != Some(wanted)
             && let Err(error) = hosting.runtime.set_oom_score(machine.id, score).await
         {
@@ -143,8 +142,8 @@ fn threshold(cap: u64) -> u64 {
     cap * 9 / 10
 }
 
-/// The machine with most processes of the guarded tenant that has most, if that has more than an even share of them, or
-/// nearly all that it may have. Then even the tenant's own machines could not start, and so not move here.
+/// The machine with the most processes in the restricted tenant with the most, if that tenant exceeds an even share or
+/// is near its cap. At the cap, even its own machines could not start or move here.
 fn pid_offender(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: &Pool) -> Option<MachineId> {
     let mut tenants: BTreeMap<(Name, bool), Vec<(u64, MachineId)>> = BTreeMap::new();
     for machine in up {

@@ -13,14 +13,13 @@ use crate::hosting::Hosting;
 
 /// How long a connection waits for a machine that is starting.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts to connect, the first and the longest: no event tells when a program listens.
+/// Initial and maximum retry delay. No event signals that a process has started listening.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
-/// Stands for the port that an image exposes, in requests to the machine's node. No program listens on port 0.
+/// Placeholder for the image's exposed port in requests to a machine's node. Nothing listens on port 0.
 pub const EXPOSED: u16 = 0;
 /// Ports of web servers: preferred where an image exposes several ports.
 const WEB_PORTS: [u16; 2] = [80, 8080];
 
-/// A connection to a port of a machine here.
 pub type PortStream = Box<dyn smartnode_runtime::Duplex>;
 
 /// Connects to a machine of this node.
@@ -40,7 +39,7 @@ pub async fn connect(
 /// As [`connect`], once the machine is ready.
 ///
 /// # Errors
-/// The last failure, if the machine is not ready within [`COMING`].
+/// The last failure, if the machine is not ready within [`READY_TIMEOUT`].
 pub async fn connect_when_ready(
     cluster: &Cluster,
     hosting: &Hosting,
@@ -67,10 +66,7 @@ pub async fn connect_when_ready(
     }
 }
 
-/// The port that a request about a machine of this node means: [`EXPOSED`] stands for the one that its image exposes.
-///
-/// # Errors
-/// When the machine or its image is not here.
+/// Resolves [`EXPOSED`] to the port that a local machine's image exposes.
 pub async fn resolve_port(cluster: &Cluster, hosting: &Hosting, machine: MachineId, port: u16) -> Result<u16, Refusal> {
     if port != EXPOSED {
         return Ok(port);
@@ -80,13 +76,13 @@ pub async fn resolve_port(cluster: &Cluster, hosting: &Hosting, machine: Machine
     Ok(exposed(&hosting.ensure_image(image, cluster).await?.config.exposed_ports))
 }
 
-/// Whether one of the machine's domains leads to this port. Every node may connect to it then, as a front door.
+/// Whether one of the machine's domains routes to this port, in which case any node's ingress may connect to it.
 pub fn is_routed(machine: &MachineRecord, port: u16) -> bool {
     let mut domains = machine.spec.options.domains.iter().filter_map(|text| Domain::parse(text));
     domains.any(|domain| domain.port.unwrap_or(EXPOSED) == port)
 }
 
-/// The port of a web server among those that an image exposes, as `80/tcp`; else the lowest one, and 80 where there is none.
+/// Picks from exposed ports such as `80/tcp`: a web port, else the lowest, else 80.
 fn exposed(ports: &[String]) -> u16 {
     let tcp = |text: &String| text.strip_suffix("/tcp").unwrap_or(text).parse::<u16>().ok();
     let ports: Vec<u16> = ports.iter().filter_map(tcp).collect();

@@ -1,6 +1,6 @@
-//! Caches readings of the metrics by which services scale, from this node's machines, while they are requested.
+//! Caches the autoscaling metrics of this node's machines for as long as they are requested.
 //!
-//! A request does not wait for machines: it gets the last readings, and those that are due are read anew.
+//! A request never waits for a machine: it gets the cached readings and triggers a refresh of stale ones.
 
 mod samples;
 pub mod scrape;
@@ -30,7 +30,6 @@ struct State {
 }
 
 struct LastReading {
-    /// When the last read began.
     started_at: Instant,
     /// The last value, and when it came.
     value: Option<(Instant, u64)>,

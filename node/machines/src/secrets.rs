@@ -1,8 +1,8 @@
 //! Secrets: the ledger stores them encrypted, and machines get them as files.
 //!
-//! Their key is derived from two parts: the cluster's CA key, which only some nodes have, and random bytes that are
-//! replaced when an operator changes the key. A node without the CA's key asks one that has it, to decrypt the secrets
-//! of a machine that it runs and to encrypt a client's value. It stores neither.
+//! The key is derived from the cluster's CA key, which only some nodes have, and from random bytes that are replaced on
+//! key rotation. A node without the CA key has a voter decrypt its machines' secrets and encrypt clients' values, and
+//! stores neither.
 
 pub mod keys;
 pub mod policies;
@@ -24,14 +24,14 @@ use self::keys::derive_keys;
 use crate::context::{Context, Starting, started};
 use crate::tokens;
 
-/// Ask a node that has the CA's key for the secrets of a machine.
+/// Requests a machine's decrypted secrets from a node with the CA key.
 const OPEN: Kind = 307;
-/// Ask such a node to encrypt a value.
+/// Requests the encryption of a value from a node with the CA key.
 const SEAL: Kind = 308;
-/// Name of the file with the token of a machine's service.
+/// Name of the service token file.
 const TOKEN_FILE: &str = "smartnode-token";
 
-/// [`OPEN`]; answered with [`SecretFiles`].
+/// The response is [`SecretFiles`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenRequestV1 {
     /// A machine of the requesting node.
@@ -40,21 +40,17 @@ pub struct OpenRequestV1 {
     pub revision: u64,
 }
 
-/// [`SEAL`].
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct SealRequestV1 {
-    /// Tenant of the secret.
     pub tenant: Name,
-    /// Its name.
     pub name: Name,
-    /// Its new value.
     pub value: Vec<u8>,
 }
 
-/// The answer to [`SEAL`].
+/// The response to [`SEAL`].
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct SealedV1 {
-    /// Version number of the secret's current value, if the new one is the same.
+    /// The secret's current version, if the new value is identical.
     pub unchanged_version: Option<u64>,
     /// Number of the key.
     pub key: u64,
@@ -72,11 +68,11 @@ pub fn register(router: &mut Router, starting: &Starting) {
     router.on(SEAL, move |peer, body| serve_seal(handle.clone(), peer, body));
 }
 
-/// The keys with this number, one for each key of the CA: newest first, and none if this node has no key of the CA.
+/// The keys with this number, one per CA key, newest first. Empty without a CA key.
 fn keys_of(state: &State, number: u64) -> Vec<[u8; 32]> {
     match state.secret_keys.get(&number).and_then(|key| key.part) {
         Some(part) => derive_keys(state, SECRETS_CONTEXT, &part),
-        // Before the first change of the key there are no random bytes.
+        // There are no random bytes before the first key rotation.
         None if number == 0 => derive_keys(state, SECRETS_CONTEXT, &[]),
         None => Vec::new(),
     }
@@ -87,8 +83,7 @@ fn no_key() -> Refusal {
         .hint("send the request to a voter: smartnode status names them")
 }
 
-/// A value as the ledger stores it, with the keys of which one decrypts it. It is decrypted later, so that this does
-/// not block the ledger.
+/// An encrypted value with its candidate keys. Decrypted later, so as not to block the ledger.
 struct EncryptedSecret {
     label: String,
     keys: Vec<[u8; 32]>,
@@ -113,13 +108,13 @@ impl EncryptedSecret {
     }
 }
 
-/// The secrets of a machine by the paths of their files, and the token of its service if it may use the API.
+/// A machine's secrets by file path, and its service token if it may use the API.
 struct MachineSecrets {
     secrets: Vec<(String, Option<EncryptedSecret>)>,
     token: Option<String>,
 }
 
-/// Looks up the secrets of a machine. None if this node has no key of the CA.
+/// Looks up a machine's secrets. `None` without a CA key.
 fn find(state: &State, machine: &MachineRecord) -> Option<MachineSecrets> {
     if derive_keys(state, SECRETS_CONTEXT, &[]).is_empty() {
         return None;
@@ -147,10 +142,7 @@ fn decrypt_all(found: MachineSecrets) -> Result<SecretFiles, Refusal> {
     Ok(SecretFiles { files: token.into_iter().chain(files).collect::<Result<_, Refusal>>()? })
 }
 
-/// The files with the secrets of a machine of this node.
-///
-/// # Errors
-/// When no node with the key answers.
+/// Returns a local machine's secret files. Fails if no node with the key responds.
 pub async fn for_machine(cluster: &Cluster, machine: &MachineRecord) -> Result<SecretFiles, Refusal> {
     if machine.spec.options.secrets.is_empty() && !machine.spec.options.api {
         return Ok(SecretFiles::default());
@@ -178,7 +170,7 @@ async fn serve_open(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec
     };
     let mut found = lookup();
     if found.is_none() {
-        // The peer may know of the machine before this node does.
+        // The peer's replica may be ahead of this node's.
         let current = ledger.linearizable().await;
         current.map_err(|_| Refusal::new("not-ready", "this node does not know what the ledger has now"))?;
         found = lookup();
@@ -188,7 +180,7 @@ async fn serve_open(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec
     Ok(wire::encode(&decrypt_all(found)?))
 }
 
-/// Encrypts a value; none where this node has no key of the CA.
+/// Encrypts a value. `None` without a CA key.
 fn seal_local(context: &Context, request: &SealRequestV1) -> Option<SealedV1> {
     let SealRequestV1 { tenant, name, value } = request;
     let (key, keys, current) = context.cluster.ledger.read(|state| {
@@ -202,10 +194,7 @@ fn seal_local(context: &Context, request: &SealRequestV1) -> Option<SealedV1> {
     Some(SealedV1 { unchanged_version: existing.map(|(number, _)| number), key, sealed })
 }
 
-/// Encrypts a value for the ledger.
-///
-/// # Errors
-/// When no node with the key answers.
+/// Encrypts a value for the ledger. Fails if no node with the key responds.
 pub async fn seal(context: &Context, request: &SealRequestV1) -> Result<SealedV1, Refusal> {
     match seal_local(context, request) {
         Some(sealed) => Ok(sealed),
@@ -221,10 +210,7 @@ async fn serve_seal(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec
     sealed.map(|sealed| wire::encode(&sealed)).ok_or_else(no_key)
 }
 
-/// Refuses where this node cannot encrypt secrets.
-///
-/// # Errors
-/// Where it has no key of the CA.
+/// Fails if this node has no CA key and so cannot encrypt secrets.
 pub fn check_key(cluster: &Cluster) -> Result<(), Refusal> {
     let has_none = cluster.ledger.read(|state| derive_keys(state, SECRETS_CONTEXT, &[]).is_empty());
     if has_none { Err(no_key()) } else { Ok(()) }
@@ -243,8 +229,7 @@ pub fn outdated(state: &State) -> Vec<(Name, SecretRef)> {
     versions.collect()
 }
 
-/// Encrypts one of these values with the newest key. None when it was deleted meanwhile, or cannot be decrypted any
-/// more.
+/// Re-encrypts a value with the newest key. `None` if it was deleted or can no longer be decrypted.
 pub fn reseal(context: &Context, tenant: &Name, used: &SecretRef) -> Option<Resealed> {
     let (keys, encrypted) = context.cluster.ledger.read(|state| {
         let keys = keys_of(state, state.secret_key());

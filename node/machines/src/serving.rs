@@ -24,7 +24,7 @@ use super::sessions;
 use crate::observed::statuses;
 use crate::ports;
 
-/// How long a node tries to learn the newest placements before it refuses a worker an image.
+/// How long to wait for current placements before denying a worker an image.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves streams into machines.
@@ -42,9 +42,6 @@ pub fn register(streams: &mut StreamRouter, starting: &Starting) {
 }
 
 /// Serves [`STATUS`].
-///
-/// # Errors
-/// When the question is garbled or too large.
 pub async fn status(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let context = started(&starting)?;
     let (machines, mut extras) = status_details::decode_request(&body)
@@ -59,7 +56,7 @@ pub async fn status(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec
     Ok(status_details::encode(statuses, context.cluster.ledger.read(|state| state.settings.feature_level)))
 }
 
-/// Serves [`EXEC`], by which earlier versions of smartnode ask for a plain program.
+/// Serves [`EXEC`], which older versions use to run a plain command.
 async fn exec(starting: Starting, request: StreamRequest) {
     let prepared = async {
         let context = authorize(&starting, request.peer)?;
@@ -111,14 +108,14 @@ async fn connect(starting: Starting, request: StreamRequest) {
     let prepared = prepared.await;
     if let Some((stream, (port, _share))) = accept(request, prepared).await {
         let abandoned = stream.writer.abandoned();
-        // The client is gone: a program that neither reads nor writes would hide that. It still gets what is on its way.
+        // An idle process would not reveal that the client is gone. Data in flight is still delivered.
         let drained = async {
             abandoned.await;
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
             biased;
-            // Either end may break the connection at any time: that is how TCP ends.
+            // Either side may close the connection at any time, so errors are normal.
             _ = proxy::join(stream, port, ProxyTimeouts::DEFAULT) => {}
             () = drained => {}
         }
@@ -140,7 +137,7 @@ async fn logs(starting: Starting, request: StreamRequest) {
     let abandoned = stream.writer.abandoned();
     tokio::select! {
         biased;
-        // A machine that prints nothing must not hold the stream of a reader that is gone.
+        // A silent machine must not keep the stream of a disconnected reader open.
         () = abandoned => {}
         _ = send_lines(&mut stream, &mut lines) => {}
     }
@@ -155,7 +152,7 @@ async fn send_lines(to: &mut Stream, lines: &mut mpsc::Receiver<LogLine>) -> io:
     to.shutdown().await
 }
 
-/// The images that a peer does not get: for a worker those that only guarded tenants have, unless it has a machine of one.
+/// Images that a worker may not fetch: those only used by restricted tenants, unless one of its machines needs them.
 async fn denied_images(cluster: &Cluster, peer: Peer) -> BTreeSet<Digest> {
     if require_voter(peer).is_ok() {
         return BTreeSet::new();
@@ -180,7 +177,7 @@ async fn denied_images(cluster: &Cluster, peer: Peer) -> BTreeSet<Digest> {
     if find().is_empty() {
         return BTreeSet::new();
     }
-    // The worker may know of its machine before this node does.
+    // The worker's replica may be ahead of this node's.
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, cluster.ledger.linearizable()).await;
     find()
 }

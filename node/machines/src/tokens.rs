@@ -1,5 +1,5 @@
-//! Tokens with which services ask the API about themselves. Each is derived from the CA's key and from its service, so
-//! no node stores any.
+//! API tokens with which services query their own state. They are derived from the CA key and the service, so no node
+//! stores them.
 
 use fabric::model::{Name, ServiceRecord};
 use fabric::rpc::Refusal;
@@ -17,13 +17,13 @@ fn mac(key: &[u8; 32], service: &ServiceRecord) -> blake3::Hash {
     blake3::keyed_hash(key, format!("{tenant}/{name}/{created_ms}{generation}").as_bytes())
 }
 
-/// The token of a service, for its machines; none where this node has no key of the CA.
+/// A service's token. `None` without a CA key.
 pub fn token(state: &State, service: &ServiceRecord) -> Option<String> {
     let keys = keys::derive_keys(state, PURPOSE, &[]);
     Some(format!("{}.{}.{}", service.tenant, service.name, mac(keys.first()?, service)))
 }
 
-/// The service that a token belongs to, as tenant and name, as long as its machines are to have a token.
+/// Returns the tenant and name of a token's service, if it still has API access.
 pub fn service_of(state: &State, token: &str) -> Result<(Name, Name), Refusal> {
     let keys = keys::derive_keys(state, PURPOSE, &[]);
     if keys.is_empty() {

@@ -1,8 +1,8 @@
 //! The address at which peers reach this node.
 //!
-//! An operator may name the address (`--advertise`), which is remembered, or one interface (`--listen`). Otherwise the node
-//! works its address out from the routes to its peers, at each start and while it runs, since a host may be given another one
-//! at any time. Peers hear of a new address by membership, before anything else, and make their connections anew.
+//! An operator may set the address (`--advertise`, which is persisted) or an interface (`--listen`). Otherwise the node
+//! derives it from the routes to its peers, at startup and while running, since a host's address may change at any
+//! time. Peers learn a new address first through membership, and then reconnect.
 
 mod tracking;
 
@@ -22,12 +22,12 @@ use crate::start::{NodeConfig, StartError, known_peers, parse_address};
 
 pub use tracking::{track_host, track_peers};
 
-/// Most peers whose routes are looked at.
+/// Maximum number of peers whose routes are checked.
 const ROUTES_MAX: usize = 8;
-/// An address for documentation (RFC 5737). The route to it is that to any other host.
+/// A documentation address (RFC 5737), used to find the default route.
 const ANY_HOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// The present address at which peers reach this node. Clones share it.
+/// The current address at which peers reach this node. Shared between clones.
 #[derive(Debug, Clone)]
 pub struct AdvertisedAddress {
     address: watch::Sender<SocketAddr>,
@@ -42,7 +42,7 @@ impl fmt::Display for AdvertisedAddress {
 }
 
 impl AdvertisedAddress {
-    /// The address at the node's start. It counts as reachable.
+    /// The address is initially assumed to be reachable.
     pub fn new(address: SocketAddr) -> Self {
         AdvertisedAddress {
             address: watch::Sender::new(address),
@@ -51,17 +51,15 @@ impl AdvertisedAddress {
         }
     }
 
-    /// The address.
     pub fn current(&self) -> SocketAddr {
         *self.address.borrow()
     }
 
-    /// The address whenever it changes.
     pub fn subscribe(&self) -> watch::Receiver<SocketAddr> {
         self.address.subscribe()
     }
 
-    /// Notes whether peers can open connections to it. Returns whether that has changed.
+    /// Records whether peers can connect to the address. Returns whether that changed.
     pub fn set_reachable(&self, reachable: bool) -> bool {
         self.reachable.send_replace(reachable) != reachable
     }
@@ -71,13 +69,13 @@ impl AdvertisedAddress {
         self.nat.borrow().clone()
     }
 
-    /// Notes that. Returns whether its public address has changed.
+    /// Records the NAT state. Returns whether the public IP changed.
     pub fn set_nat(&self, nat: Option<NatInfo>) -> bool {
         let ip = nat.as_ref().map(|nat| nat.address.ip());
         self.nat.send_replace(nat).map(|before| before.address.ip()) != ip
     }
 
-    /// The address as this node gossips it: without a port while no peer can open a connection to it.
+    /// The address to gossip. The port is 0 while no peer can connect to this node.
     pub fn for_gossip(&self) -> SocketAddr {
         let address = self.current();
         let port = if *self.reachable.borrow() { address.port() } else { 0 };
@@ -85,31 +83,29 @@ impl AdvertisedAddress {
     }
 }
 
-/// Whether a node says by gossip that no peer can open a connection to it.
+/// Whether a node gossips that no peer can connect to it.
 pub fn reports_unreachable(state: &NodeState) -> bool {
     state.address.port() == 0
 }
 
-/// This node's address and host, as a start finds them.
+/// This node's address and host identity at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StartupAddress {
-    /// Where peers reach it.
     pub address: SocketAddr,
-    /// Where peers reached it before.
+    /// The address from the previous run.
     pub previous: SocketAddr,
-    /// The address that the node listens on, if the operator has chosen none: the node then follows changes of its
-    /// host's address.
+    /// The listen address, if the operator pinned no address and the node therefore tracks its host's.
     pub track_on: Option<SocketAddr>,
-    /// The host has started anew, or the directory is a copy.
+    /// The host has rebooted, or the data directory is a copy.
     pub host_changed: bool,
     /// The note for the next start; none if it would not change.
     pub note: Option<HostRecord>,
 }
 
-/// Finds out the node's address, and whether its host or directory may be another one.
+/// Determines the node's address, and whether its host or directory may have changed.
 ///
 /// # Errors
-/// When the recorded address is invalid, and the operator names none.
+/// Fails if the recorded address is invalid and none is configured.
 pub fn at_start(
     seams: &Seams,
     config: &NodeConfig,
@@ -133,11 +129,10 @@ pub fn at_start(
     Ok(StartupAddress { address, previous, track_on, host_changed, note })
 }
 
-/// The address that the operator has chosen, now or at an earlier start.
+/// The address that the operator pinned, now or at an earlier start.
 ///
-/// Versions before 0.3 did not record whether the operator had chosen the address. If the node could have worked it out
-/// itself, it follows the host from now on. Any other address was named by the operator: that of a router in front of
-/// the host, for example.
+/// Versions before 0.3 did not record this. An address that the node could have detected counts as unpinned. Any other,
+/// such as that of a router in front of the host, must have come from the operator.
 fn pinned_address(
     configured: Option<SocketAddr>,
     saved: Option<&HostRecord>,
@@ -153,8 +148,8 @@ fn pinned_address(
     configured.or(previous)
 }
 
-/// The address of a node for which none was chosen. It keeps the present one while packets to any peer go out from it: a host
-/// may have several.
+/// Selects the address of a node without a pinned one. A host may have several, so the current one is kept as long as
+/// it is the source for any peer.
 fn detect(current: IpAddr, listen: SocketAddr, sources: &[IpAddr]) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;
@@ -164,7 +159,7 @@ fn detect(current: IpAddr, listen: SocketAddr, sources: &[IpAddr]) -> SocketAddr
     SocketAddr::new(best.unwrap_or(current), listen.port())
 }
 
-/// The addresses from which packets to peers go out, without those at which peers could not answer.
+/// Source addresses of the routes to peers, excluding those that peers could not reply to.
 fn sources(udp: &dyn Udp, listen: SocketAddr, peers: impl Iterator<Item = SocketAddr>) -> Vec<IpAddr> {
     let mut targets: Vec<SocketAddr> = peers.take(ROUTES_MAX).collect();
     if targets.is_empty() {
@@ -174,11 +169,8 @@ fn sources(udp: &dyn Udp, listen: SocketAddr, peers: impl Iterator<Item = Socket
     targets.into_iter().filter_map(|peer| udp.source(peer)).filter(is_usable).collect()
 }
 
-/// The address of a node that founds or joins: as named, or the one that it listens on, or the source address of the route to
-/// the peer.
-///
-/// # Errors
-/// When there is no such route.
+/// The address for bootstrapping or joining: the configured one, else the listen address, else the source address of
+/// the route to the peer.
 pub fn initial(udp: &dyn Udp, options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
     if let Some(configured) = options.advertise {
         return Ok(configured);

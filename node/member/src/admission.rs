@@ -17,7 +17,7 @@ use super::cluster::Cluster;
 use super::rpc::{ISSUE, IssueRequestV1, IssueResponseV1, REVOKE, RevokeRequestV1, TombstonesV1};
 use crate::starting::{Starting, started};
 
-/// Most peers whose addresses a joining node gets.
+/// Maximum number of peer addresses sent to a joining node.
 const PEERS_MAX: usize = 16;
 /// Like [`ISSUE`], for the new CA of a rotation.
 pub const ISSUE_NEWEST: Kind = 396;
@@ -73,7 +73,7 @@ pub async fn admit(
     })
 }
 
-/// Refuses an unknown token before anything is written, since anybody may send one.
+/// Rejects an unknown token before writing to the ledger, since joins are unauthenticated.
 async fn validate_token(cluster: &Cluster, token: TokenId, secret_hash: Digest) -> Result<(), Refusal> {
     let check = || cluster.ledger.read(|state| state.check_token(token, secret_hash).map(drop));
     if check().is_err() {
@@ -99,7 +99,7 @@ pub async fn renew(starting: Starting<Cluster>, peer: Peer, request: RenewReques
     Ok(RenewResponse { certificate: issued.certificate, ca: issued.ca, cas: cas(&cluster) })
 }
 
-/// Signs here when this node holds the CA key, or else asks the voters.
+/// Signs locally if this node holds the CA key, otherwise through a voter.
 pub(crate) async fn issue(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Result<IssueResponseV1, Refusal> {
     let kind = if issuer == Issuer::Newest { ISSUE_NEWEST } else { ISSUE };
     match sign(cluster, node, issuer) {
@@ -108,11 +108,11 @@ pub(crate) async fn issue(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) 
     }
 }
 
-/// The tombstone of a node, signed here when this node holds the CA key, or else by a voter. It is in force once the
-/// ledger has it.
+/// Signs a node's tombstone, locally if this node holds the CA key and otherwise through a voter. It takes effect once
+/// it is in the ledger.
 ///
 /// # Errors
-/// When no node with the CA key can be reached.
+/// Fails if no node with the CA key is reachable.
 pub async fn tombstone(cluster: &Cluster, node: NodeId) -> Result<Tombstone, Refusal> {
     if let Some(ca) = ca_key(cluster, Issuer::Newest) {
         return Ok(ca.tombstone(node, cluster.now_ms()));
@@ -132,10 +132,10 @@ pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> Iss
     IssueResponseV1 { certificate, ca: ca.cert_der().to_vec() }
 }
 
-/// Serves [`ISSUE`] only for keys that the ledger has admitted. So a request alone admits nobody.
+/// Serves [`ISSUE`], but only for keys that the ledger has already admitted.
 ///
 /// # Errors
-/// When the key is not admitted or this node has no CA key.
+/// Fails if the key is not admitted or this node has no CA key.
 pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let request: IssueRequestV1 = super::rpc::read(&body)?;
@@ -153,10 +153,10 @@ pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<
     Ok(wire::encode(&response))
 }
 
-/// Serves [`BURY`] for nodes that may operate the cluster. A worker may ask it only for itself, to leave the cluster.
+/// Signs tombstones for nodes that may operate the cluster. A worker may only request its own, to leave the cluster.
 ///
 /// # Errors
-/// When the peer may not ask that, or this node has no CA key.
+/// Fails if the peer is not authorized or this node has no CA key.
 pub async fn serve_revoke(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let request: RevokeRequestV1 = super::rpc::read(&body)?;

@@ -1,5 +1,5 @@
-//! A node behind NAT keeps connections open to a few nodes that everybody reaches, and every node tells its transport which ones are
-//! behind NAT. `fabric/src/transport/nat.rs` says how they are dialled.
+//! A node behind NAT keeps connections open to a few publicly reachable nodes, its anchors. Every node also passes the
+//! set of nodes behind NAT to its transport; see `fabric/src/transport/nat.rs` for how they are dialled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +13,11 @@ use fabric::transport::data::DataPath;
 use crate::cluster::{Cluster, pause};
 use crate::host::Host;
 
-/// Pause between two looks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time-out of a connection to an anchor.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tries one more anchor, another one at each turn. Voters come first, and each node begins with others.
+/// Tries to add an anchor, with a different candidate on each attempt. Voters come first, in an order that differs per
+/// node.
 async fn add_anchor(
     cluster: &Cluster,
     anchors: &mut Vec<DataPath>,
@@ -36,7 +35,7 @@ async fn add_anchor(
     );
 }
 
-/// Peers that are reached through others alone, each with its relay.
+/// Peers that are only reachable through a relay, each with its relay.
 fn relayed(cluster: &Cluster) -> Vec<(NodeId, NodeId)> {
     let open = cluster.transport.peers();
     let mut relays: BTreeMap<NodeId, NodeId> = open.iter().filter_map(|it| Some((it.peer.id, it.relay?))).collect();
@@ -51,7 +50,7 @@ pub async fn run(cluster: Cluster, host: Arc<dyn Host>) {
         let supplements = cluster.gossip.supplements();
         let others = supplements.behind_nat().filter(|(node, _)| *node != cluster.me);
         let mut behind_nat: BTreeMap<NodeId, NatInfo> = others.map(|(node, it)| (node, it.clone())).collect();
-        // A host with several addresses may send from another one than it advertises.
+        // A host with several addresses may send from one that it does not advertise.
         let is_own = |ip| ip == cluster.advertise.current().ip() || host.addresses().contains(&ip);
         let public = cluster.transport.observed_address().filter(|observed| !is_own(observed.ip()));
         anchors.retain(|path| public.is_some() && path.is_live() && !behind_nat.contains_key(&path.peer()));

@@ -1,7 +1,8 @@
-//! Becoming a member: `init` founds a cluster, `join` enters one. Both may be repeated after a crash at any step.
+//! Becoming a member: `init` bootstraps a cluster and `join` enters one. Both can be repeated after a crash at any
+//! step.
 //!
-//! The key is written first, and stays. The file `cluster` is written last, and is the commit point. A founder also
-//! keeps its first ledger command there until the ledger has it.
+//! The key is written first and never replaced. The `cluster` file is written last and is the commit point. On the
+//! first node, it also holds the initial ledger command until the ledger has it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,26 +26,23 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::host::{Host, offered};
 use crate::start::load_trust;
 
-/// The tenant that every cluster begins with.
+/// The tenant that every cluster starts with.
 pub const DEFAULT_TENANT: &str = "default";
 
-/// How long a peer may take to admit this node before the next one is asked, too.
+/// Delay before the next peer is tried in parallel.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
-/// Pause before peers are asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Settings of a node by its operator.
+/// The operator's settings for a new node.
 #[derive(Debug, Clone)]
 pub struct MemberOptions {
-    /// Its name, unique in the cluster.
+    /// Unique in the cluster.
     pub name: Name,
-    /// Where peers reach it.
     pub advertise: SocketAddr,
     /// Failure domain, or empty.
     pub zone: String,
-    /// Labels.
     pub labels: Labels,
-    /// Feature level at which a cluster is founded: [`FEATURE_LEVEL`], or less in the simulator.
+    /// Initial feature level of a new cluster: [`FEATURE_LEVEL`], or lower in the simulator.
     pub feature_level: u32,
 }
 
@@ -91,7 +89,7 @@ pub enum BootstrapError {
     /// No peer admitted this node.
     #[error("no peer admitted this node")]
     Join(#[from] JoinError),
-    /// The directory is another cluster's.
+    /// The data directory belongs to another cluster.
     #[error("this data directory belongs to another cluster ({found}); the token is of {expected}")]
     OtherCluster {
         /// Cluster of the directory.
@@ -99,18 +97,15 @@ pub enum BootstrapError {
         /// CA of the token.
         expected: String,
     },
-    /// The directory is a member's, but its key is lost.
+    /// The data directory belongs to a member, but its key is missing.
     #[error("node.key is missing in the data directory of a member")]
     NoKey,
-    /// No peer was named.
+    /// No peer was given.
     #[error("name at least one peer to join")]
     NoPeer,
 }
 
-/// Founds a cluster, unless this directory has one already. Returns its id.
-///
-/// # Errors
-/// When the disk fails.
+/// Bootstraps a cluster, unless this directory already has one. Returns its ID.
 pub fn init(seams: &Seams, host: &dyn Host, options: &MemberOptions) -> Result<ClusterId, BootstrapError> {
     let disk = &*seams.disk;
     if let Some(file) = ClusterFile::load(disk)? {
@@ -139,15 +134,14 @@ pub fn init(seams: &Seams, host: &dyn Host, options: &MemberOptions) -> Result<C
     Ok(cluster)
 }
 
-/// Joins the cluster of the token through the first peer that admits this node, unless this directory is a member
-/// already. Peers that may admit it later are asked again until `patience` is over. If that is zero, each peer is asked
-/// once.
+/// Joins the token's cluster through the first peer that admits this node, unless it is already a member. Transient
+/// failures are retried until `time_limit`; if that is zero, each peer is tried once.
 ///
-/// A member whose certificate is lost or damaged gets a new one. Its key identifies it, so it keeps its membership, its
-/// ledger and its machines.
+/// A member whose certificate is lost or damaged gets a new one. Its key identifies it, so it keeps its membership,
+/// ledger and machines.
 ///
 /// # Errors
-/// The last peer's error, when none admitted this node. The directory is unchanged then, except for a new node key.
+/// Returns the last peer's error if none admits this node. The directory is then unchanged, except for a new node key.
 pub async fn join(
     seams: &Seams,
     host: &dyn Host,
@@ -183,10 +177,10 @@ pub async fn join(
     save_membership(seams, options, key, response, member)
 }
 
-/// Records where members listen now, for a node that knows only addresses which are out of date.
+/// Records current member addresses for a node whose stored ones are all outdated.
 ///
 /// # Errors
-/// The last peer's error, when none is a member of its cluster.
+/// Returns the last peer's error if none is a member of this cluster.
 pub async fn refresh_peers(seams: &Seams, peers: &[SocketAddr]) -> Result<(), BootstrapError> {
     let disk = &*seams.disk;
     let (Some(mut file), Some(key), false) = (ClusterFile::load(disk)?, NodeKey::load(disk)?, peers.is_empty()) else {
@@ -212,7 +206,7 @@ pub async fn refresh_peers(seams: &Seams, peers: &[SocketAddr]) -> Result<(), Bo
     Ok(file.save(disk)?)
 }
 
-/// Asks all peers, and then those again whose problem may pass, until `patience` is over.
+/// Tries all peers, then retries those with transient errors until `time_limit`.
 async fn join_with_retries(
     seams: &Seams,
     peers: &[SocketAddr],
@@ -236,9 +230,9 @@ async fn join_with_retries(
     }
 }
 
-/// Asks the first peer, and one more whenever one has failed or [`NEXT_PEER`] has passed, since it takes long to notice
-/// that a peer is gone. An admission is the same through any peer, so the first answer counts. Puts peers into `later`
-/// that may admit this node later; none once the cluster has refused it.
+/// Tries the first peer, and another whenever one fails or [`HEDGE_DELAY`] passes, since a dead peer takes long to
+/// detect. Admission is the same through any peer, so the first response wins. Adds peers with transient errors to
+/// `retryable`, which is cleared if the cluster rejects this node.
 async fn try_peers(
     seams: &Seams,
     peers: &[SocketAddr],
@@ -262,7 +256,7 @@ async fn try_peers(
                 return Err(refused.unwrap_or(last_error));
             }
             Ok(Some((_, Ok(response)))) => return Ok(response),
-            // No further peer needs to be asked, but one that was asked before may still admit this node.
+            // Try no further peers, although a pending request may still succeed.
             Ok(Some((_, Err(error)))) if is_final(&error) => {
                 remaining = [].iter();
                 refused.get_or_insert(error.into());
@@ -278,7 +272,7 @@ async fn try_peers(
     }
 }
 
-/// Whether a peer may admit this node later: it was not reached, starts, or has no majority now.
+/// Whether the peer was unreachable, is starting or has no quorum.
 fn is_transient(error: &JoinError) -> bool {
     match error {
         JoinError::Unreachable { .. } | JoinError::NoResponse { .. } => true,
@@ -289,7 +283,7 @@ fn is_transient(error: &JoinError) -> bool {
     }
 }
 
-/// Whether the cluster has heard the request and said no: other members would say the same.
+/// Whether the cluster rejected the request, so that other members would too.
 fn is_final(error: &JoinError) -> bool {
     match error {
         JoinError::Refused(_) => !is_transient(error),
@@ -300,7 +294,7 @@ fn is_final(error: &JoinError) -> bool {
     }
 }
 
-/// The certificate of a member; none when it is lost.
+/// Returns `None` if the certificate is lost or damaged.
 fn load_credentials(disk: &dyn Disk, key: &NodeKey) -> Result<Option<Credentials>, IdentityError> {
     match Credentials::load(disk, key.clone()) {
         Ok(loaded) => Ok(loaded),
@@ -325,7 +319,7 @@ fn save_membership(
     }
     let credentials = Credentials::new(key, response.certificate, response.ca)?;
     let mut trust = Trust::new(response.cas)?;
-    // A member that gets a new certificate still knows which nodes were removed.
+    // A member that gets a new certificate keeps its tombstones.
     if let Some(stored) = Trust::load(disk).ok().flatten() {
         let valid: Vec<_> =
             stored.tombstones().values().filter(|tombstone| trust.has_ca(tombstone.ca)).cloned().collect();

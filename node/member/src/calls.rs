@@ -1,4 +1,4 @@
-//! Requests to other nodes. Errors have the names of nodes, while connections know only their ids.
+//! RPC helpers that replace node IDs in errors with node names.
 
 use std::time::Duration;
 
@@ -13,17 +13,11 @@ const SHORT_ID_DIGITS: usize = 10;
 
 impl Cluster {
     /// Sends a request to a node.
-    ///
-    /// # Errors
-    /// When the node refuses, or does not answer.
     pub async fn call(&self, node: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, Refusal> {
         self.transport.call(node, kind, body, timeout).await.map_err(|error| self.refusal(error))
     }
 
     /// Opens a stream to a node.
-    ///
-    /// # Errors
-    /// As of [`Cluster::call`].
     pub async fn open(
         &self,
         node: NodeId,
@@ -43,8 +37,8 @@ impl Cluster {
         }
     }
 
-    /// Replaces short ids of nodes in a refusal by their names. Nodes up to version 0.3 write short ids, and so do
-    /// parts of this node that work without the ledger, such as the image store.
+    /// Replaces short node IDs in an error with names. Nodes up to version 0.3 write short IDs, as do components
+    /// without ledger access, such as the image store.
     pub fn with_node_names(&self, refusal: Refusal) -> Refusal {
         let message = self.ledger.read(|state| {
             let node = |short: &str| state.nodes.values().find(|node| node.id.short() == short);
@@ -54,7 +48,7 @@ impl Cluster {
     }
 }
 
-/// Replaces short ids of nodes in a text by their names, where `name_of` knows them.
+/// Replaces each short node ID that `name_of` resolves.
 fn replace_ids(text: &str, name_of: impl Fn(&str) -> Option<String>) -> String {
     let is_id = |word: &&str| word.len() == SHORT_ID_DIGITS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     let mut out = String::with_capacity(text.len());

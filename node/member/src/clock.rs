@@ -12,32 +12,27 @@ use crate::cluster::Cluster;
 use crate::rpc;
 use crate::starting::{Starting, started};
 
-/// Asks a node for its time.
+/// Requests a node's wall clock time.
 pub const CLOCK: Kind = 340;
-/// Nodes that are asked: among three, one wrong clock is outvoted.
+/// With three peers, one wrong clock is outvoted.
 const PEERS_MAX: usize = 3;
-/// Time-out for their answers.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The answer to [`CLOCK`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ClockResponseV1 {
-    /// Its wall clock, Unix milliseconds.
+    /// Unix milliseconds.
     pub wall_ms: u64,
 }
 
 records!(ClockResponseV1 = (395, 1));
 
 /// Serves [`CLOCK`].
-///
-/// # Errors
-/// While the node starts.
 pub async fn serve(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
     let wall_ms = started(&starting)?.now_ms();
     Ok(wire::encode(&ClockResponseV1 { wall_ms }))
 }
 
-/// How far this host's clock is ahead of the others', in milliseconds; none when no other node answers.
+/// How far this host's clock is ahead of its peers', in milliseconds. `None` if no peer responds.
 pub async fn ahead_ms(cluster: &Cluster) -> Option<i64> {
     let others = cluster.membership.active().into_keys().filter(|node| *node != cluster.me);
     let offsets = join_all(others.take(PEERS_MAX).map(|node| measure_offset(cluster, node))).await;

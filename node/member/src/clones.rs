@@ -1,22 +1,20 @@
-//! Keeps two daemons with the same key from taking part at once.
+//! Prevents two daemons with the same node key from participating at once.
 //!
-//! The disk of a host may be copied, as that of a virtual machine, and both hosts may start. Peers identify a node by
-//! its key, so both daemons would be one node: with one vote and one lease, but with an exclusive machine on each host.
-//! Each run of a daemon is called a *life* of its node. If the directory is not where it was at the last start
-//! ([`fabric::seams::Disk::place`]), the daemon first looks for another life: it asks at the address where the last
-//! life listened, and it asks peers, each of which asks at the address that it knows for the node. The daemon takes
-//! part in the cluster only after this.
+//! A host's disk may be cloned, as with a VM, and both hosts may start. Peers identify a node by its key, so the
+//! daemons would share one vote and one lease, yet each would run the exclusive machines. Each run of a daemon is an
+//! *incarnation* of its node. If the data directory's location has changed since the last start, the daemon searches
+//! for another incarnation before it participates: it probes the previous address, and has peers probe the address that
+//! they have for the node.
 //!
-//! Two lives may take part all the same, if they start in the same moment or in different parts of a partition. So each
-//! daemon asks some peers from time to time, and more of them at once when other nodes have declared it dead. The same
-//! answers tell whether peers can open connections to this node at all.
+//! Two incarnations can still both participate if they start simultaneously or on different sides of a partition. Each
+//! daemon therefore queries a few peers periodically, and more of them as soon as it has been declared dead. The
+//! responses also show whether peers can connect to this node.
 //!
-//! Hosts that also have the same address hide each other: packets to it reach one or the other, by turns. So a peer
-//! tells each life which other one has asked it, and keeps what one life has signed for the other until that one asks
-//! again.
+//! Clones with the same address hide each other, since packets reach them alternately. So a peer reports to each
+//! incarnation which other one has contacted it, and stores signed responses from one for the other.
 //!
-//! No other node can make a daemon leave the cluster: a life signs its answers with the node's key, together with the
-//! life that has asked.
+//! No other node can force a daemon out of the cluster: responses are signed with the node's key and cover the
+//! requester's incarnation.
 
 mod detector;
 
@@ -46,65 +44,60 @@ use crate::start::StartError;
 
 pub use detector::watch;
 
-/// Asks which life of a node answers at an address.
+/// Requests the incarnation that listens at an address.
 const IDENTIFY: Kind = 320;
-/// Asks a peer which life answers at the address that the peer knows for this node.
+/// Has a peer identify the incarnation at the address that it has for this node.
 const PROBE: Kind = 321;
-/// Leaves a signed answer with a peer, for another life of the node that asks there.
+/// Stores a signed response with a peer, for another incarnation to pick up.
 const DEPOSIT: Kind = 322;
 
-/// A signature covers this and two lives: the one that has asked, and the one that answers.
+/// A signature covers this prefix and the requester's and responder's incarnations.
 const CONTEXT: &[u8] = b"smartnode life v1";
-/// How long a start waits for answers.
+/// Timeout for probes through peers, and for the whole check at startup.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a peer waits for an answer at the address that it knows for a node.
+/// Timeout for a direct request to an address.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Most peers that are asked at a start, and when something is wrong.
+/// Maximum number of peers queried at startup and after an anomaly.
 const PEERS_MAX: usize = 16;
-/// How long a peer remembers the lives that have asked it: hosts with the same address take turns of less than a
-/// minute.
+/// How long a peer remembers an incarnation. Hosts that share an address alternate in less than a minute.
 const CONTACT_TTL: Duration = Duration::from_secs(300);
-/// Most lives of one node that a peer remembers.
+/// Maximum number of incarnations remembered per node.
 const CONTACTS_MAX: usize = 3;
-/// A copied node is reported at most once in this time.
+/// Minimum interval between reports of the same cloned node.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A life of a node: from a start of its daemon to its end.
+/// One run of a node's daemon.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IncarnationV1 {
-    /// The boot stamp of its start.
+    /// Boot stamp of the daemon's start.
     pub boot: u64,
-    /// How long its host was up then, in nanoseconds: two copies may start in the same millisecond.
+    /// Host uptime at the start, since two clones may start in the same millisecond.
     pub uptime_ns: u64,
-    /// Where it listens.
     pub address: SocketAddr,
-    /// It takes part in the cluster, and does not only ask whether it may.
+    /// False until the startup check has passed.
     pub is_active: bool,
 }
-/// Current version of a life.
 pub type Incarnation = IncarnationV1;
 
-/// The answer to [`LIFE`], and the request of [`LEAVE`].
+/// The response to [`IDENTIFY`] and the request of [`DEPOSIT`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct SignedIncarnationV1 {
-    /// The life that has asked.
     requester: IncarnationV1,
-    /// The life that answers.
     responder: IncarnationV1,
     /// Signature with the node's key.
     signature: Vec<u8>,
 }
 
-/// The answer to [`SIGHT`]. The request is the life that asks.
+/// The response to [`PROBE`]. The request is the requester's incarnation.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResponseV1 {
-    /// The peer knows an address of the node, and has asked there.
+    /// The peer has an address for the node and probed it.
     probed: bool,
-    /// The answer that came from there, or that another life has left.
+    /// The response from that address, or one deposited by another incarnation.
     response: Option<SignedIncarnationV1>,
-    /// The incarnation by which the peer's membership knows the node; 0 when it does not.
+    /// The node's incarnation number in the peer's membership list, or 0 if absent.
     incarnation: u64,
-    /// Another life of the node that has asked the peer lately.
+    /// Another incarnation of the node that recently contacted the peer.
     other: Option<IncarnationV1>,
 }
 
@@ -115,8 +108,7 @@ impl IncarnationV1 {
         (self.boot, self.uptime_ns) == (other.boot, other.uptime_ns)
     }
 
-    /// Whether this life of a node goes on rather than the other one: the one that takes part, or else the one that
-    /// started first. Both lives decide alike.
+    /// The active incarnation wins, otherwise the one that started first. Both sides reach the same decision.
     fn wins_over(&self, other: &Incarnation) -> bool {
         let rank = |run: &Incarnation| (!run.is_active, run.boot, run.uptime_ns);
         rank(self) < rank(other)
@@ -127,17 +119,17 @@ fn signed_bytes(requester: &Incarnation, responder: &Incarnation) -> Vec<u8> {
     [CONTEXT, &wire::encode(requester), &wire::encode(responder)].concat()
 }
 
-/// The life that answers at an address of this node.
+/// The incarnation found at an address of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Occupant {
-    /// Nothing was asked there, or the answer is invalid.
+    /// The address was not probed, or the response is invalid.
     Unknown,
     Unreachable,
     Itself,
     Other(Incarnation),
 }
 
-/// A life of another node that has asked here, with the answer that one more life has left for it.
+/// An incarnation of another node that contacted this one, with any response deposited for it.
 #[derive(Debug)]
 struct Contact {
     incarnation: Incarnation,
@@ -145,7 +137,7 @@ struct Contact {
     deposited: Option<SignedIncarnationV1>,
 }
 
-/// This daemon among the lives of its node. Clones share it.
+/// Detects other incarnations of this node. Cloning the handle shares the state.
 #[derive(Debug, Clone)]
 pub struct CloneDetector(Arc<Inner>);
 
@@ -156,15 +148,14 @@ struct Inner {
     uptime_ns: u64,
     address: AdvertisedAddress,
     is_active: AtomicBool,
-    /// The life to which this one gives way.
+    /// The incarnation that this one has yielded to.
     winner: Sender<Option<Incarnation>>,
-    /// When this daemon last reported that other nodes were copied.
+    /// When each cloned node was last reported.
     reported: Mutex<BTreeMap<NodeId, Instant>>,
     contacts: Mutex<BTreeMap<NodeId, Vec<Contact>>>,
 }
 
 impl CloneDetector {
-    /// The life that begins now, with this boot stamp.
     pub fn new(key: &NodeKey, boot: u64, clock: &dyn Clock, address: AdvertisedAddress) -> Self {
         let (uptime_ns, key) = (clock.boottime().as_nanos() as u64, key.clone());
         let (is_active, winner, reported, contacts) = Default::default();
@@ -177,8 +168,8 @@ impl CloneDetector {
         Incarnation { boot: *boot, uptime_ns: *uptime_ns, address: address.current(), is_active }
     }
 
-    /// Serves [`LIFE`]. Only another life of this node can ask with the node's own key (`by_other_life`). This life
-    /// then gives way if it has to.
+    /// Serves [`IDENTIFY`]. A request authenticated with this node's own key (`from_clone`) comes from another
+    /// incarnation, to which this one may have to yield.
     fn serve_identify(&self, from_clone: bool, request: &[u8]) -> Result<Vec<u8>, Refusal> {
         let requester: Incarnation = rpc::read(request)?;
         if from_clone {
@@ -192,7 +183,7 @@ impl CloneDetector {
         SignedIncarnationV1 { signature: self.0.key.sign(&signed_bytes(&requester, &responder)), requester, responder }
     }
 
-    /// Gives way to another life if that is to go on.
+    /// Yields to `other` if it wins.
     fn resolve_conflict(&self, other: &Incarnation) {
         let own = self.current();
         if !own.is_same(other) && !own.wins_over(other) {
@@ -204,7 +195,7 @@ impl CloneDetector {
         *self.0.winner.borrow()
     }
 
-    /// Waits until this daemon has given way to another life of its node. Returns that life.
+    /// Waits until this daemon has yielded to another incarnation, and returns it.
     pub async fn replaced(&self) -> Incarnation {
         let mut winner = self.0.winner.subscribe();
         loop {
@@ -228,7 +219,7 @@ impl CloneDetector {
         }
     }
 
-    /// Asks which life of this node answers at an address.
+    /// Identifies the incarnation of this node at an address.
     async fn identify(&self, transport: &Transport, at: SocketAddr) -> Occupant {
         match transport.call_at(transport.id(), at, IDENTIFY, &wire::encode(&self.current()), IDENTIFY_TIMEOUT).await {
             Ok(response) => match wire::decode::<SignedIncarnationV1>(&response) {
@@ -240,16 +231,16 @@ impl CloneDetector {
         }
     }
 
-    /// Asks a peer which life of this node answers at the address that the peer knows, and by which incarnation it
-    /// knows the node.
+    /// Has a peer probe the address that it has for this node. Also returns the peer's membership incarnation number
+    /// for the node.
     async fn probe_via(&self, transport: &Transport, (peer, at): (NodeId, SocketAddr)) -> (Occupant, u64) {
         let response = transport.call_at(peer, at, PROBE, &wire::encode(&self.current()), PROBE_TIMEOUT).await;
-        // A peer that is starting, or that runs an earlier version, cannot tell.
+        // A peer that is starting or runs an older version cannot probe.
         let Some(probe) = response.ok().and_then(|response| wire::decode::<ProbeResponseV1>(&response).ok()) else {
             return (Occupant::Unknown, 0);
         };
         if let Some(other) = probe.other {
-            // The other life gets this when it next asks the peer, if it still runs.
+            // If the other incarnation still runs, it gets this with its next probe.
             let _ = transport.call_at(peer, at, DEPOSIT, &wire::encode(&self.sign_for(other)), IDENTIFY_TIMEOUT).await;
         }
         let occupant = match &probe.response {
@@ -260,8 +251,7 @@ impl CloneDetector {
         (occupant, probe.incarnation)
     }
 
-    /// Looks for another life of this node that takes part already, and returns it. `before` is the address where the
-    /// last life listened.
+    /// Searches for another active incarnation of this node. `before` is the previous incarnation's address.
     async fn find_clone(
         &self,
         transport: &Transport,
@@ -273,7 +263,7 @@ impl CloneDetector {
         for peer in peers.iter().take(PEERS_MAX) {
             probes.push(self.probe_via(transport, *peer).map(|(occupant, _)| occupant).boxed());
         }
-        // Runs to the end, even when another life was found: the peers that look report the copy.
+        // Finish all probes even after finding a clone, since the probing peers report it.
         let collect = async {
             while let Some(occupant) = probes.next().await {
                 if let Occupant::Other(other) = occupant {
@@ -281,15 +271,15 @@ impl CloneDetector {
                 }
             }
         };
-        // Peers that are gone do not answer, and the others have answered by then.
+        // Dead peers never respond, and all others respond within the timeout.
         let _ = timeout(PROBE_TIMEOUT, collect).await;
         self.winner()
     }
 
-    /// Lets this node take part, and notes where its directory is now.
+    /// Activates this incarnation and records the data directory's location.
     ///
     /// # Errors
-    /// [`StartError::Cloned`] when another life of the node takes part already. This one then sends nothing more.
+    /// [`StartError::Cloned`] if another incarnation is already active. This one then closes its transport.
     pub async fn check_and_activate(
         &self,
         transport: &Transport,
@@ -315,8 +305,8 @@ impl CloneDetector {
         self.0.contacts.lock().expect("no holder of this lock panics")
     }
 
-    /// Notes that a life of another node has asked here. Returns the answer that one more life has left for it, and the
-    /// last other life that has asked.
+    /// Records a contact from an incarnation of another node. Returns any response deposited for it, and the most
+    /// recent other incarnation.
     fn contact(&self, node: NodeId, requester: &Incarnation) -> (Option<SignedIncarnationV1>, Option<Incarnation>) {
         let mut all = self.contacts();
         all.retain(|_, contacts| {
@@ -334,7 +324,7 @@ impl CloneDetector {
         (deposited, other)
     }
 
-    /// Serves [`LEAVE`]: keeps what a life of another node has signed for one more life, until that one asks here.
+    /// Serves [`DEPOSIT`]: stores a signed response until its addressee contacts this node.
     fn serve_deposit(&self, node: NodeId, deposited: &[u8]) -> Result<Vec<u8>, Refusal> {
         let deposited: SignedIncarnationV1 = rpc::read(deposited)?;
         let mut all = self.contacts();
@@ -345,7 +335,7 @@ impl CloneDetector {
         Ok(Vec::new())
     }
 
-    /// Whether this daemon has not reported lately that the node was copied.
+    /// Rate-limits reports of a cloned node.
     fn should_report(&self, node: NodeId) -> bool {
         let mut reported = self.0.reported.lock().expect("no holder of this lock panics");
         reported.retain(|_, at| at.elapsed() < REPORT_INTERVAL);
@@ -353,7 +343,7 @@ impl CloneDetector {
     }
 }
 
-/// Why a daemon gives way to another life of its node, and what to do about it.
+/// The error of a daemon that yields to another incarnation.
 pub fn cloned_error(other: SocketAddr, data_dir: &Path) -> CliError {
     let data = data_dir.display();
     CliError::new(Exit::Denied, format!("this node runs already at {other}: is this host a clone?")).hint(format!(
@@ -416,7 +406,7 @@ mod tests {
         assert_eq!(newcomer.verify(&response), Occupant::Other(running.current()));
         newcomer.resolve_conflict(&response.responder);
         assert_eq!((newcomer.winner(), running.winner()), (Some(running.current()), None));
-        // A peer that passes on the question of another life ends no life.
+        // A request forwarded by a peer never stops an incarnation.
         newcomer.activate();
         running.serve_identify(false, &wire::encode(&newcomer.current())).unwrap();
         assert_eq!(running.winner(), None);
@@ -449,7 +439,7 @@ mod tests {
         };
         running.activate();
         assert_eq!(contact(&running), (None, None));
-        // The copy has taken its address, and with it what peers send there.
+        // The clone has taken over the address and receives the peers' packets.
         assert_eq!(contact(&copy), (None, Some(running.current())));
         copy.activate();
         deposit(&copy, running.current());
@@ -458,7 +448,7 @@ mod tests {
         deposit(&running, other.unwrap());
         let (deposited, _) = contact(&copy);
         assert_eq!(copy.verify(&deposited.unwrap()), Occupant::Other(running.current()));
-        // A daemon that was only restarted never hears of its former life, which signs nothing any more.
+        // A restarted daemon never detects its previous incarnation, which no longer signs anything.
         let restarted = detector(1, 12);
         assert!(contact(&restarted).0.is_none() && contact(&restarted).0.is_none());
     }

@@ -27,23 +27,22 @@ use super::clones::CloneDetector;
 use super::rpc;
 use crate::host::Host;
 
-/// How long after its start a node does not count nodes as dead that it has not met yet.
+/// Time after startup during which nodes that have not been seen yet do not count as dead.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// How long a write waits until this node's replica has it.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two attempts to learn what the ledger has decided.
+/// Delay between attempts to learn the outcome of a ledger write.
 pub const LEDGER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Most digests of images that a node gossips.
 pub const GOSSIPED_IMAGES_MAX: usize = 64;
 
 /// Addresses of nodes, which machines must not reach.
 #[derive(Debug, Clone, Default)]
 pub struct NodeAddresses {
-    /// Where the fabric reaches them.
+    /// Addresses from the ledger, from membership and of this host.
     pub trusted: BTreeSet<IpAddr>,
-    /// Further addresses that each node gossips of itself: one more than
-    /// [`HOST_ADDRESSES_MAX`](fabric::limits::HOST_ADDRESSES_MAX) at most.
+    /// Additional addresses that each node gossips about itself, at most
+    /// [`HOST_ADDRESSES_MAX`](fabric::limits::HOST_ADDRESSES_MAX) + 1.
     pub gossiped: BTreeMap<NodeId, Vec<IpAddr>>,
 }
 
@@ -59,17 +58,15 @@ impl NodeAddresses {
 pub struct Cluster {
     /// This node.
     pub me: NodeId,
-    /// Its name.
     pub name: Name,
-    /// Version of its program.
+    /// Version of the running binary.
     pub version: &'static str,
-    /// Its role, as admitted.
+    /// The role that this node was admitted with.
     pub role: Role,
-    /// Its cluster.
     pub id: ClusterId,
-    /// Where peers reach it.
+    /// The address at which peers reach this node.
     pub advertise: AdvertisedAddress,
-    /// This daemon among others that have its key.
+    /// Detects other daemons with this node's key.
     pub clone_detector: CloneDetector,
     /// The state on which all nodes must agree.
     pub ledger: Ledger,
@@ -77,17 +74,15 @@ pub struct Cluster {
     pub transport: Transport,
     /// Which nodes are alive.
     pub membership: Membership,
-    /// The state that each node gossips of itself.
+    /// The state that each node gossips about itself.
     pub gossip: Gossip,
     /// The trusted CAs, and the nodes that were removed.
     pub trust: SharedTrust,
-    /// The log of events.
     pub events: Events,
-    /// The wall clock.
     pub clock: Arc<dyn Clock>,
     /// When this daemon started.
     pub started: Instant,
-    /// The same, Unix milliseconds.
+    /// Start time in Unix milliseconds.
     pub started_ms: u64,
     /// Nodes that may still be booting after a cold start; `None` until this daemon has reached a quorum.
     pub booting: tokio::sync::watch::Sender<Option<BTreeSet<NodeId>>>,
@@ -99,7 +94,7 @@ pub struct Cluster {
 
 fabric::declare_send_sync!(Cluster);
 
-/// Waits, or returns false because the node stops.
+/// Sleeps. Returns false if the node shuts down first.
 pub async fn pause(cluster: &Cluster, duration: Duration) -> bool {
     tokio::select! {
         biased;
@@ -124,7 +119,7 @@ impl Cluster {
         self.clock.wall().as_millis() as u64
     }
 
-    /// Whether this daemon has been up long enough to have met all nodes that are alive.
+    /// Whether this daemon has been up long enough to have seen all live nodes.
     pub fn has_settled(&self) -> bool {
         self.started.elapsed() > STARTUP_GRACE
     }
@@ -137,19 +132,12 @@ impl Cluster {
         Ok(self.propose(command).await?.outcome)
     }
 
-    /// As [`Cluster::submit`], but returns the index of the command in the ledger, too.
-    ///
-    /// # Errors
-    /// The same.
+    /// Like [`Cluster::submit`], but also returns the command's ledger index.
     pub async fn propose(&self, command: Command) -> Result<Applied, Refusal> {
         self.propose_once(None, command).await
     }
 
-    /// As [`Cluster::propose`], for a client that may repeat its request. A command with a known key is not carried out
-    /// again, and the outcome is the earlier one.
-    ///
-    /// # Errors
-    /// The same.
+    /// Like [`Cluster::propose`], but idempotent: a command with a repeated key returns the earlier outcome.
     pub async fn propose_once(&self, key: Option<IdempotencyKey>, command: Command) -> Result<Applied, Refusal> {
         let applied = self.ledger.write(Actor::fabric(self.me), key, command).await?;
         self.catch_up(applied.index).await;
@@ -169,17 +157,16 @@ impl Cluster {
         true
     }
 
-    /// Waits a moment until this node's replica has a write, so that the writer can read it here. If the replica lags
-    /// further, clients see that by its staleness.
+    /// Waits briefly for a write to reach this node's replica, so that the writer can read it back. Clients see any
+    /// further lag as staleness.
     pub async fn catch_up(&self, index: u64) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.ledger.wait_applied(index)).await;
     }
 
-    /// Sends the voters a request that this node cannot answer itself, one by one until one answers: first those that
-    /// are alive.
+    /// Sends a request to the other voters in turn, live ones first, until one responds.
     ///
     /// # Errors
-    /// The first refusal that other voters would repeat, or that no voter can answer.
+    /// Returns the first rejection that other voters would repeat, or `unreachable`.
     pub async fn call_voters<T: Record>(&self, kind: Kind, request: Vec<u8>) -> Result<T, Refusal>
     where
         T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
@@ -202,18 +189,18 @@ impl Cluster {
         Err(Refusal::new("unreachable", "no voter can answer this now").hint("try again when a voter is back"))
     }
 
-    /// Nodes to ask for an image. Those that gossip that they have it come first.
+    /// Nodes to fetch an image from, starting with those that gossip it.
     pub fn image_sources(&self, digest: Digest) -> Vec<NodeId> {
         let states = self.gossip_states();
         let announced: Vec<NodeId> =
             states.values().filter(|state| state.images.contains(&digest)).map(|state| state.node).collect();
-        // A node gossips only some of its images, and some seconds late: so the others are asked, too.
+        // Gossip covers only some images and lags by seconds, so try the other nodes too.
         let others = self.membership.active().into_keys().filter(|node| !announced.contains(node));
         announced.iter().copied().chain(others).filter(|node| *node != self.me).collect()
     }
 
-    /// This node's view: its ledger index, the records that concern this node, and those of `others`. None while the
-    /// view is older than one that was shown before: such a view must decide nothing.
+    /// The ledger index, and the records of this node's machines and of `others`. Returns `None` while the view is
+    /// older than one already published, since decisions must not use it.
     pub fn local_machines(
         &self,
         others: impl Iterator<Item = MachineId>,
@@ -234,7 +221,7 @@ impl Cluster {
         self.ledger.read(|state| state.machines_on(self.me).chain(state.machines_reserved_on(self.me)).next().is_some())
     }
 
-    /// The same for exclusive machines.
+    /// Like [`Cluster::has_machines`], for exclusive machines only.
     pub fn has_exclusive_machines(&self) -> bool {
         self.ledger.read(|state| {
             let mut machines = state.machines_on(self.me).chain(state.machines_reserved_on(self.me));
@@ -242,28 +229,27 @@ impl Cluster {
         })
     }
 
-    /// Whether the cluster has no record of the machine, by a linearizable read. A worker only sees records that
-    /// concern it, so there the machine may belong to another node.
+    /// Whether a linearizable read finds no record of the machine. A worker only sees its own records, so there the
+    /// machine may belong to another node.
     ///
     /// # Errors
-    /// When no leader can be reached: nothing is known then.
+    /// Fails if no leader is reachable.
     pub async fn is_absent(&self, machine: MachineId) -> Result<bool, Refusal> {
         self.ledger.linearizable().await?;
         Ok(self.ledger.read(|state| !state.machines.contains_key(&machine)))
     }
 
-    /// Name of a node by the ledger, also of one that was removed lately, or its short id.
+    /// The name of a current or recently removed node, or else its short ID.
     pub fn node_name(&self, node: NodeId) -> String {
         self.ledger.read(|state| state.name_of(node))
     }
 
-    /// Whether a node was removed from the cluster. A worker cannot tell, since it knows no other nodes: always false
-    /// there.
+    /// Whether a node was removed from the cluster. Always false on a worker, which has no records of other nodes.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.role == Role::Voter && self.ledger.read(|state| !state.nodes.contains_key(&node))
     }
 
-    /// The addresses of all nodes that this one knows, and further ones that nodes gossip of themselves.
+    /// The addresses of all known nodes, including those that they gossip.
     pub fn node_addresses(&self, host: &dyn Host) -> NodeAddresses {
         self.node_addresses_with(&host.addresses())
     }

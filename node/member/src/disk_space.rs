@@ -1,18 +1,17 @@
-//! Disk space of the host: keeps machines from using up what the node itself needs.
+//! Keeps machines from exhausting the disk space that the node itself needs.
 //!
-//! Machines share one file system with the node, and the kernel does not limit how much each of them writes. So the node watches
-//! the free space, and keeps a reserve: a file that it can give up. When little is left:
+//! Machines share one file system with the node, without kernel quotas. So the node monitors free space and keeps a
+//! reserve file that it can release. When space runs low:
 //!
-//! 1. Nothing is started here, and no scheduler places machines here. The largest machine of the tenant that is furthest
-//!    above its share is stopped.
-//! 2. Once that machine has ended, and cannot use the space up, the reserve is given up.
-//! 3. When even the reserve shrinks, a further machine is stopped.
+//! 1. No machine is started or scheduled here. The largest machine of the tenant furthest above its share is stopped.
+//! 2. Once that machine has exited and cannot consume the space, the reserve is released.
+//! 3. If that space shrinks too, another machine is stopped.
 //!
-//! All of it ends when there is enough space again. Writable layers that arrive by moves are admitted together. A move
-//! is given up before its layer takes space that the node needs, and its machine stays where it was. (The ledger has
-//! space of its own, in its file: `fabric::seams::real`.)
+//! These measures end once there is enough space again. Incoming writable layers are admitted against a shared budget:
+//! a move is aborted before its layer takes space that the node needs, and the machine stays on its source. (The ledger
+//! preallocates space in its own file.)
 //!
-//! This module decides, `smartnode_machines::room` acts, and the reconciler stops the machine.
+//! This module decides, `smartnode_machines::disk_space` acts, and the reconciler stops the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -23,20 +22,20 @@ use fabric::model::{Capacity, NodeState};
 use fabric::rpc::Refusal;
 use smartnode_storage::space::{DiskSpace, watermarks};
 
-/// The state of the disk space, for the rest of the node.
+/// The disk space state, published to the rest of the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiskSpaceState {
-    /// Little is left: nothing is started.
+    /// Space is low, so no machine is started.
     pub full: bool,
-    /// Machines that were stopped for that, until there is enough space again.
+    /// Machines stopped for lack of space, until there is enough again.
     pub stopped: BTreeSet<MachineId>,
-    /// Machines that are kept down since they have taken too much, each with the reason.
+    /// Machines kept down for exceeding a tenant limit, with the reason.
     pub blocked: BTreeMap<MachineId, String>,
 }
 
 impl DiskSpaceState {
-    /// The state when the daemon starts, so that nothing is started on a nearly full disk before the first look.
-    /// Without a reserve, the disk may have been full before: it counts as full until there is space for one.
+    /// The initial state, which prevents starts on a nearly full disk before the first poll. A missing reserve suggests
+    /// that the disk was full, so it counts as full until a reserve fits.
     pub fn at_start(disk: Option<DiskSpace>, has_reserve: bool) -> Self {
         let before = DiskSpaceState { full: !has_reserve, ..DiskSpaceState::default() };
         let sample = disk.map(|disk| DiskSample { disk, has_reserve, stopping: false });
@@ -48,26 +47,25 @@ impl DiskSpaceState {
         self.stopped.contains(&machine) || self.blocked.contains_key(&machine)
     }
 
-    /// Why nothing new is started on the node.
+    /// The error for a start on a node with a full disk.
     pub fn full_error(&self, node: &fabric::model::Name) -> Refusal {
         Refusal::new("disk-full", format!("the disk of {node} is nearly full"))
             .hint("delete machines that fill it, or make room in its data directory")
     }
 }
 
-/// Whether a node says by gossip that its disk is full: it has no free disk, and something else free. (One that does not
-/// know its own record yet says that nothing is free.)
+/// Whether a node gossips a full disk: no free disk space, but some other free resource. (A node that has not read its
+/// own record yet reports nothing free.)
 pub fn reports_full(state: &NodeState) -> bool {
     state.capacity.disk_bytes > 0 && state.free.disk_bytes == 0 && state.free != Capacity::default()
 }
 
-/// Bytes of writable layers that are arriving at this node, and are not written yet. Several layers may arrive at once,
-/// and each must leave the others their space.
+/// Total unwritten bytes of incoming writable layers, so that concurrent moves do not count on the same free space.
 #[derive(Debug, Clone, Default)]
 pub struct IncomingBytes(Arc<Mutex<u64>>);
 
 impl IncomingBytes {
-    /// Makes a claim for one layer, of no bytes yet.
+    /// Creates an empty claim for one layer.
     pub fn claim(&self) -> SpaceClaim {
         SpaceClaim { incoming: self.clone(), bytes: 0 }
     }
@@ -77,7 +75,7 @@ impl IncomingBytes {
     }
 }
 
-/// One layer's part of [`Coming`], until this is dropped.
+/// One layer's share of [`IncomingBytes`], released on drop.
 #[derive(Debug)]
 pub struct SpaceClaim {
     incoming: IncomingBytes,
@@ -103,33 +101,29 @@ impl Drop for SpaceClaim {
     }
 }
 
-/// Input of a decision.
+/// The input of [`decide`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSample {
     /// The file system that machines and the node share.
     pub disk: DiskSpace,
-    /// The reserve is there.
     pub has_reserve: bool,
     /// A machine that was stopped for lack of disk space still runs.
     pub stopping: bool,
 }
 
-/// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskAction {
-    /// Nothing.
     Wait,
-    /// There is enough space: end everything that was done for lack of it.
+    /// There is enough space again: lift all restrictions.
     Resume,
-    /// There is enough space for a reserve: make it.
+    /// Allocate the reserve.
     Reserve,
-    /// Stop the machine that is to blame. If there is none, give the reserve up.
+    /// Stop the responsible machine, or release the reserve if there is none.
     Stop,
-    /// Give the reserve up.
+    /// Release the reserve.
     Release,
 }
 
-/// Decides the next step.
 pub fn decide(state: &DiskSpaceState, sample: &DiskSample) -> DiskAction {
     let marks = watermarks(sample.disk.total_bytes);
     let free = sample.disk.free_bytes;
@@ -143,8 +137,8 @@ pub fn decide(state: &DiskSpaceState, sample: &DiskSample) -> DiskAction {
             DiskAction::Wait
         };
     }
-    // With a reserve, the low mark counts. Without one, half of the space that it gave back may be used: below that,
-    // some machine must still be writing.
+    // With a reserve, the low mark applies. Without one, half of the released space may be used; beyond that, some
+    // machine must still be writing.
     let threshold = if sample.has_reserve { marks.low } else { marks.reserve / 2 };
     if free >= threshold || sample.stopping {
         return DiskAction::Wait;
@@ -165,19 +159,17 @@ pub fn largest(layers: &BTreeMap<MachineId, u64>, total: u64) -> Option<MachineI
     found.map(|(id, _)| *id)
 }
 
-/// What a tenant has on the disk of a node.
+/// A tenant's disk usage on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TenantDiskUsage {
-    /// Its share; none for a tenant without one.
+    /// `None` if the tenant has no disk share.
     pub share_bytes: Option<u64>,
-    /// Bytes of its images.
     pub image_bytes: u64,
-    /// Bytes of the disks and volumes of its running machines.
+    /// Disk and volume bytes of each running machine.
     pub machines: BTreeMap<MachineId, u64>,
 }
 
 impl TenantDiskUsage {
-    /// Whether it has more than its share.
     pub fn is_above_share(&self) -> bool {
         self.share_bytes.is_some_and(|share| self.bytes() > share)
     }
@@ -187,12 +179,12 @@ impl TenantDiskUsage {
     }
 }
 
-/// The tenant that pays for a full disk: the one furthest above its share, or else the one that has most.
+/// The tenant held responsible for a full disk: the one furthest above its share, or else the largest user.
 pub fn worst_offender(tenants: &[TenantDiskUsage]) -> Option<&TenantDiskUsage> {
     tenants.iter().max_by_key(|it| (it.share_bytes.map_or(0, |share| it.bytes().saturating_sub(share)), it.bytes()))
 }
 
-/// Why a machine is down, in words for users.
+/// The user-facing reason why a machine is down.
 pub fn full_message(free: u64, was_stopped: bool) -> String {
     let free = human::bytes(free);
     match was_stopped {

@@ -9,12 +9,12 @@ use smartnode_runtime::{Frozen, Observed};
 
 use crate::schedule::{Candidate, ImageFit};
 
-/// A settled placement.
+/// A confirmed placement.
 pub fn placed(node: NodeId, epoch: u64) -> Placement {
     Placement { node, epoch, since_ms: 0, confirmed: true, fresh: false, previous: None, moving: None }
 }
 
-/// A machine that is to run, with nothing special about it.
+/// A default machine whose desired state is running.
 pub fn machine(number: u8, placement: Option<Placement>) -> MachineRecord {
     let key = (MachineId([number; 16]), "default".parse().unwrap(), format!("m{number}").parse().unwrap());
     let base = MachineRecord::new(key, MachineSpec::new("shell".parse().unwrap()), Digest([0; 32]), 0);
@@ -36,7 +36,7 @@ pub fn volume(name: &str, primary: Option<VolumePrimary>) -> VolumeRecord {
     VolumeRecord { primary, revision: 1, ..VolumeRecord::new(key, 1 << 30, (0, 10_000), 0) }
 }
 
-/// The status of a machine that has never ended.
+/// The status of a machine that has never exited.
 pub fn status(id: MachineId, state: MachineState) -> MachineStatus {
     MachineStatus::new(id, 1, state)
 }
@@ -58,7 +58,7 @@ pub fn observed(status: MachineStatus) -> Observed {
     }
 }
 
-/// A node with room, as the scheduler sees it.
+/// A scheduling candidate with free capacity.
 pub fn candidate(number: u8) -> Candidate {
     let capacity = Capacity { cpu_millis: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
     Candidate {

@@ -1,6 +1,6 @@
-//! Resources of this host, and how much of them is in use: the seam in front of `/proc`.
+//! This host's resources and their usage: a testable interface to `/proc`.
 //!
-//! Machines are offered the host's resources, less a reserve for the host itself and the fabric.
+//! Machines are offered the host's resources minus a reserve for the host and the daemon.
 
 use std::fmt::Debug;
 use std::net::IpAddr;
@@ -31,9 +31,9 @@ pub struct Usage {
 pub trait Host: Debug + Send + Sync {
     /// All resources of the host.
     fn total(&self) -> Capacity;
-    /// How much of it is in use now.
+    /// Current resource usage.
     fn usage(&self) -> Usage;
-    /// How much its tasks wait for resources; none when its kernel does not measure that.
+    /// Pressure stall information, if the kernel provides it.
     fn pressure(&self) -> Option<Pressure> {
         None
     }
@@ -41,23 +41,23 @@ pub trait Host: Debug + Send + Sync {
     fn disk(&self) -> Option<DiskSpace> {
         None
     }
-    /// The addresses at which others could reach it, at most [`HOST_ADDRESSES_MAX`].
+    /// The host's routable addresses, at most [`HOST_ADDRESSES_MAX`].
     fn addresses(&self) -> Vec<IpAddr> {
         Vec::new()
     }
-    /// Subnets to which it has a route of its own.
+    /// Subnets with a specific route on this host.
     fn subnets(&self) -> Vec<Subnet> {
         Vec::new()
     }
-    /// The requirement of machines' networks that this host lacks; none when it has them all.
+    /// A requirement for machine networking that this host does not meet, if any.
     fn missing_network_feature(&self) -> Option<&'static str> {
         None
     }
-    /// The release of the kernel that runs, and whether installed packages ask for a reboot.
+    /// The running kernel's release, and whether installed packages require a reboot.
     fn kernel(&self) -> (String, bool) {
         (String::new(), false)
     }
-    /// How it runs virtual machines, if it does. Finding that out takes a moment after the daemon's start.
+    /// The host's VM support, if any. Pending for a short time after the daemon starts.
     fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
         Poll::Ready(None)
     }
@@ -65,18 +65,15 @@ pub trait Host: Debug + Send + Sync {
     fn cpu_mitigations(&self) -> Vec<String> {
         Vec::new()
     }
-    /// QEMU's programs and firmware on it.
+    /// QEMU's binaries and firmware.
     fn hypervisor_files(&self) -> Vec<std::path::PathBuf> {
         Vec::new()
     }
-    /// Whether disk space is reserved on it.
+    /// Whether the disk space reserve is allocated.
     fn has_reserve(&self) -> bool {
         false
     }
-    /// Reserves this many bytes of its disk; 0 gives the reserve up.
-    ///
-    /// # Errors
-    /// When the file system refuses; nothing is reserved then.
+    /// Reserves disk space; 0 releases the reserve. After an error, nothing is reserved.
     fn set_reserve(&self, bytes: u64) -> std::io::Result<()> {
         let _ = bytes;
         Ok(())
@@ -114,18 +111,17 @@ impl AddressCache {
 #[derive(Debug)]
 pub struct ThisHost {
     data_dir: std::path::PathBuf,
-    /// Counted at the daemon's start: that reads several files, and the load is needed every second.
+    /// Cached, since counting reads several files and the load is needed every second.
     cores: u32,
-    /// Thousandths of each core that are offered: more than 1000 where machines seldom need all that they are
-    /// guaranteed.
+    /// Millicores offered per core. Above 1000, CPU guarantees are overcommitted.
     core_millis: u32,
-    /// Memory that counts as if the host did not have it.
+    /// Memory that is excluded from the host's total.
     excluded_bytes: u64,
     hypervisor: smartnode_vm::host::ProbeCache,
 }
 
 impl ThisHost {
-    /// Disk is measured where `data_dir` lies.
+    /// Disk space is measured on the file system of `data_dir`.
     pub fn new(data_dir: &std::path::Path) -> Self {
         ThisHost {
             data_dir: data_dir.to_owned(),
@@ -141,7 +137,7 @@ impl ThisHost {
         ThisHost { core_millis, ..self }
     }
 
-    /// Sets how much memory is for other programs.
+    /// Sets how much memory is reserved for other processes.
     pub fn with_excluded_memory(self, excluded_bytes: u64) -> Self {
         ThisHost { excluded_bytes, ..self }
     }
@@ -177,7 +173,7 @@ fn load_millis(text: &str, cores: u32) -> Option<u32> {
     Some((load * 1000.0 / f64::from(cores.max(1))).clamp(0.0, 1e6) as u32)
 }
 
-/// The share of the last ten seconds in which some task waited, in percent, by a file of `/proc/pressure`.
+/// Parses `some avg10` from a `/proc/pressure` file: the percentage of the last ten seconds in which a task stalled.
 fn stall_percent(text: &str) -> Option<u8> {
     let some = text.lines().find_map(|line| line.strip_prefix("some avg10="))?;
     let percent: f64 = some.split(' ').next()?.parse().ok()?;
@@ -220,7 +216,7 @@ impl Host for ThisHost {
     }
     fn addresses(&self) -> Vec<IpAddr> {
         let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
-        // Interfaces `sn-...` lead machines' networks to the outside. Their addresses are out of reach anyway.
+        // The `sn-...` interfaces carry machines' egress traffic. Their addresses are unreachable anyway.
         let own = interfaces.filter(|interface| !interface.interface_name.starts_with("sn-"));
         let addresses = own.filter_map(|interface| {
             let address = interface.address?;

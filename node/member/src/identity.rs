@@ -1,4 +1,4 @@
-//! This node's certificates and trusted CAs. Renewals, CA changes and tombstones take turns at their files.
+//! This node's certificates and trusted CAs. Serializes the file writes of renewals, CA changes and tombstones.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -38,9 +38,6 @@ impl Identity {
     }
 
     /// Writes `ca.pem` for clients.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn export_cas(&self) -> Result<(), IdentityError> {
         let _exclusive = self.credentials();
         let written = self.disk.write(CA_FILE, self.trust().to_pem().as_bytes());

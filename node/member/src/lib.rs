@@ -1,8 +1,7 @@
-//! This node as a member of its cluster: how it becomes a member and stays one, its requests to peers, and the choice
-//! of a node for a machine.
+//! Cluster membership: joining and staying a member, requests to peers, and choosing a node for a machine.
 //!
-//! [`asks`] has the requests between nodes, [`cluster`] the handle with which all other parts of a node work. Decisions
-//! about placement ([`schedule`]) and disk space ([`room`]) are pure. Nothing here runs a machine.
+//! [`rpc`] defines the requests between nodes, and [`cluster`] the handle that all other parts of a node use. Decisions
+//! about placement ([`schedule`]) and [`disk_space`] are pure. This crate runs no machines.
 
 pub mod address;
 pub mod admission;

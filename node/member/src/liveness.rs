@@ -7,8 +7,8 @@ use smartnode_api::backend::Liveness;
 use crate::address::reports_unreachable;
 use crate::cluster::Cluster;
 
-/// Liveness of a node by membership, and since when it has it. This node itself is alive. A node that is alive, but to
-/// which no peer can open a connection, is suspect.
+/// A node's liveness according to membership, and the time of its last change. This node counts as alive. A live node
+/// that no peer can connect to is suspect.
 pub fn liveness(cluster: &Cluster, node: NodeId) -> (Liveness, u64) {
     let reported = match cluster.gossip_states().get(&node) {
         Some(state) if reports_unreachable(state) => Liveness::Suspect,

@@ -8,16 +8,15 @@ use raft_store::state::State;
 
 use crate::cluster::Cluster;
 
-/// The state of an owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnerState {
-    /// Membership has it as alive.
+    /// Membership reports the node alive.
     Alive,
-    /// Membership has confirmed its death; it has no planned absence.
+    /// Membership has confirmed the node dead, and it has no planned absence.
     Dead,
-    /// It has a planned absence, or is only suspected: it keeps its machines.
+    /// The node has a planned absence or is only suspected, so it keeps its machines.
     Away,
-    /// It was removed from the cluster.
+    /// The node was removed from the cluster.
     Removed,
 }
 
@@ -40,7 +39,7 @@ pub fn owners(cluster: &Cluster) -> BTreeMap<NodeId, OwnerState> {
         match members.get(&node).map(|member| member.state) {
             Some(fabric::membership::State::Alive) => OwnerState::Alive,
             Some(fabric::membership::State::Down) if !absent => OwnerState::Dead,
-            // A node that was never seen since this daemon started is dead only after it has had time to show itself.
+            // A node not seen since this daemon started counts as dead only after the startup grace period.
             None if !absent && cluster.has_settled() => OwnerState::Dead,
             _ => OwnerState::Away,
         }

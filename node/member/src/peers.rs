@@ -1,4 +1,4 @@
-//! Records peers for this node's next start, and contacts admitted nodes that membership does not know.
+//! Saves peers for this node's next start, and contacts admitted nodes that are missing from membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,7 +12,6 @@ use smartnode_settings::dir::{ClusterFile, PEERS_MAX};
 
 use crate::cluster::{Cluster, pause};
 
-/// Peers are recorded at most this often.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The other nodes that the ledger has admitted, with their recorded addresses: voters first, at most `PEERS_MAX`.
@@ -27,11 +26,11 @@ fn admitted(me: NodeId, ledger: &Ledger) -> Vec<(NodeId, SocketAddr)> {
     admitted
 }
 
-/// The peers to record: first admitted nodes, then others that are seen, where they were seen last; at most
+/// The peers to save, with their last seen addresses: admitted nodes first, then other active ones, at most
 /// `PEERS_MAX`.
 ///
-/// Admitted nodes stay on the list even when they are not seen. Otherwise a node that is killed before it sees all of
-/// them would never find the others again.
+/// Admitted nodes stay on the list even if inactive. Otherwise a node that is killed before it has seen them all would
+/// never find them again.
 fn peers_to_save(admitted: &[(NodeId, SocketAddr)], mut active: BTreeMap<NodeId, SocketAddr>) -> Vec<(NodeId, String)> {
     let mut peers: Vec<_> =
         admitted.iter().map(|(node, address)| (*node, active.remove(node).unwrap_or(*address))).collect();
@@ -40,7 +39,7 @@ fn peers_to_save(admitted: &[(NodeId, SocketAddr)], mut active: BTreeMap<NodeId,
     peers.into_iter().map(|(node, address)| (node, address.to_string())).collect()
 }
 
-/// Contacts admitted nodes that membership does not know, and records peers for the next start, until the node stops.
+/// Contacts admitted nodes that are missing from membership and saves the peer list, until shutdown.
 pub async fn persist_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: ClusterFile) {
     let mut dirty = false;
     loop {
@@ -52,7 +51,7 @@ pub async fn persist_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: Clus
         let mut active = cluster.membership.active();
         active.remove(&cluster.me);
         for (node, address) in admitted.iter().filter(|(node, _)| !active.contains_key(node)) {
-            // An address that the transport knows is newer than the ledger's.
+            // The transport's address is newer than the ledger's.
             let address = cluster.transport.address_of(*node).unwrap_or(*address);
             cluster.transport.set_peer_address(*node, address);
             cluster.membership.add_peer(*node, address);

@@ -11,12 +11,11 @@ use crate::cluster::pause;
 use crate::identity::Identity;
 use crate::rpc::IssueResponseV1;
 
-/// Certificates are looked at this often; a renewal that failed is tried again then.
+/// Interval between expiry checks, and between retries of a failed renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// A renewal's deadline.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Renews this node's certificate when a third of its life is left.
+/// Renews this node's certificate when a third of its validity remains.
 pub async fn renew_certificate(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
     loop {
@@ -43,7 +42,7 @@ async fn renew(identity: &Identity) {
             return;
         }
     }
-    // The only voter of a cluster has no other node to ask.
+    // A cluster's only voter has to sign its own certificate.
     let own = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned());
     let signed = own.and_then(|own| admission::sign(cluster, &own, Issuer::Oldest));
     if !signed.is_some_and(|signed| install_renewed(identity, signed)) {

@@ -1,7 +1,6 @@
-//! Requests between nodes about machines, networks and trust, as framed messages.
+//! RPCs between nodes about machines, networks and trust.
 //!
-//! Only peers with the voter role may reach into machines of other nodes: root on a worker has rights on that worker
-//! only.
+//! Only peers with the voter role may access machines on other nodes: root on a worker controls only that worker.
 
 use std::net::SocketAddr;
 
@@ -12,76 +11,72 @@ use fabric::rpc::{Kind, Refusal};
 use fabric::wire::{self, Record};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Asks a node for the status of machines.
+/// Requests the status of machines from a node.
 pub const STATUS: Kind = 300;
-/// Asks a node for all tombstones that it holds.
+/// Requests all of a node's tombstones.
 pub const TOMBSTONES: Kind = 301;
-/// Asks a voter for a certificate.
+/// Requests a certificate from a voter.
 pub const ISSUE: Kind = 302;
-/// Asks a voter to sign a tombstone; answered as [`TOMBSTONES`] is.
+/// Requests a signed tombstone from a voter. Same response as [`TOMBSTONES`].
 pub const REVOKE: Kind = 303;
-/// Asks a voter where a machine could move: a worker does not know the other nodes.
+/// Requests a move destination for a machine from a voter, since workers do not have other nodes' records.
 pub const FIND_NODE: Kind = 304;
 
-/// Asks a voter which images the ledger refers to: a worker does not get this list.
+/// Queries a voter for the images that the ledger references, since workers do not get this list.
 pub const IMAGE_REFS: Kind = 305;
 
-/// Asks a node for the state of a network there.
+/// Requests a node's state of a network.
 pub const NETWORK: Kind = 306;
 
-/// A stream to a program in a machine: frames of `api::frames`.
+/// An exec stream, in the frames of `api::frames`.
 pub const EXEC: Kind = 350;
 /// A stream of a machine's log lines.
 pub const LOGS: Kind = 351;
 /// A stream to a TCP port of a machine.
 pub const CONNECT: Kind = 352;
-/// A stream of datagrams to a UDP port of a machine, asked for as [`CONNECT`] is.
+/// A datagram stream to a machine's UDP port. Same header as [`CONNECT`].
 pub const DATAGRAMS: Kind = 360;
 /// As [`CONNECT`], for a machine that is starting: the stream is accepted as soon as the machine is ready.
 pub const CONNECT_WHEN_READY: Kind = 361;
 /// A stream of an image's chunks.
 pub const IMAGE: Kind = 353;
-/// A stream that asks the owner of a machine to move it, and tells how it goes.
+/// Requests a move from a machine's owner and streams its progress.
 pub const MOVE: Kind = 355;
 /// A stream that carries a machine's writable layer.
 pub const LAYER: Kind = 354;
 /// A stream that carries the memory of a virtual machine.
 pub const MEMORY: Kind = 382;
 
-/// Most digests in one [`NAMED`] request.
+/// Maximum number of digests in one [`IMAGE_REFS`] request.
 pub const IMAGE_REFS_MAX: usize = 1024;
-/// Most machines in one [`STATUS`] request.
+/// Maximum number of machines in one [`STATUS`] request.
 pub const STATUS_MACHINES_MAX: usize = 4096;
 
-/// The request of [`STATUS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct StatusRequestV1 {
     /// At most [`STATUS_MACHINES_MAX`].
     pub machines: Vec<MachineId>,
 }
 
-/// The answer to [`STATUS`], for those of the requested machines that the node has.
+/// The response to [`STATUS`]. Omits machines that are not on the node.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct StatusResponseV1 {
-    /// One for each.
     pub statuses: Vec<MachineStatus>,
 }
 
-/// The answer to [`TOMBSTONES`].
+/// The response to [`TOMBSTONES`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct TombstonesV1 {
     /// The receiver verifies each of them.
     pub tombstones: Vec<Tombstone>,
 }
 
-/// The request of [`ISSUE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct IssueRequestV1 {
     /// Raw Ed25519 key of an admitted node.
     pub public_key: [u8; 32],
 }
 
-/// The answer to [`ISSUE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct IssueResponseV1 {
     /// DER.
@@ -90,95 +85,84 @@ pub struct IssueResponseV1 {
     pub ca: Vec<u8>,
 }
 
-/// The request of [`BURY`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct RevokeRequestV1 {
     /// The node to be removed.
     pub node: NodeId,
 }
 
-/// The request of [`ROOM`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct FindNodeRequestV1 {
-    /// A machine of the node that asks.
+    /// A machine on the requesting node.
     pub machine: MachineId,
 }
 
-/// The answer to [`ROOM`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct FindNodeResponseV1 {
-    /// The best node for it, other than its owner.
+    /// The best node for the machine, other than its owner.
     pub node: NodeId,
 }
 
-/// The request of [`NAMED`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ImageRefsRequestV1 {
-    /// At most [`NAMED_IMAGES_MAX`].
+    /// At most [`IMAGE_REFS_MAX`].
     pub images: Vec<Digest>,
 }
 
-/// The answer to [`NAMED`]: those of the requested images that a name of an image or a machine refers to.
+/// The requested images that an image name or a machine references.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ImageRefsResponseV1 {
-    /// By a linearizable read.
+    /// From a linearizable read.
     pub images: Vec<Digest>,
 }
 
-/// The request of [`NETWORK`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct NetworkRequestV1 {
-    /// The network.
     pub vni: Vni,
 }
 
 /// The path from a node to another one in a network.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct NetworkPathV1 {
-    /// The other node.
     pub to: NodeId,
     /// The node that relays packets; none for a direct path.
     pub via: Option<NodeId>,
     /// Smoothed round-trip time, microseconds; none while they are not connected.
     pub rtt_us: Option<u64>,
-    /// Bytes that fit one packet between them.
+    /// Path MTU in bytes.
     pub mtu: u32,
     /// Packets sent since they were connected.
     pub sent: u64,
-    /// Packets of these that got lost.
+    /// Packets lost in the same period.
     pub lost: u64,
 }
 
-/// The answer to [`NETWORK`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkResponseV1 {
     /// Counts of dropped frames, by reason.
     pub drops: Vec<(String, u64)>,
     /// The paths to the network's other nodes.
     pub paths: Vec<NetworkPathV1>,
-    /// Why machines of the network on that node cannot reach the outside, or perhaps cannot.
+    /// Why egress from this network does not work, or may not work, on that node.
     pub egress_problem: Option<String>,
 }
 
 /// Header of [`EXEC`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ExecRequestV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Program and arguments.
     pub argv: Vec<String>,
-    /// Standard input is sent.
+    /// Whether stdin is forwarded.
     pub stdin: bool,
 }
 
 /// Header of [`LOGS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct LogsRequestV1 {
-    /// The machine.
     pub machine: MachineId,
     /// Only this many of the last lines; none for all.
     pub tail: Option<u32>,
-    /// Go on with new lines.
+    /// Keep streaming new lines.
     pub follow: bool,
 }
 
@@ -189,31 +173,29 @@ pub struct LogLineV1 {
     pub at_ms: u64,
     /// From standard error.
     pub stderr: bool,
-    /// Without its end.
+    /// Without the line terminator.
     pub text: String,
 }
 
 /// Header of [`CONNECT`], [`CONNECT_WHEN_READY`] and [`DATAGRAMS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ConnectRequestV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Port inside it.
+    /// Port inside the machine.
     pub port: u16,
 }
 
 /// Header of [`CONNECT`] and [`DATAGRAMS`] for a client of a published port, from feature level 4 on.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ConnectRequestV2 {
-    /// The machine.
     pub machine: MachineId,
-    /// Port inside it.
+    /// Port inside the machine.
     pub port: u16,
-    /// The client, whose address the program is to see.
+    /// The source address that the machine should see.
     pub client: SocketAddr,
 }
 
-/// From this feature level on all nodes read [`ConnectAskV2`].
+/// The feature level from which all nodes accept [`ConnectRequestV2`].
 pub const CLIENTS_LEVEL: u32 = 4;
 
 /// Reads the header of [`CONNECT`], [`CONNECT_WHEN_READY`] and [`DATAGRAMS`]. Not every connection has a client.
@@ -247,10 +229,10 @@ records!(
     NetworkResponseV1 = (379, 1),
 );
 
-/// Reads a peer's request.
+/// Decodes a peer's message.
 ///
 /// # Errors
-/// `garbled` when it is not the message that its kind promises.
+/// `garbled` if the frame does not hold a `T`.
 pub fn read<T: Record>(frame: &[u8]) -> Result<T, Refusal>
 where
     T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>

@@ -1,4 +1,4 @@
-//! Configuration of a node's start, and errors that prevent it.
+//! Node startup configuration and errors.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,15 +12,14 @@ use raft_store::ledger::StartError as LedgerStartError;
 use smartnode_settings::dir::{ClusterFile, DirError};
 use thiserror::Error;
 
-/// Configuration of a node's start.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// Version of this program, by which other nodes know what this one supports: `smartnode_settings::VERSION`, or an
-    /// earlier one in the simulator.
+    /// The version that tells peers what this node supports: `smartnode_settings::VERSION`, or an older one in the
+    /// simulator.
     pub version: &'static str,
     /// UDP address to bind.
     pub listen: SocketAddr,
-    /// Where peers reach it; none means as chosen before, or else by the routes of its host.
+    /// The address at which peers reach this node. `None` uses the previously pinned one, or else the host's routes.
     pub advertise: Option<SocketAddr>,
     /// Failure domain; none means as recorded.
     pub zone: Option<String>,
@@ -28,7 +27,7 @@ pub struct NodeConfig {
     pub labels: Option<Labels>,
     /// Ports of the host that are reserved for this daemon, whatever machines publish.
     pub reserved_ports: BTreeSet<u16>,
-    /// Entries of the ledger between its snapshots; none means the usual number. The simulator takes few.
+    /// Ledger entries between snapshots, or `None` for the default. The simulator uses a small value.
     pub snapshot_every: Option<u64>,
 }
 
@@ -40,21 +39,14 @@ pub enum StartError {
     NotMember,
     /// The directory belongs to a member, and has lost this file.
     #[error("{file} is missing in the data directory of a member")]
-    Missing {
-        /// The file.
-        file: &'static str,
-    },
+    Missing { file: &'static str },
     /// The stamp of the last start cannot be read.
     #[error("boot in the data directory is damaged")]
     Boot(#[source] std::io::Error),
-    /// The records of moves cannot be read: of those that may be decided, or of those that may have brought a disk.
+    /// The migration records cannot be read: those of possibly committed moves, or of moves that may have delivered a
+    /// disk.
     #[error("the notes of moves are damaged")]
-    Moves {
-        /// The file.
-        file: &'static str,
-        /// Why it cannot be read.
-        source: std::io::Error,
-    },
+    Moves { file: &'static str, source: std::io::Error },
     /// The directory cannot be used.
     #[error(transparent)]
     Dir(#[from] DirError),
@@ -67,10 +59,10 @@ pub enum StartError {
     /// The recorded address is invalid.
     #[error("the recorded address {0:?} is no ip:port: name one with --advertise")]
     Address(String),
-    /// The node takes part already, on another host: one of the two is a copy.
+    /// The node is already running on another host, so one of the two is a clone.
     #[error("this node runs already at {other}: is this host a clone?")]
     Cloned {
-        /// Where that one listens.
+        /// The other daemon's address.
         other: SocketAddr,
     },
     /// The port cannot be opened.
@@ -86,9 +78,6 @@ pub enum StartError {
 
 /// Loads the CAs that this node trusts, and the list of removed nodes. A lost file is rebuilt from the CAs that
 /// issued this node's certificates; removed nodes come back from the ledger and from peers.
-///
-/// # Errors
-/// When the disk fails.
 pub fn load_trust(disk: &dyn Disk, credentials: &Credentials) -> Result<Trust, IdentityError> {
     let cause = match Trust::load(disk) {
         // A crash may have interrupted a CA change after `node.crt` was written.
@@ -115,9 +104,6 @@ pub fn member_id(disk: &dyn Disk) -> Result<NodeId, StartError> {
 }
 
 /// Reads a recorded address.
-///
-/// # Errors
-/// When it is invalid.
 pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, StartError> {
     text.parse().map_err(|_| StartError::Address(text.to_owned()))
 }

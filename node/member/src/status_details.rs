@@ -1,5 +1,5 @@
-//! Additions to the first format of [`STATUS`](super::asks::STATUS): metrics in the request, details in the answer.
-//! They are appended to the message, as later fields of records are (`fabric::extension`).
+//! Extensions to the original `STATUS` RPC: metrics in the request and details in the response. They are appended to
+//! the message like the extension fields of records (`fabric::extension`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +15,16 @@ use super::rpc::{StatusRequestV1, StatusResponseV1};
 /// Metrics to read, by machine.
 pub type Metrics = BTreeMap<MachineId, Metric>;
 
-/// The feature level from which on every node can read the additions.
+/// The feature level from which all nodes accept the extensions.
 const EXTENSIONS_LEVEL: u32 = 3;
 
-/// What is asked besides the status of machines.
+/// Extra data requested along with machine statuses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct StatusExtras {
     /// Metrics to read in machines.
     pub metrics: Metrics,
-    /// Machines that are being replaced: whether clients still use them.
+    /// Machines that are being replaced. The response reports whether clients still use them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub leaving: BTreeSet<MachineId>,
 }
@@ -50,8 +50,8 @@ fn encode_extension(fields: &impl serde::Serialize) -> Vec<u8> {
     wire::encode(&ExtensionV1 { fields: serde_json::to_vec(fields).expect("plain fields are JSON") })
 }
 
-/// The request for the status of machines, with what else is asked of them. The caller asks for more only of machines of
-/// services, which need a feature level at which every node can read that.
+/// Encodes a status request. Callers only request extras for service machines, which already require a feature level
+/// that supports them.
 pub fn encode_request(machines: &[MachineId], extras: &StatusExtras) -> Vec<u8> {
     let mut question = wire::encode(&StatusRequestV1 { machines: machines.to_vec() });
     if *extras != StatusExtras::default() {
@@ -60,16 +60,13 @@ pub fn encode_request(machines: &[MachineId], extras: &StatusExtras) -> Vec<u8> 
     question
 }
 
-/// Reads what [`question`] wrote.
-///
-/// # Errors
-/// See [`WireError`].
+/// Decodes a status request.
 pub fn decode_request(request: &[u8]) -> Result<(Vec<MachineId>, StatusExtras), WireError> {
     let (base, asked) = split_extension(request)?;
     Ok((wire::decode::<StatusRequestV1>(base)?.machines, asked))
 }
 
-/// The answer to that request, for a cluster of this feature level.
+/// Encodes a status response for a cluster at this feature level.
 pub fn encode(mut statuses: Vec<MachineStatus>, feature_level: u32) -> Vec<u8> {
     let extension =
         ResponseExtension { details: statuses.iter_mut().map(|status| std::mem::take(&mut status.details)).collect() };
@@ -81,9 +78,6 @@ pub fn encode(mut statuses: Vec<MachineStatus>, feature_level: u32) -> Vec<u8> {
 }
 
 /// Reads what [`encode`] wrote, on a node of any version.
-///
-/// # Errors
-/// See [`WireError`].
 pub fn decode(response: &[u8]) -> Result<Vec<MachineStatus>, WireError> {
     let (base, ResponseExtension { details }) = split_extension(response)?;
     let StatusResponseV1 { mut statuses } = wire::decode(base)?;
@@ -91,13 +85,13 @@ pub fn decode(response: &[u8]) -> Result<Vec<MachineStatus>, WireError> {
     Ok(statuses)
 }
 
-/// Whether a machine's health checks say that it is not ready to serve.
+/// Whether a machine's health checks report that it is not ready.
 pub fn is_unready(status: &MachineStatus) -> bool {
     matches!(status.details.health, Some(Health::Starting | Health::Unhealthy))
 }
 
-/// The machines that are not ready, by their health checks or because their program has ended and is to start again.
-/// Services and published ports prefer others.
+/// The machines that are unready by their health checks, or are restarting. Services and published ports prefer other
+/// machines.
 pub fn unready(observed: &[Observed]) -> BTreeSet<MachineId> {
     let not_ready = |status: &MachineStatus| is_unready(status) || status.state == MachineState::Restarting;
     observed.iter().filter(|machine| not_ready(&machine.status)).map(|machine| machine.id).collect()
@@ -130,7 +124,7 @@ mod tests {
         let metric = Metric { name: "queue_length".into(), target_millis: 1, path: "/metrics".into(), port: None };
         let extras = StatusExtras { metrics: Metrics::from([(machines[1], metric)]), leaving: [machines[0]].into() };
         assert_eq!(decode_request(&encode_request(&machines, &extras)), Ok((machines.to_vec(), extras.clone())));
-        // A node of the last release asks for metrics alone.
+        // The previous release only requests metrics.
         let fields = serde_json::json!({ "metrics": extras.metrics });
         let earlier = [&plain[..], &encode_extension(&fields)].concat();
         assert_eq!(

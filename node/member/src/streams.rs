@@ -18,10 +18,7 @@ pub async fn accept<T>(request: StreamRequest, prepared: Result<T, Refusal>) -> 
     }
 }
 
-/// Reads one frame of `fabric::wire` from a stream; none at its end.
-///
-/// # Errors
-/// Of the stream, or when it is no frame.
+/// Reads one `fabric::wire` frame from a stream. Returns `None` at EOF.
 pub async fn read_frame<R: AsyncRead + Unpin>(from: &mut R) -> io::Result<Option<Vec<u8>>> {
     let mut head = [0; HEADER_BYTES];
     if from.read(&mut head[..1]).await? == 0 {

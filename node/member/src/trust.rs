@@ -13,11 +13,11 @@ use crate::rpc::{TOMBSTONES, TombstonesV1};
 
 /// Time-out for a request for tombstones.
 const TRUST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Nodes asked about tombstones in one round, until one answers.
+/// Maximum number of nodes queried for tombstones per pass.
 const TRUST_PEERS_MAX: usize = 3;
 
-/// Takes in tombstones from the ledger, and tombstones from peers whose set differs. So this node cuts off a
-/// removed one as soon as it hears of the removal in either way.
+/// Merges tombstones from the ledger and from peers whose set differs, so that a removed node is disconnected as soon
+/// as either source reports it.
 pub async fn sync_tombstones(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
     let (mut ledger, mut gossip) = (cluster.ledger.changed(), cluster.gossip.changed());
@@ -55,12 +55,12 @@ fn from_ledger(identity: &Identity) {
 async fn from_peers(identity: &Identity, last_peer: &mut Option<NodeId>) {
     let cluster = &identity.cluster;
     let own = cluster.trust.read().expect("no holder of this lock panics").digest();
-    // Gossip of dead nodes is kept for a while, but they do not answer.
+    // Dead nodes stay in gossip for a while, but do not respond.
     let alive = cluster.membership.active();
     let differing: BTreeSet<NodeId> =
         cluster.gossip_states().values().filter(|state| state.tombstones != own).map(|state| state.node).collect();
     let differing = differing.into_iter().filter(|node| *node != cluster.me && alive.contains_key(node)).collect();
-    // One answer in a round is enough: if that set was not complete, another round follows.
+    // One response per pass is enough: if it was incomplete, another pass follows.
     for node in round_robin(differing, last_peer).into_iter().take(TRUST_PEERS_MAX) {
         *last_peer = Some(node);
         let Ok(response) = cluster.transport.call(node, TOMBSTONES, Vec::new(), TRUST_TIMEOUT).await else { continue };
@@ -69,7 +69,7 @@ async fn from_peers(identity: &Identity, last_peer: &mut Option<NodeId>) {
     }
 }
 
-/// The nodes after the one that was asked last come first, so that no node holds up the others.
+/// Starts after the last queried node, so that no node starves the others.
 fn round_robin(mut nodes: BTreeSet<NodeId>, last: &Option<NodeId>) -> Vec<NodeId> {
     let Some(last) = last else { return nodes.into_iter().collect() };
     let mut later = nodes.split_off(last);

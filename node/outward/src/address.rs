@@ -1,41 +1,39 @@
-//! Addresses of sinks, and the formats that they imply. Pure.
+//! Sink URLs and the formats that they imply. Pure.
 
 use lettre::message::Mailbox;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-/// Longest address.
+/// Maximum URL length.
 const BYTES_MAX: usize = 2_048;
-/// Most recipients of a mail.
 const RECIPIENTS_MAX: usize = 10;
-/// Longest name in AMQP.
+/// Maximum length of an AMQP name.
 const SHORT_BYTES_MAX: usize = 255;
 
-/// The form in which a sink gets messages.
+/// A sink's message format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// One CloudEvent in each request, signed as a Standard Webhook.
     CloudEvents,
-    /// An incoming webhook of Slack, or of Mattermost.
+    /// A Slack or Mattermost incoming webhook.
     Slack,
-    /// A webhook of Discord.
+    /// A Discord webhook.
     Discord,
-    /// A topic of ntfy.
+    /// An ntfy topic.
     Ntfy,
-    /// Log records of OpenTelemetry, as JSON.
+    /// OpenTelemetry log records in JSON.
     Otlp,
     /// Mail by SMTP.
     Mail,
     /// RFC 5424.
     Syslog,
-    /// CloudEvents at an exchange of AMQP 0-9-1.
+    /// CloudEvents published to an AMQP 0-9-1 exchange.
     Amqp,
 }
 
 impl Format {
     const HTTP: [Format; 5] = [Format::CloudEvents, Format::Slack, Format::Discord, Format::Ntfy, Format::Otlp];
 
-    /// Its name.
     pub fn as_str(self) -> &'static str {
         match self {
             Format::CloudEvents => "cloudevents",
@@ -49,7 +47,7 @@ impl Format {
         }
     }
 
-    /// Whether people read it: each request or mail then interrupts somebody.
+    /// Whether humans read the messages, so that each one causes a notification.
     pub fn is_notification(self) -> bool {
         matches!(self, Format::Slack | Format::Discord | Format::Ntfy | Format::Mail)
     }
@@ -67,7 +65,6 @@ pub(crate) enum StartTls {
 #[derive(Clone)]
 pub struct Address {
     pub(crate) url: Url,
-    /// The form of its messages.
     pub format: Format,
     pub(crate) port: u16,
 }
@@ -77,10 +74,10 @@ fn decoded(text: &str) -> String {
 }
 
 impl Address {
-    /// Reads an address. Without a format, well-known hosts and paths get their own.
+    /// Parses a sink URL. Without `format`, it is inferred from the scheme and well-known hosts and paths.
     ///
     /// # Errors
-    /// The rule that it breaks, which does not repeat it.
+    /// The violated rule. The message never quotes the URL.
     pub fn parse(text: &str, format: Option<&str>) -> Result<Self, String> {
         const EXPECTED: &str = "an address that begins with https://, http://, smtp://, smtps://, syslog://, syslog+tls://, \
                              syslog+udp://, amqp:// or amqps://";
@@ -123,12 +120,12 @@ impl Address {
         Ok(address)
     }
 
-    /// Its host, an address of IPv6 without brackets.
+    /// The host. IPv6 addresses have no brackets.
     pub fn host(&self) -> &str {
         self.url.host_str().unwrap_or_default().trim_matches(['[', ']'])
     }
 
-    /// The address without what may be secret: passwords, and the paths of webhooks.
+    /// The URL without potential secrets: passwords and webhook paths.
     pub fn redacted(&self) -> String {
         let port = self.url.port().map(|port| format!(":{port}")).unwrap_or_default();
         let rest = match self.format {
@@ -146,7 +143,7 @@ impl Address {
         Some((decoded(user), decoded(self.url.password().unwrap_or_default())))
     }
 
-    /// The values of a parameter. A `+` stays one, as in `anna+alarms@example.org`.
+    /// The values of a query parameter. `+` is kept literally, as in `anna+alarms@example.org`.
     fn parameters(&self, key: &str) -> Vec<String> {
         let pairs = self.url.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
         pairs.filter(|(name, _)| *name == key).flat_map(|(_, values)| values.split(',')).map(decoded).collect()
@@ -207,7 +204,7 @@ impl Address {
         }
     }
 
-    /// The virtual host at a broker, the exchange, and the queue of commands.
+    /// The virtual host, the exchange and the command queue.
     pub(crate) fn amqp_names(&self) -> [String; 3] {
         let host = Some(decoded(self.url.path().trim_start_matches('/'))).filter(|host| !host.is_empty());
         let param = |key, default: &str| self.parameters(key).pop().unwrap_or_else(|| default.to_owned());

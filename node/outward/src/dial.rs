@@ -1,4 +1,5 @@
-//! Finds the addresses of a sink, and judges them. Carriers connect to these addresses, and never look a name up again.
+//! Resolves a sink's host and filters its addresses. Senders connect to exactly these addresses and never resolve the
+//! name again.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -10,12 +11,12 @@ use tokio::time::timeout;
 
 use crate::target::Target;
 
-/// Time for a connection to one address.
+/// Timeout per address.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Addresses of a name that are tried.
+/// Maximum addresses tried per host name.
 const ADDRESSES_MAX: usize = 4;
 
-/// The addresses of the sink that may be asked.
+/// Resolves the sink's host to the addresses that it may use.
 pub async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, String> {
     let host = target.address.host();
     let allows = |host: &str| target.host_filter.as_ref().is_none_or(|allows| allows(host));
@@ -26,13 +27,12 @@ pub async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, String> {
     }
     match target.host_filter {
         _ if !found.is_empty() => Ok(found),
-        // The same words for a name that does not exist, so that nobody learns which names the operator has.
+        // A nonexistent name gets the same message, so that tenants cannot probe the operator's internal names.
         Some(_) => Err(format!("{host} has no address that is open to this tenant")),
         None => Err(format!("{host} has no address")),
     }
 }
 
-/// A connection to the sink.
 pub async fn connect(target: &Target) -> Result<TcpStream, String> {
     let mut reason = String::new();
     for address in addresses(target).await? {
@@ -55,7 +55,7 @@ pub static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     Arc::new(roots)
 });
 
-/// TLS with the authorities that this host trusted when it was first needed.
+/// The TLS configuration, with the host's CAs as of first use.
 pub fn tls() -> Arc<ClientConfig> {
     static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));

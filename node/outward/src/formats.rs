@@ -1,45 +1,40 @@
-//! A message, and the forms in which sinks get it. Pure. Texts of users stay text in each of them.
+//! Messages and their encodings for each sink format. Pure. User-supplied text is escaped in all of them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use serde_json::{Value, json};
 
-/// Characters of a message in a chat: Discord takes 2,000, and ntfy 4,096 bytes.
+/// Size limit of a chat message. Discord accepts 2,000 characters, and ntfy 4,096 bytes.
 const CHAT_BYTES_MAX: usize = 1_900;
 /// Longest syslog message. By default, rsyslog parses anything beyond 8,096 bytes as a separate message.
 const SYSLOG_BYTES_MAX: usize = 8_000;
 
-/// Whether a message is bad news.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Severity {
-    /// Something has happened.
     #[default]
     Info,
-    /// Something is not well.
     Error,
 }
 
-/// Something that a sink is told.
+/// A message for a sink.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Message {
-    /// The same when the message is sent again, by whichever node.
+    /// Stable across retries, from any node.
     pub id: String,
     /// When it happened, Unix milliseconds.
     pub at_ms: u64,
     /// `alarm`, `event`, `audit`, `usage` or `log`.
     pub topic: &'static str,
-    /// A stable word, such as `machine-moved`.
+    /// A stable identifier, such as `machine-moved`.
     pub kind: String,
-    /// Whose it is.
     pub tenant: Option<String>,
-    /// What it is about.
+    /// The resource that the message concerns.
     pub subject: String,
-    /// For people.
+    /// Human-readable text.
     pub text: String,
-    /// Its tone.
     pub severity: Severity,
-    /// For programs.
+    /// Machine-readable details.
     pub data: Value,
 }
 
@@ -73,7 +68,7 @@ impl Message {
         self.topic == "event" && self.kind == "test-sink"
     }
 
-    /// As a CloudEvent 1.0 in JSON.
+    /// Encodes the message as CloudEvents 1.0 JSON.
     pub fn cloud_event(&self, cluster: &str) -> String {
         let mut event = json!({
             "specversion": "1.0", "id": self.id, "source": format!("smartnode:{cluster}"), "time": time(self.at_ms),
@@ -87,13 +82,13 @@ impl Message {
         event.to_string()
     }
 
-    /// As one line for people.
+    /// Formats the message as one human-readable line.
     pub fn line(&self) -> String {
         one_line(&self.tenant.as_ref().map_or_else(|| self.text.clone(), |tenant| format!("{tenant}: {}", self.text)))
     }
 
-    /// As a message of RFC 5424, of the facility `daemon`. Its structured data has the example number of RFC 5612.
-    /// A long text becomes several messages with the same header and numbered parts.
+    /// Encodes the message for RFC 5424 with facility `daemon`. The structured data uses the example enterprise number
+    /// from RFC 5612. Long text is split into numbered parts with the same header.
     pub fn syslog(&self, cluster: &str) -> Vec<String> {
         let field = |text: &str, limit: usize| match text
             .chars()
@@ -121,18 +116,19 @@ impl Message {
     }
 }
 
-/// The header `webhook-signature` of Standard Webhooks.
+/// The Standard Webhooks `webhook-signature` header.
 pub fn signature(secret: &[u8], id: &str, seconds: u64, body: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), format!("{id}.{seconds}.{body}").as_bytes());
     format!("v1,{}", STANDARD.encode(tag))
 }
 
-/// The key of [`signature`], as libraries for Standard Webhooks take it.
+/// Encodes the signing key as Standard Webhooks libraries expect it.
 pub fn secret_text(secret: &[u8]) -> String {
     format!("whsec_{}", STANDARD.encode(secret))
 }
 
-/// The lines of as many of the first messages as fit into one message of a chat, and their number: at least one.
+/// Joins as many leading messages as fit into one chat message. Returns the text and the message count, which is at
+/// least one.
 pub fn chat(messages: &[Message]) -> (String, usize) {
     let (mut text, mut count) = (String::new(), 0);
     for line in messages.iter().map(Message::line) {
@@ -155,12 +151,12 @@ pub fn slack(text: &str) -> String {
     json!({ "text": code_block(&text), "unfurl_links": false }).to_string()
 }
 
-/// The same of Discord.
+/// A Discord message without mentions or markup.
 pub fn discord(text: &str) -> String {
     json!({ "content": code_block(text), "allowed_mentions": { "parse": [] } }).to_string()
 }
 
-/// A request of OTLP with log records, in JSON.
+/// An OTLP log export request in JSON.
 pub fn otlp(messages: &[Message], cluster: &str) -> String {
     let pair = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
     let source =

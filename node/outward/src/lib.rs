@@ -1,7 +1,7 @@
-//! What a cluster says to other systems: messages to sinks, and questions to a provider of logins.
+//! Clients for external systems: message delivery to sinks, and requests to an identity provider.
 //!
-//! [`address`] and [`forms`] are pure. [`Post`] is the seam behind which messages leave a node. This package knows no ledger: its
-//! user says what is sent, and which hosts may be asked.
+//! [`address`] and [`formats`] are pure. All messages leave the node through [`SinkTransport`]. This package does not
+//! use the ledger: the caller decides what is sent and which hosts are allowed.
 
 pub mod address;
 mod amqp;
@@ -27,7 +27,7 @@ pub use self::delivery::Delivery;
 use self::formats::{Message, one_line};
 use self::target::{CommandHandler, Target};
 
-/// One call of [`Post::send`] ends after this time, however slowly a sink answers.
+/// Limits one call of [`SinkTransport::send`], however slowly the sink responds.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest error or drop reason.
 const REASON_BYTES_MAX: usize = 500;
@@ -37,17 +37,17 @@ fn sanitize(reason: &str) -> String {
     one_line(&reason[..reason.floor_char_boundary(REASON_BYTES_MAX)])
 }
 
-/// Carries messages out of the node. Errors are for the sink's owner, and never quote the body of an HTTP error.
+/// Delivers messages to sinks. Errors are shown to the sink's owner and never quote the body of an HTTP error.
 #[async_trait]
 pub trait SinkTransport: Send + Sync {
     /// Makes one attempt to send messages in their order.
     async fn send(&self, target: &Target, messages: &[Message]) -> Delivery;
 
-    /// Hands the requests that wait at a broker to `commands`, until the connection ends. Returns why it has.
+    /// Passes requests from a broker's queue to `commands` until the connection closes. Returns the reason it closed.
     async fn consume_commands(&self, target: &Target, commands: Arc<dyn CommandHandler>) -> String;
 }
 
-/// The host's network.
+/// Delivers over the host's network.
 #[derive(Debug, Clone, Copy)]
 pub struct HostSinkTransport;
 

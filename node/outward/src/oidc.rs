@@ -26,41 +26,40 @@ pub use self::http::safe_url;
 use self::http::{ClientAuth, Http, Request, Response};
 use self::signature::Unverified;
 
-/// How long the addresses of a provider are used before they are fetched again.
+/// How long a provider's discovery document is cached.
 const DISCOVERY_TTL: Duration = Duration::from_secs(60);
 /// Time limit for checking a redirect URI.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Separates a device code from the PKCE verifier that the client keeps with it.
 const PKCE_SEPARATOR: &str = " pkce=";
 
-/// The cluster as a client of a provider.
+/// The cluster's client registration at a provider.
 #[derive(Clone)]
 pub struct Registration {
-    /// The provider's address.
+    /// The provider's URL.
     pub issuer: String,
-    /// The cluster's name there.
     pub client_id: String,
     /// None for a public client.
     pub secret: Option<String>,
-    /// With spaces between them.
+    /// Space-separated.
     pub scopes: String,
-    /// The claim with a person's groups; dots lead into objects.
+    /// The claim that lists a user's groups. Dots select nested fields.
     pub groups_claim: String,
 }
 
-/// What a person needs to log in on another device.
+/// The provider's response to a device authorization request.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct DeviceLogin {
-    /// With which the result is asked for.
+    /// Used to poll for the result.
     pub device_code: String,
-    /// What the person types.
+    /// The code that the user enters.
     pub user_code: String,
-    /// Where.
+    /// The page on which the user enters the code.
     #[serde(alias = "verification_url")]
     pub verification_uri: String,
-    /// The same with the code in it.
+    /// The verification URL with the code included.
     pub verification_uri_complete: Option<String>,
-    /// Seconds between two questions.
+    /// Polling interval in seconds.
     pub interval: Option<u64>,
 }
 
@@ -86,22 +85,22 @@ impl Endpoints {
     }
 }
 
-/// A text that follows from the verifier of a login, and does not tell it.
+/// Derives a value from a login's verifier without revealing the verifier.
 fn hashed(purpose: &str, verifier: &str) -> String {
     URL_SAFE_NO_PAD.encode(ring::digest::digest(&ring::digest::SHA256, format!("{purpose}{verifier}").as_bytes()))
 }
 
-/// The secret of one login in a browser, from random bytes.
+/// Creates a login's PKCE verifier from random bytes.
 pub fn verifier(random: [u8; 32]) -> String {
     URL_SAFE_NO_PAD.encode(random)
 }
 
-/// The `state` with which the provider sends the browser of this login back.
+/// The OAuth `state` parameter for the login with this verifier.
 pub fn state(verifier: &str) -> String {
     hashed("state ", verifier)
 }
 
-/// Asks providers.
+/// An OpenID Connect client.
 #[derive(Debug, Default)]
 pub struct Oidc {
     cache: Mutex<Option<(String, Instant, Endpoints)>>,
@@ -153,18 +152,15 @@ impl Oidc {
         Ok(found)
     }
 
-    /// Checks that an address is that of a provider.
-    ///
-    /// # Errors
-    /// Why not.
+    /// Checks that `issuer` serves a valid discovery document.
     pub async fn check(&self, issuer: &str) -> Result<(), LoginError> {
         self.endpoints(issuer).await.map(drop)
     }
 
-    /// Where a browser logs in. It comes back to `redirect` with a code and the [`state`].
+    /// Builds the authorization URL. The browser returns to `redirect` with a code and the [`state`].
     ///
     /// # Errors
-    /// When the provider is away.
+    /// Fails if the provider is unavailable.
     pub async fn begin(&self, client: &Registration, redirect: &str, verifier: &str) -> Result<String, LoginError> {
         let mut url =
             safe_url(&self.endpoints(&client.issuer).await?.authorization_endpoint).map_err(LoginError::Unavailable)?;
@@ -183,10 +179,7 @@ impl Oidc {
         matches!(response, Ok(Ok(response)) if response.status == 400)
     }
 
-    /// The person whose browser has come back with a code.
-    ///
-    /// # Errors
-    /// See [`LoginError`].
+    /// Exchanges an authorization code for the user's identity.
     pub async fn finish(
         &self,
         client: &Registration,
@@ -202,10 +195,10 @@ impl Oidc {
         self.redeem(client, &fields, Some(&hashed("nonce ", verifier)), now_ms).await
     }
 
-    /// Begins a login on another device. With a `verifier` it uses PKCE, and the returned device code includes the verifier.
+    /// Starts a device login. With a `verifier` it uses PKCE, and the returned device code includes the verifier.
     ///
     /// # Errors
-    /// When the provider is away, or has no such logins.
+    /// Fails if the provider is unavailable or does not support the device flow.
     pub async fn begin_device(&self, client: &Registration, verifier: Option<&str>) -> Result<DeviceLogin, LoginError> {
         let unsupported = || LoginError::Refused("the provider does not support the device flow".to_owned());
         let url = self.endpoints(&client.issuer).await?.device_authorization_endpoint.ok_or_else(unsupported)?;
@@ -223,10 +216,7 @@ impl Oidc {
         Ok(login)
     }
 
-    /// The person who has logged in on another device.
-    ///
-    /// # Errors
-    /// See [`LoginError`].
+    /// Polls a device login and returns the user's identity once it is complete.
     pub async fn finish_device(
         &self,
         client: &Registration,

@@ -40,7 +40,6 @@ async fn send_datagrams(to: SocketAddr, lines: &[String]) -> io::Result<()> {
     socket.take_error()?.map_or(Ok(()), Err)
 }
 
-/// Sends all messages.
 pub async fn send(target: &Target, messages: &[Message]) -> Result<(), String> {
     let lines: Vec<String> = messages.iter().flat_map(|message| message.syslog(&target.cluster)).collect();
     let sent = match target.address.url.scheme() {

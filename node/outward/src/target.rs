@@ -1,4 +1,4 @@
-//! A sink as a carrier needs it.
+//! The parameters that a transport needs to reach a sink.
 
 use std::sync::Arc;
 
@@ -6,28 +6,26 @@ use async_trait::async_trait;
 
 use crate::address::Address;
 
-/// Says whether a host may be asked: by its name, and again by each address of that name.
+/// Decides whether a host may be contacted. Called with its name, and again with each resolved address.
 pub type HostFilter = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
-/// Where messages go.
+/// The destination of a delivery attempt.
 #[derive(Clone)]
 pub struct Target {
-    /// The sink's address.
     pub address: Address,
     /// The key with which webhooks are signed.
     pub secret: Vec<u8>,
-    /// The id of the cluster.
     pub cluster: String,
     /// The time of this attempt, Unix milliseconds.
     pub now_ms: u64,
-    /// None for a sink of an operator, which may be anywhere.
+    /// `None` for an operator's sink, which may use any host.
     pub host_filter: Option<HostFilter>,
 }
 
-/// Carries out requests that come from a broker.
+/// Executes requests from a broker.
 #[async_trait]
 pub trait CommandHandler: Send + Sync {
-    /// The answer to a request; both are JSON. `id` is the same when the broker delivers the request again.
+    /// Handles a JSON request and returns the JSON response. `id` is unchanged when the broker redelivers a request.
     /// For an oversized request, `request` holds only its size in bytes.
     async fn handle(&self, id: Option<&str>, request: Result<Vec<u8>, u64>) -> Vec<u8>;
 

@@ -40,7 +40,7 @@ pub fn target(address: &str, host_filter: Option<HostFilter>) -> Target {
     }
 }
 
-/// A server that gives each connection one of these answers. Returns its port, and what it has got.
+/// Starts a server that sends one of these responses per connection. Returns its port and the requests it receives.
 async fn server(responses: Vec<String>) -> (u16, Arc<Mutex<Vec<String>>>) {
     let (listener, requests) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<Mutex<Vec<String>>>::default());
     let (port, log) = (listener.local_addr().unwrap().port(), requests.clone());

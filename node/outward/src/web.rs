@@ -1,4 +1,4 @@
-//! Sinks that are asked by HTTP.
+//! HTTP sinks.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,21 +15,19 @@ use crate::dial;
 use crate::formats::{self, Message, Severity};
 use crate::target::Target;
 
-/// Time for one request with its answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for sinks. Standard Webhooks recommends 15 to 30 s.
+/// Request timeout for sinks. Standard Webhooks recommends 15 to 30 s.
 const SINK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest delay that a sink can request.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
-/// An answer is read up to this size, so that its connection can be used again.
+/// Responses are read up to this size, so that the connection can be reused.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// Whether a host is this one.
 pub fn is_localhost(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// A client for a host. It follows no redirection.
+/// An HTTP client for `host` that does not follow redirects.
 pub fn client(host: &str) -> ClientBuilder {
     let builder = Client::builder()
         .user_agent(concat!("smartnode/", env!("CARGO_PKG_VERSION")))
@@ -40,7 +38,7 @@ pub fn client(host: &str) -> ClientBuilder {
     if is_localhost(host) { builder.no_proxy() } else { builder }
 }
 
-/// Why a request got no answer.
+/// Describes why a request got no response.
 pub fn describe_error(error: reqwest::Error) -> String {
     match error.is_timeout() {
         true => "it does not answer in time".to_owned(),
@@ -48,7 +46,7 @@ pub fn describe_error(error: reqwest::Error) -> String {
     }
 }
 
-/// The body of an answer; none if it is larger, or breaks off.
+/// Reads a response body. `None` if it exceeds `bytes_max` or is cut off.
 pub async fn body(mut response: Response, bytes_max: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await.ok()? {
@@ -60,7 +58,7 @@ pub async fn body(mut response: Response, bytes_max: usize) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The request for the first of the messages, and how many it has.
+/// Builds the request for the leading messages and returns how many it contains.
 fn request(post: RequestBuilder, target: &Target, messages: &[Message]) -> (RequestBuilder, usize) {
     let json = |post: RequestBuilder, body: String| post.header(CONTENT_TYPE, "application/json").body(body);
     let chat = || formats::chat(messages);
@@ -119,7 +117,7 @@ fn rejected_records(body: &[u8]) -> Option<(usize, String)> {
 pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), String> {
     let host = target.address.host();
     let client = match target.host_filter {
-        // A proxy would look the name up by itself.
+        // A proxy would resolve the name itself and bypass the host filter.
         Some(_) => client(host).no_proxy().resolve_to_addrs(host, &dial::addresses(target).await?),
         None => client(host),
     };

@@ -1,5 +1,5 @@
-//! The runtime of a host that cannot run machines: it has none, and refuses to start one with the reason. Also the
-//! plugs of a host without networks.
+//! Stub runtime for hosts that cannot run machines: it lists none, and rejects starts with the reason. Also the network
+//! stub for hosts without networks.
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -16,7 +16,6 @@ use super::{
     RuntimeError,
 };
 
-/// A runtime without machines, for this reason.
 #[derive(Debug)]
 pub struct NoMachines {
     reason: String,
@@ -82,7 +81,7 @@ impl Runtime for NoMachines {
         Err(RuntimeError::NotFound(id))
     }
     async fn status(&self, _: MachineId) -> Result<MachineStatus, RuntimeError> {
-        // The machine's disk may be on this host nonetheless. An error says so; "not found" would let the machine start
+        // The machine's disk may still be on this host. Return an error, since "not found" would let the machine start
         // elsewhere without its disk.
         self.unsupported()
     }
@@ -109,7 +108,7 @@ impl Runtime for NoMachines {
     }
 }
 
-/// The plugs of a host without networks.
+/// The network stub for a host without networks.
 #[derive(Debug)]
 pub struct NoNetworks;
 

@@ -1,10 +1,11 @@
-//! Clients' own addresses, which programs in machines see at their published ports.
+//! Preserves client addresses at machines' published ports.
 //!
-//! A node connects to a program from a socket that has the client's address. Answers to that address must come back to this
-//! socket, and not leave the machine. So the socket's packets have a mark, which the kernel gives to answers, too, and in the
-//! machine's network namespace a route leads marked packets back. Programs only see one more line in `ip rule`, or two.
+//! A node connects to a machine from a socket bound to the client's address. Replies to that address must return to
+//! this socket instead of leaving the machine. The socket's packets therefore carry a mark, which the kernel copies to
+//! replies, and a route in the machine's network namespace sends marked packets back. The machine only sees one or two
+//! more lines in `ip rule`.
 //!
-//! The kernel gives no mark to answers to datagrams. [`ANSWERS`] does that for machines that have such clients.
+//! The kernel does not mark UDP replies. [`UDP_REPLY_RULES`] does that for machines with UDP clients.
 #![expect(clippy::disallowed_methods, reason = "settings of the kernel, not files")]
 
 use std::io;
@@ -20,17 +21,17 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::sys;
 
-/// The mark of packets between a node's socket and a program: "sn".
+/// The fwmark of packets between a node's socket and a machine: "sn".
 const MARK: u32 = 0x736e;
-/// The routing table that leads them back.
+/// The routing table for marked packets.
 const TABLE: u32 = 7374;
 /// Number of the loopback interface, the same in every network namespace.
 const LOOPBACK: u32 = 1;
-/// Bytes of the kernel's answer to one request, which repeats the request if it is refused.
+/// Buffer size for one netlink response, which echoes the request on error.
 const RESPONSE_BYTES: usize = 1_024;
 
-/// Rules of nftables that give the mark to answers to datagrams, by a set of the clients that were heard lately. It is kept
-/// for longer than this node remembers a client of a UDP port. The rules can be loaded again at any time.
+/// nftables rules that mark UDP replies, using a set of recent clients. Set entries outlive the node's own record of a
+/// UDP client. The rules can be reloaded at any time.
 pub const UDP_REPLY_RULES: &str = "
 add table inet smartnode-clients
 add set inet smartnode-clients v4 { type ipv4_addr . inet_service; size 65535; flags dynamic, timeout; timeout 130s; }
@@ -44,7 +45,7 @@ add rule inet smartnode-clients answers ip daddr . udp dport @v4 meta mark set 0
 add rule inet smartnode-clients answers ip6 daddr . udp dport @v6 meta mark set 0x736e
 ";
 
-/// The address of a client as programs can see it; none for an address that means nothing in another network.
+/// The client address to present to a machine; `None` if it is meaningless in another network.
 pub fn routable(client: SocketAddr) -> Option<SocketAddr> {
     let ip = client.ip().to_canonical();
     let is_link_local = match ip {
@@ -55,10 +56,7 @@ pub fn routable(client: SocketAddr) -> Option<SocketAddr> {
     is_routable.then(|| SocketAddr::new(ip, client.port()))
 }
 
-/// Gives a socket of a machine's network the address of a client, with another port if the client's is taken there.
-///
-/// # Errors
-/// When the kernel refuses the address.
+/// Binds a socket in a machine's network to a client's address, using another port if the client's is taken.
 pub fn bind_as(fd: &impl AsFd, client: SocketAddr) -> io::Result<()> {
     setsockopt(fd, sockopt::Mark, &MARK)?;
     // This option of IPv4 holds for IPv6, too.
@@ -73,15 +71,12 @@ pub fn bind_as(fd: &impl AsFd, client: SocketAddr) -> io::Result<()> {
     }
 }
 
-/// Prepares the network namespace of the calling thread for clients' addresses. What is there already stays.
-///
-/// # Errors
-/// When the kernel or the rights of the caller do not allow it.
+/// Sets up return routing for client addresses in the calling thread's network namespace. Idempotent.
 pub fn add_return_routes() -> io::Result<()> {
     let set = |name: &str| std::fs::write(format!("/proc/sys/net/{name}"), "1");
     // The route needs the interface.
     sys::loopback_up()?;
-    // The connections that a program accepts take over the mark. Refusals belong to no connection.
+    // Accepted connections inherit the mark. Resets belong to no connection, so they need `fwmark_reflect`.
     set("ipv4/tcp_fwmark_accept")?;
     set("ipv4/fwmark_reflect")?;
     let marked = |family| {
@@ -96,11 +91,8 @@ pub fn add_return_routes() -> io::Result<()> {
     results.into_iter().take(2).collect()
 }
 
-/// The same for datagrams of programs that listen at 127.0.0.1 alone: the kernel refuses to send from there to other
-/// addresses before it looks at any mark.
-///
-/// # Errors
-/// See [`lead_back`].
+/// Adds return routing for UDP servers that listen only on 127.0.0.1: the kernel refuses to send from there to other
+/// addresses before it checks any mark.
 pub fn add_loopback_rule() -> io::Result<()> {
     let mut rule = rule(AddressFamily::Inet);
     rule.header.src_len = 8;
@@ -109,7 +101,7 @@ pub fn add_loopback_rule() -> io::Result<()> {
     send_batch(vec![RouteNetlinkMessage::NewRule(rule)])?.into_iter().collect()
 }
 
-/// The route by which all packets stay in the machine.
+/// A route that delivers all packets locally.
 fn local_route(family: AddressFamily) -> RouteNetlinkMessage {
     let mut route = RouteMessage::default();
     route.header.address_family = family;
@@ -120,8 +112,8 @@ fn local_route(family: AddressFamily) -> RouteNetlinkMessage {
     RouteNetlinkMessage::NewRoute(route)
 }
 
-/// A rule that leads packets to that route. It comes before those of VPN clients in the machine, and says that it is the
-/// kernel's, since network managers remove the rules of others.
+/// A rule that selects [`TABLE`]. It precedes the rules of VPN clients in the machine, and claims to come from the
+/// kernel, since network managers remove foreign rules.
 fn rule(family: AddressFamily) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = family;
@@ -131,7 +123,7 @@ fn rule(family: AddressFamily) -> RuleMessage {
     rule
 }
 
-/// Sends requests to the kernel at once, and returns how each of them went. What exists already counts as made.
+/// Sends netlink requests in one batch, and returns each result. `EEXIST` counts as success.
 fn send_batch(messages: Vec<RouteNetlinkMessage>) -> io::Result<Vec<io::Result<()>>> {
     let family = socket::AddressFamily::Netlink;
     let kernel = socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkRoute)?;
@@ -147,7 +139,7 @@ fn send_batch(messages: Vec<RouteNetlinkMessage>) -> io::Result<Vec<io::Result<(
     socket::send(kernel.as_raw_fd(), &batch, MsgFlags::empty())?;
     let response = |_| -> io::Result<()> {
         let mut bytes = [0; RESPONSE_BYTES];
-        // The kernel has answered by the time it has taken the requests.
+        // The kernel has responded by the time `send` returns.
         let length = socket::recv(kernel.as_raw_fd(), &mut bytes, MsgFlags::MSG_DONTWAIT)?;
         let response =
             NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes[..length]).map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! Restrictions of a machine's programs: capabilities, system calls, resource limits. Applied just before exec.
+//! Restrictions on a machine's processes: capabilities, system calls, resource limits. Applied just before exec.
 //!
 //! `docs/security.md` lists every restriction, and `node/tests/machines/inside.rs` checks them.
 #![expect(clippy::disallowed_methods, reason = "writes /proc/self, which is the kernel and not the data directory")]
@@ -116,8 +116,8 @@ const DENIED: &[libc::c_long] = &[
     libc::SYS_sysfs,
 ];
 
-/// System calls that come with a capability, for machines to which an operator gives it. They only affect the machine's
-/// own user namespace, not the host.
+/// System calls that are allowed when an operator grants the machine a capability. They affect only the machine's own
+/// user namespace, not the host.
 const ALLOWED_BY_CAPABILITY: [(&str, &[libc::c_long]); 5] = [
     (
         "SYS_ADMIN",
@@ -148,9 +148,9 @@ const ALLOWED_BY_CAPABILITY: [(&str, &[libc::c_long]); 5] = [
 /// processors.
 const NEWEST_CALL: u32 = 466;
 
-/// Families of sockets that no machine gets. `AF_VSOCK` ignores network namespaces: it leads to the host, to other machines
-/// on it, and to its hypervisor. `AF_ALG` leads to the kernel's cryptography, which programs have libraries for; by its bugs,
-/// users have written into files that they could only read (CVE-2026-31431), and machines share the files of images.
+/// Socket families denied to all machines. `AF_VSOCK` ignores network namespaces: it reaches the host, its other
+/// machines and its hypervisor. `AF_ALG` exposes kernel cryptography, for which libraries exist; its bugs have let
+/// users write to read-only files (CVE-2026-31431), and machines share image files.
 const DENIED_SOCKETS: [libc::c_int; 2] = [libc::AF_VSOCK, libc::AF_ALG];
 
 const NEW_NAMESPACES: [i32; 7] = [
@@ -172,8 +172,8 @@ fn filter(rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<BpfProgr
     SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::Errno(errno as u32), arch)?.try_into()
 }
 
-/// The seccomp programs for a machine with these capabilities. A program refuses calls with one error code, so there is
-/// one for each code.
+/// The seccomp filters for a machine with these capabilities. A filter returns a single error code, so there is one per
+/// code.
 fn filters(capabilities: u64, is_restricted: bool) -> Result<Vec<BpfProgram>, seccompiler::BackendError> {
     let has = |name: &str| capability_bits(name).is_some_and(|bit| capabilities & bit != 0);
     let allowed: Vec<libc::c_long> = ALLOWED_BY_CAPABILITY
@@ -187,7 +187,7 @@ fn filters(capabilities: u64, is_restricted: bool) -> Result<Vec<BpfProgram>, se
     rules.insert(libc::SYS_ioctl, vec![arg_rule(1, SeccompCmpOp::Eq, libc::TIOCSTI)?]);
     let sockets = DENIED_SOCKETS.iter().map(|family| arg_rule(0, SeccompCmpOp::Eq, *family as u64));
     rules.insert(libc::SYS_socket, sockets.collect::<Result<_, _>>()?);
-    // Where two programs refuse a call, the later one says with which error.
+    // If two filters deny a call, the later one determines the error.
     let mut filters = if is_restricted { restricted_filters()?.into() } else { vec![] };
     if !allowed.contains(&libc::SYS_unshare) {
         let namespaces =
@@ -201,15 +201,15 @@ fn filters(capabilities: u64, is_restricted: bool) -> Result<Vec<BpfProgram>, se
     Ok(filters)
 }
 
-/// Further programs for the machines of guarded tenants.
+/// Additional filters for the machines of restricted tenants.
 fn restricted_filters() -> Result<[BpfProgram; 3], seccompiler::BackendError> {
     let condition = |argument, length, op, value: u64| SeccompCondition::new(argument, length, op, value);
-    // Any other family would load a driver of the kernel that few have looked at.
+    // Any other family would load a rarely audited kernel driver.
     let families = [libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK, libc::AF_PACKET];
     let other = families.map(|family| condition(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, family as u64));
     let other = vec![SeccompRule::new(other.into_iter().collect::<Result<_, _>>()?)?];
     let sockets = BTreeMap::from([(libc::SYS_socket, other.clone()), (libc::SYS_socketpair, other)]);
-    // The limit of cores stays what it is, and programs that lower it are told that they have.
+    // The core dump limit cannot be changed; attempts report success.
     let core = u64::from(libc::RLIMIT_CORE);
     let sets_core = vec![
         condition(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, core)?,
@@ -263,8 +263,7 @@ fn resource(name: &str) -> Option<Resource> {
     })
 }
 
-/// Sets resource limits: those that the machine asks for, and stricter defaults for some others. No limit is above that
-/// of this process.
+/// Sets the requested resource limits, and stricter defaults for some others. No limit exceeds this process's own.
 fn limit_resources(requested: &[String], is_restricted: bool) -> io::Result<()> {
     let defaults = [
         Ulimit { resource: "nofile", soft: OPEN_FILES_MAX, hard: OPEN_FILES_MAX },
@@ -291,16 +290,13 @@ pub fn raise_oom_score(process: impl std::fmt::Display) {
     }
 }
 
-/// Confines this process and the program that it will execute, and makes it `user`. Before that, it must be root of its
-/// user namespace, with every capability there. Nothing of this can be undone.
-///
-/// # Errors
-/// Names what the kernel refused.
+/// Irreversibly confines this process and the binary that it will execute, and switches to `user`. The caller must be
+/// root of its user namespace, with all capabilities there.
 pub fn confine(options: &MachineOptions, user: &Identity) -> io::Result<()> {
     let context = |what: &'static str| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
     limit_resources(&options.ulimits, options.guarded).map_err(context("resource limits"))?;
     if options.guarded {
-        // Only with this limit a crash does not start the host's handler of cores, which runs as root (`core(5)`).
+        // Only this limit stops a crash from starting the host's core dump handler, which runs as root (`core(5)`).
         let max = getrlimit(Resource::RLIMIT_CORE)?.1.min(1);
         setrlimit(Resource::RLIMIT_CORE, max, max)?;
     }

@@ -1,22 +1,19 @@
-//! Messages between processes of a node that may carry a descriptor. No function here blocks.
+//! Non-blocking file descriptor passing between a node's processes.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
-/// Sends bytes, with a descriptor if one is given. Returns how many bytes were taken.
+/// Sends bytes and an optional descriptor. Returns the number of bytes sent.
 ///
 /// # Errors
-/// When the other side is gone, or has not taken what was sent before.
+/// Fails if the peer has closed the socket or the buffer is full.
 pub fn send(socket: impl AsFd, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> nix::Result<usize> {
     send_all(socket, bytes, fd.as_slice())
 }
 
-/// The same with any number of descriptors.
-///
-/// # Errors
-/// As [`send`].
+/// Like [`send`], with any number of descriptors.
 pub fn send_all(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> nix::Result<usize> {
     let fds: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&fds)];
@@ -25,18 +22,15 @@ pub fn send_all(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>])
     sendmsg::<()>(socket.as_fd().as_raw_fd(), &[IoSlice::new(bytes)], control, flags, None)
 }
 
-/// Takes at most `most` bytes that have arrived, and the descriptor that came with them; no bytes once the other side is gone.
+/// Receives up to `max_len` bytes and an optional descriptor. Returns no bytes at EOF.
 ///
 /// # Errors
-/// [`io::ErrorKind::WouldBlock`] when nothing has arrived.
+/// [`io::ErrorKind::WouldBlock`] if no data is available.
 pub fn receive(socket: impl AsFd, max_len: usize) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     receive_all(socket, max_len).map(|(bytes, mut fds)| (bytes, fds.pop()))
 }
 
-/// The same with all its descriptors, of which a message has at most three.
-///
-/// # Errors
-/// As [`receive`].
+/// Like [`receive`], but returns all descriptors of the message (at most three).
 pub fn receive_all(socket: impl AsFd, max_len: usize) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut bytes = vec![0; max_len];
     let mut space = nix::cmsg_space!([RawFd; 3]);
@@ -48,7 +42,7 @@ pub fn receive_all(socket: impl AsFd, max_len: usize) -> io::Result<(Vec<u8>, Ve
         if let ControlMessageOwned::ScmRights(fds) = control {
             for raw in fds {
                 #[expect(unsafe_code, reason = "nix gives bare numbers here")]
-                // SAFETY: the kernel has just made it for this message; nobody else knows it.
+                // SAFETY: the kernel just created this descriptor for the message, so it has no other owner.
                 let owned = unsafe { OwnedFd::from_raw_fd(raw) };
                 descriptors.push(owned);
             }

@@ -1,8 +1,8 @@
-//! Copies of files as a tar archive, by the rules of `cp -r` and `docker cp`: out of a machine or into it, and the same on the host
-//! of the client.
+//! Copies files as a tar archive, with the semantics of `cp -r` and `docker cp`. Used both in machines and on the
+//! client's host.
 //!
-//! Neither machines nor archives from them are trusted: the kernel resolves every path below a directory, see [`Tree`].
-//! Devices and sockets are left out.
+//! Neither machines nor their archives are trusted: the kernel confines every path to a directory, see [`Tree`].
+//! Devices and sockets are skipped.
 
 mod pack;
 mod tree;
@@ -23,7 +23,7 @@ const DEPTH_MAX: usize = 256;
 pub struct CopyStats {
     /// Files, links and fifos.
     pub files: u64,
-    /// Bytes of their content.
+    /// Total content size.
     pub bytes: u64,
     /// Devices and sockets, which were not copied.
     pub skipped: u64,

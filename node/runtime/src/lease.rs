@@ -1,7 +1,7 @@
-//! Decisions of a supervisor about its lease deadline: pure, so that every instant can be tested.
+//! A supervisor's decisions about its lease deadline. Pure, so that every instant can be tested.
 //!
-//! The order of events makes exclusive machines safe: they are frozen 1.5 s before the lease ends, and killed 0.5 s
-//! before it if the kernel has not confirmed the freeze. So nothing runs when another node may take over.
+//! Exclusive machines are frozen 1.5 s before the lease expires, and killed 0.5 s before it if the kernel has not
+//! confirmed the freeze. Nothing is therefore running when another node may take over.
 
 use std::time::Duration;
 
@@ -9,15 +9,14 @@ use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN};
 
 use super::limits::FREEZE_POLL_INTERVAL;
 
-/// The reason why an exclusive machine did not start: its deadline was over.
+/// Status reason for an exclusive machine that did not start because its lease had expired.
 pub const LEASE_OVER: &str = "its lease is over";
 
 /// Progress of a freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freeze {
-    /// Not asked for.
     NotRequested,
-    /// Asked for; some process may still run.
+    /// Some process may still be running.
     Requested,
     /// The kernel has confirmed that nothing runs.
     Confirmed,
@@ -26,11 +25,10 @@ pub enum Freeze {
 /// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Nothing before this time.
+    /// Nothing to do until this time.
     Wait(Duration),
-    /// Freeze.
     Freeze,
-    /// Kill: the freeze did not come in time.
+    /// The freeze was not confirmed in time.
     Kill,
     /// Nothing runs; wait for the daemon.
     Hold,
@@ -90,7 +88,7 @@ mod tests {
         assert_eq!(decide(at(0), at(0), Freeze::NotRequested), LeaseAction::Kill);
     }
 
-    /// Whatever the answers of the kernel, nothing is left running once the kill margin has begun.
+    /// In any freeze state, nothing is left running within the kill margin.
     #[test]
     fn nothing_runs_in_the_last_half_second() {
         for now in (0..12_000).map(at) {

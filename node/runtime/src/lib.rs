@@ -1,9 +1,9 @@
-//! The kernel's seam: running machines.
+//! Runs machines on the host kernel.
 //!
-//! [`Runtime`] is the interface for the reconciler, moves and the admin port. [`container`] is the real one
-//! (namespaces, cgroups, a supervisor process per machine); the simulator has a fake one. Nothing here decides
-//! *whether* a machine should run: that is `reconcile`, from the ledger's records. Nothing here knows images or
-//! networks: a launch names a directory, and [`Plugs`] gives a machine its interfaces.
+//! [`Runtime`] is the interface used by the reconciler, migrations and the admin port. [`container`] is the real
+//! implementation (namespaces, cgroups, one supervisor process per machine); the simulator has a fake. This crate does
+//! not decide *whether* a machine should run: `reconcile` does, from the ledger's records. It is also independent of
+//! images and networks: a launch names a directory, and [`MachineNetworks`] provides the interfaces.
 
 pub mod absent;
 pub mod cgroup;
@@ -50,23 +50,21 @@ pub use cgroup::{BurstLimits, CpuUse, Pool};
 use lease::LEASE_OVER;
 pub use secrets::{SecretFiles, SecretFilesV1};
 
-/// The epoch of a virtual machine that is started to receive a guest from another node. It is in no network, and has no volumes.
+/// Epoch of a VM that was started to receive a migrating guest. Such a VM has no networks and no volumes.
 pub const INCOMING_EPOCH: u64 = 0;
 
 /// Everything that is needed to start a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Launch {
-    /// The machine.
     pub id: MachineId,
     /// The placement's epoch.
     pub epoch: u64,
     /// The record's count of requested restarts, given back by [`Observed`].
     pub requested_restarts: u64,
-    /// Its tenant.
     pub tenant: Name,
-    /// Its name: the host name inside.
+    /// Also the default host name inside the machine.
     pub name: Name,
-    /// The machine's spec. A cap that is none means no cap: the caller, who knows the node's capacity, fills it in.
+    /// A cap of `None` means unlimited, so the caller fills it in from the node's capacity.
     pub spec: MachineSpec,
     /// Digest of the image.
     pub image: Digest,
@@ -76,14 +74,14 @@ pub struct Launch {
     pub config: ImageConfig,
     /// Name servers of its networks. If there are none, the image's own resolvers stay.
     pub resolvers: Vec<IpAddr>,
-    /// Until when an exclusive machine may run, on `CLOCK_BOOTTIME`. Needed exactly when `spec.exclusive`.
+    /// Time until which an exclusive machine may run, on `CLOCK_BOOTTIME`. Set if and only if `spec.exclusive`.
     pub lease_deadline: Option<Duration>,
-    /// The secrets that its spec names.
+    /// The secrets referenced by the spec.
     pub secrets: SecretFiles,
 }
 
 impl Launch {
-    /// Program and arguments, of the spec and its image.
+    /// The command line, merged from the spec and the image.
     pub fn command(&self) -> Vec<String> {
         self.config.resolve_command(&self.spec)
     }
@@ -94,22 +92,21 @@ impl Launch {
 pub struct Limits {
     /// Guarantees and caps.
     pub resources: Resources,
-    /// When it is started again after its program has ended.
+    /// Restart policy.
     pub restart: Restart,
 }
 
-/// A machine that this node has, running or not.
+/// The observed state of a machine on this node, running or not.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observed {
-    /// The machine.
     pub id: MachineId,
-    /// Digest of its image; none when its record is damaged.
+    /// `None` if the launch record is damaged.
     pub image: Option<Digest>,
-    /// Digest of the image with the node's program, if it uses one.
+    /// Digest of the engine image (which contains the node binary), if the machine uses one.
     pub engine: Option<Digest>,
     /// The epoch it was last prepared for.
     pub epoch: u64,
-    /// Its launch's count of requested restarts.
+    /// Number of requested restarts at launch.
     pub requested_restarts: u64,
     /// Whether it is bound to the lease.
     pub exclusive: bool,
@@ -117,11 +114,10 @@ pub struct Observed {
     pub frozen: Frozen,
     /// The lease deadline that its supervisor holds, on `CLOCK_BOOTTIME`.
     pub lease_deadline: Option<Duration>,
-    /// Its supervisor was killed, or the whole host: its program did not end by itself.
+    /// The supervisor was killed or the host crashed; the process did not exit on its own.
     pub lost: bool,
-    /// Its present limits; none when its record is damaged.
+    /// Current limits. `None` if the launch record is damaged.
     pub limits: Option<Limits>,
-    /// Its status.
     pub status: MachineStatus,
 }
 
@@ -133,7 +129,7 @@ impl Observed {
     }
 }
 
-/// What a machine has used. All but its memory are counters, which begin anew when it does.
+/// Resource usage of a machine. All fields but memory are counters that reset when the machine restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Meters {
     /// CPU time, microseconds.
@@ -146,51 +142,48 @@ pub struct Meters {
     pub network_bytes: u64,
 }
 
-/// A moment by two clocks, Unix time. Either may be wrong by years, and be set right at any time.
+/// A Unix timestamp read from both the host and the ledger clock. Either may be off by years and be corrected at any
+/// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DualTimestamp {
-    /// The host's.
     pub host: Duration,
-    /// The ledger's.
     pub ledger: Duration,
 }
 
 impl DualTimestamp {
-    /// Whether both clocks have counted more than `length` since then.
+    /// Whether more than `duration` has elapsed on both clocks.
     pub fn has_elapsed(self, since: DualTimestamp, duration: Duration) -> bool {
         let elapsed = [self.host.saturating_sub(since.host), self.ledger.saturating_sub(since.ledger)];
         elapsed.iter().all(|elapsed| *elapsed > duration)
     }
 }
 
-/// A quarantined disk: its machine went on without it, or is gone.
+/// A disk that was quarantined because its machine continued without it or was deleted.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct QuarantinedDiskV1 {
     /// Ten hexadecimal digits, derived from its directory's name, so that each disk of a machine has its own.
     pub id: String,
-    /// The machine that had it.
     pub machine: MachineId,
-    /// The machine's epoch then.
+    /// The machine's epoch when it last used the disk.
     pub epoch: u64,
-    /// Tenant and name of the machine, and name of its image, as its last launch had them; none when that record is damaged.
+    /// Tenant, machine name and image name from the last launch. `None` if the launch record is damaged.
     pub launch: Option<(Name, Name, Name)>,
     /// Start of its quarantine, by the ledger's clock, Unix milliseconds.
     pub since_ms: u64,
-    /// Bytes that it takes; none until it has been measured.
+    /// Disk usage. `None` until measured.
     pub bytes: Option<u64>,
     /// When it was created on this node, by the host's clock, in Unix milliseconds. Not sent to other nodes.
     #[rkyv(with = rkyv::with::Skip)]
     pub created_host_ms: u64,
 }
-/// Current version of a quarantined disk.
 pub type QuarantinedDisk = QuarantinedDiskV1;
 
 /// Why a machine is frozen. Both reasons may apply at once; it runs when neither does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Frozen {
-    /// Its lease ran out: undone by [`Runtime::renew`] with `thaw`.
+    /// The lease expired. Cleared by [`Runtime::renew`] with `thaw`.
     pub by_lease: bool,
-    /// [`Runtime::freeze`], for a move: undone by [`Runtime::thaw`] alone.
+    /// Set by [`Runtime::freeze`] for a move. Cleared only by [`Runtime::thaw`].
     pub by_request: bool,
 }
 
@@ -203,73 +196,49 @@ pub enum RuntimeError {
     /// This node has no such disk in quarantine.
     #[error("disk {0} is not kept on this node")]
     NoDisk(String),
-    /// Its state does not allow it.
+    /// The machine's state does not allow the operation.
     #[error("machine {id:?} is {state}: {hint}")]
     State {
-        /// The machine.
         id: MachineId,
-        /// Its state.
         state: String,
         /// The next step.
         hint: String,
     },
-    /// Its program could not be started.
+    /// The machine's process failed to start.
     #[error("machine {id:?} did not start: {reason}")]
     Start {
-        /// The machine.
         id: MachineId,
-        /// The reason, as users read it.
+        /// User-facing reason.
         reason: String,
     },
-    /// It is exclusive, and the lease that it was given was over before it could start.
+    /// The lease of an exclusive machine expired before it could start.
     #[error("machine {0:?} did not start: {LEASE_OVER}")]
     LeaseExpired(MachineId),
-    /// Its supervisor is of an earlier version, which cannot do that.
+    /// The supervisor is too old to support the request.
     #[error("machine {id:?} is running since before this node was upgraded: restart it to use {what}")]
-    Outdated {
-        /// The machine.
-        id: MachineId,
-        /// The request.
-        what: &'static str,
-    },
-    /// Its supervisor answered with an error, or with something unknown.
+    Outdated { id: MachineId, what: &'static str },
+    /// The supervisor returned an error or an unknown response.
     #[error("the supervisor of machine {id:?} says: {reason}")]
-    Supervisor {
-        /// The machine.
-        id: MachineId,
-        /// Its answer.
-        reason: String,
-    },
-    /// No answer in time.
+    Supervisor { id: MachineId, reason: String },
+    /// The request timed out.
     #[error("machine {id:?}: no answer to {what} within {after:?}")]
-    Timeout {
-        /// The machine.
-        id: MachineId,
-        /// The request.
-        what: &'static str,
-        /// How long was waited.
-        after: Duration,
-    },
+    Timeout { id: MachineId, what: &'static str, after: Duration },
     /// Nothing listens on that port of the machine, or it cannot be reached.
     #[error("port {port} of machine {id:?} does not answer")]
     Connect {
-        /// The machine.
         id: MachineId,
-        /// The port.
         port: u16,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },
     /// This host cannot run machines.
     #[error("this host cannot run machines: {0}")]
     Unsupported(String),
-    /// The kernel or the disk refused.
+    /// A system call or disk operation failed.
     #[error("cannot {what}")]
     Io {
         /// The step that failed, with its path.
         what: String,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -282,7 +251,7 @@ impl From<RuntimeError> for Refusal {
             RuntimeError::NotFound(_) => Refusal::new("not-found", text),
             RuntimeError::NoDisk(_) => Refusal::new("not-found", text).hint("smartnode disk list"),
             RuntimeError::State { hint, .. } => Refusal::new("state", text).hint(hint),
-            // The machine's name is shown beside the refusal.
+            // The machine name is already displayed next to the error.
             RuntimeError::Start { reason, .. } => Refusal::new("start", reason),
             RuntimeError::LeaseExpired(_) => Refusal::new("start", LEASE_OVER),
             RuntimeError::Outdated { .. } => Refusal::new(codes::OUTDATED, text).hint("restart the machine"),
@@ -296,15 +265,13 @@ impl From<RuntimeError> for Refusal {
     }
 }
 
-/// A program started by [`Runtime::exec`]. Dropping it kills the program.
+/// A process started by [`Runtime::exec`]. Dropping this kills the process.
 pub struct ExecStream {
-    /// Its standard input; shut it down to send the end of file.
+    /// Shut this down to send EOF.
     pub stdin: Box<dyn AsyncWrite + Send + Unpin>,
-    /// Its standard output.
     pub stdout: Box<dyn AsyncRead + Send + Unpin>,
-    /// Its standard error.
     pub stderr: Box<dyn AsyncRead + Send + Unpin>,
-    /// Its exit code, or 128 + signal (137 when the machine ended under it).
+    /// Exit code, or 128 + signal (137 if the machine stopped first).
     pub exit: oneshot::Receiver<i32>,
 }
 
@@ -318,9 +285,7 @@ impl Debug for ExecStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogSource {
-    /// Standard output.
     Stdout,
-    /// Standard error.
     Stderr,
 }
 
@@ -329,18 +294,17 @@ pub enum LogSource {
 pub struct LogLine {
     /// When it was read, Unix milliseconds.
     pub at_ms: u64,
-    /// The output to which it was written.
     pub source: LogSource,
-    /// The line without its end; bytes that are not UTF-8 are replaced.
+    /// The line without its terminator. Invalid UTF-8 is replaced.
     pub text: String,
 }
 
 /// A selection of lines in a log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogQuery {
-    /// At most this many of the last lines; none means all that are kept.
+    /// Maximum number of most recent lines. `None` selects all stored lines.
     pub tail: Option<usize>,
-    /// Go on with new lines until the receiver is dropped or the machine is destroyed.
+    /// Stream new lines until the receiver is dropped or the machine is destroyed.
     pub follow: bool,
 }
 
@@ -350,7 +314,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// A connection to the monitor of a virtual machine.
 pub struct Monitor {
-    /// Its lines.
+    /// Line-based control channel.
     pub control: Box<dyn Duplex>,
     /// The guest's memory.
     pub memory: Box<dyn Duplex>,
@@ -359,30 +323,25 @@ pub struct Monitor {
 /// Connects machines to their networks.
 #[async_trait]
 pub trait MachineNetworks: Send + Sync + Debug {
-    /// Adds the interfaces of a machine that is about to start, with this epoch, to its network namespace.
+    /// Adds the interfaces for this epoch to the network namespace of a machine that is about to start.
     ///
     /// # Errors
-    /// When that is impossible, with the reason as users read it. The machine is not started then.
+    /// Returns a user-facing reason. The machine is then not started.
     async fn attach(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String>;
 
-    /// Prepares the interfaces of a machine that is [`AWAITING`] its guest, so that plugging it in is quick.
-    ///
-    /// # Errors
-    /// The same.
+    /// Prepares the interfaces of a VM at [`INCOMING_EPOCH`], so that attaching it later is fast.
     async fn prepare_incoming(&self, _machine: MachineId, _namespace: OwnedFd) -> Result<(), String> {
         Ok(())
     }
 
-    /// Makes the cards of a virtual machine in its network namespace, before it is plugged in. Its root is the user `owner`.
-    ///
-    /// # Errors
-    /// The same.
+    /// Creates a VM's NICs in its network namespace before it is attached. `owner` is the host UID of the machine's
+    /// root.
     async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), String> {
         Err("virtual machines have no networks here".to_owned())
     }
 }
 
-/// Runs machines. Every method may be called again: what is done already is a success.
+/// Runs machines. All methods are idempotent.
 #[async_trait]
 pub trait Runtime: Send + Sync + Debug {
     /// All machines that have a disk on this node, also those that an earlier daemon left running.
@@ -391,117 +350,98 @@ pub trait Runtime: Send + Sync + Debug {
     /// When the data directory cannot be read. A single damaged machine is listed as failed.
     async fn list(&self) -> Result<Vec<Observed>, RuntimeError>;
 
-    /// Makes the machine's directories (an empty writable layer) and records the launch; keeps a layer that is there.
+    /// Creates the machine's directories and records the launch. An existing writable layer is preserved.
     ///
     /// # Errors
-    /// When the disk refuses, or the machine is up.
+    /// Fails on disk errors or if the machine is up.
     async fn prepare(&self, launch: &Launch) -> Result<(), RuntimeError>;
 
-    /// Prepares and starts the machine. Returns when its program runs, or earlier if a new volume takes long to fill.
+    /// Prepares and starts the machine. Returns once its process runs, or earlier if a new volume is slow to populate.
     ///
     /// # Errors
-    /// [`RuntimeError::Start`] when the program cannot be started, [`RuntimeError::State`] when it is up already
-    /// at another epoch.
+    /// [`RuntimeError::Start`] if the process fails to start, [`RuntimeError::State`] if the machine is already up at
+    /// another epoch.
     async fn start(&self, launch: &Launch) -> Result<(), RuntimeError>;
 
-    /// Gives the monitor of a virtual machine an order that moves memory.
-    ///
-    /// # Errors
-    /// When it is not running.
+    /// Sends a memory transfer command to the monitor of a running VM.
     async fn monitor(&self, _: MachineId, _command: &str) -> Result<Monitor, RuntimeError> {
         Err(RuntimeError::Unsupported("virtual machines do not run here".to_owned()))
     }
 
-    /// Lets a virtual machine that is up go on with another launch: one that was [`AWAITING`] its guest, or one that is frozen
-    /// and has come back. With an order, its monitor gets that and the volumes; the answer is read from the result.
+    /// Resumes a VM under a new launch. The VM is either at [`INCOMING_EPOCH`], or frozen and moved back to this node.
+    /// If a command is given, the monitor receives it with the volumes, and the returned stream carries the response.
     ///
     /// # Errors
-    /// When it is not up, or cannot get its volumes or networks.
+    /// Fails if the VM is not up or its volumes or networks cannot be attached.
     async fn resume(&self, _: &Launch, _command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
         Err(RuntimeError::Unsupported("virtual machines do not run here".to_owned()))
     }
 
-    /// Prepares whatever is possible for a machine that is about to come to this node.
+    /// Prepares as much as possible for a machine that is about to move to this node.
     async fn prepare_incoming(&self, id: MachineId) {
         let _ = id;
     }
 
-    /// Syncs a machine's directory and the layer that it was given, so that they survive a power failure. Only
-    /// afterwards may other nodes delete what they have of the machine.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Syncs a machine's directory and received layer so that they survive a power failure. Only then may other nodes
+    /// delete their data for the machine.
     async fn persist(&self, id: MachineId) -> Result<(), RuntimeError> {
         let _ = id;
         Ok(())
     }
 
-    /// Sends the machine's stop signal, and SIGKILL after `grace` or the machine's own grace period. If it is frozen,
-    /// or `grace` is zero, SIGKILL comes at once. Returns when nothing of it runs. A supervisor that does not answer is
-    /// killed, and its machine with it.
+    /// Sends the machine's stop signal, then SIGKILL after `grace` or the machine's own grace period. Sends SIGKILL
+    /// immediately if the machine is frozen or `grace` is zero. Returns once all processes have exited. An unresponsive
+    /// supervisor is killed along with its machine.
     ///
     /// # Errors
-    /// When something of it is still there after that.
+    /// Fails if any process remains.
     async fn stop(&self, id: MachineId, grace: Duration) -> Result<(), RuntimeError>;
 
-    /// Kills what runs and removes everything.
-    ///
-    /// # Errors
-    /// When something cannot be removed; call again.
+    /// Kills the machine and removes all its data. Can be retried after an error.
     async fn destroy(&self, id: MachineId) -> Result<(), RuntimeError>;
 
-    /// Kills the machine, and quarantines its disk from `now` on, so that users can restore it. The machine is gone
-    /// from [`Runtime::list`]. A disk without data, since the machine's program has never started, is destroyed.
-    ///
-    /// # Errors
-    /// When the directory cannot be renamed, or removed.
+    /// Kills the machine and quarantines its disk as of `now`, so that users can restore it. The machine disappears
+    /// from [`Runtime::list`]. If the machine never started, its empty disk is destroyed instead.
     async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError>;
 
-    /// Quarantined disks: at most a thousand, in the order of their machines.
-    ///
-    /// # Errors
-    /// When they cannot be listed.
+    /// Lists up to 1000 quarantined disks, sorted by machine.
     async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError>;
 
-    /// Exchanges a quarantined disk with the machine's own one, which is in quarantine from `now` on. The machine must be
-    /// down, and is then as [`Runtime::prepare`] leaves it. Even after an interruption, each disk is in one of the two places.
+    /// Swaps a quarantined disk with the machine's current disk, which is quarantined as of `now`. The machine must be
+    /// down, and ends up in the same state as after [`Runtime::prepare`]. An interruption leaves each disk in one of
+    /// the two locations.
     ///
     /// # Errors
-    /// [`RuntimeError::NoDisk`]; when the machine is up, or the disk refuses.
+    /// [`RuntimeError::NoDisk`]; also fails on disk errors or if the machine is up.
     async fn restore_disk(&self, disk: &str, launch: &Launch, now: DualTimestamp) -> Result<(), RuntimeError>;
 
     /// Deletes a quarantined disk.
-    ///
-    /// # Errors
-    /// [`RuntimeError::NoDisk`], or when the disk refuses.
     async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError>;
 
-    /// Changes the limits of a machine that is up; its processes go on. If it uses more memory than its new cap, the
-    /// kernel reclaims memory, and no process is killed.
+    /// Changes the limits of a machine without restarting it. If it exceeds its new memory cap, the kernel reclaims
+    /// memory and kills no process.
     ///
     /// # Errors
-    /// [`RuntimeError::State`] when it is not up, and when it uses more than can be reclaimed: it keeps its old cap
-    /// then, and has the other new limits.
+    /// [`RuntimeError::State`] if the machine is not up, or if not enough memory can be reclaimed. In the latter case
+    /// it keeps the old memory cap and the other limits are applied.
     async fn resize(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError>;
 
-    /// Caps the memory and the processes of all machines together, and tells what they use; none while no machine runs.
+    /// Caps the total memory and process count of all machines and returns their usage. `None` while no machine runs.
     fn pool(&self, _memory_bytes: u64) -> Option<Pool> {
         None
     }
 
-    /// Bounds what guarded tenants borrow. The end or start of a machine that is not guarded lifts the bound of CPU time.
+    /// Limits the resources that restricted tenants borrow. The CPU limit is lifted when an unrestricted machine starts
+    /// or exits.
     fn lend(&self, _loans: &BurstLimits) {}
 
-    /// The processes and threads of a machine.
+    /// Number of processes and threads in a machine.
     fn processes(&self, _id: MachineId) -> u64 {
         0
     }
 
-    /// Sets the `oom_score_adj` of a machine, from 0 to 1000: when memory runs out, the kernel kills the process that uses most,
-    /// and counts so many thousandths of all memory as used by each process of this machine.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Sets a machine's `oom_score_adj` (0 to 1000). The OOM killer picks the largest process, after adding `score`
+    /// thousandths of total memory to each process of this machine.
     async fn set_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
         let _ = (id, score);
         Ok(())
@@ -533,17 +473,11 @@ pub trait Runtime: Send + Sync + Debug {
     /// When it is not up, not exclusive, or its supervisor is of a version that cannot do this: it keeps its deadline then.
     async fn shorten_lease(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError>;
 
-    /// Kills the machine together with its supervisor, without asking the supervisor. Spares a machine if the kernel
-    /// confirms that it is frozen. Does not wait for its end. Returns whether it was killed.
-    ///
-    /// # Errors
-    /// [`RuntimeError::NotFound`].
+    /// Kills the machine and its supervisor directly, unless the kernel confirms that the machine is frozen. Does not
+    /// wait for the exit. Returns whether the machine was killed.
     async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError>;
 
-    /// Its status, with its present use of CPU and memory.
-    ///
-    /// # Errors
-    /// [`RuntimeError::NotFound`].
+    /// Returns the machine's status with its current CPU and memory usage.
     async fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError>;
 
     /// The meters of all machines that are up.
@@ -551,40 +485,32 @@ pub trait Runtime: Send + Sync + Debug {
         Vec::new()
     }
 
-    /// Its last runs that are over, the newest one last.
+    /// The most recent finished runs, oldest first.
     async fn past_runs(&self, _: MachineId) -> Vec<PastRun> {
         Vec::new()
     }
 
-    /// Runs a program beside the machine's own, as its user.
-    ///
-    /// # Errors
-    /// When it is not running. A program that does not exist exits with 127.
+    /// Runs a command in a running machine, as the machine's user. A command that does not exist exits with code 127.
     async fn exec(&self, id: MachineId, argv: &[String]) -> Result<ExecStream, RuntimeError> {
         let program = session::ExecSpec { argv: argv.to_vec(), stdin: true, ..session::ExecSpec::default() };
         Ok(self.open_session(id, &session::Request::Exec(program)).await?.process)
     }
 
-    /// Opens a session: a program, with or without a terminal, the machine's own program, or a copy of files.
+    /// Opens a session: a command with or without a terminal, the machine's console, or a file copy. A command that
+    /// does not exist exits with code 127.
     ///
     /// # Errors
-    /// When it is not running; files can also be copied while it is down. A program that does not exist exits with 127.
+    /// Fails if the machine is not running, except for file copies.
     async fn open_session(&self, _: MachineId, _: &session::Request) -> Result<session::Session, RuntimeError> {
         Err(RuntimeError::Unsupported("machines have no programs here".to_owned()))
     }
 
-    /// A part of its log, oldest lines first.
-    ///
-    /// # Errors
-    /// [`RuntimeError::NotFound`], or when a file cannot be read.
+    /// Streams the selected log lines, oldest first.
     async fn read_log(&self, _: MachineId, _: log::Selection) -> Result<mpsc::Receiver<log::LogChunk>, RuntimeError> {
         Err(RuntimeError::Unsupported("machines have no logs here".to_owned()))
     }
 
-    /// Stores the log that it has left on the node `from`, as the older part of its log on this node.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Imports the machine's log from node `from` as the older part of its local log.
     async fn import_log(
         &self,
         _: MachineId,
@@ -606,20 +532,20 @@ pub trait Runtime: Send + Sync + Debug {
     /// [`RuntimeError::Connect`] when nothing listens there.
     async fn connect(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError>;
 
-    /// The same for a UDP port. On the stream, each datagram follows its length: two bytes, the higher one first. The
-    /// stream ends when the program does.
+    /// Connects to a UDP port of the machine. Each datagram on the stream has a two-byte big-endian length prefix. The
+    /// stream closes when the process exits.
     ///
     /// # Errors
-    /// [`RuntimeError::Connect`] when nothing listens there.
+    /// [`RuntimeError::Connect`] if nothing listens on the port.
     async fn connect_udp(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
         Err(RuntimeError::Connect { id, port, source: io::ErrorKind::ConnectionRefused.into() })
     }
 
-    /// Connects a client to a port that the machine publishes, by [`Runtime::connect`] or [`Runtime::datagrams`] as the kind
-    /// of the port demands. Where that is possible, the program sees the address of the client and not that of its own host.
+    /// Connects a client to a published port through [`Runtime::connect`] or [`Runtime::connect_udp`], depending on
+    /// `kind`. Preserves the client's source address where possible.
     ///
     /// # Errors
-    /// [`RuntimeError::Connect`] when nothing listens there.
+    /// [`RuntimeError::Connect`] if nothing listens on the port.
     async fn connect_client(
         &self,
         id: MachineId,
@@ -647,23 +573,20 @@ pub trait Runtime: Send + Sync + Debug {
     }
 
     /// Bytes that the machine's writable layer takes on the host's disk.
-    ///
-    /// # Errors
-    /// When it cannot be read.
     async fn layer_bytes(&self, id: MachineId) -> Result<u64, RuntimeError> {
         let _ = id;
         Ok(0)
     }
 
-    /// Changes whenever some machine changed; look at [`Runtime::list`] then.
+    /// Notifies on every machine change. Call [`Runtime::list`] for the new state.
     fn watch(&self) -> watch::Receiver<u64>;
 
-    /// Removes left-overs: control groups without a machine, with the processes in them (and so their namespaces and
-    /// mounts), directories of destroyed machines, and disks that were in quarantine for `keep`. A bounded number of
-    /// each in one call. Touches nothing without this node's prefix.
+    /// Removes leftovers: orphaned cgroups with their processes (and thus their namespaces and mounts), directories of
+    /// destroyed machines, and disks quarantined for longer than `keep`. Each call removes a bounded number of each,
+    /// and only touches objects with this node's prefix.
     ///
     /// # Errors
-    /// The first thing that could not be removed; the rest was still tried.
+    /// Returns the first error after attempting all removals.
     async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError>;
 
     /// The network namespace of a machine that runs, to connect it to its networks again. None if it does not run, or has none.

@@ -1,9 +1,9 @@
-//! Selections of lines in a machine's log, and the parts that are read. Nodes use these types between each other, too.
+//! Log selections and the chunks they return. Also used between nodes.
 
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// A position in the log that one node has of a machine.
+/// A position in a machine's log on one node.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PositionV1 {
     /// Time of the file's first line, which identifies the file, since files are renamed while they are read.
@@ -11,7 +11,6 @@ pub struct PositionV1 {
     /// Bytes before the position.
     pub offset: u64,
 }
-/// Current version of a position.
 pub type Position = PositionV1;
 
 /// A selection of lines in a log.
@@ -25,18 +24,17 @@ pub struct SelectionV1 {
     pub tail: Option<u32>,
     /// Only lines within this many bytes at the end.
     pub last_bytes: Option<u64>,
-    /// Only lines behind this position, which must be of the same node.
+    /// Only lines after this position, which must come from the same node.
     pub after: Option<PositionV1>,
-    /// Only lines that this node has captured itself, and not those that came with the machine from another one.
+    /// Only lines captured on this node, excluding those imported during a move.
     pub local_only: bool,
-    /// Go on with new lines until the machine is down.
+    /// Stream new lines until the machine is down.
     pub follow: bool,
 }
-/// Current version of a selection.
 pub type Selection = SelectionV1;
 
 impl SelectionV1 {
-    /// Whether a line is selected by its time.
+    /// Whether `at_ms` is in the selected time range.
     pub fn contains(&self, at_ms: u64) -> bool {
         self.since_ms.is_none_or(|since| at_ms >= since) && self.until_ms.is_none_or(|until| at_ms < until)
     }
@@ -51,21 +49,19 @@ pub struct LineV1 {
     pub stderr: bool,
     /// It continues in the next line of the same output.
     pub continues: bool,
-    /// The line without its end; bytes that are not UTF-8 are replaced.
+    /// The line without its terminator. Invalid UTF-8 is replaced.
     pub text: String,
 }
-/// Current version of a line.
 pub type Line = LineV1;
 
-/// Some lines in a row.
+/// A run of consecutive lines.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LogChunkV1 {
-    /// The lines. Empty when a reader that follows the log has got all lines for the first time.
+    /// Empty when a following reader first catches up.
     pub lines: Vec<LineV1>,
-    /// The position behind them.
+    /// The position after the last line.
     pub end: PositionV1,
 }
-/// Current version of a part.
 pub type LogChunk = LogChunkV1;
 
 records!(LogChunkV1 = (422, 1));

@@ -1,4 +1,4 @@
-//! Restarts of a machine whose program has ended: pure.
+//! Restart policy and backoff. No IO.
 
 use std::time::Duration;
 
@@ -6,23 +6,21 @@ use fabric::model::Restart;
 
 use super::limits::{BACKOFF_FIRST, BACKOFF_MAX, BACKOFF_RESET};
 
-/// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartDecision {
-    /// Start it again after this wait; the second is the wait to give next time.
+    /// Restart after `wait`.
     Restart {
-        /// How long to wait now.
         wait: Duration,
-        /// The `wait` for the next call of [`after`].
+        /// The `wait` for the next call of [`after_exit`].
         next_wait: Duration,
     },
     /// Do not start it again.
     Stop,
 }
 
-/// Decides after a program that ran for `uptime` ended with `code` (128 + signal when killed by one).
+/// Decides whether to restart a process that exited with `code` (128 + signal if killed) after `uptime`.
 ///
-/// `wait` is the current back-off: [`BACKOFF_FIRST`] at the beginning.
+/// `wait` is the current backoff, initially [`BACKOFF_FIRST`].
 pub fn after_exit(policy: Restart, code: i32, uptime: Duration, wait: Duration) -> RestartDecision {
     let restart = match policy {
         Restart::Always => true,

@@ -1,4 +1,4 @@
-//! Whether this host can run machines, and what is missing if not: for `doctor`, `status` and the start of a node.
+//! Checks whether this host can run machines. Used by `doctor`, `status` and node startup.
 #![expect(
     clippy::disallowed_methods,
     reason = "looks at the kernel, and tries the file system in a process of its own"
@@ -14,15 +14,13 @@ use super::cgroup::Host;
 use super::supervisor::ARGV0_PROBE;
 use super::sys;
 
-/// The check of this process's own rights, which says nothing about the host.
+/// Name of the privilege check, which concerns this process rather than the host.
 pub const PRIVILEGE_CHECK: &str = "root with CAP_SYS_ADMIN";
 
 /// A requirement of machines, and whether the host meets it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// The requirement.
     pub requirement: &'static str,
-    /// Whether the host meets it.
     pub ok: bool,
     /// The state of the host.
     pub found: String,
@@ -69,8 +67,7 @@ fn kernel() -> (u32, u32, String) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0), release.trim().to_owned())
 }
 
-/// Runs all checks, and tries in `data` whether its file system has what machines need. `exe` is this program. Leaves
-/// no files there.
+/// Runs all checks and probes the file system of `data`, leaving no files behind. `exe` is the path of this binary.
 pub fn preflight_in(data: &Path, exe: &Path) -> Preflight {
     let mut report = preflight();
     if report.ok() {
@@ -105,7 +102,7 @@ fn has_overlay() -> bool {
     is_listed() || (Command::new(binaries::find("modprobe")).arg("overlay").output().is_ok() && is_listed())
 }
 
-/// Whether the wall clock is kept right, as by NTP. None if that cannot be seen from here.
+/// Whether the wall clock is synchronized, e.g. by NTP. `None` if unknown.
 pub fn clock_is_synced() -> Option<bool> {
     sys::clock_is_synced().ok()
 }

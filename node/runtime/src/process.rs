@@ -6,7 +6,6 @@ use nix::unistd::Pid;
 /// A process that cannot be mistaken for a later one with the same pid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// Its pid.
     pub pid: u32,
     /// Clock ticks after boot at which it started.
     pub start: u64,
@@ -19,13 +18,12 @@ impl Process {
         Some(Process { pid, start: start_time(&stat)? })
     }
 
-    /// Whether it still lives (a zombie does not).
+    /// Zombies count as dead.
     pub fn is_alive(self) -> bool {
         let Ok(stat) = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)) else { return false };
         start_time(&stat) == Some(self.start) && !matches!(state(&stat), Some("Z" | "X") | None)
     }
 
-    /// The pid as a type of `nix`.
     pub fn nix_pid(self) -> Pid {
         Pid::from_raw(i32::try_from(self.pid).unwrap_or(i32::MAX))
     }
@@ -43,7 +41,7 @@ impl std::fmt::Display for Process {
     }
 }
 
-/// The address range of this process's arguments in its memory: beginning and end.
+/// Start and end address of this process's argument strings.
 pub fn argv_range() -> Option<(usize, usize)> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     let mut addresses = fields(&stat)?.skip(45).map(|field| field.parse().ok());

@@ -1,8 +1,8 @@
-//! The lines that daemon and supervisor exchange over the supervisor's socket: pure.
+//! The line protocol between daemon and supervisor. No IO.
 //!
-//! A daemon of version N+1 talks to supervisors of version N after an upgrade, so unknown keys are skipped and keys are
-//! only ever added. One request per line; the answer is `ok`, `err TEXT`, `unknown REQUEST` or a status line. `watch` turns the
-//! connection into a feed of status lines.
+//! After an upgrade, a version N+1 daemon talks to version N supervisors, so keys are only ever added and unknown keys
+//! are skipped. Each request is one line; the response is `ok`, `err TEXT`, `unknown REQUEST` or a status line. `watch`
+//! turns the connection into a stream of status lines.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -15,29 +15,24 @@ use super::Frozen;
 use super::limits::{GRACE_MAX, REASON_BYTES_MAX};
 use super::record::nanos;
 
-/// A request of the daemon.
+/// A request from the daemon to a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
     /// One status line.
     Status,
     /// A status line now and at every change.
     Watch,
-    /// Send the signal, and kill after the grace; answered when nothing runs.
-    Stop {
-        /// Number of the signal.
-        signal: i32,
-        /// Time to end by itself.
-        grace: Duration,
-    },
-    /// Freeze the machine by order; answered when the kernel has confirmed it.
+    /// Send the signal, then kill after the grace period. Responds once all processes have exited.
+    Stop { signal: i32, grace: Duration },
+    /// Freeze the machine. Responds once the kernel confirms.
     Freeze,
-    /// End the freeze by order.
+    /// Undo `Freeze`.
     Thaw,
     /// A new lease deadline.
     Renew {
         /// On `CLOCK_BOOTTIME`.
         deadline: Duration,
-        /// End the freeze by lease, too.
+        /// Also undo a freeze caused by lease expiry.
         thaw: bool,
     },
     /// An earlier lease deadline; a later one is ignored.
@@ -51,7 +46,6 @@ pub enum Request {
     Limits {
         /// Guarantees and caps.
         resources: Resources,
-        /// When to start it again.
         restart: Restart,
     },
     /// An unconnected TCP socket of the machine's network namespace, passed along with `ok`.
@@ -61,7 +55,7 @@ pub enum Request {
     },
     /// The machine's network namespace, passed along with `ok`. It is the same as long as the supervisor lives.
     Network,
-    /// The machine has its interfaces: its first run waits for this if it has networks.
+    /// The network interfaces are ready. A machine with networks waits for this before its first run.
     NetworkReady,
     /// Read the launch again, mount its volumes, and end any freeze. The volumes are passed along with `ok`.
     Reload,
@@ -70,12 +64,11 @@ pub enum Request {
     Console,
 }
 
-/// The answer to a line that is not a valid request.
+/// The response to an invalid request line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BadRequest {
     /// This version has no request of that name.
     Unknown(String),
-    /// Something else is wrong with it.
     Malformed(String),
 }
 
@@ -94,7 +87,7 @@ impl From<String> for BadRequest {
     }
 }
 
-/// Restart policies by their numbers in a line.
+/// Restart policies, indexed by their protocol number.
 const RESTARTS: [Restart; 3] = [Restart::Always, Restart::OnFailure, Restart::Never];
 
 fn saturating_u32(number: u64) -> u32 {
@@ -181,11 +174,11 @@ impl FromStr for Request {
 /// The status of a machine, as its supervisor sends it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatusLine {
-    /// Its state, without regard to freezes.
+    /// State, ignoring freezes.
     pub state: MachineState,
-    /// Pid 1 of the machine, as the host numbers it.
+    /// Host PID of the machine's PID 1.
     pub pid: Option<u32>,
-    /// Since when it runs, Unix milliseconds.
+    /// Start time, in Unix milliseconds.
     pub started_ms: Option<u64>,
     /// Number of restarts by the restart policy.
     pub restarts: u32,
@@ -193,24 +186,22 @@ pub struct StatusLine {
     pub exit_code: Option<i32>,
     /// Why it is frozen, if it is.
     pub frozen: Frozen,
-    /// Its lease deadline.
     pub deadline: Option<Duration>,
     /// Whether it is ready; none from supervisors of earlier versions.
     pub ready: Option<bool>,
-    /// Result of its health checks.
     pub health: Option<Health>,
-    /// It failed because its lease was over before it could start.
+    /// The start failed because the lease had expired.
     pub lease_expired: bool,
-    /// Its addresses in its networks, some of them.
+    /// A subset of the machine's network addresses.
     pub addresses: Vec<IpAddr>,
-    /// Its programs can be shown the addresses of clients. False from supervisors of earlier versions.
+    /// Whether client source addresses can be preserved. False from older supervisors.
     pub preserves_client_ip: bool,
-    /// The reason for its state, as users read it.
+    /// User-facing reason for the state.
     pub reason: Option<String>,
 }
 
 impl StatusLine {
-    /// A machine of which nothing runs.
+    /// The status of a machine without running processes.
     pub fn down(state: MachineState, reason: Option<String>) -> Self {
         StatusLine {
             state,
@@ -236,7 +227,7 @@ impl StatusLine {
             MachineState::Running | MachineState::Restarting | MachineState::Preparing if frozen => {
                 MachineState::Frozen
             }
-            // It is started again with the next lease, so those who wait for it must not give up.
+            // The machine restarts with the next lease, so waiters must not give up.
             MachineState::Failed if self.lease_expired => MachineState::Stopped,
             state => state,
         }
@@ -314,7 +305,7 @@ impl FromStr for StatusLine {
             value.map(|v| v.parse().map_err(|_| format!("{key}={v} is no number"))).transpose()
         }
         let word = get("state").ok_or("a status without a state")?;
-        // An unknown state is of a later version. The machine counts as up, since its supervisor answers.
+        // An unknown state comes from a newer version. The machine counts as up, since its supervisor responds.
         let state = STATES.iter().find(|(name, _)| *name == word).map_or(MachineState::Running, |(_, state)| *state);
         Ok(StatusLine {
             state,
@@ -334,7 +325,7 @@ impl FromStr for StatusLine {
     }
 }
 
-/// A text that fits a line: no control characters, bounded.
+/// Replaces control characters and truncates `text` to fit a protocol line.
 pub fn one_line(text: &str) -> String {
     let mut out = String::new();
     for c in text.chars().map(|c| if c.is_control() { ' ' } else { c }) {

@@ -49,19 +49,19 @@ pub const UPPER: &str = "upper";
 pub const WORK: &str = "work";
 /// Mount point of the image.
 pub const LOWER: &str = "lower";
-/// Mount point of the image with the node's own program.
+/// Mount point of the engine image, which contains the node binary.
 pub const ENGINE: &str = "engine";
 /// Mount point of the whole root.
 pub const MERGED: &str = "merged";
 /// Mount point of the host's devices that the machine may use.
 pub const DEVICES: &str = "devices";
-/// Mount point of the volume that is its disk.
+/// Mount point of the root disk volume.
 pub const DISK: &str = "disk";
-/// Mount point of its other volumes.
+/// Mount point of the other volumes.
 pub const VOLUMES: &str = "volumes";
 /// Directory with sockets of the node, which the machine sees.
 pub const SOCKETS: &str = "node";
-/// How its last runs ended.
+/// History of recent runs.
 pub const RUNS: &str = "runs";
 /// Current log file.
 pub const LOG: &str = "log";
@@ -78,10 +78,7 @@ pub const FINAL_STATUS: &str = "ended";
 /// See [`is_unused`].
 pub const UNUSED: &str = "unused";
 
-/// Replaces a file of a machine's directory, durably.
-///
-/// # Errors
-/// When the disk refuses; the file is the old one or the new one then.
+/// Atomically and durably replaces a file in a machine's directory.
 pub fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.tmp"));
     let mut file = fs::File::create(&temporary)?;
@@ -91,17 +88,15 @@ pub fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-/// Whether no program has written to the disk in a machine's directory, since none has ever started.
+/// Whether the machine's disk is untouched because no process has ever started on it.
 ///
-/// The file [`UNUSED`] names the supervisor that has written it: supervisors of earlier versions run machines and leave the file.
+/// The [`UNUSED`] marker names the supervisor that wrote it, because older supervisors run machines without removing
+/// it.
 pub fn is_unused(dir: &Path) -> bool {
     fs::read(dir.join(UNUSED)).is_ok_and(|writer| writer == fs::read(dir.join(PID)).unwrap_or_default())
 }
 
-/// Removes the file [`UNUSED`], so that no power failure brings it back. Must be called before anything is written to the disk.
-///
-/// # Errors
-/// When the file is still there.
+/// Durably removes the [`UNUSED`] marker. Must be called before the first write to the disk.
 pub fn mark_used(dir: &Path) -> io::Result<()> {
     match fs::remove_file(dir.join(UNUSED)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -110,39 +105,31 @@ pub fn mark_used(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// A launch as it is kept in the machine's directory.
+/// A launch as stored in the machine's directory.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LaunchRecordV1 {
-    /// Prefix of everything that this node makes on the host: `smartnode-<NodeId, short>`.
+    /// Prefix of everything this node creates on the host: `smartnode-<NodeId, short>`.
     pub prefix: String,
-    /// The machine.
     pub id: MachineId,
     /// The placement's epoch.
     pub epoch: u64,
     /// Number of requested restarts at the launch.
     pub requested_restarts: u64,
-    /// Its tenant.
     pub tenant: Name,
-    /// Its name.
     pub name: Name,
-    /// Its spec.
     pub spec: MachineSpec,
-    /// Digest of its image.
     pub image: Digest,
     /// Directory of the unpacked image.
     pub rootfs: String,
-    /// Program and arguments.
     pub command: Vec<String>,
     /// Whole environment.
     pub env: Vec<(String, String)>,
-    /// Working directory.
     pub workdir: String,
     /// Name servers of its networks.
     pub resolvers: Vec<IpAddr>,
     /// Lease deadline in nanoseconds on `CLOCK_BOOTTIME`, for an exclusive machine.
     pub lease_deadline_ns: Option<u64>,
 }
-/// Current version of the launch record.
 pub type LaunchRecord = LaunchRecordV1;
 
 impl Extensible for LaunchRecordV1 {
@@ -157,7 +144,8 @@ impl Extensible for LaunchRecordV1 {
 
 records!(LaunchRecordV1 = (300, 1));
 
-/// Maximum number of the host's search domains that a machine gets: with its own one, as many as older libraries support.
+/// Maximum number of search domains inherited from the host. Together with the machine's own, this is the limit of
+/// older resolvers.
 const SEARCH_DOMAINS_MAX: usize = 5;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -168,7 +156,7 @@ impl LaunchRecord {
         crate::cgroup::name(self.id, self.spec.options.share_of.as_ref())
     }
 
-    /// The record of a launch. An image directory that is not UTF-8 has no record.
+    /// Returns `None` if the image path is not UTF-8.
     pub fn from_launch(launch: &Launch, prefix: &str) -> Option<Self> {
         let options = launch.config.resolve_options(&launch.spec);
         let host = host_name(&options, &launch.name).to_owned();
@@ -220,7 +208,7 @@ impl LaunchRecord {
         lasting
     }
 
-    /// The host name that the machine's programs see.
+    /// The host name inside the machine.
     pub fn host_name(&self) -> &str {
         host_name(&self.spec.options, &self.name)
     }
@@ -239,7 +227,6 @@ impl LaunchRecord {
         format!("search {}\n{servers}", [vec![tenant_domain.as_str()], search_domains(host_conf)].concat().join(" "))
     }
 
-    /// Number of the signal that ends its program.
     pub fn stop_signal(&self) -> i32 {
         let default = if self.spec.options.init == Init::Systemd { "SIGRTMIN+3" } else { "SIGTERM" };
         let number = signal_number(&self.spec.options.stop_signal).or_else(|| signal_number(default));
@@ -252,7 +239,7 @@ impl LaunchRecord {
     }
 }
 
-/// It is derived from the machine's id alone, so that the files of a writable layer keep their owners when it moves.
+/// Derived only from the machine ID, so that files in a writable layer keep their owners across moves.
 pub fn uid_base(id: MachineId) -> u32 {
     let hash = blake3::hash(&id.0);
     let word = u32::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1], hash.as_bytes()[2], hash.as_bytes()[3]]);

@@ -1,8 +1,8 @@
-//! The file system of a machine: an overlay made by the supervisor, entered by the machine's pid 1.
+//! A machine's root file system: an overlay that the supervisor mounts and the machine's PID 1 enters.
 //!
-//! The image is shared by machines with different user ids on the host, so its mount maps owners (an idmapped mount) and nothing
-//! is copied or chowned. The supervisor mounts the overlay with the host's rights, in a mount namespace of its own: it vanishes
-//! with the supervisor. Paths of the image are only followed inside, after `pivot_root`, where no link can lead to the host.
+//! Machines with different host UIDs share an image through idmapped mounts, so nothing is copied or chowned. The
+//! supervisor mounts the overlay with host privileges in its own mount namespace, so the mount disappears when the
+//! supervisor exits. Image paths are only resolved after `pivot_root`, where no symlink can reach the host.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 mod cgroupfs;
@@ -33,10 +33,10 @@ use super::SecretFiles;
 use super::record::{DEVICES, ENGINE, LOWER, LaunchRecord, MERGED, SOCKETS, UPPER, WORK};
 use super::sys::{self, attr};
 
-/// Path of the terminal of the machine's own program.
+/// Terminal of the machine's main process.
 const CONSOLE: &str = "/dev/console";
 
-/// Adds to an error what was being done.
+/// Prefixes an error with the step that failed.
 fn io_context<T>(step: impl std::fmt::Display, result: io::Result<T>) -> io::Result<T> {
     result.map_err(|error| io::Error::new(error.kind(), format!("{step}: {error}")))
 }
@@ -45,10 +45,7 @@ fn nix_context<T>(step: impl std::fmt::Display, result: nix::Result<T>) -> io::R
     io_context(step, result.map_err(io::Error::from))
 }
 
-/// Gives the calling process its own mount namespace. Mounts of the host appear there, but not the other way round.
-///
-/// # Errors
-/// When the process lacks the right.
+/// Gives the calling process its own mount namespace. Host mounts propagate into it, but not back.
 pub fn unshare_mounts() -> io::Result<()> {
     nix_context("unshare mounts", nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS))?;
     nix_context(
@@ -57,13 +54,13 @@ pub fn unshare_mounts() -> io::Result<()> {
     )
 }
 
-/// Mounts the overlay of image and writable layer at `merged` of the current directory. The layer is in `disk`, seen from there.
+/// Mounts the overlay of image and writable layer at `./merged`. The layer is in the relative directory `disk`.
 ///
-/// `users` is the user namespace whose root is to own the image's files, `uid_base` the id of that root on the host. The files
-/// of `engine` hide those of the image: its program must find its own libraries.
+/// The root of the user namespace `users` will own the image's files; `uid_base` is its host UID. `engine` is layered
+/// over the image, so that its binary finds its own libraries.
 ///
 /// # Errors
-/// Names the step; an image on a file system without idmapped mounts fails here.
+/// Fails, among other causes, if the image's file system lacks idmapped mounts.
 pub fn mount_overlay(
     image: &CStr,
     engine: Option<&EngineImage>,
@@ -95,7 +92,7 @@ pub fn mount_overlay(
         // Some kernels enable this by default. Then the content of a file whose mode was changed would be in the image
         // alone, and the layer could not be moved.
         (c"metacopy", c"off"),
-        // The same for renamed directories. Redirects in a layer from another host are followed.
+        // Renamed directories have the same problem. Redirects in a layer from another host are still followed.
         (c"redirect_dir", c"follow"),
     ];
     let overlay = sys::new_mount(c"overlay", &options, attr::NODEV)?;
@@ -113,22 +110,18 @@ fn mount_image(image: &CStr, users: &OwnedFd, at: &CStr) -> io::Result<()> {
     io_context("mount the image", sys::attach(&mount, at))
 }
 
-/// A descriptor of the root of a machine that is down. The kernel keeps the root mounted until it is closed. When an overlay is
-/// unmounted, the kernel writes out the whole disk of this host: the machine's volumes would not be free before, and others who
-/// wait for the disk would wait for all of that. None if the root is in a volume, which must be free at once, or was never mounted.
+/// Opens the root of a stopped machine, which keeps it mounted until the descriptor is closed. Unmounting an overlay
+/// syncs the whole host disk, which would delay the release of the machine's volumes and stall other users of the disk.
+/// Returns `None` if the root was never mounted, or is in a volume, which must be released immediately.
 pub fn pin_root(options: &MachineOptions) -> Option<OwnedFd> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let root = options.disk().is_none().then(|| nix::fcntl::open(MERGED, flags, Mode::empty()));
     root?.ok()
 }
 
-/// Makes the devices of the host that the machine may use, at `devices` of the current directory, each under its number.
+/// Creates nodes for the host devices that the machine may use, as `./devices/<index>`.
 ///
-/// They are new nodes that belong to no user of the machine. So its programs, even as root, have only the rights that
-/// were asked for, and cannot change them.
-///
-/// # Errors
-/// Names the device that is not there.
+/// No user of the machine owns these nodes, so even its root has only the requested permissions and cannot change them.
 pub fn create_devices(specs: &[String]) -> io::Result<()> {
     if specs.is_empty() {
         return Ok(());
@@ -163,16 +156,13 @@ pub struct Root {
     /// Devices of the host, each with its path in the machine.
     devices: Vec<(String, OwnedFd)>,
     volumes: Vec<(VolumeMount, OwnedFd)>,
-    /// Sockets of its node.
+    /// The node's socket directory.
     sockets: Option<OwnedFd>,
 }
 
 impl Root {
-    /// Takes the terminal of the machine's program along, as the machine's `/dev/console`. If this host does not show
-    /// its terminals, the program has the terminal without that name.
-    ///
-    /// # Errors
-    /// When it cannot be taken.
+    /// Adds the main process's terminal as the machine's `/dev/console`. If the terminal has no path on this host, the
+    /// process still gets it, but not under that name.
     pub fn add_console(&mut self, terminal: &OwnedFd) -> io::Result<()> {
         let Ok(name) = nix::unistd::ttyname(terminal) else { return Ok(()) };
         let name = CString::new(name.into_os_string().into_vec())?;
@@ -181,13 +171,10 @@ impl Root {
     }
 }
 
-/// Goes into `merged` of the current directory. Returns a copy of that mount, and of those of its devices and volumes.
+/// Changes into `./merged` and clones that mount along with the device and volume mounts.
 ///
-/// Mounts from the supervisor's namespace are locked, and only a copy can become the root. The path leads through
-/// directories that only the host's root may enter, so this comes before the process changes its user.
-///
-/// # Errors
-/// Names the step.
+/// Mounts from the supervisor's namespace are locked, so only a clone can become the root. Must run before the process
+/// changes its user, because only the host's root may traverse the path.
 pub fn open_root(options: &MachineOptions) -> io::Result<Root> {
     let devices = options.devices.iter().filter_map(|spec| Device::parse(spec)).enumerate();
     let devices = devices.map(|(number, device)| -> io::Result<(String, OwnedFd)> {
@@ -205,9 +192,6 @@ pub fn open_root(options: &MachineOptions) -> io::Result<Root> {
 
 /// Makes `root` the root directory, with /proc, /sys and /dev of the calling process's namespaces, and adds the machine's
 /// files and mounts. The process must be the machine's root user, and in the directory where [`open_root`] left it.
-///
-/// # Errors
-/// Names the step.
 pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_conf: Option<String>) -> io::Result<()> {
     let options = &launch.spec.options;
     let parts = SystemMounts::create(options.shm_bytes, options.guarded)?;
@@ -220,7 +204,7 @@ pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_co
     parts.attach()?;
     system_mounts::attach_devices(&root.devices)?;
     let delegate = options.init == Init::Systemd;
-    // Without control groups, programs take the host's size for their own and run nonetheless; systemd does not.
+    // Without cgroups, most processes assume the host's resources and still run; systemd does not.
     cgroupfs::mount_cgroups(delegate)
         .or_else(|error| if delegate { io_context("control groups", Err(error)) } else { Ok(()) })?;
     sysctl::set(&options.sysctls)?;
@@ -245,9 +229,6 @@ pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_co
 }
 
 /// The user namespace of a process.
-///
-/// # Errors
-/// When it has ended.
 pub fn user_namespace(pid: nix::unistd::Pid) -> io::Result<OwnedFd> {
     let file = io_context("user namespace", fs::File::open(format!("/proc/{pid}/ns/user")))?;
     file.as_fd().try_clone_to_owned()

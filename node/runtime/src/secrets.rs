@@ -1,6 +1,6 @@
-//! Secrets on their way into a machine. They are only in memory, so that no launch record and no disk has them.
+//! Passes secrets into a machine. They stay in memory and never reach the launch record or the disk.
 //!
-//! A supervisor gets them from the daemon by the descriptor of its standard output, and keeps them for all runs of its machine.
+//! The supervisor reads them from its stdout descriptor, and keeps them for all runs of its machine.
 
 use std::fmt;
 use std::fs::File;
@@ -17,26 +17,22 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Files of a machine whose content is secret.
 #[derive(Archive, Serialize, Deserialize, Clone, Default, PartialEq, Eq)]
 pub struct SecretFilesV1 {
-    /// The path and the attributes of each file, as [`fabric::model::GivenFile`] reads them, with its content.
+    /// The path and the attributes of each file, as [`fabric::model::InlineFile`] reads them, with its content.
     pub files: Vec<(String, Vec<u8>)>,
 }
-/// Current version of these files.
 pub type SecretFiles = SecretFilesV1;
 
 records!(SecretFilesV1 = (301, 1));
 
 impl fmt::Debug for SecretFilesV1 {
-    /// No content reaches a log.
+    /// Omits the contents so that they never reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.files.iter().map(|(path, _)| path)).finish()
     }
 }
 
 impl SecretFilesV1 {
-    /// A descriptor for the standard output of a supervisor, from which that can [`take`](Self::take) them.
-    ///
-    /// # Errors
-    /// When there is no memory.
+    /// Writes the secrets to a memfd that becomes the supervisor's stdout. See [`from_stdout`](Self::from_stdout).
     pub fn to_memfd(&self) -> io::Result<OwnedFd> {
         let mut memfd = File::from(memfd_create(c"smartnode-secrets", MFdFlags::MFD_CLOEXEC)?);
         memfd.write_all(&fabric::wire::encode(self))?;
@@ -44,10 +40,7 @@ impl SecretFilesV1 {
         Ok(memfd.into())
     }
 
-    /// Reads them from standard output, which leads to /dev/null from then on.
-    ///
-    /// # Errors
-    /// When something else came.
+    /// Reads the secrets from the stdout descriptor, then redirects stdout to /dev/null.
     pub fn from_stdout() -> io::Result<Self> {
         let mut frame = vec![];
         File::from(io::stdout().as_fd().try_clone_to_owned()?).read_to_end(&mut frame)?;

@@ -1,6 +1,6 @@
-//! Sessions in a machine: a program beside its own, its own program's input and output, and copies of files.
+//! Machine sessions: exec, console and file copy.
 //!
-//! Nodes send these requests to each other as they are. [`container`](crate::container) opens sessions.
+//! Nodes forward these requests unchanged. [`container`](crate::container) opens the sessions.
 
 use std::fmt::{self, Debug};
 use std::io;
@@ -19,70 +19,62 @@ use tokio::net::UnixStream;
 use crate::ExecStream;
 use crate::terminal::{self, WindowSize, WindowSizeV1};
 
-/// A program to run beside a machine's own. Empty fields are as for the machine's own program.
+/// A command to execute in a running machine. Empty fields default to those of the main process.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecSpecV1 {
-    /// Program and arguments.
     pub argv: Vec<String>,
-    /// Standard input is sent; otherwise it is empty.
+    /// Whether stdin is forwarded. Otherwise it is empty.
     pub stdin: bool,
     /// Variables in addition to the machine's.
     pub env: Vec<(String, String)>,
     /// `USER` or `USER:GROUP`, names or numbers.
     pub user: String,
-    /// Directory in which it starts.
     pub workdir: String,
-    /// It has a terminal, of this size at first.
+    /// Initial terminal size, if a terminal is requested.
     pub terminal: Option<WindowSizeV1>,
 }
-/// Current version of a program.
 pub type ExecSpec = ExecSpecV1;
 
 impl ExecSpecV1 {
-    /// Whether earlier versions of smartnode have all that it asks for.
+    /// Whether the request only uses features that older versions support.
     pub fn is_plain(&self) -> bool {
         self.terminal.is_none() && self.env.is_empty() && self.user.is_empty() && self.workdir.is_empty()
     }
 }
 
-/// Files to copy, as a tar archive: out of the machine in the session's output, or into it in its input.
+/// A file copy, streamed as a tar archive through the session's input or output.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopySpecV1 {
-    /// Where they are, or are to be, in the machine.
+    /// Source or destination path in the machine.
     pub path: String,
-    /// Into the machine.
+    /// Copy into the machine rather than out of it.
     pub upload: bool,
-    /// Out of it: a link at `path` is followed.
+    /// Download only: follow a symlink at `path`.
     pub follow: bool,
-    /// Into it: `path` is a directory, and files get their names in the archive below it. Otherwise the first entry is
-    /// placed as `cp -r` would place it.
+    /// Upload only: extract the entries into the directory `path` under their own names. Otherwise the first entry is
+    /// placed as by `cp -r`.
     pub unpack: bool,
-    /// Into it: files keep their owners, instead of belonging to the machine's root.
+    /// Upload only: preserve owners instead of assigning the files to the machine's root.
     pub keep_owners: bool,
 }
-/// Current version of files to copy.
 pub type CopySpec = CopySpecV1;
 
-/// The purpose of a session.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RequestV1 {
-    /// Run a program.
     Exec(ExecSpecV1),
-    /// Attach to the machine's own program.
+    /// Attach to the machine's main process.
     Console,
-    /// Copy files.
     CopyFiles(CopySpecV1),
 }
-/// Current version of a session's purpose.
 pub type Request = RequestV1;
 
-/// An open session. Dropping it ends what was started for it.
+/// An open session. Dropping it kills any process started for it.
 pub struct Session {
-    /// Its input and outputs, and its exit code if it ends by itself.
+    /// Stdio, and the exit code if the process exits on its own.
     pub process: ExecStream,
-    /// The terminal, if there is one: the program's standard input and both of its outputs.
+    /// The terminal connected to the process's stdio, if any.
     pub terminal: Option<Terminal>,
-    /// Whether its input is read.
+    /// Whether the process accepts input.
     pub has_input: bool,
 }
 
@@ -92,45 +84,37 @@ impl Debug for Session {
     }
 }
 
-/// A terminal as the client's node holds it. Dropping it hangs up a program that was started for the session.
+/// The daemon's handle to a terminal. Dropping it hangs up a process that was started for the session.
 #[derive(Debug)]
 pub struct Terminal {
     master: PtyMaster,
-    /// Connection to the process that keeps the program; none when the program is the machine's own.
+    /// Connection to the exec helper. `None` for the machine's console.
     helper: Option<UnixStream>,
 }
 
-/// Message to the keeper of a program when the user at its terminal leaves it running.
+/// Tells the exec helper that the user has detached and the process should keep running.
 pub const DETACH: &str = "leave";
 
 impl Terminal {
-    /// The terminal of a program that a keeper holds, or of the machine's own program.
     pub fn new(master: PtyMaster, helper: Option<UnixStream>) -> Self {
         Terminal { master, helper }
     }
 
-    /// Whether it is the terminal of the machine's own program, which several consoles may share.
+    /// Whether this is the main process's terminal, which several consoles may share.
     pub fn is_console(&self) -> bool {
         self.helper.is_none()
     }
 
-    /// Changes its size.
-    ///
-    /// # Errors
-    /// When its program is gone.
     pub fn resize(&self, window: WindowSize) -> io::Result<()> {
         let terminal = self.master.0.get_ref();
         if self.is_console() && terminal::window_size(terminal) == Some(window) {
-            // Programs redraw their screen when the size changes, which a new console needs.
+            // Force a size change, so that the application redraws its screen for the new console.
             terminal::resize(terminal, WindowSize { rows: window.rows.saturating_add(1), ..window })?;
         }
         terminal::resize(terminal, window)
     }
 
-    /// Leaves the program running.
-    ///
-    /// # Errors
-    /// When its keeper is gone.
+    /// Detaches and leaves the process running.
     pub async fn detach(mut self) -> io::Result<()> {
         match &mut self.helper {
             Some(helper) => helper.write_all(format!("{DETACH}\n").as_bytes()).await,
@@ -139,15 +123,11 @@ impl Terminal {
     }
 }
 
-/// The user's end of a terminal: its input and output. Clones share it.
+/// The master side of a PTY, shared between clones.
 #[derive(Debug, Clone)]
 pub struct PtyMaster(Arc<AsyncFd<OwnedFd>>);
 
 impl PtyMaster {
-    /// Takes the end over.
-    ///
-    /// # Errors
-    /// When there are too many open files.
     pub fn new(fd: OwnedFd) -> io::Result<Self> {
         fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         Ok(PtyMaster(Arc::new(crate::sys::async_fd(fd)?)))
@@ -160,7 +140,7 @@ impl AsyncRead for PtyMaster {
             let mut ready = ready!(self.0.poll_read_ready(cx))?;
             let unfilled = buffer.initialize_unfilled();
             let read = ready.try_io(|fd| match nix::unistd::read(fd.get_ref(), unfilled) {
-                // No program has it open any more.
+                // No process has the terminal open any more.
                 Err(Errno::EIO) => Ok(0),
                 read => Ok(read?),
             });

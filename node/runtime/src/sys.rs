@@ -15,23 +15,17 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
 
 fn owned(result: libc::c_long) -> io::Result<OwnedFd> {
     let fd = RawFd::try_from(check(result)?).map_err(|_| io::ErrorKind::InvalidData)?;
-    // SAFETY: the kernel has just given us this descriptor; nobody else knows it.
+    // SAFETY: the kernel just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Registers a descriptor with tokio, which reports when it can be read or written.
-///
-/// # Errors
-/// When the kernel does not watch it.
+/// Registers a descriptor with tokio's reactor.
 pub fn async_fd(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: the descriptor belongs to what is given back, which neither replaces nor closes it before its end.
+    // SAFETY: the returned value owns the descriptor, and neither replaces nor closes it before being dropped.
     Ok(unsafe { AsyncFd::register(fd) }?)
 }
 
-/// `clone3` as a fork into new namespaces and, where one is given, the control group of a directory; none in the child.
-///
-/// # Errors
-/// When the kernel refuses, for example because it lacks a kind of namespace.
+/// Forks with `clone3` into new namespaces and, optionally, a cgroup. Returns `None` in the child.
 pub fn fork_into(namespaces: c_int, group: Option<BorrowedFd<'_>>) -> io::Result<Option<Pid>> {
     const CLONE_INTO_CGROUP: u64 = 1 << 33;
     // SAFETY: all-zero is a valid clone_args.
@@ -42,21 +36,18 @@ pub fn fork_into(namespaces: c_int, group: Option<BorrowedFd<'_>>) -> io::Result
         args.flags |= CLONE_INTO_CGROUP;
         args.cgroup = group.as_raw_fd() as u64;
     }
-    // SAFETY: without CLONE_VM and a stack this is a fork. The supervisor has one thread, so the child may go on with
-    // every lock free.
+    // SAFETY: without CLONE_VM and a stack this is a fork. The supervisor is single-threaded, so no lock is held in the
+    // child.
     let pid = check(unsafe { libc::syscall(libc::SYS_clone3, &raw mut args, size_of::<libc::clone_args>()) })?;
     let pid = i32::try_from(pid).map_err(|_| io::ErrorKind::InvalidData)?;
     Ok((pid != 0).then(|| Pid::from_raw(pid)))
 }
 
-/// The same as [`fork_into`], into the caller's own control group. The child's parent is the caller's parent.
-///
-/// # Errors
-/// See [`fork_into`].
+/// Like [`fork_into`], but the new process is a sibling of the caller and stays in its cgroup.
 pub fn fork_sibling(namespaces: c_int) -> io::Result<Option<Pid>> {
     // SAFETY: all-zero is a valid clone_args.
     let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
-    // The signal of its end is the caller's own (clone(2), CLONE_PARENT).
+    // The exit signal is inherited from the caller (clone(2), CLONE_PARENT).
     args.flags = (namespaces | libc::CLONE_PARENT) as u64;
     // SAFETY: as in `fork_into`.
     let pid = check(unsafe { libc::syscall(libc::SYS_clone3, &raw mut args, size_of::<libc::clone_args>()) })?;
@@ -65,9 +56,6 @@ pub fn fork_sibling(namespaces: c_int) -> io::Result<Option<Pid>> {
 }
 
 /// A plain fork.
-///
-/// # Errors
-/// When there are too many processes.
 pub fn fork() -> io::Result<Option<Pid>> {
     // SAFETY: only processes with a single thread call this (supervisor, its children, the exec helper).
     match unsafe { nix::unistd::fork() }? {
@@ -76,19 +64,16 @@ pub fn fork() -> io::Result<Option<Pid>> {
     }
 }
 
-/// Ends the process at once, without running what the parent registered to run at exit.
+/// Exits immediately, without running the parent's exit handlers.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: _exit has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
-/// Whether the wall clock is kept right, as by NTP: then the kernel estimates its error as less than 16 s, by which
-/// `timedatectl(1)` judges, too.
-///
-/// # Errors
-/// When this process may not ask.
+/// Whether the wall clock is synchronized. Like `timedatectl(1)`, checks that the kernel's error estimate is below 16
+/// s.
 pub fn clock_is_synced() -> io::Result<bool> {
-    // SAFETY: all-zero is a valid timex, one that asks and changes nothing.
+    // SAFETY: all-zero is a valid timex, and makes the call read-only.
     let mut clock: libc::timex = unsafe { std::mem::zeroed() };
     // SAFETY: `clock` outlives the call.
     let state = unsafe { libc::adjtimex(&raw mut clock) };
@@ -99,9 +84,6 @@ pub fn clock_is_synced() -> io::Result<bool> {
 const OPEN_TREE_CLONE: c_uint = 1;
 
 /// A detached copy of the mount at `path`, or of the part of it below `path`.
-///
-/// # Errors
-/// When there is no such path.
 pub fn clone_mount(path: &CStr, recursive: bool) -> io::Result<OwnedFd> {
     let recursive = if recursive { libc::AT_RECURSIVE as c_uint } else { 0 };
     let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC as c_uint | recursive;
@@ -110,9 +92,6 @@ pub fn clone_mount(path: &CStr, recursive: bool) -> io::Result<OwnedFd> {
 }
 
 /// A detached bind mount of an open directory.
-///
-/// # Errors
-/// When the process may not mount.
 pub fn clone_directory(directory: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = OPEN_TREE_CLONE | (libc::O_CLOEXEC | libc::AT_EMPTY_PATH) as c_uint;
     // SAFETY: the descriptor is open, and the path is a static C string.
@@ -120,9 +99,6 @@ pub fn clone_directory(directory: &OwnedFd) -> io::Result<OwnedFd> {
 }
 
 /// Attaches a detached mount at `path`.
-///
-/// # Errors
-/// When there is no such path.
 pub fn attach(mount: &OwnedFd, path: &CStr) -> io::Result<()> {
     const MOVE_MOUNT_F_EMPTY_PATH: c_uint = 4;
     // SAFETY: both strings are C strings that outlive the call, the descriptor is open.
@@ -141,7 +117,6 @@ pub fn attach(mount: &OwnedFd, path: &CStr) -> io::Result<()> {
 
 /// Mount attributes.
 pub mod attr {
-    /// Read only.
     pub const RDONLY: u64 = 1;
     /// Set-user-id has no effect.
     pub const NOSUID: u64 = 2;
@@ -162,9 +137,6 @@ struct MountAttr {
 }
 
 /// Sets attributes of a detached mount; with [`attr::IDMAP`], `users` is the user namespace.
-///
-/// # Errors
-/// When the file system does not support it.
 pub fn set_mount_attr(mount: &OwnedFd, set: u64, users: Option<&OwnedFd>) -> io::Result<()> {
     let fd = users.map_or(0, |fd| fd.as_raw_fd() as u64);
     let mut args = MountAttr { attr_set: set, attr_clr: 0, propagation: 0, userns_fd: fd };
@@ -182,10 +154,7 @@ pub fn set_mount_attr(mount: &OwnedFd, set: u64, users: Option<&OwnedFd>) -> io:
     Ok(())
 }
 
-/// Makes a detached mount of a new file system.
-///
-/// # Errors
-/// Names the option or step that was refused.
+/// Creates a detached mount of a new file system. Errors name the rejected option or step.
 pub fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io::Result<OwnedFd> {
     const FSOPEN_CLOEXEC: c_uint = 1;
     const FSMOUNT_CLOEXEC: c_uint = 1;
@@ -215,11 +184,8 @@ pub fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io
         .map_err(context(kind))
 }
 
-/// For a new child that never returns to its parent's code: keeps these descriptors (under new numbers) and standard
-/// error, gives it /dev/null as standard input and output, and closes everything else.
-///
-/// # Errors
-/// When there are too many open files.
+/// Closes all descriptors except `keep` (which are renumbered) and stderr, and points stdin and stdout at /dev/null.
+/// Only for a forked child that never returns to its parent's code.
 pub fn keep_only<const N: usize>(keep: [&OwnedFd; N]) -> io::Result<[OwnedFd; N]> {
     use nix::fcntl::{FcntlArg, OFlag, fcntl};
     /// Above anything that a supervisor has open.
@@ -235,45 +201,35 @@ pub fn keep_only<const N: usize>(keep: [&OwnedFd; N]) -> io::Result<[OwnedFd; N]
         *slot = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(TEMP_FD_BASE))?;
     }
     for (at, fd) in temp_fds.iter().enumerate() {
-        // SAFETY: no pointers. What had the number belonged to the parent's code, which does not run here.
+        // SAFETY: no pointers. The replaced descriptor was owned by the parent's code, which does not run here.
         check(unsafe { libc::dup3(*fd, 3 + at as c_int, libc::O_CLOEXEC) }.into())?;
     }
-    // SAFETY: as above: nothing that runs in this child knows any of them.
+    // SAFETY: no code that runs in this child uses the closed descriptors.
     check(unsafe { libc::syscall(libc::SYS_close_range, 3 + N as c_uint, c_uint::MAX, 0) })?;
-    // SAFETY: just made by dup3, known to nobody else.
+    // SAFETY: dup3 just created these descriptors, so they have no other owner.
     Ok(std::array::from_fn(|at| unsafe { OwnedFd::from_raw_fd(3 + at as RawFd) }))
 }
 
-/// Closes all descriptors of this process, besides standard input and outputs.
-///
-/// # Errors
-/// When the kernel refuses.
+/// Closes all descriptors except stdio.
 pub fn close_others() -> io::Result<()> {
-    // SAFETY: only a new child calls this, which never returns to the code that knows any of them.
+    // SAFETY: only called in a forked child that never returns to the code that owns these descriptors.
     check(unsafe { libc::syscall(libc::SYS_close_range, 3 as c_uint, c_uint::MAX, 0) }).map(drop)
 }
 
-/// Has all descriptors of this process, besides standard input and outputs, closed when it executes a program. Most are
-/// closed anyway, but not those that the daemon got from the shell or the tool that started it.
-///
-/// # Errors
-/// When the kernel refuses.
+/// Marks all descriptors except stdio close-on-exec, including those that the daemon inherited from its parent.
 pub fn close_at_exec() -> io::Result<()> {
     // SAFETY: no pointers, and nothing is closed yet.
     let marked = unsafe { libc::syscall(libc::SYS_close_range, 3 as c_uint, c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
     check(marked).map(drop)
 }
 
-/// A descriptor that names a process, whatever becomes of its pid.
-///
-/// # Errors
-/// When there is no such process.
+/// Opens a pidfd, which is immune to PID reuse.
 pub fn pidfd(pid: Pid) -> io::Result<OwnedFd> {
     // SAFETY: no pointers.
     owned(unsafe { libc::syscall(libc::SYS_pidfd_open, pid.as_raw(), 0) })
 }
 
-/// Takes over descriptor 0, which the daemon gave as the first connection.
+/// Takes ownership of descriptor 0, the daemon's initial connection.
 pub fn first_connection() -> OwnedFd {
     // SAFETY: called once, at the start of the supervisor, which never uses standard input otherwise.
     unsafe { OwnedFd::from_raw_fd(0) }
@@ -285,9 +241,6 @@ pub struct BootTimer(OwnedFd);
 
 impl BootTimer {
     /// A timer that is not armed.
-    ///
-    /// # Errors
-    /// When there are too many open files.
     pub fn new() -> io::Result<Self> {
         // SAFETY: no pointers.
         let fd = unsafe { libc::timerfd_create(libc::CLOCK_BOOTTIME, libc::TFD_CLOEXEC | libc::TFD_NONBLOCK) };
@@ -295,9 +248,6 @@ impl BootTimer {
     }
 
     /// Becomes readable at `at`; none disarms.
-    ///
-    /// # Errors
-    /// Never for times that fit.
     pub fn arm(&self, at: Option<Duration>) -> io::Result<()> {
         // Zero disarms, so a time at the origin becomes one nanosecond.
         let at = at.map_or(Duration::ZERO, |at| at.max(Duration::from_nanos(1)));
@@ -313,24 +263,20 @@ impl BootTimer {
         check(result.into()).map(drop)
     }
 
-    /// The descriptor to poll.
     pub fn fd(&self) -> BorrowedFd<'_> {
         use std::os::fd::AsFd;
         self.0.as_fd()
     }
 
-    /// Takes the expiration, so that the descriptor is not readable any more.
+    /// Consumes the expiration, so that the descriptor is no longer readable.
     pub fn clear(&self) {
         let mut count = [0u8; 8];
         let _ = nix::unistd::read(&self.0, &mut count);
     }
 }
 
-/// Removes every capability that is not in `keep` (a bit per capability) from those that this process can hand on: no
-/// program that it executes gets them, whatever its user.
-///
-/// # Errors
-/// When the kernel refuses, which it does not for fewer capabilities.
+/// Reduces the capability bounding set to the bit mask `keep`, so that no executed binary gains others, whatever its
+/// user.
 pub fn bound_capabilities(keep: u64) -> io::Result<()> {
     for capability in 0..64 {
         if keep & (1 << capability) == 0 {
@@ -348,9 +294,6 @@ pub fn bound_capabilities(keep: u64) -> io::Result<()> {
 }
 
 /// Reduces the capabilities of this process to `keep`. It must have all of those.
-///
-/// # Errors
-/// When it lacks one of them.
 pub fn set_capabilities(keep: u64) -> io::Result<()> {
     #[repr(C)]
     struct Header {
@@ -373,36 +316,30 @@ pub fn set_capabilities(keep: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Puts a filter of system calls on this process and the programs that it executes. That needs CAP_SYS_ADMIN in its
-/// user namespace, or `no_new_privs`.
-///
-/// # Errors
-/// When the process has neither, or the filter is not valid.
+/// Installs a seccomp filter, which is inherited across exec. Requires CAP_SYS_ADMIN in the user namespace, or
+/// `no_new_privs`.
 pub fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
     let len = u16::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
-    // SAFETY: both types of an instruction have the kernel's layout, which only reads them, during the call.
+    // SAFETY: both instruction types have the kernel's layout, and the kernel only reads them during the call.
     check(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) })?;
     Ok(())
 }
 
 /// Sends a signal by its number: real-time signals have no names.
-///
-/// # Errors
-/// When there is no such process.
 pub fn signal(pid: Pid, number: c_int) -> io::Result<()> {
     // SAFETY: no pointers.
     check(unsafe { libc::kill(pid.as_raw(), number) }.into()).map(drop)
 }
 
-/// Replaces this process's arguments by one text, as other processes see them. They lie from `start` to `end` of its memory.
+/// Sets the process title by overwriting the argument strings at `start..end`.
 pub fn set_process_title(text: &[u8], (start, end): (usize, usize)) {
     let length = end.saturating_sub(start);
     let argv = std::ptr::with_exposed_provenance_mut::<u8>(start);
     if argv.is_null() || length == 0 {
         return;
     }
-    // SAFETY: that is where the kernel has put them for this process to read and write. Nothing reads them after its start.
+    // SAFETY: the kernel placed the arguments in this writable range, and nothing reads them after startup.
     unsafe {
         argv.write_bytes(0, length);
         argv.copy_from_nonoverlapping(text.as_ptr(), text.len().min(length - 1));
@@ -410,9 +347,6 @@ pub fn set_process_title(text: &[u8], (start, end): (usize, usize)) {
 }
 
 /// Sets the loopback interface of the current network namespace up.
-///
-/// # Errors
-/// When this process may not change it.
 pub fn loopback_up() -> io::Result<()> {
     let socket = nix::sys::socket::socket(
         nix::sys::socket::AddressFamily::Inet,

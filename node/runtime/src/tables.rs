@@ -1,11 +1,10 @@
-//! Tables of the kernel that all machines share. It counts their use of inotify together as that of the host's root
-//! (`inc_ucount`, and user_namespaces(7) for how limits nest). It allows 128 instances by default, so that one machine
-//! could take them all.
+//! Limits of kernel tables shared by all machines. The kernel charges all their inotify use to the host's root (see
+//! `inc_ucount` and user_namespaces(7)). The default is 128 instances, which one machine could exhaust.
 #![expect(clippy::disallowed_methods, reason = "kernel settings are not the data directory")]
 
 use std::fs;
 
-/// A limit of the host and its new value, then the same limit of a machine and its value.
+/// Host sysctl path and value, then per-machine sysctl path and value.
 type NestedLimit = (&'static str, u64, &'static str, u64);
 
 const INOTIFY_LIMITS: [NestedLimit; 2] = [
@@ -13,8 +12,8 @@ const INOTIFY_LIMITS: [NestedLimit; 2] = [
     ("/proc/sys/fs/inotify/max_user_watches", 1 << 22, "/proc/sys/user/max_inotify_watches", 1 << 17),
 ];
 
-/// Further tables, each with the size that a host gets: by default they have room for 1,024 neighbours in all networks, and for
-/// 4,096 terminals.
+/// Other host tables and their target sizes. The defaults allow only 1,024 neighbours across all networks, and 4,096
+/// PTYs.
 const TABLES: [(&str, u64); 5] = [
     ("/proc/sys/net/ipv4/neigh/default/gc_thresh2", 1 << 15),
     ("/proc/sys/net/ipv4/neigh/default/gc_thresh3", 1 << 16),
@@ -35,7 +34,7 @@ pub fn raise_host_limits() {
     }
 }
 
-/// Limits the share of a machine. Called in its user namespace, by its root.
+/// Sets the per-machine limits. Must run as root of the machine's user namespace.
 pub fn set_machine_limits() {
     for (.., machine, max) in INOTIFY_LIMITS {
         // The file is absent from a kernel without inotify, which needs no limit.

@@ -17,12 +17,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Size of a terminal in characters.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WindowSizeV1 {
-    /// Lines.
     pub rows: u16,
-    /// Characters of a line.
     pub columns: u16,
 }
-/// Current version of a terminal's size.
 pub type WindowSize = WindowSizeV1;
 
 impl Default for WindowSizeV1 {
@@ -59,10 +56,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A new terminal of the calling process's `/dev/pts`: the end of its user, and the end of its programs.
-///
-/// # Errors
-/// When there is no `/dev/pts`, or no further terminal.
+/// Opens a PTY in the calling process's `/dev/pts`. Returns master and slave.
 pub fn open(window: WindowSize) -> io::Result<(OwnedFd, OwnedFd)> {
     let OpenptyResult { master, slave } = openpty(Some(&Winsize::from(window)), None::<&Termios>)?;
     for end in [&master, &slave] {
@@ -71,20 +65,17 @@ pub fn open(window: WindowSize) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((master, slave))
 }
 
-/// Claims a terminal that another program may have had before, and discards input that was typed for that one.
-///
-/// # Errors
-/// As [`claim`].
+/// Like [`claim`], but first discards input that was typed for a previous process.
 pub fn take_over(terminal: &OwnedFd) -> io::Result<()> {
     tcflush(terminal, FlushArg::TCIFLUSH)?;
     claim(terminal)
 }
 
-/// Makes a terminal the controlling one of this process, which must lead a session, and its standard input and outputs. The
-/// terminal gets the usual settings. Input that was typed already is kept: on a busy host, users type before their program runs.
+/// Makes `terminal` the controlling terminal and stdio of this process, with default settings. Pending input is
+/// preserved, since on a busy host users type before their command starts.
 ///
 /// # Errors
-/// When the process leads no session, or another one has the terminal.
+/// Fails unless this process is a session leader and the terminal is unclaimed.
 pub fn claim(terminal: &OwnedFd) -> io::Result<()> {
     // SAFETY: no pointers.
     check(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) })?;
@@ -106,10 +97,7 @@ pub fn claim(terminal: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives this process's terminal, if it has one, to a user of its machine: programs also open it by its name.
-///
-/// # Errors
-/// When it is not the machine's.
+/// Chowns this process's terminal, if any, to `user`, since applications also open it by path.
 pub fn set_owner(user: u32) -> io::Result<()> {
     let terminal = io::stdin();
     if user != 0 && terminal.is_terminal() {
@@ -118,17 +106,14 @@ pub fn set_owner(user: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Changes the size of a terminal, which its programs are told.
-///
-/// # Errors
-/// When it is no terminal.
+/// Resizes a terminal, which notifies its processes.
 pub fn resize(terminal: impl AsFd, window: WindowSize) -> io::Result<()> {
     let size = Winsize::from(window);
     // SAFETY: `size` has the layout that this ioctl wants and outlives the call.
     check(unsafe { libc::ioctl(terminal.as_fd().as_raw_fd(), libc::TIOCSWINSZ, &raw const size) })
 }
 
-/// The size of a terminal; none when it is no terminal, or has no size.
+/// Returns `None` if the descriptor is not a terminal or has no size.
 pub fn window_size(terminal: impl AsFd) -> Option<WindowSize> {
     let mut size = Winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: `size` has the layout that this ioctl fills and outlives the call.

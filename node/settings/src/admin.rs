@@ -9,14 +9,13 @@ use serde::{Deserialize, Serialize};
 /// The value for the node's own certificate, which also resets an option of an earlier start.
 const NODE_CERTIFICATE: &str = "fabric";
 
-/// Files with a certificate for clients that know nothing of the cluster: its chain, and its key. With none, the admin port
-/// has only the node's own certificate, which is by the cluster's CA.
+/// Chain and key files of a certificate for clients that do not trust the cluster CA. With `None`, the admin port uses
+/// only the node's own certificate, issued by that CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct AdminTls(pub Option<[PathBuf; 2]>);
 
 impl AdminTls {
-    /// The same with other paths.
     pub fn map_paths(self, map: impl Fn(PathBuf) -> PathBuf) -> Self {
         AdminTls(self.0.map(|files| files.map(map)))
     }

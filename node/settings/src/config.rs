@@ -1,5 +1,5 @@
-//! Options of a node. In order of precedence: flags, environment, `smartnode.toml`, the options of earlier starts that
-//! the data directory remembers, defaults. Unknown keys are refused.
+//! Node options. In order of precedence: flags, environment, `smartnode.toml`, options saved in the data directory by
+//! earlier starts, and defaults. Unknown keys are rejected.
 #![expect(clippy::disallowed_methods, reason = "reads the configuration before there are seams")]
 
 pub mod text;
@@ -24,27 +24,27 @@ use crate::units;
 
 pub use smartnode_api::client::ADMIN_PORT;
 
-/// Path of the configuration file unless another one is named.
+/// The default configuration file.
 pub const CONFIG_FILE: &str = "/etc/smartnode/smartnode.toml";
-/// Data directory of a node unless another one is named.
+/// The default data directory.
 pub const DATA_DIR: &str = "/var/lib/smartnode";
 /// The admin socket of a node with the default data directory.
 pub const ADMIN_SOCKET: &str = "/run/smartnode/admin.sock";
-/// The node writes the certificates of its cluster's CAs into this file of its data directory.
+/// The file in the data directory to which the node exports the cluster's CA certificates.
 pub const CA_FILE: &str = "ca.pem";
 /// Locked by the daemon that uses the data directory.
 pub const LOCK_FILE: &str = "lock";
-/// Unix socket of the admin port in another data directory than the usual one.
+/// The admin socket's name in a non-default data directory.
 pub const SOCKET_FILE: &str = "admin.sock";
-/// Log of a daemon in the background, in its data directory.
+/// A detached daemon's log, in its data directory.
 pub const LOG_FILE: &str = "smartnode.log";
-/// The log before that one.
+/// The previous log.
 pub const LOG_FILE_OLD: &str = "smartnode.log.1";
 /// Port of the fabric (UDP).
 pub const FABRIC_PORT: u16 = 7420;
-/// Absence that is announced before a reboot: enough for a server that checks its memory.
+/// The absence announced before a reboot. Long enough for a server's memory test.
 const REBOOT_ABSENCE: Duration = Duration::from_secs(600);
-/// Thousandths of each core that may be offered: a host that promises more keeps none of its promises.
+/// Allowed CPU overcommit, in millicores offered per core. Beyond this a host cannot honour any reservation.
 const CORE_MILLIS: RangeInclusive<u32> = 1_000..=16_000;
 /// Largest configuration file.
 const CONFIG_BYTES_MAX: u64 = 64 * 1024;
@@ -150,7 +150,7 @@ pub struct NodeArgs {
     pub trusted_proxies: Vec<String>,
 }
 
-/// `smartnode.toml`. Its keys may be written as the flags are.
+/// `smartnode.toml`. Keys may also be spelled like the flags, with dashes.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
@@ -188,7 +188,7 @@ pub struct ConfigFile {
     trusted_proxies: Option<Vec<String>>,
 }
 
-/// A duration as people write it, such as "10m".
+/// Deserializes a duration such as "10m".
 fn duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(deserializer)?;
     units::duration(&text).map(Some).map_err(serde::de::Error::custom)
@@ -199,59 +199,56 @@ fn size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>
     units::size(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
-/// Options of a node, resolved.
+/// A node's resolved options.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeOptions {
-    /// Where the node keeps everything.
     pub data_dir: PathBuf,
-    /// Its name; none means the host's name at `init` and `join`, the recorded one at `start`.
+    /// `None` means the host name at `init` and `join`, and the recorded name at `start`.
     pub name: Option<Name>,
     /// UDP address for peers.
     pub listen: SocketAddr,
-    /// Where peers reach it; none means the source address of the route to them.
+    /// The address at which peers reach the node. `None` means the source address of the route to them.
     pub advertise: Option<SocketAddr>,
     /// TCP address of the admin port.
     pub admin_listen: SocketAddr,
     /// Unix socket of the admin port.
     pub admin_socket: PathBuf,
-    /// Further names that the Host header may have.
+    /// Additional names accepted in the `Host` header.
     pub admin_names: Vec<String>,
     /// Certificate of the admin port for clients that ask for a host name.
     pub admin_tls: AdminTls,
-    /// Failure domain; none means none at `init` and `join`, the recorded one at `start`, where another one replaces it.
+    /// Failure domain. `None` means no zone at `init` and `join`, and keeps the recorded one at `start`.
     pub zone: Option<String>,
-    /// Labels; none means none at `init` and `join`, the recorded ones at `start`.
+    /// `None` means no labels at `init` and `join`, and keeps the recorded ones at `start`.
     pub labels: Option<Labels>,
-    /// How the log is written.
     pub log_format: LogFormat,
     /// Absence that is announced before a reboot of the host.
     pub reboot_absence: Duration,
     /// Thousandths of each core that are offered to machines.
     pub core_millis: u32,
-    /// Bytes of memory that are not for machines.
+    /// Bytes of memory reserved for the host.
     pub keep_memory: u64,
-    /// Ports at which it accepts HTTP and HTTPS for machines.
+    /// The HTTP and HTTPS ports of the ingress.
     pub ingress: IngressPorts,
-    /// The ACME server from which it orders certificates.
+    /// The ACME server that issues domain certificates.
     pub acme: Option<Acme>,
-    /// Proxies before its front door that say for whom they ask.
+    /// Proxies whose forwarding headers the ingress trusts.
     pub trusted_proxies: Vec<Subnet>,
-    /// Those of these options that were set, now or at an earlier start: remembered for the next one.
+    /// The options set explicitly at this or an earlier start, to be saved for the next one.
     pub saved: SavedOptions,
 }
 
 /// How a daemon is started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
-    /// Create a cluster, or go on with the one that this directory created.
+    /// Create a cluster, or resume the one that this data directory created.
     Init,
-    /// Join through one of the peers, or go on as the member that this directory is.
+    /// Join through one of the peers, or resume if this data directory is already a member.
     Join {
         /// `host:port` of members.
         peers: Vec<String>,
-        /// The join token as text.
         token: String,
-        /// How long peers that do not answer are asked again.
+        /// How long to retry peers that do not respond.
         timeout: Duration,
     },
     /// Run from the data directory.
@@ -261,22 +258,16 @@ pub enum Start {
     },
 }
 
-/// Why the options cannot be used.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
     #[error("cannot read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The file is invalid.
     #[error("{path}: {message}")]
     Parse {
-        /// The file.
         path: PathBuf,
         /// Line, column and cause.
         message: String,
@@ -284,26 +275,26 @@ pub enum ConfigError {
     /// An option breaks a rule.
     #[error("{option}: {message}")]
     Invalid {
-        /// Its key.
+        /// The option's key.
         option: &'static str,
-        /// The rule.
+        /// The violated rule.
         message: String,
     },
 }
 
 impl ConfigFile {
-    /// Parses the text of a file.
+    /// Parses a configuration file.
     ///
     /// # Errors
-    /// Line, column and what is wrong there; an unknown key is wrong.
+    /// The line, column and cause. Unknown keys are errors.
     pub fn parse(text: &str) -> Result<Self, String> {
         text::parse(text)
     }
 
-    /// Reads the named file, or the usual one if it is there.
+    /// Reads the named file, or the default file if it exists.
     ///
     /// # Errors
-    /// When a named file does not exist, or the file is invalid.
+    /// Fails if a named file does not exist or the file is invalid.
     pub fn load(named: Option<&Path>) -> Result<Self, ConfigError> {
         // A user who may not read the node's configuration can still be its client.
         let optional =
@@ -318,7 +309,7 @@ impl ConfigFile {
         Ok(file.resolve_paths(path))
     }
 
-    /// Resolves its paths as [`text::beside`] does: relative ones begin at the directory of the file at `path`.
+    /// Resolves relative paths against the directory of the file at `path`, using [`text::resolve_path`].
     fn resolve_paths(self, path: &Path) -> Self {
         let resolve = |named: Option<PathBuf>| named.map(|named| text::resolve_path(path, named));
         let admin_tls = self.admin_tls.map(|tls| tls.map_paths(|file| text::resolve_path(path, file)));
@@ -329,9 +320,6 @@ impl ConfigFile {
 impl PathArgs {
     /// The data directory and the admin socket, as every client needs them. The socket that a daemon has recorded takes
     /// precedence over the file, which may have been changed since.
-    ///
-    /// # Errors
-    /// Those of the file, and a path that cannot be made absolute.
     pub fn resolve(&self) -> Result<(PathBuf, PathBuf), ConfigError> {
         let file = ConfigFile::load(self.config.as_deref())?;
         let data_dir = self.data_dir(&file)?;
@@ -341,7 +329,7 @@ impl PathArgs {
         Ok((data_dir, socket))
     }
 
-    /// Absolute, since machines' supervisors have a working directory of their own.
+    /// The path is absolute because machine supervisors have their own working directory.
     fn data_dir(&self, file: &ConfigFile) -> Result<PathBuf, ConfigError> {
         let named = self.data_dir.as_deref().or(file.data_dir.as_deref());
         absolute("data_dir", named.unwrap_or(Path::new(DATA_DIR)))
@@ -383,10 +371,7 @@ fn default_socket(data_dir: &Path) -> PathBuf {
 }
 
 impl NodeOptions {
-    /// Resolves the options by the precedence that the module's header names.
-    ///
-    /// # Errors
-    /// Those of the file, and options that break a rule.
+    /// Resolves and validates the options, with the precedence given in the module documentation.
     pub fn resolve(paths: &PathArgs, flags: NodeArgs) -> Result<Self, ConfigError> {
         let file = ConfigFile::load(paths.config.as_deref())?;
         let data_dir = paths.data_dir(&file)?;
@@ -479,7 +464,7 @@ impl NodeOptions {
             let message = format!("expected a factor from 1 to 16, got {}", f64::from(self.core_millis) / 1000.0);
             return invalid("overcommit_cpu", message);
         }
-        // The ledger's own checks: what it refuses must not get into a data directory.
+        // Apply the ledger's own checks, so that values it would refuse are never saved.
         let zone = self.zone.as_deref().map_or(Ok(()), check::zone);
         let checked = zone.and_then(|()| self.labels.as_ref().map_or(Ok(()), check::labels));
         checked.or_else(|error| invalid(error.field, format!("{}: {}", error.value, error.rule)))
@@ -624,7 +609,7 @@ mod tests {
 
     const SAMPLE: &str = include_str!("../../../contrib/smartnode.toml");
 
-    /// The settings of the sample as it shows them, without the `#` that disables them.
+    /// The sample file's settings, without the leading `#`.
     fn sample_settings() -> Vec<(&'static str, &'static str)> {
         let settings = SAMPLE.lines().filter_map(|line| line.strip_prefix('#').filter(|line| !line.starts_with(' ')));
         settings.filter_map(|setting| Some((setting.split_once(" = ")?.0, setting))).collect()

@@ -1,5 +1,4 @@
-//! Computes when a job runs next. Pure, except for the rules of time zones, which come from the host or with the
-//! program.
+//! Computes when a job runs next. Pure, except for time zone rules, which come from the host or the binary.
 
 use fabric::model::{Job, Schedule};
 use fabric::rpc::Refusal;
@@ -7,14 +6,14 @@ use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
-/// Days that are looked at: between two 29th of February there may be eight years.
+/// Maximum days to search. Leap days can be eight years apart.
 const DAYS_MAX: usize = 9 * 366;
 const MINUTE_MS: i64 = 60_000;
 
 /// The time zone of a job's schedule.
 ///
 /// # Errors
-/// `invalid` when there is none of that name.
+/// `invalid` for an unknown zone.
 pub fn zone(job: &Job) -> Result<TimeZone, Refusal> {
     match job.time_zone.as_str() {
         "" | "UTC" => Ok(TimeZone::UTC),
@@ -26,16 +25,15 @@ pub fn zone(job: &Job) -> Result<TimeZone, Refusal> {
     }
 }
 
-/// When a job begins next, if it last began, or was created, at `after_ms`; none when it never begins again. Unix
-/// milliseconds.
+/// A job's next scheduled time after `after_ms`, in Unix milliseconds. `None` if it never runs again.
 pub fn next_of(job: &Job, after_ms: u64) -> Option<u64> {
     let schedule: Schedule = job.schedule.as_ref()?.parse().ok()?;
     next(&schedule, &zone(job).ok()?, after_ms)
 }
 
-/// When a job should have begun last; none when it has never been due. Unix milliseconds.
+/// A job's most recent scheduled time, in Unix milliseconds. `None` if it has never been due.
 pub fn last_of(job: &Job, now_ms: u64) -> Option<u64> {
-    // The shortest span in which it was due has few other times to step through.
+    // Use the shortest span that contains a run, so that there are few times to step through.
     const DAY_MS: u64 = 24 * 3_600_000;
     const SPANS_MS: [u64; 5] = [60_000, 3_600_000, DAY_MS, 32 * DAY_MS, 9 * 366 * DAY_MS];
     let after = |at: u64| next_of(job, at).filter(|next| *next <= now_ms);
@@ -56,10 +54,10 @@ fn next(schedule: &Schedule, zone: &TimeZone, after_ms: u64) -> Option<u64> {
     None
 }
 
-/// The first time of the schedule on a day that is later than `after`.
+/// The first scheduled time on `date` that is later than `after`.
 fn first_on(schedule: &Schedule, zone: &TimeZone, date: Date, after: Timestamp) -> Option<Timestamp> {
     if schedule.restricts_hours() {
-        // A time that is skipped when clocks are set forward is made up for. One that comes twice counts once.
+        // A time skipped by a DST change still runs. A repeated time runs once.
         let times = schedule.times().filter_map(|(hour, minute)| zone.to_timestamp(date.at(hour, minute, 0, 0)).ok());
         return times.filter(|time| *time > after).min();
     }
@@ -77,7 +75,7 @@ fn first_on(schedule: &Schedule, zone: &TimeZone, date: Date, after: Timestamp) 
 mod tests {
     use super::*;
 
-    /// The next times after another one, as they are written in UTC.
+    /// The next `count` scheduled times, formatted in UTC.
     fn times(schedule: &str, time_zone: &str, after: &str, count: usize) -> Vec<String> {
         let job = Job { schedule: Some(schedule.into()), time_zone: time_zone.into(), ..Job::default() };
         let mut at = after.parse::<Timestamp>().unwrap().as_millisecond() as u64;

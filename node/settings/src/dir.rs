@@ -1,7 +1,8 @@
-//! Records of a node about itself: its cluster, and how far `init` or `join` has come.
+//! A node's records about itself: its cluster, and the progress of `init` or `join`.
 //!
-//! The file `cluster` is the commit point of `init` and `join`: everything else is written before it, so that a crash at
-//! any step leaves either nothing that counts, or a member. Its key, certificate and trust have files of their own.
+//! The `cluster` file is the commit point of `init` and `join`. Everything else is written first, so a crash at any
+//! step leaves either an uninitialized directory or a member. The key, certificate and trust store have their own
+//! files.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,13 +24,13 @@ use crate::ingress::IngressPorts;
 
 /// Name of the file in the data directory.
 pub const FILE: &str = "cluster";
-/// The file of [`HostNote`].
+/// The file that stores the [`HostRecord`].
 pub const HOST_FILE: &str = "host";
 /// Peers remembered for the next start.
 pub const PEERS_MAX: usize = 64;
 
-/// Options that the operator has set by flag or file, at the last start or before. They serve the next start, and
-/// clients that look for the socket. None means the default.
+/// Options that the operator set by flag or file at any earlier start. They apply to the next start and let clients
+/// find the socket. `None` means the default.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedOptionsV1 {
     /// UDP address for peers.
@@ -38,18 +39,16 @@ pub struct SavedOptionsV1 {
     pub admin_listen: Option<SocketAddr>,
     /// Absolute path of the admin port's socket.
     pub admin_socket: Option<String>,
-    /// Further names that the Host header may have.
+    /// Additional names accepted in the `Host` header.
     pub admin_names: Option<Vec<String>>,
-    /// How the log is written.
     pub log_format: Option<LogFormat>,
     /// Options added since the first format.
     #[rkyv(with = Skip)]
     pub extension: SavedOptionsExtension,
 }
-/// Current version of these options.
 pub type SavedOptions = SavedOptionsV1;
 
-/// Options added since the first format of [`ToldV1`]: see [`fabric::extension`].
+/// Options added since the first format of [`SavedOptionsV1`]. See [`fabric::extension`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct SavedOptionsExtension {
@@ -59,26 +58,26 @@ pub struct SavedOptionsExtension {
     /// Thousandths of each core of the host that are offered to machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub core_millis: Option<u32>,
-    /// Bytes of memory that are not for machines.
+    /// Bytes of memory reserved for the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_memory: Option<u64>,
-    /// Ports at which it accepts HTTP and HTTPS for machines.
+    /// The HTTP and HTTPS ports of the ingress.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "front_door")]
     pub ingress: Option<IngressPorts>,
-    /// Certificate of its admin port.
+    /// The admin port's certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_tls: Option<AdminTls>,
-    /// The directory of the ACME server that it orders certificates from.
+    /// The ACME server's directory URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_directory: Option<String>,
-    /// Mail address for that server.
+    /// Contact address for the ACME account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_contact: Option<String>,
-    /// Proxies before its front door that it trusts.
+    /// Proxies whose forwarding headers the ingress trusts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusted_proxies: Option<Vec<String>>,
-    /// Fields of later versions of the program.
+    /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -86,11 +85,10 @@ pub struct SavedOptionsExtension {
 /// A node's own description, as of its last start.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ClusterFileV1 {
-    /// The cluster.
     pub cluster: ClusterId,
     /// This node's name, as admitted.
     pub name: Name,
-    /// Its role, as admitted.
+    /// This node's role, as admitted.
     pub role: Role,
     /// Failure domain.
     pub zone: String,
@@ -100,28 +98,26 @@ pub struct ClusterFileV1 {
     pub advertise: String,
     /// The framed first command of a cluster whose `init` has not been committed yet.
     pub bootstrap: Option<Vec<u8>>,
-    /// Its ledger has been created, and must exist from now on.
+    /// The ledger has been created and must exist from now on.
     pub has_ledger: bool,
     /// Peers seen last, for the next start.
     pub peers: Vec<(NodeId, String)>,
     /// The options of earlier starts.
     pub saved: SavedOptionsV1,
-    /// Its membership is over: it has left, or its peers have said that it was removed. Its key is of no more use.
+    /// The node has left, or peers have reported its removal. Its key can no longer be used.
     pub removed: bool,
 }
-/// Current version of the file.
 pub type ClusterFile = ClusterFileV1;
 
-/// A node's record of its host. It has a file of its own, so that an earlier version of the program can still read
-/// [`ClusterFileV1`] after a downgrade.
+/// A node's record of its host. It has its own file, so that an older version can still read [`ClusterFileV1`] after a
+/// downgrade.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct HostRecordV1 {
-    /// Where the directory was at its last start, as by [`Disk::place`]: a copy is somewhere else.
+    /// The data directory's location at the last start, as reported by its [`Disk`]. A copy has a different one.
     pub location: String,
-    /// The address that the operator has named for this node; none while the node works it out.
+    /// The address that the operator configured. `None` if the node detects it.
     pub advertise: Option<SocketAddr>,
 }
-/// Current version of the note.
 pub type HostRecord = HostRecordV1;
 
 records!(ClusterFileV1 = (360, 1), HostRecordV1 = (390, 1));
@@ -136,29 +132,22 @@ impl Extensible for ClusterFileV1 {
     }
 }
 
-/// Why the data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum DirError {
-    /// The disk failed.
     #[error("cannot {what} {file} in the data directory")]
     Disk {
         /// Read or write.
         what: &'static str,
-        /// The file.
         file: &'static str,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A later program wrote it.
+    /// A newer version wrote the directory.
     #[error("the data directory was written by a newer smartnode: upgrade this program, or use another --data-dir")]
     Newer(#[source] WireError),
-    /// Bits have changed.
     #[error("{file} in the data directory is damaged")]
     Damaged {
-        /// The file.
         file: &'static str,
-        /// The damage.
         #[source]
         source: WireError,
     },
@@ -166,18 +155,12 @@ pub enum DirError {
 
 impl ClusterFileV1 {
     /// Reads the file; none when this directory belongs to no cluster.
-    ///
-    /// # Errors
-    /// See [`DirError`].
     pub fn load(disk: &dyn Disk) -> Result<Option<Self>, DirError> {
         let content = disk.read(FILE).map_err(|source| DirError::Disk { what: "read", file: FILE, source })?;
         content.map(|frame| extension::decode::<Self>(&frame).map_err(newer_or_damaged)).transpose()
     }
 
-    /// Replaces the file.
-    ///
-    /// # Errors
-    /// When the disk fails; the old content is still there then.
+    /// Replaces the file atomically.
     pub fn save(&self, disk: &dyn Disk) -> Result<(), DirError> {
         let frame = extension::encode(self);
         disk.write(FILE, &frame).map_err(|source| DirError::Disk { what: "write", file: FILE, source })
@@ -185,7 +168,8 @@ impl ClusterFileV1 {
 }
 
 impl HostRecordV1 {
-    /// Reads the note. None when there is none, or when it cannot be read: the node then asks its peers, as after a copy.
+    /// `None` if the record is missing or unreadable. The node then checks with its peers, as it does after being
+    /// copied.
     pub fn load(disk: &dyn Disk) -> Option<Self> {
         let read = disk.read(HOST_FILE).map_err(|error| error.to_string());
         let record = read.and_then(|frame| {
@@ -198,10 +182,6 @@ impl HostRecordV1 {
         })
     }
 
-    /// Replaces the note.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn save(&self, disk: &dyn Disk) -> Result<(), DirError> {
         let written = disk.write(HOST_FILE, &wire::encode(self));
         written.map_err(|source| DirError::Disk { what: "write", file: HOST_FILE, source })

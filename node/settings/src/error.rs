@@ -9,13 +9,11 @@ use smartnode_api::failure::{Class, FIELDS_HINT, Failure};
 
 use crate::config::ConfigError;
 
-/// Exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Done.
     Ok = 0,
-    /// Failed in a way that has no code of its own.
+    /// A failure without a more specific code.
     Failed = 1,
     /// The command line is wrong.
     Usage = 2,
@@ -23,16 +21,16 @@ pub enum Exit {
     NotFound = 3,
     /// Not allowed.
     Denied = 4,
-    /// The present state forbids it.
+    /// The current state does not allow the operation.
     Conflict = 5,
-    /// No answer in time, or the awaited state was not reached in time.
+    /// A response or an awaited state did not arrive in time.
     Timeout = 6,
     /// The daemon or the quorum cannot be reached.
     Unreachable = 7,
     /// The node's data is damaged, or of a later version. Only systemd gets this code, so that it does not restart the
     /// daemon.
     BadData = 8,
-    /// The user has interrupted the command: the code that shells use for that.
+    /// The user interrupted the command. Shells use this code for SIGINT.
     Interrupted = 130,
 }
 
@@ -58,16 +56,14 @@ impl From<Class> for Exit {
 /// The outcome of a command, or of a part of it.
 pub type Result<T, E = CliError> = std::result::Result<T, E>;
 
-/// Why a command failed, in the user's words.
+/// A command's user-facing error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CliError {
-    /// The exit code.
     pub exit: Exit,
-    /// The cause, with the causes behind it.
+    /// The message, including its chain of causes.
     pub cause: String,
     /// The next command to try.
     pub hint: Option<String>,
-    /// A disk had no room.
     pub is_disk_full: bool,
 }
 
@@ -81,7 +77,7 @@ impl CliError {
         CliError { exit, cause: cause.into(), hint: None, is_disk_full: false }
     }
 
-    /// An error with everything that caused it, joined by colons.
+    /// Builds an error from `error` and its sources, joined by colons.
     pub fn of(exit: Exit, error: &dyn std::error::Error) -> Self {
         let (mut cause, mut is_full) = (error.to_string(), false);
         let mut source = error.source();
@@ -103,7 +99,7 @@ impl CliError {
             .hint(format!("stop it (smartnode stop --data-dir {}), or choose another --data-dir", data_dir.display()))
     }
 
-    /// Something of the data directory cannot be read or written.
+    /// A path in the data directory cannot be read or written.
     pub fn unusable(path: &Path, error: &io::Error) -> Self {
         let exit = if error.kind() == io::ErrorKind::PermissionDenied { Exit::Denied } else { Exit::Failed };
         let unusable = CliError::new(exit, format!("cannot use {}: {error}", path.display()));
@@ -124,7 +120,7 @@ impl CliError {
         })
     }
 
-    /// Writes it to stderr.
+    /// Prints the error to stderr.
     pub fn print(&self, quiet: bool) {
         // There is nowhere to report the error when stderr is closed.
         let _ = anstream::stderr().write_all(self.text(quiet).as_bytes());

@@ -1,4 +1,4 @@
-//! Options of a front door. Pure.
+//! Ingress options. Pure.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ const DEFAULT_PORTS: [u16; 2] = [80, 443];
 /// The value that resets an option of an earlier start.
 const OFF: &str = "off";
 
-/// The ports at which a node accepts HTTP and HTTPS for machines of all nodes; none when it is no front door.
+/// The ports on which a node accepts HTTP and HTTPS for machines on all nodes. `None` disables the ingress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Written", into = "String")]
 pub struct IngressPorts(pub Option<[u16; 2]>);
@@ -65,7 +65,7 @@ impl From<IngressPorts> for String {
     }
 }
 
-/// The ACME server from which front doors order certificates.
+/// The ACME server from which ingress nodes order certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acme {
     /// URL of the server's directory.
@@ -75,10 +75,10 @@ pub struct Acme {
 }
 
 impl Acme {
-    /// Reads the options; none when no directory is set, or `off`.
+    /// Parses the options. `None` if the directory is unset or `off`.
     ///
     /// # Errors
-    /// For plain HTTP to another host, since others could listen.
+    /// Rejects plain HTTP to a remote host, which others could eavesdrop on.
     pub fn from_options(directory: Option<&str>, contact: Option<&str>) -> Result<Option<Self>, String> {
         let Some(directory) = directory.filter(|directory| *directory != OFF) else { return Ok(None) };
         let host = directory.strip_prefix("http://").map(|rest| rest.split(['/', '?']).next().unwrap_or_default());
@@ -97,10 +97,7 @@ impl Acme {
     }
 }
 
-/// Reads the proxies that a front door trusts: addresses and subnets, or `off`.
-///
-/// # Errors
-/// Names the text that is neither.
+/// Parses trusted proxies: addresses, subnets or `off`.
 pub fn proxies(entries: &[String]) -> Result<Vec<Subnet>, String> {
     if entries.len() > PROXIES_MAX {
         return Err(format!("{} proxies are too many: name at most {PROXIES_MAX}, or their subnets", entries.len()));

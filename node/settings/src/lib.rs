@@ -1,7 +1,7 @@
-//! User input to nodes and commands: options and configuration, sizes and times as they are typed, schedules, and the
-//! errors of commands. Also the record that a node keeps of its options in its data directory.
+//! User input for nodes and commands: options, configuration, sizes, durations and schedules, and command errors. Also
+//! the record of a node's options in its data directory.
 //!
-//! This package runs no node, and sends no requests to one.
+//! This package neither runs a node nor sends requests to one.
 
 pub mod admin;
 pub mod config;
@@ -13,7 +13,7 @@ pub mod ingress;
 pub mod limits;
 pub mod units;
 
-/// Version of this program.
+/// The smartnode version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Label of a machine with further names that it has in its networks, parted by commas.
+/// The machine label that lists additional DNS names, separated by commas.
 pub const ALIASES_LABEL: &str = "aliases";

@@ -1,27 +1,27 @@
-//! Bounds of the node itself. Those of its parts are in their packages.
+//! Limits of the node itself. Each component's limits are in its own package.
 
 use std::time::Duration;
 
-/// Machines that move at a time when the cluster balances its nodes itself.
+/// Concurrent moves during automatic balancing.
 pub const BALANCE_MOVES_MAX: usize = 4;
 /// How often the free space on the host's disk is checked.
 pub const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause before machines are measured again, if none of them uses much of a full disk: measuring reads all directories
-/// of their writable layers.
+/// Delay before machines are measured again if none uses much of a full disk. Measuring reads every directory of their
+/// writable layers.
 pub const DISK_MEASURE_DELAY: Duration = Duration::from_secs(30);
-/// How often a silent program has an empty frame of output sent, so that the node notices when the client is gone.
+/// How often an empty output frame is sent for a silent command, so that the node notices a disconnected client.
 pub const EXEC_HEARTBEAT: Duration = Duration::from_secs(5);
-/// Proxies, or subnets of them, that a front door may trust.
+/// Proxy addresses or subnets that the ingress may trust.
 pub const PROXIES_MAX: usize = 64;
 /// Connections that one `machine forward` carries at once.
 pub const FORWARDS_MAX: usize = 256;
-/// The metric by which a service scales is read from each of its machines at most this often: caretakers ask every five seconds.
+/// Minimum interval between scrapes of a machine's autoscaling metric. The service controller polls every five seconds.
 pub const METRICS_INTERVAL: Duration = Duration::from_secs(4);
-/// Time-out for such a read; less than [`METRICS_EVERY`], so that a machine has one at a time.
+/// Timeout for a metric scrape. It is below [`METRICS_INTERVAL`], so a machine has one scrape at a time.
 pub const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a value that was read is used if the next reads fail.
+/// How long a scraped value is used while later scrapes fail.
 pub const METRICS_TTL: Duration = Duration::from_secs(16);
-/// Bytes of a machine's whole answer to such a read.
+/// Size of a machine's response to a metric scrape, in bytes.
 pub const METRICS_BYTES_MAX: usize = 1 << 20;
-/// Bytes of a line in that answer.
+/// Length of one line in a metric scrape, in bytes.
 pub const METRICS_LINE_BYTES_MAX: usize = 64 << 10;

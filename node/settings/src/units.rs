@@ -11,7 +11,6 @@ use thiserror::Error;
 
 use crate::config::{ADMIN_PORT, FABRIC_PORT};
 
-/// Why a text was not understood.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[error("{value:?} is not {what}")]
 pub struct ParseValueError {
@@ -111,11 +110,10 @@ pub fn key_value(text: &str) -> Result<(String, String), ParseValueError> {
     }
 }
 
-/// `shop.example.org`, `shop.example.org/api`, `shop.example.org=8080`: a domain that leads to a machine through front
-/// doors.
+/// Parses an ingress route: `shop.example.org`, `shop.example.org/api` or `shop.example.org=8080`.
 ///
 /// # Errors
-/// When it is no name of a host, has no plain path, or a port outside 1 to 65535.
+/// For an invalid host name or path, or a port outside 1 to 65535.
 pub fn domain(text: &str) -> Result<String, ParseValueError> {
     let invalid =
         || parse_error(text, "a domain: write it as shop.example.org, shop.example.org/api or shop.example.org=8080");
@@ -133,7 +131,8 @@ fn ports(text: &str) -> Option<RangeInclusive<u16>> {
     (!ports.is_empty()).then_some(ports)
 }
 
-/// Published ports from one argument. This alias hides the list from clap, which takes a `Vec` for several arguments.
+/// The published ports from one argument. The alias hides the `Vec` from clap, which would treat it as multiple
+/// arguments.
 pub type Ports = Vec<Publish>;
 
 /// `8080:80`, `127.0.0.1:8080:80`, `[::1]:8080:80`, `8000-8009:8000-8009`, each with or without `/tcp`, `/udp` or `/proxy`.
@@ -170,10 +169,10 @@ pub fn publish(text: &str) -> Result<Ports, ParseValueError> {
     Ok(host.zip(machine).map(each).collect())
 }
 
-/// `data:/srv`, `data:/srv:ro`, `data-#:/srv`: a volume, and its path in a machine.
+/// Parses a volume mount: `data:/srv`, `data:/srv:ro` or `data-#:/srv`.
 ///
 /// # Errors
-/// For another shape, and for directories of hosts.
+/// For any other format, including host directories.
 pub fn volume(text: &str) -> Result<String, ParseValueError> {
     if VolumeMount::parse(text).is_some_and(|mount| mount.volume().is_some() || mount.is_per_replica()) {
         return Ok(text.to_owned());
@@ -186,10 +185,10 @@ pub fn volume(text: &str) -> Result<String, ParseValueError> {
     Err(parse_error(text, what))
 }
 
-/// `lan`, `lan:10.0.0.7` or `lan:10.0.0.7,fd00::7`: a network, with addresses there.
+/// Parses a network with optional addresses: `lan`, `lan:10.0.0.7` or `lan:10.0.0.7,fd00::7`.
 ///
 /// # Errors
-/// Without a name, or without valid addresses behind the colon.
+/// For a missing name or invalid addresses.
 pub fn attachment(text: &str) -> Result<Attachment, ParseValueError> {
     let invalid = || parse_error(text, "a network: write it as NAME or NAME:ADDRESS, a second address behind a comma");
     let (network, addresses) = match text.split_once(':') {
@@ -203,10 +202,10 @@ pub fn attachment(text: &str) -> Result<Attachment, ParseValueError> {
     Ok(Attachment { network: network.to_owned(), addresses })
 }
 
-/// `8080:80` or `80` for `forward`: (local, of the machine); local 0 picks a free one.
+/// Parses `8080:80` or `80` into (local port, machine port). Local port 0 picks a free one.
 ///
 /// # Errors
-/// For another shape, or a machine's port outside 1 to 65535.
+/// For any other format, or a machine port outside 1 to 65535.
 pub fn forward(text: &str) -> Result<(u16, u16), ParseValueError> {
     let invalid = || parse_error(text, "a port to forward: write it as PORT or LOCAL:PORT");
     match text.split_once(':') {
@@ -230,7 +229,7 @@ pub fn peer(text: &str) -> Result<String, ParseValueError> {
     }
     let bare = address.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(address);
     let (host, port) = match address.rsplit_once(':') {
-        // The last part of an IPv6 address is no port, unless there is a whole address before it.
+        // The last group of an IPv6 address is a port only if a complete address precedes it.
         Some((host, port)) if !host.contains(':') || host.ends_with(']') || host.parse::<Ipv6Addr>().is_ok() => {
             (host, port.parse::<u16>().map_err(|_| invalid())?)
         }

@@ -1,8 +1,8 @@
-//! Storage for machines on a node's disk, and its transfer between nodes and out of the cluster: images, volumes, and the
+//! On-disk storage for machines, and its transfer between nodes and out of the cluster: images, volumes, and the
 //! writable layers that move with machines.
 //!
-//! What is absent: deciding who needs or owns what (the ledger's records tell that), and running anything. A layer is a
-//! directory that the caller names.
+//! Out of scope: deciding ownership or need (the ledger records that), and running anything. A layer is a directory
+//! chosen by the caller.
 
 pub mod images;
 pub mod logs;

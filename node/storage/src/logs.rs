@@ -1,7 +1,8 @@
-//! Logs that a node keeps for tenants: a directory for each, with files that grow by whole frames and go oldest first.
+//! Retained tenant logs. Each tenant has a directory of segment files, which grow by whole frames and are deleted
+//! oldest first.
 //!
-//! The files are not synced, since another node has the same lines. A daemon never adds to a file of an earlier one, so a torn
-//! frame is always the last of its file.
+//! The files are not synced, since another node has the same lines. A daemon never appends to a file from before its
+//! start, so a torn frame is always the last in its file.
 #![expect(clippy::disallowed_methods, reason = "no decision depends on these files: simulated hosts have none")]
 
 use std::collections::BTreeMap;
@@ -17,71 +18,65 @@ use fabric::model::Name;
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Their directory, in the data directory.
+/// Relative to the data directory.
 pub const DIRECTORY: &str = "logs";
-/// A file is closed at this size, or after [`FILE_MS`].
+/// A segment is closed at this size, or after [`SEGMENT_MS`].
 const SEGMENT_BYTES: u64 = 1 << 20;
 const SEGMENT_MS: u64 = 3_600_000;
-/// The clocks of two nodes may differ by so much.
+/// Maximum clock difference between two nodes.
 const SKEW_MS: u64 = 60_000;
-/// A search ends after this time, and with so many bytes of lines.
+/// Time limit of a search, and size limit of its result in bytes.
 const SEARCH_MAX: (Duration, usize) = (Duration::from_secs(8), 2 << 20);
 
-/// A line of a machine.
+/// One line of machine output.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RetainedLineV1 {
     /// When it was printed, Unix milliseconds.
     pub at_ms: u64,
-    /// How many lines its machine printed before it in that millisecond. With the time, this identifies it.
+    /// Index among the machine's lines in the same millisecond. Identifies the line together with `at_ms`.
     pub ordinal: u32,
     /// From standard error.
     pub stderr: bool,
-    /// The line.
     pub text: String,
 }
 
 /// Lines of one machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LogChunkV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Its name.
     pub name: Name,
-    /// Its service.
     pub service: Option<Name>,
-    /// The node that has this chunk sends it to sinks.
+    /// Whether the node that stores this chunk forwards it to sinks.
     pub forwards: bool,
-    /// The lines.
     pub lines: Vec<RetainedLineV1>,
 }
 
-/// Which lines are wanted.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogQueryV1 {
     /// The directory of the tenant.
     pub owner: String,
-    /// They contain it, in any case.
+    /// Substring to match, ignoring case.
     pub text: String,
-    /// Of this machine or service.
+    /// Restricts the search to this machine or service.
     pub name: Option<Name>,
-    /// From the first time on, and before the second.
+    /// Inclusive start and exclusive end.
     pub span_ms: (u64, u64),
-    /// So many of the newest.
+    /// Maximum number of lines; the newest are returned.
     pub limit: u32,
 }
 
-/// The lines that were found, in the order of time.
+/// Matching lines, in chronological order.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogMatchesV1 {
-    /// Each with the id and the name of its machine.
+    /// Each line with its machine's id and name.
     pub lines: Vec<(MachineId, Name, RetainedLineV1)>,
-    /// There may be further ones before this time.
+    /// More matches may exist before this time.
     pub more_before_ms: Option<u64>,
 }
 
 records!(LogChunkV1 = (581, 1), LogQueryV1 = (582, 1), LogMatchesV1 = (583, 1));
 
-/// The newest lines of those that it is given, each once.
+/// Collects the newest lines, without duplicates.
 #[derive(Debug, Default)]
 pub struct NewestLines {
     lines: BTreeMap<(u64, MachineId, u32), (Name, RetainedLineV1)>,
@@ -104,28 +99,27 @@ impl NewestLines {
         }
     }
 
-    /// The lines.
     pub fn into_matches(self) -> LogMatchesV1 {
         let lines = self.lines.into_iter().map(|((_, machine, _), (name, line))| (machine, name, line));
         LogMatchesV1 { lines: lines.collect(), more_before_ms: self.more_before_ms }
     }
 }
 
-/// A place in the logs of a tenant: a file, and the bytes before it.
+/// A position in a tenant's logs: segment number and byte offset.
 pub type LogPosition = (u64, u64);
 
-/// What stays of a tenant's logs.
+/// Retention limits for a tenant's logs.
 #[derive(Debug, Clone)]
 pub struct Retention {
-    /// So many bytes.
+    /// Maximum total size.
     pub bytes: u64,
-    /// From this time on.
+    /// Segments last written before this time are deleted.
     pub oldest_ms: u64,
-    /// The tenant at the top of its tree, whose share of the disk it uses.
+    /// The top-level tenant whose disk share these logs count against.
     pub root_tenant: Option<Name>,
 }
 
-/// A file of a tenant.
+/// One log file.
 #[derive(Debug, Clone, Copy)]
 struct Segment {
     number: u64,
@@ -137,24 +131,23 @@ struct Segment {
 #[derive(Debug)]
 pub struct LogStore {
     root: PathBuf,
-    /// The file that grows, by directory.
+    /// The active segment of each tenant directory.
     open: Mutex<BTreeMap<String, LogPosition>>,
     /// The size and the earliest line of files that were searched, so that a search for earlier lines does not read them again.
     oldest: Mutex<BTreeMap<(String, u64), (u64, u64)>>,
 }
 
-/// The directory of a tenant. A later tenant of that name gets another one.
+/// A tenant's directory name. A tenant recreated under the same name gets a new directory.
 pub fn owner(tenant: &Name, created_ms: u64) -> String {
     format!("{tenant}.{created_ms}")
 }
 
-/// The tenant and the time in the name of such a directory.
+/// Parses a directory name into the tenant and its creation time.
 pub fn tenant_of(owner: &str) -> Option<(Name, u64)> {
     owner.split_once('.').and_then(|(tenant, created)| Some((tenant.parse().ok()?, created.parse().ok()?)))
 }
 
 impl LogStore {
-    /// In a data directory.
     pub fn new(data: &std::path::Path) -> Self {
         LogStore { root: data.join(DIRECTORY), open: Mutex::default(), oldest: Mutex::default() }
     }
@@ -193,9 +186,6 @@ impl LogStore {
     }
 
     /// Adds chunks to the logs of a tenant.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn add(&self, owner: &str, chunks: &[LogChunkV1], now_ms: u64) -> io::Result<()> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let is_appendable = |(number, bytes): &LogPosition| {
@@ -214,7 +204,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// The whole chunks of a file behind an offset, and the offset behind them.
+    /// Reads a segment's complete chunks from an offset. Also returns the end offset.
     fn chunks(&self, owner: &str, (number, mut offset): LogPosition) -> (Vec<LogChunkV1>, u64) {
         let (bytes, mut chunks) = (fs::read(self.path(owner, number)).unwrap_or_default(), Vec::new());
         let frame_at = |offset: u64| {
@@ -228,7 +218,7 @@ impl LogStore {
         (chunks, offset)
     }
 
-    /// The next chunks behind a place, and the place behind them; none at the end.
+    /// Reads the next chunks after `position`, and returns them with the new position; `None` at the end.
     pub fn read_after(&self, owner: &str, position: LogPosition) -> Option<(Vec<LogChunkV1>, LogPosition)> {
         let unread = self.segments(owner).into_iter().filter(|it| (it.number, it.bytes) > position);
         unread.map(|it| (it.number, if it.number == position.0 { position.1 } else { 0 })).find_map(|from| {
@@ -237,7 +227,7 @@ impl LogStore {
         })
     }
 
-    /// The newest lines that fit.
+    /// Returns the newest matching lines.
     pub fn search(&self, query: &LogQueryV1) -> LogMatchesV1 {
         let (started, text, mut newest) = (Instant::now(), query.text.to_lowercase(), NewestLines::default());
         let (since_ms, until_ms) = query.span_ms;
@@ -273,8 +263,8 @@ impl LogStore {
         newest.into_matches()
     }
 
-    /// Removes the oldest files of these directories: beyond the bytes and before the time of each, then of the tenants that have
-    /// most until all have `all_bytes` at most.
+    /// Deletes the oldest segments: first those beyond each directory's size and age limits, then those of the largest
+    /// tenants until the total is at most `all_bytes`.
     pub fn prune(&self, limits: &BTreeMap<String, Retention>, all_bytes: u64) {
         let remove = |owner: &String, segment: &Segment| {
             let _ = fs::remove_file(self.path(owner, segment.number));
@@ -309,19 +299,18 @@ impl LogStore {
         }
     }
 
-    /// Removes the notes for which `stays` is false.
+    /// Removes the cursor files for which `keep` returns false.
     pub fn retain_cursors(&self, keep: impl Fn(&str) -> bool) {
         let stale = self.dir_entries("").filter(|(name, _)| name.strip_suffix(".json").is_some_and(|name| !keep(name)));
         stale.for_each(|(_, entry)| drop(fs::remove_file(entry.path())));
     }
 
-    /// A small map that this node has noted, by its name. Losing it only causes repeats.
+    /// Loads a named map of log positions. Losing it only causes duplicates.
     pub fn load_cursors(&self, name: &str) -> BTreeMap<String, LogPosition> {
         let bytes = fs::read(self.root.join(format!("{name}.json"))).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    /// Notes such a map.
     pub fn save_cursors(&self, name: &str, positions: &BTreeMap<String, LogPosition>) {
         let _ = fs::DirBuilder::new().mode(0o700).create(&self.root);
         let _ = fs::write(self.root.join(format!("{name}.json")), serde_json::to_vec(positions).unwrap_or_default());

@@ -13,17 +13,14 @@ const DISK_LOW_DIVISOR: u64 = 20;
 /// With more free space than this, no disk counts as full.
 const DISK_LOW_BYTES_MAX: u64 = 1 << 30;
 
-/// The space of a file system.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Its size.
     pub total_bytes: u64,
     /// Bytes that can still be written.
     pub free_bytes: u64,
 }
 
-/// Size and free space of a file system. One that can hold only few more files, as ext4 may, counts as equally short of
-/// bytes.
+/// Size and free space of a file system. A shortage of inodes, as on ext4, counts as a proportional shortage of bytes.
 pub fn space(dir: &Path) -> Option<DiskSpace> {
     let fs = nix::sys::statvfs::statvfs(dir).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(fs.fragment_size());
@@ -42,7 +39,7 @@ pub struct Watermarks {
     pub reserve: u64,
     /// With less free space than this, the disk is full.
     pub low: u64,
-    /// With at least this much free space, the disk is no longer full, and a reserve is made.
+    /// With at least this much free space, the disk is no longer full and the reserve is created.
     pub high: u64,
 }
 
@@ -53,8 +50,8 @@ pub fn watermarks(total: u64) -> Watermarks {
     }
     let reserve = (total / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
     let low = (total / DISK_LOW_DIVISOR).min(DISK_LOW_BYTES_MAX);
-    // The distance exceeds the reserve: releasing the reserve does not end the shortage, and making it again does not start
-    // a new one.
+    // The gap exceeds the reserve, so releasing the reserve does not end a shortage and recreating it does not start
+    // one.
     Watermarks { reserve, low, high: 2 * low + 2 * reserve }
 }
 

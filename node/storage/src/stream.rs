@@ -1,7 +1,7 @@
 //! Reads and writes bulk streams: framed records for messages, bare blocks for data.
 //!
-//! A block is `{length u32 little endian}{bytes}`. It has no checksum, since the receiver requested it by its digest. The
-//! length [`GONE`] means that the sender does not have the block, or no longer.
+//! A block is `{length u32 little endian}{bytes}`. It has no checksum, since the receiver requested it by its digest.
+//! The length [`BLOCK_MISSING`] means that the sender does not have the block.
 
 use std::io;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use rkyv::{Deserialize, rancor};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// A bulk stream is given up when nothing is transferred for this long.
+/// A bulk stream is aborted when nothing is transferred for this long.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The length that means that the sender does not have the block.
 pub const BLOCK_MISSING: u32 = u32::MAX;
@@ -24,7 +24,6 @@ pub const BLOCK_MISSING: u32 = u32::MAX;
 /// Why a stream failed.
 #[derive(Debug, Error)]
 pub enum StreamError {
-    /// It broke or ended early.
     #[error("the stream broke")]
     Io(#[from] io::Error),
     /// Nothing was transferred for too long.
@@ -36,7 +35,7 @@ pub enum StreamError {
     /// The peer refused the request.
     #[error("the peer refused: {0}")]
     Refused(Refusal),
-    /// A block exceeds the bound.
+    /// A block exceeds the size limit.
     #[error("the peer sent a block of {0} bytes")]
     TooLarge(u32),
     /// A block does not match its digest.
@@ -54,10 +53,7 @@ async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<
     }
 }
 
-/// Writes one record; returns the bytes written.
-///
-/// # Errors
-/// When the stream breaks or accepts nothing for [`IDLE_MAX`].
+/// Writes one record and returns the bytes written. Fails if the stream accepts nothing for [`IDLE_TIMEOUT`].
 pub async fn write_record<T: Record>(to: &mut (impl AsyncWrite + Unpin), value: &T) -> Result<u64, StreamError> {
     let frame = wire::encode(value);
     write_frame(to, &frame).await?;
@@ -65,35 +61,24 @@ pub async fn write_record<T: Record>(to: &mut (impl AsyncWrite + Unpin), value: 
 }
 
 /// Writes a record that is already framed.
-///
-/// # Errors
-/// As [`write_record`].
 pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Result<(), StreamError> {
     with_timeout(IDLE_TIMEOUT, to.write_all(frame)).await
 }
 
 /// Sends all buffered data.
-///
-/// # Errors
-/// As [`write_record`].
 pub async fn flush(to: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamError> {
     with_timeout(IDLE_TIMEOUT, to.flush()).await
 }
 
 /// Ends this side of the stream properly, so that all written data arrives. A stream that is merely dropped counts as
 /// broken.
-///
-/// # Errors
-/// As [`write_record`].
 pub async fn finish(to: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamError> {
     with_timeout(IDLE_TIMEOUT, to.flush()).await?;
     with_timeout(IDLE_TIMEOUT, to.shutdown()).await
 }
 
-/// Reads one frame; none when the stream has ended. `patience` is the time-out for its first byte.
-///
-/// # Errors
-/// See [`StreamError`]; a frame that exceeds the bound is refused before its body is read.
+/// Reads one frame, or `None` at the end of the stream. `timeout` applies to the first byte. An oversized frame is
+/// rejected before its body is read.
 pub async fn read_frame(
     from: &mut (impl AsyncRead + Unpin),
     timeout: Duration,
@@ -110,9 +95,6 @@ pub async fn read_frame(
 }
 
 /// Reads one record, or the refusal that the peer sent instead.
-///
-/// # Errors
-/// See [`StreamError`].
 pub async fn read_record<T: Record>(from: &mut (impl AsyncRead + Unpin), timeout: Duration) -> Result<T, StreamError>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
@@ -122,9 +104,6 @@ where
 }
 
 /// Decodes a frame that may be a refusal instead.
-///
-/// # Errors
-/// See [`StreamError`].
 pub fn decode<T: Record>(frame: &[u8]) -> Result<T, StreamError>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
@@ -134,9 +113,6 @@ where
 }
 
 /// Returns an error if the frame is a refusal.
-///
-/// # Errors
-/// See [`StreamError`].
 pub fn check_not_refused(frame: &[u8]) -> Result<(), StreamError> {
     let (header, _) = wire::verify(frame)?;
     match (header.kind, header.version) == (Refusal::TYPE, Refusal::VERSION) {
@@ -145,10 +121,7 @@ pub fn check_not_refused(frame: &[u8]) -> Result<(), StreamError> {
     }
 }
 
-/// Writes one block, or [`GONE`]; returns the bytes written.
-///
-/// # Errors
-/// As [`write_record`].
+/// Writes one block, or [`BLOCK_MISSING`]; returns the bytes written.
 pub async fn write_block(to: &mut (impl AsyncWrite + Unpin), block: Option<&[u8]>) -> Result<u64, StreamError> {
     let length = block.map_or(BLOCK_MISSING, |block| block.len() as u32);
     with_timeout(IDLE_TIMEOUT, to.write_all(&length.to_le_bytes())).await?;

@@ -1,7 +1,7 @@
-//! Chunks that clients have sent, by tenant and content: folders, built images and apps on their way into the cluster.
+//! Chunks uploaded by clients, stored by tenant and content: folders, built images and apps being sent to the cluster.
 //!
-//! A client asks which chunks are missing and sends only these, so a transfer that broke goes on where it was, and a build
-//! that changed little sends little. Nothing names a chunk for long: it is removed a while after its last use.
+//! A client queries which chunks are missing and sends only those, so an interrupted transfer resumes and a small
+//! change uploads little. Chunks have no lasting references, and are removed some time after their last use.
 #![expect(clippy::disallowed_methods, reason = "files of clients are no state of a node: simulated hosts have none")]
 
 use std::fs::{self, File};
@@ -16,7 +16,7 @@ use crate::space::{space, usable_bytes};
 
 /// A chunk is kept for this long after its last use.
 pub const RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// The same while the disk is short.
+/// Retention while disk space is low.
 pub const LOW_SPACE_RETENTION: Duration = Duration::from_secs(600);
 
 /// The chunks of one owner on this node. All methods block.
@@ -26,22 +26,21 @@ pub struct Uploads {
 }
 
 impl Uploads {
-    /// Those of `owner`, which is a name of a file, below `root`.
+    /// Uses the directory `root/owner`; `owner` must be a plain file name.
     pub fn new(root: &Path, owner: &str) -> Self {
         Uploads { dir: root.join(owner) }
     }
 
-    /// The file of a chunk.
     pub fn path(&self, digest: &Digest) -> PathBuf {
         self.dir.join(digest.to_string())
     }
 
-    /// Whether a chunk is here. That counts as a use.
+    /// Whether the chunk exists. Counts as a use.
     pub fn has(&self, digest: &Digest) -> bool {
         File::open(self.path(digest)).and_then(|file| file.set_modified(SystemTime::now())).is_ok()
     }
 
-    /// The content of a chunk. One that is damaged is removed, so that clients send it again.
+    /// Reads a chunk. A damaged chunk is removed, so that clients send it again.
     pub fn read(&self, digest: &Digest) -> Option<Vec<u8>> {
         let content = fs::read(self.path(digest)).ok()?;
         if Digest::of(&content) != *digest {
@@ -51,10 +50,7 @@ impl Uploads {
         self.has(digest).then_some(content)
     }
 
-    /// Keeps a chunk, which is on the disk when this returns.
-    ///
-    /// # Errors
-    /// `StorageFull` when the disk is short; others of the disk.
+    /// Stores a chunk durably. Fails with `StorageFull` when disk space is low.
     pub fn put(&self, content: &[u8]) -> io::Result<Digest> {
         static WRITES: AtomicU64 = AtomicU64::new(0);
         let digest = Digest::of(content);
@@ -73,7 +69,7 @@ impl Uploads {
         Ok(digest)
     }
 
-    /// Bytes that all its chunks take on the disk.
+    /// Disk usage of all the owner's chunks.
     pub fn bytes(&self) -> u64 {
         files(&self.dir).map(|(_, meta)| meta.len().next_multiple_of(4096)).sum()
     }
@@ -83,7 +79,7 @@ fn files(dir: &Path) -> impl Iterator<Item = (PathBuf, fs::Metadata)> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
 }
 
-/// Removes the chunks of all owners that were not used for `kept`.
+/// Removes all chunks that were unused for `retention`.
 pub fn sweep(root: &Path, retention: Duration) {
     // After a jump of the clock, a chunk may seem to be used in the future.
     let age = |at: SystemTime| at.elapsed().unwrap_or_else(|ahead| ahead.duration());

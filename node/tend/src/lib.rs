@@ -1,7 +1,7 @@
-//! Cares for the machines of the whole cluster: finds nodes for those without one, keeps services and jobs at the
-//! number of machines that was asked for, and reports problems.
+//! Cluster-wide controllers: they place machines that have no node, keep services and jobs at their desired machine
+//! count, and raise alerts.
 //!
-//! Decisions are pure, in the `mod.rs` of each folder; drivers beside them gather the facts.
+//! The pure decision logic is in each folder's `mod.rs`. The drivers next to it gather its inputs.
 
 pub mod alerts;
 pub mod rescheduler;

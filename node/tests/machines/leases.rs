@@ -1,4 +1,4 @@
-//! Freezing: by order, and by a lease that runs out.
+//! Freezing machines, on request and on lease expiry.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use smartnode_runtime::{Launch, Observed, Runtime, RuntimeError};
 
 use crate::world::{World, boottime, until};
 
-/// Notes the time of every tick in a file.
+/// A script that appends the uptime to a file on every tick.
 const HEARTBEAT: &str = "while true; do read up rest < /proc/uptime; \
                          echo $up >> /beats; sleep 0.02; done";
 
@@ -46,13 +46,13 @@ async fn frozen_machine_makes_no_progress_until_thawed() {
     let before = beats(&world, id);
     assert_eq!(world.expect(id, MachineState::Frozen).await.state, MachineState::Frozen);
     assert!(matches!(world.runtime.exec(id, &["id".into()]).await, Err(RuntimeError::State { .. })));
-    // Time passes for a machine beside it and not for this one.
+    // A second machine shows that time passes while this one is frozen.
     let other = world.start(&world.script(2, HEARTBEAT)).await;
     until("the other beats", async || beats(&world, other).len() > 5).await;
     assert_eq!(beats(&world, id), before);
     world.runtime.thaw(id).await.unwrap();
     until("it beats again", async || beats(&world, id).len() > before.len()).await;
-    // A frozen machine is stopped too, without its grace.
+    // Stopping a frozen machine skips the grace period.
     world.runtime.freeze(id).await.unwrap();
     world.runtime.stop(id, Duration::from_secs(60)).await.unwrap();
     assert_eq!(world.runtime.status(id).await.unwrap().state, MachineState::Stopped);
@@ -68,7 +68,7 @@ async fn continuously_forking_machine_can_be_frozen() {
         world.runtime.thaw(id).await.unwrap();
     }
     for n in 2..30 {
-        // At once after the start, while the program is still forking for the first time.
+        // Freeze right after the start, during the process's first fork.
         let id = world.start(&world.script(n, "sleep 60")).await;
         world.runtime.freeze(id).await.unwrap();
         world.runtime.destroy(id).await.unwrap();
@@ -91,7 +91,7 @@ async fn expiring_lease_freezes_in_time_and_renewal_thaws() {
     assert!(last <= (deadline - LEASE_KILL_MARGIN).as_secs_f64() + 0.01, "the last beat {last}, the end {deadline:?}");
     assert!(observed(&world, id).await.frozen.by_lease);
 
-    // A deadline without the word to thaw, and one that is over already, change nothing.
+    // A renewal without the thaw flag leaves the machine frozen.
     world.runtime.renew(id, boottime() + Duration::from_secs(30), false).await.unwrap();
     assert!(observed(&world, id).await.frozen.by_lease);
     let pid = world.runtime.status(id).await.unwrap().pid;
@@ -153,7 +153,7 @@ async fn machine_with_hung_supervisor_is_fenced_and_stopped() {
     until("no process is left", async || world.processes().is_empty()).await;
     assert!(!world.runtime.fence(id).await.unwrap(), "it is down");
 
-    // One that the kernel holds is spared, and stopping what hangs ends it.
+    // A frozen machine needs no fencing. It can still be stopped despite its hung supervisor.
     let id = world.start(&exclusive(&world, Duration::from_secs(60))).await;
     world.runtime.freeze(id).await.unwrap();
     hang(id);
@@ -170,7 +170,7 @@ async fn machine_killed_by_lease_expiry_is_reported_as_failed() {
     let world = World::new();
     let launch = exclusive(&world, short_ttl());
     let (id, deadline) = (world.start(&launch).await, launch.lease_deadline.unwrap());
-    // Its supervisor wakes when it is too late to freeze.
+    // The supervisor resumes when it is too late to freeze.
     let signal = |signal| kill(Pid::from_raw(world.supervisor(id)), signal).unwrap();
     signal(Signal::SIGSTOP);
     until("the lease is over", async || boottime() > deadline).await;

@@ -1,4 +1,4 @@
-//! Start, look inside, stop, restart, read the log, connect, destroy.
+//! Start, exec, stop, restart, logs, connect and destroy.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ async fn quarantined_disk_is_restored_to_same_or_other_machine() {
     assert_eq!(data(id), "old\n");
     let found = world.new_daemon().list().await.unwrap();
     assert_eq!((found[0].epoch, found[0].status.state), (2, MachineState::Stopped));
-    // No disk is lost by that, and a machine that was made since can have it: its files are its own there.
+    // The replaced disk is quarantined in turn. A newer machine can take it over, and then owns its files.
     let new = world.runtime.quarantined_disks().await.unwrap().remove(0);
     assert_eq!((new.machine, new.epoch), (id, 2));
     let other = world.script(2, "stat -c %u /data >> /data; sleep 60");
@@ -117,7 +117,7 @@ async fn only_disks_that_were_written_to_are_quarantined() {
         launch
     };
     for launch in [fails(1), Launch { rootfs: "/no/such/image".into(), ..world.script(2, "") }] {
-        // Tried again on the same disk, and by another daemon.
+        // Retry on the same disk, then quarantine from a new daemon.
         for _ in 0..2 {
             world.runtime.start(&launch).await.unwrap_err();
         }
@@ -126,13 +126,13 @@ async fn only_disks_that_were_written_to_are_quarantined() {
     }
     assert!(world.runtime.quarantined_disks().await.unwrap().is_empty());
 
-    // A program of its own has run there, though the last one did not start.
+    // A process has run on this disk, although the last start failed.
     world.runtime.start(&fails(3)).await.unwrap_err();
     let ran = world.start(&world.script(3, "echo once > /data")).await;
     world.expect(ran, MachineState::Exited).await;
     world.runtime.start(&fails(3)).await.unwrap_err();
     world.runtime.quarantine(ran, NOW).await.unwrap();
-    // Somebody has copied files there.
+    // Files were copied to this disk.
     world.runtime.start(&fails(4)).await.unwrap_err();
     let copied_to = fails(4).id;
     world.runtime.stop(copied_to, Duration::ZERO).await.unwrap();
@@ -189,7 +189,7 @@ async fn output_flood_is_rotated_and_does_not_block_control() {
     let id = world.start(&world.script(1, "echo first >&2; yes 0123456789abcdef")).await;
     let dir = world.dir(id);
     until("the log has been rotated", async || dir.join("log.1").exists()).await;
-    // Still obeys while it floods.
+    // Control commands still work during the flood.
     world.runtime.freeze(id).await.unwrap();
     world.runtime.thaw(id).await.unwrap();
     let mut lines = world.runtime.logs(id, LogQuery { tail: Some(5), follow: false }).await.unwrap();
@@ -236,7 +236,7 @@ async fn machine_port_is_reachable_by_tcp_and_udp() {
     assert!(timeout(testing::deadline(), stream.read_u16()).await.unwrap().is_err(), "it ends with the machine");
 }
 
-/// Tells each client its address as seen from inside, by TCP and UDP, and keeps the connection.
+/// Replies to each TCP and UDP client with its address as seen from inside, and keeps connections open.
 const ECHO_PEER_ADDRESS: &str = r#"use IO::Socket::INET;
 my $s = IO::Socket::INET->new(LocalPort => 8080, Listen => 5, ReuseAddr => 1) or die;
 my $u = IO::Socket::INET->new(LocalPort => 8080, Proto => "udp") or die;
@@ -268,11 +268,11 @@ async fn process_sees_the_client_address() {
     assert_eq!(peer_address(Some("[::ffff:192.0.2.8]:5000")).await, "192.0.2.8:5000");
     let again = peer_address(Some("192.0.2.7:5000")).await;
     assert!(again.starts_with("192.0.2.7:") && again != "192.0.2.7:5000", "the port is in use: {again}");
-    // The program speaks IPv4 alone.
+    // The server listens on IPv4 only.
     assert!(peer_address(Some("[2001:db8::7]:5000")).await.starts_with("127.0.0.1:"));
     assert!(peer_address(None).await.starts_with("127.0.0.1:"));
 
-    // Without a network, the machine has no way to its client by which it could send a datagram.
+    // Without a network, the machine has no route for sending a datagram to the client.
     let client = Some("192.0.2.7:5000".parse().unwrap());
     let mut stream = world.runtime.connect_client(id, PortKind::Udp, 8080, client).await.unwrap();
     stream.write_all(&[0, 1, b'?']).await.unwrap();
@@ -301,7 +301,7 @@ async fn exec_has_pipes_and_dies_with_its_caller() {
     until("it is gone", async || !runs()).await;
 }
 
-/// Start latency is a budget of the product (100 ms from the request, of which the runtime has a fraction).
+/// The product's start latency budget is 100 ms from the request, of which the runtime gets a fraction.
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
 async fn supervisor_uses_little_memory() {

@@ -1,4 +1,4 @@
-//! What a machine may not use, see or do.
+//! Resource limits and isolation of machines.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn fork_bomb_is_bounded_by_pids_max() {
 async fn machine_root_is_unprivileged_on_the_host() {
     let world = World::new();
     let id = world.start(&world.script(1, "touch /mine; sleep 60")).await;
-    // Sees only itself and may not reach the kernel.
+    // The machine sees only itself and cannot change kernel state.
     let script = "mount -t tmpfs none /tmp 2>&1; cat /proc/interrupts 2>&1 | wc -c; echo 1 2>&1 > /proc/sys/kernel/panic; \
                   stat -c %u /bin/sh; stat -c %u /mine; grep -c . /proc/net/dev; grep CapEff /proc/self/status; \
                   grep NoNewPrivs /proc/self/status; grep '^Seccomp:' /proc/self/status; cat /proc/self/oom_score_adj; \
@@ -52,15 +52,15 @@ async fn machine_root_is_unprivileged_on_the_host() {
     for line in ["\n0\nsh:", "\n0\n0\n", "CapEff:\t00000000a00425fb", "NoNewPrivs:\t0", "Seccomp:\t2", "700\n128\n"] {
         assert!(out.contains(line), "{line:?} in {out}");
     }
-    // Loopback alone: two header lines and one interface.
+    // Only loopback: two header lines and one interface.
     assert!(out.contains("\n3\n"), "{out}");
-    // Its files belong to nobody of this host.
+    // The machine's files are owned by a uid that no host user has.
     use std::os::unix::fs::MetadataExt;
     let owner = std::fs::metadata(world.runtime.writable_layer(id).join("mine")).unwrap().uid();
     assert!(owner >= 0x1000_0000, "{owner}");
     let pid = world.runtime.status(id).await.unwrap().pid.unwrap();
     assert_eq!(std::fs::metadata(format!("/proc/{pid}")).unwrap().uid(), owner);
-    // Another machine's root is somebody else again.
+    // Another machine's root maps to a different uid.
     let other = world.start(&world.script(2, "touch /mine; sleep 60")).await;
     let other_file = world.runtime.writable_layer(other).join("mine");
     until("the other file is there", async || other_file.exists()).await;
@@ -89,7 +89,7 @@ async fn cpu_is_capped_and_counted() {
     let id = world.start(&launch).await;
     let started = tokio::time::Instant::now();
     until("it has used 0.2 s", async || world.runtime.status(id).await.unwrap().cpu_micros > 200_000).await;
-    // A fifth of a core: 0.2 s of it take about 1 s; uncapped, 0.2 s. The first period may be used whole.
+    // At 0.2 cores, 0.2 s of CPU time takes about 1 s, against 0.2 s uncapped. The first period may be used in full.
     assert!(started.elapsed() > Duration::from_millis(600), "{:?}", started.elapsed());
     assert!(world.runtime.status(id).await.unwrap().memory_bytes > 0);
 }

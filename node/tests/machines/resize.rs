@@ -8,7 +8,7 @@ use smartnode_runtime::{Limits, Runtime, RuntimeError};
 
 use crate::world::{World, until};
 
-/// A machine's control file, by its name in version 2 or 1.
+/// Reads a machine's cgroup file, given its v2 and v1 names.
 fn cgroup_file(world: &World, id: MachineId, names: [&str; 2]) -> String {
     let groups = world.cgroups().into_iter().filter(|group| group.ends_with(id.to_string()));
     let mut files = groups.flat_map(|group| names.map(|name| group.join(name)));
@@ -42,13 +42,13 @@ async fn resize_changes_limits_without_restarting_processes() {
         let listed = world.new_daemon().list().await.unwrap();
         assert_eq!(listed[0].limits, Some(wanted), "the next daemon knows");
     }
-    // What it uses is not taken away, and the rest of what was asked for holds.
+    // The memory cap cannot drop below current usage; the rest of the request still applies.
     let result = world.runtime.resize(id, limits(900, 36)).await;
     assert!(matches!(result, Err(RuntimeError::State { .. })), "{result:?}");
     assert_eq!(cgroup_file(&world, id, ["memory.max", "memory.limit_in_bytes"]), (200 << 20).to_string());
     let after = world.expect(id, MachineState::Running).await;
     assert_eq!((after.pid, after.restarts), (before.pid, 0));
-    // It was to end for good, and is to start again since then.
+    // The resize also changed the restart policy from never to always.
     let pid = nix::unistd::Pid::from_raw(after.pid.unwrap() as i32);
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
     until("it is started again", async || world.runtime.status(id).await.unwrap().restarts == 1).await;

@@ -1,4 +1,4 @@
-//! What programs find in a machine, and what they must not reach: asked from inside. `docs/security.md` lists the latter.
+//! Checks from inside a machine what its processes can and cannot access. `docs/security.md` lists the restrictions.
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +17,7 @@ fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// Tells for each system call whether it is refused.
+/// A Perl script that prints whether each given system call is blocked.
 const PROBE_SYSCALLS: &str = r#"my %calls = @ARGV; my $room = "\0" x 512;
 for my $name (sort keys %calls) {
     $! = 0;
@@ -26,7 +26,7 @@ for my $name (sort keys %calls) {
     print "$name ", ($! + 0 == 1 ? "refused" : "open"), "\n";
 }"#;
 
-/// System calls of each kind that is refused, with their numbers.
+/// One blocked system call of each kind, as name and number.
 const BLOCKED_SYSCALLS: [&str; 28] = [
     "add_key",
     "248",
@@ -117,14 +117,14 @@ async fn host_devices_and_kernel_info_are_hidden() {
     let script = "cd /proc; cat interrupts kcore keys latency_stats sched_debug timer_list timer_stats 2> /dev/null; \
                   for place in acpi asound scsi /sys/firmware /sys/devices/virtual/powercap; do ls $place 2> /dev/null; done";
     assert_eq!(world.exec(id, &["sh", "-c", script]).await.0, "");
-    // Sockets to the hypervisor know no network namespaces, and those to the kernel's cryptography reach files of the image.
-    // Refused is not the same as unknown to this kernel.
+    // vsock sockets ignore network namespaces, and kernel crypto sockets can reach the image's files. The error must be
+    // "denied", not "unsupported by this kernel".
     let sockets = "for ([40, 1], [38, 5]) { socket(S, $_->[0], $_->[1], 0); print 0 + $!, ' ' }";
     assert_eq!(world.exec(id, &["perl", "-e", sockets]).await.0, "1 1 ");
-    // Calls that are newer than the list of those that are refused. This kernel may have them: 467 is `open_tree_attr`.
+    // System calls newer than the blocklist. This kernel may have them: 467 is `open_tree_attr`.
     let calls = "for (467, 9999) { syscall($_, -1, 0, 0, 0, 0); print 0 + $!, ' ' }";
     assert_eq!(world.exec(id, &["perl", "-e", calls]).await.0, "38 38 ");
-    // Groups of others: those of this host lie beside the machine's own.
+    // Sibling cgroups on the host must not be visible.
     let (out, _) = world.exec(id, &["ls", "-R", "/sys/fs/cgroup"]).await;
     assert!(out.contains("memory.") && !out.contains("smartnode"), "{out}");
 }
@@ -148,7 +148,7 @@ async fn granted_devices_and_capabilities_allow_nothing_more() {
     }
 }
 
-/// A launch of an image with users of its own.
+/// A launch whose image defines its own users.
 fn with_users(world: &World, number: u8, script: &str) -> Launch {
     let launch = world.script(number, script);
     let etc = launch.rootfs.join("etc");

@@ -1,4 +1,4 @@
-//! Who may die without whom: daemon, supervisor, machine.
+//! What survives the death of the daemon, the supervisor or the machine.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ async fn new_daemon_adopts_running_machines() {
     world.expect(stopped, MachineState::Exited).await;
     let before = world.runtime.status(id).await.unwrap();
     let successor = world.new_daemon();
-    // Sweeping before listing must not take running machines for left-overs.
+    // A sweep before the first listing must not mistake running machines for leftovers.
     successor.sweep(NOW, Duration::ZERO).await.unwrap();
     let found = successor.list().await.unwrap();
     assert_eq!(found.iter().map(|observed| observed.id).collect::<Vec<_>>(), [id, stopped]);
@@ -27,7 +27,7 @@ async fn new_daemon_adopts_running_machines() {
     assert_eq!((found[0].epoch, found[0].is_up()), (1, true));
     assert_eq!((found[1].status.exit_code, found[1].is_up()), (Some(9), false));
     drop(std::mem::replace(&mut world.runtime, successor));
-    // Starting again is no second start.
+    // Starting a running machine is a no-op.
     world.runtime.start(&world.script(1, "")).await.unwrap();
     assert_eq!(world.runtime.status(id).await.unwrap().pid, before.pid);
     let mut later = world.script(1, "");
@@ -64,7 +64,7 @@ async fn a_machine_dies_with_its_supervisor() {
     assert!(status.reason.unwrap().contains("supervisor was killed"));
     until("no process is left", async || world.processes().is_empty()).await;
     assert_eq!(world.cgroups(), Default::default());
-    // And it can be started again.
+    // The machine can be started again.
     world.start(&launch).await;
     world.expect(id, MachineState::Running).await;
 }
@@ -76,7 +76,7 @@ async fn processes_can_open_stdout_and_stderr_by_path() {
     let id = world.start(&world.script(1, "echo one > /dev/stdout; echo two > /proc/self/fd/2; sleep 4321")).await;
     world.expect_line(id, "one").await;
     world.expect_line(id, "two").await;
-    // As jobs do that run beside the program.
+    // Side jobs in a container often log like this.
     world.exec(id, &["sh", "-c", "echo three > /proc/1/fd/1"]).await;
     world.expect_line(id, "three").await;
 }
@@ -103,7 +103,7 @@ async fn a_frozen_machine_dies_with_its_supervisor_even_without_a_daemon() {
     let id = world.start(&world.script(1, "sleep 4321")).await;
     world.runtime.freeze(id).await.unwrap();
     let supervisor = world.supervisor(id);
-    // The daemon that listens is replaced by one that finds the remains only.
+    // Replace the watching daemon with one that only finds the leftovers.
     world.runtime = world.new_daemon();
     kill(Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
     until("the supervisor is gone", async || {
@@ -123,7 +123,7 @@ async fn frozen_machine_dies_with_its_supervisor_while_daemon_hangs() {
     let world = World::new();
     let id = world.start(&world.script(1, "sleep 4321")).await;
     world.runtime.freeze(id).await.unwrap();
-    // No daemon hears of it: this one hangs, as far as the machine can tell.
+    // The daemon cannot react: from the machine's point of view it hangs.
     let supervisor = world.supervisor(id);
     let killer = std::thread::spawn({
         let groups = world.cgroups();
@@ -140,7 +140,7 @@ async fn frozen_machine_dies_with_its_supervisor_while_daemon_hangs() {
     assert!(killer.join().unwrap(), "its control groups are still there");
     until("no process is left", async || world.processes().is_empty()).await;
     world.expect(id, MachineState::Failed).await;
-    // A successor is not taken for the remains.
+    // A new instance is not mistaken for the leftovers.
     world.start(&world.script(1, "sleep 4321")).await;
     world.expect(id, MachineState::Running).await;
 }
@@ -160,7 +160,7 @@ async fn new_daemon_times_out_hung_supervisors_in_parallel() {
     world.runtime = world.new_daemon();
     let found = world.runtime.list().await.unwrap();
     let took = started.elapsed();
-    // Each that hangs costs its time-out of five seconds.
+    // Each hung supervisor takes a five-second timeout.
     assert!((Duration::from_secs(5)..fabric::testing::scaled(Duration::from_secs(10))).contains(&took), "{took:?}");
     let up: Vec<_> = found.iter().filter(|machine| machine.is_up()).map(|machine| machine.id).collect();
     assert_eq!((up, found.len()), (ids[..1].to_vec(), 4), "who hangs is ended, and no other");
@@ -201,12 +201,12 @@ async fn cleanup_handles_damaged_records_and_spares_foreign_data() {
     world.expect(id, MachineState::Exited).await;
     std::fs::write(world.dir(id).join("launch"), b"rubbish").unwrap();
     std::fs::create_dir(world.data.join("machines/notes")).unwrap();
-    // A group of this node without a machine, and one of another node.
+    // One orphaned cgroup of this node, and one of another node.
     let roots = ["/sys/fs/cgroup/freezer", "/sys/fs/cgroup"];
     let root = roots.iter().find(|root| std::path::Path::new(root).is_dir()).unwrap();
     let left_over = std::path::Path::new(root).join(world.prefix()).join("abandoned");
     let foreign = std::path::Path::new(root).join(format!("{}x", world.prefix())).join("theirs");
-    // The supervisor of the machine that has just ended may remove the empty group above in between.
+    // Retry, since the supervisor of the exited machine may remove the empty parent cgroup concurrently.
     until("a group is left over", async || std::fs::create_dir_all(&left_over).is_ok()).await;
     std::fs::create_dir_all(&foreign).unwrap();
     world.runtime = world.new_daemon();

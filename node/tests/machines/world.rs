@@ -1,4 +1,5 @@
-//! A node's runtime in a temporary directory, and an image made of this host's shell. Cleans up after a failure too.
+//! Test fixture: a node's runtime in a temporary directory, and an image built from the host's shell tools. Also cleans
+//! up after a failure.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +17,7 @@ use smartnode_runtime::{DualTimestamp, Launch, LogLine, LogQuery, Runtime, Secre
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The cluster's time, for what is kept aside.
+/// The cluster time used for quarantine timestamps.
 pub const NOW: DualTimestamp =
     DualTimestamp { host: Duration::from_secs(1_800_000_000), ledger: Duration::from_secs(1_800_000_000) };
 
@@ -49,7 +50,7 @@ impl World {
         World { runtime: open(&data, node), data, node, rootfs, temporary }
     }
 
-    /// A daemon that knows nothing of the former one's machines.
+    /// A fresh runtime on the same data, as after a daemon restart.
     pub fn new_daemon(&self) -> ContainerRuntime {
         open(&self.data, self.node)
     }
@@ -85,13 +86,11 @@ impl World {
         }
     }
 
-    /// Starts it and gives its id.
     pub async fn start(&self, launch: &Launch) -> MachineId {
         self.runtime.start(launch).await.unwrap();
         launch.id
     }
 
-    /// Waits for a state.
     pub async fn expect(&self, id: MachineId, state: MachineState) -> MachineStatus {
         let deadline = Instant::now() + testing::deadline();
         let mut changes = self.runtime.watch();
@@ -105,7 +104,7 @@ impl World {
         }
     }
 
-    /// Every line that is kept.
+    /// All stored log lines.
     pub async fn log(&self, id: MachineId) -> Vec<LogLine> {
         let mut lines = self.runtime.logs(id, LogQuery::default()).await.unwrap();
         let mut all = vec![];
@@ -115,7 +114,7 @@ impl World {
         all
     }
 
-    /// Waits for a line.
+    /// Waits for a log line.
     pub async fn expect_line(&self, id: MachineId, wanted: &str) {
         let mut lines = self.runtime.logs(id, LogQuery { tail: None, follow: true }).await.unwrap();
         let search = async {
@@ -134,7 +133,7 @@ impl World {
         );
     }
 
-    /// Runs a program inside: standard output and exit code.
+    /// Runs a command in the machine. Returns stdout followed by stderr, and the exit code.
     pub async fn exec(&self, id: MachineId, argv: &[&str]) -> (String, i32) {
         let argv: Vec<String> = argv.iter().map(|arg| (*arg).to_owned()).collect();
         let mut stream = self.runtime.exec(id, &argv).await.unwrap();
@@ -152,14 +151,14 @@ impl World {
         text.split(' ').next().unwrap().parse().unwrap()
     }
 
-    /// A process of this name among the children of another one.
+    /// Finds a child process by name.
     pub fn child(&self, parent: i32, name: &str) -> Option<i32> {
         let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap();
         let mut pids = children.split_whitespace().filter_map(|pid| pid.parse().ok());
         pids.find(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim() == name)
     }
 
-    /// Control groups with this node's prefix, in every hierarchy.
+    /// The cgroups with this node's prefix, in every hierarchy.
     pub fn cgroups(&self) -> BTreeSet<PathBuf> {
         let roots = fs::read_dir("/sys/fs/cgroup").unwrap().flatten().map(|entry| entry.path());
         let prefixed = roots.chain(["/sys/fs/cgroup".into()]).map(|root| root.join(self.prefix()));
@@ -167,7 +166,7 @@ impl World {
         below.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
     }
 
-    /// Processes of this world: machines' by their control group, supervisors by their working directory.
+    /// This fixture's processes. Machines are matched by cgroup, supervisors by working directory.
     pub fn processes(&self) -> Vec<String> {
         let mut found = vec![];
         for entry in fs::read_dir("/proc").unwrap().flatten() {
@@ -190,7 +189,7 @@ impl Drop for World {
             let mut fields = text.split(' ');
             let (Some(pid), Some(start)) = (fields.next(), fields.next()) else { continue };
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            // Only the process that wrote this file, not one that has its pid now.
+            // Compare the start time in case the pid was reused.
             if stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(19)) == Some(start)
                 && let Ok(pid) = pid.parse()
             {
@@ -231,7 +230,7 @@ fn copy(from: &Path, root: &Path) {
     }
 }
 
-/// The programs with their libraries, as `image from-host` will pack them.
+/// Copies the binaries and their libraries, as `image from-host` does.
 fn make_image(root: &Path) {
     fs::create_dir_all(root.join("bin")).unwrap();
     for program in BINARIES {
@@ -251,7 +250,7 @@ fn make_image(root: &Path) {
     assert!(copied.success());
 }
 
-/// Time on the clock of leases.
+/// The current time on the clock that leases use.
 pub fn boottime() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).unwrap().into()
 }

@@ -1,4 +1,4 @@
-//! The parts of a node that carry traffic: the overlay, front doors, key-value stores.
+//! The node components that carry traffic: the overlay, ingress and key-value stores.
 
 use std::sync::Arc;
 
@@ -12,25 +12,23 @@ use smartnode_outward::oidc::Oidc;
 use crate::ingress::IngressStats;
 use crate::overlay::driver::Overlay;
 
-/// A running node's parts for traffic.
+/// The traffic components of a running node.
 pub struct Context {
-    /// Its membership.
     pub cluster: Cluster,
-    /// Its own machines.
     pub hosting: Hosting,
     /// Joins machines of several nodes into networks.
     pub overlay: Overlay,
     /// Key-value stores of apps.
     pub kv: Replica,
-    /// Rates and metrics of front doors.
+    /// Ingress request rates and metrics.
     pub ingress: IngressStats,
-    /// Asks the provider of logins for front doors.
+    /// Identity provider client for ingress logins.
     pub oidc: Oidc,
-    /// For the secrets of logins.
+    /// Generates login secrets.
     pub entropy: Arc<dyn Entropy>,
 }
 
 fabric::declare_send_sync!(Context);
 
-/// These parts of a node that may be starting.
+/// The [`Context`] of a node that may still be starting.
 pub type Starting = smartnode_member::starting::Starting<Context>;

@@ -1,7 +1,6 @@
-//! How machines are reached, and what they reach: overlay networks, published ports, front doors, sockets of key-value stores.
+//! Traffic to and from machines: overlay networks, published ports, ingress and key-value store sockets.
 //!
-//! All modules work with the parts in [`context`]. Other packages handle frames (`netvirt`) and HTTP
-//! (`smartnode_door`).
+//! All modules use the components in [`context`]. Other packages handle frames (`netvirt`) and HTTP (`smartnode_door`).
 
 pub mod context;
 pub mod ingress;

@@ -1,6 +1,6 @@
-//! This node as a gateway of VPN clients: one UDP socket for all of them, and a port in its network for each client whose packets
-//! the node carries. The ledger says which gateway that is. A gateway takes a client over when the client comes to it, or when the
-//! former gateway is down.
+//! The VPN gateway: one UDP socket for all clients, and an overlay port for each client that this node serves. The
+//! ledger records each client's active gateway. A gateway takes over a client when the client contacts it or the
+//! previous gateway is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IoSlice;
@@ -25,18 +25,18 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::overlay::driver::Overlay;
 
-/// The port of VPN clients is so far behind that of the fabric: 7422.
+/// Offset of the VPN port from the fabric port. The default VPN port is 7422.
 const PORT_OFFSET: u16 = 2;
-/// Interval of the protocol's timers, and of looks at the ledger.
+/// Interval for protocol timers and ledger polling.
 const TICK: Duration = Duration::from_millis(250);
-/// Pause before a socket or a port is tried again.
+/// Retry delay for opening the socket or a port.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Packets for clients that wait to be encrypted. Further ones wait at their ports.
+/// Maximum packets queued for encryption. Further ones wait at their ports.
 const QUEUE_MAX: usize = 256;
-/// Bytes of datagrams that the kernel keeps for the socket, in each direction.
+/// Kernel socket buffer size in each direction.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// The address at which a node with this address of the fabric serves clients.
+/// The VPN address of a node with the given fabric address.
 pub fn gateway_address(fabric: SocketAddr) -> SocketAddr {
     SocketAddr::new(fabric.ip(), fabric.port().saturating_add(PORT_OFFSET))
 }
@@ -66,7 +66,7 @@ fn clients_of(state: &State, me: NodeId) -> BTreeMap<Key, VpnClient> {
     all.collect()
 }
 
-/// A client whose packets this node carries.
+/// A client whose active gateway is this node.
 struct ActiveClient {
     vni: Vni,
     mac: Mac,
@@ -74,7 +74,7 @@ struct ActiveClient {
     _reader: AbortOnDropHandle<()>,
 }
 
-/// Keeps a client's port, and reads what its network sends to it.
+/// Keeps a client's port open and queues the packets that its network sends to it.
 async fn read_port(
     overlay: Overlay,
     (key, client): (Key, VpnClient),
@@ -106,7 +106,7 @@ async fn read_port(
     }
 }
 
-/// Where the tunnels' output goes. What cannot be sent at once is dropped, as in any network.
+/// Delivers the tunnels' output. Packets that cannot be sent immediately are dropped.
 struct TunnelOutput {
     socket: UdpSocket,
     overlay: Overlay,
@@ -130,7 +130,7 @@ impl TunnelOutput {
         }
     }
 
-    /// Carries those clients that the ledger gives this node, and no others.
+    /// Serves exactly the clients that the ledger assigns to this node.
     fn reconcile(&mut self, me: NodeId, clients: &BTreeMap<Key, VpnClient>, queue: &mpsc::Sender<(Key, Vec<u8>)>) {
         self.active
             .retain(|key, it| clients.get(key).is_some_and(|client| (client.gateway, client.vni) == (me, it.vni)));
@@ -146,7 +146,7 @@ impl TunnelOutput {
     }
 }
 
-/// Asks the ledger for a client, and returns its key. Whether that worked, the ledger shows.
+/// Proposes this node as a client's gateway and returns the client's key. The outcome shows in the ledger.
 async fn take_over(cluster: Cluster, key: Key, client: VpnClient) -> Key {
     let command = PolicyCommand::SetGateway { client: client.record, revision: client.revision };
     let _ = cluster.submit(Command::Policy(Box::new(command))).await;
@@ -161,7 +161,7 @@ async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels
     let (mut clients, mut takeovers, mut pending) = (BTreeMap::new(), JoinSet::new(), BTreeSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     changes.mark_changed();
-    // Both directions take turns.
+    // Alternate between the two directions.
     for turn in [true, false].into_iter().cycle() {
         if turn && let Ok((key, packet)) = outgoing.try_recv() {
             let (key, packet): (Key, Vec<u8>) = (key, packet);

@@ -1,4 +1,4 @@
-//! What `exec` runs beside the monitor: a client of QEMU's agent in the guest, and the way to the guest's screen.
+//! Helpers that `exec` runs next to the monitor: a QEMU guest agent client and a VNC relay.
 #![expect(clippy::disallowed_methods, reason = "short-lived processes with threads and clocks of their own")]
 
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -12,16 +12,15 @@ use serde_json::{Value, json};
 
 use crate::qemu::{AGENT_SOCKET, VNC_SOCKET};
 
-/// Bytes of a program's input, and of each of its outputs: the agent holds them in memory.
+/// Maximum size of a command's input and of each output, which the agent buffers in memory.
 const BYTES_MAX: u64 = 16 << 20;
-/// An agent that has not answered by then counts as absent.
+/// An agent that does not respond within this time counts as absent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// What is sent before the agent has opened its port may be lost, so the first words are repeated.
+/// Data sent before the agent opens its port may be lost, so the sync request is retried.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a command may take.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
-/// Resets the agent's parser, and comes before its answer to the first words.
+/// Resets the agent's parser, and precedes its sync response.
 const DELIMITER: u8 = 0xff;
 const DISABLED_HINT: &str = "allow guest-exec and guest-exec-status in the guest (RHEL family: /etc/sysconfig/qemu-ga), \
                              then restart qemu-guest-agent";
@@ -38,7 +37,7 @@ impl Agent {
             let id = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
             agent.0.get_mut().write_all(&[DELIMITER])?;
             agent.send("guest-sync-delimited", &json!({ "id": id }))?;
-            // Answers to earlier clients may come first.
+            // Responses to earlier clients may arrive first.
             while let Some(response) = agent.receive().ok().filter(|_| started.elapsed() < timeout) {
                 if response["return"] == id {
                     agent.0.get_ref().set_read_timeout(Some(COMMAND_TIMEOUT))?;
@@ -86,13 +85,13 @@ pub fn set_clock() -> io::Result<Value> {
     agent.call("guest-set-time", &json!({ "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 }))
 }
 
-/// Runs a program in the guest. The words are `input` or `none`, the names of variables of this process that it gets, `--`, and
-/// the program with its arguments. Its output comes when it has ended.
+/// Runs a command in the guest and prints its output after it exits. `args` are `input` or `none`, the names of
+/// environment variables to forward, `--`, and the command line.
 pub fn exec(args: &[String]) -> io::Result<i32> {
     let usage = || io::Error::other("no program: give a command");
     let at = args.iter().position(|arg| arg == "--").ok_or_else(usage)?;
     let ((input, names), argv) = (args[..at].split_first().ok_or_else(usage)?, &args[at + 1..]);
-    // The agent's own list would replace the whole environment.
+    // The agent's `env` parameter would replace the whole environment.
     let variables = names.iter().map(|name| format!("{name}={}", std::env::var(name).unwrap_or_default()));
     let env = (!names.is_empty()).then(|| "env".to_owned());
     let argv: Vec<String> = env.into_iter().chain(variables).chain(argv.iter().cloned()).collect();
@@ -148,7 +147,7 @@ pub fn screen() -> io::Result<i32> {
         let _ = copy_bytes(&mut io::stdin(), &mut input);
         input.shutdown(std::net::Shutdown::Both)
     });
-    // Rust's own would wait for the end of a line.
+    // `io::stdout` is line-buffered.
     let mut output = std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
     copy_bytes(&mut screen, &mut output).map(|()| 0)
 }

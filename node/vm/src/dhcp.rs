@@ -1,4 +1,5 @@
-//! Tells a guest the IPv4 address of a card by DHCP (RFC 2131). Nobody else is on that bridge, and leases never end.
+//! A DHCP server (RFC 2131) that assigns a guest NIC its IPv4 address. The guest is alone on its bridge, and leases
+//! never expire.
 
 use std::ffi::OsString;
 use std::io;
@@ -20,7 +21,7 @@ const MTU: u8 = 26;
 /// Some clients ignore shorter messages (RFC 1542).
 const BYTES_MIN: usize = 300;
 
-/// Listens on the bridge of a card.
+/// Listens on a NIC's bridge.
 pub fn listen(number: usize) -> io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let fd = socket::socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
@@ -30,12 +31,11 @@ pub fn listen(number: usize) -> io::Result<UdpSocket> {
     UdpSocket::from_std(fd.into())
 }
 
-/// Answers the guest.
 pub async fn serve(socket: UdpSocket, plan: Plan, nic: GuestNic) {
     let mut bytes = [0; 1_500];
     while let Ok(length) = socket.recv(&mut bytes).await {
         if let Some(reply) = respond(&bytes[..length], &plan, &nic) {
-            // The guest asks again.
+            // The guest retries if this fails.
             let _ = socket.send_to(&reply, (Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT)).await;
         }
     }
@@ -54,7 +54,7 @@ fn respond(bytes: &[u8], plan: &Plan, nic: &GuestNic) -> Option<Vec<u8>> {
         DhcpMessageType::Request if request.requested_ip.unwrap_or(request.client_ip) == assigned => {
             DhcpMessageType::Ack
         }
-        // The disk was another machine's, and remembers its address.
+        // The disk came from another machine and has its address cached.
         DhcpMessageType::Request => DhcpMessageType::Nak,
         _ => return None,
     };

@@ -1,4 +1,4 @@
-//! The disks of a guest: each is a sparse file that fills its volume. The first one begins as the machine's image.
+//! Guest disks. Each is a sparse file that fills its volume; the first is initialized from the machine's image.
 #![expect(clippy::disallowed_methods, reason = "works in the machine's own volumes")]
 
 use std::fs::{self, File};
@@ -14,18 +14,18 @@ use fabric::model::DISK_FILE;
 use crate::host::{CONVERTER, UEFI};
 use crate::plan::{DISK, Plan, UEFI_VARS, VOLUMES};
 
-/// Left free in a volume beside a hundredth of it: for the file's extents, and the variables of UEFI.
+/// Space reserved in a volume, in addition to 1 %, for the file's extents and the UEFI variables.
 const SPARE_BYTES: u64 = 2 << 20;
-/// Types of root partitions, as GPT has their first bytes (Discoverable Partitions Specification).
+/// GPT type GUID prefixes of root partitions for other architectures (Discoverable Partitions Specification).
 const FOREIGN_ROOT_TYPES: [([u8; 8], &str); 3] = [
     ([0x45, 0xb0, 0x21, 0xb9, 0xf0, 0x1d, 0xc3, 0x41], "arm64"),
     ([0xa6, 0x70, 0xec, 0x72, 0x74, 0xcf, 0xe6, 0x40], "riscv64"),
     ([0xe6, 0x45, 0x1c, 0xc3, 0x39, 0x3f, 0x2e, 0x41], "ppc64le"),
 ];
-/// The first sector and the table of GPT.
+/// The first sector plus the GPT.
 const HEAD_BYTES: usize = 34 * 512;
 
-/// Makes the files that are missing, and lets disks grow with their volumes. Returns the sizes of all.
+/// Creates missing disk files and grows disks with their volumes. Returns all file sizes.
 pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
     let first = Path::new(VOLUMES).join("0");
     for (number, name) in &plan.folders {
@@ -51,7 +51,7 @@ pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
         let disk = File::options().write(true).create(true).truncate(false).open(volume.join(DISK))?;
         let stat = disk.metadata()?;
         let size = max_disk_bytes(&volume, stat.blocks() * 512)?;
-        // Less comes and goes with the blocks that the file system needs for itself.
+        // Ignore smaller differences, which are caused by file system overhead.
         if size > stat.len() + stat.len() / 100 {
             disk.set_len(size)?;
             disk.sync_all()?;
@@ -78,7 +78,7 @@ pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
     plan.hardware.files().into_iter().map(size).collect()
 }
 
-/// Makes a file whole or not at all.
+/// Creates a file atomically.
 fn create_file(volume: &Path, name: &str, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let unfinished = volume.join("unfinished");
     File::create(&unfinished)?;
@@ -108,7 +108,7 @@ fn convert(plan: &Plan, to: &Path) -> io::Result<()> {
     if status.success() { Ok(()) } else { Err(io::Error::other("its image is damaged, or its volume too small")) }
 }
 
-/// The size of the largest disk in a volume, of which `taken` bytes are written.
+/// The largest disk that fits in a volume, given that `allocated` bytes of it are already written.
 fn max_disk_bytes(volume: &Path, allocated: u64) -> io::Result<u64> {
     let stat = nix::sys::statvfs::statvfs(volume)?;
     let all = stat.blocks_available() * stat.fragment_size() + allocated;
@@ -125,7 +125,7 @@ fn foreign_arch(head: &[u8; HEAD_BYTES]) -> Option<&'static str> {
     FOREIGN_ROOT_TYPES.iter().find(|(root, _)| has_partition(root)).map(|(_, name)| *name)
 }
 
-/// Whether the first sector has no code for a BIOS.
+/// Whether the first sector lacks BIOS boot code.
 fn needs_uefi(head: &[u8; HEAD_BYTES]) -> bool {
     has_gpt(head) && head[..440].iter().all(|byte| *byte == 0)
 }

@@ -1,4 +1,4 @@
-//! What this host has for virtual machines.
+//! Detects this host's support for virtual machines.
 #![expect(clippy::disallowed_methods, reason = "looks at the host itself")]
 
 use std::fs;
@@ -17,18 +17,18 @@ use crate::cpu;
 
 pub(crate) const QEMU: &str = "qemu-system-x86_64";
 pub(crate) const CONVERTER: &str = "qemu-img";
-/// The machine that guests see. Every QEMU since 7.2 has it, so guests move between versions.
+/// Supported by every QEMU since 7.2, so guests can migrate between versions.
 pub(crate) const MACHINE_TYPE: &str = "pc-q35-7.2";
-/// The firmware for UEFI, and the variables with which it begins.
+/// The UEFI firmware and its initial variables.
 pub(crate) const UEFI: [&str; 2] = ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"];
 const QEMU_VERSION_MIN: (u16, u16) = (7, 2);
-/// Where QEMU has its other firmware.
+/// Directories with QEMU's other firmware.
 const FIRMWARE: [&str; 3] = ["/usr/share/qemu", "/usr/share/seabios", "/usr/share/seavgabios"];
 /// Some builds have the emulator as a module.
 const MODULES: [&str; 2] = ["/usr/lib/x86_64-linux-gnu/qemu", "/usr/lib64/qemu"];
-/// How often a node looks for QEMU.
+/// Interval between checks for a changed QEMU installation.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a kernel may take for its first line under KVM.
+/// Timeout for a kernel's first line of output under KVM.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a KVM probe that timed out is repeated. It doubles each time, since on some hosts KVM never works.
 const RETRY_FIRST: Duration = Duration::from_secs(30);
@@ -61,7 +61,7 @@ pub struct Probe {
     pub mitigations: Vec<String>,
 }
 
-/// Finds out how this host runs virtual machines. It may take seconds.
+/// Probes QEMU and KVM. May take several seconds.
 pub fn probe() -> Probe {
     let Some(qemu) = files().into_iter().next() else { return Probe::default() };
     let output = Command::new(&qemu).arg("--version").stdin(Stdio::null()).output();

@@ -1,7 +1,7 @@
-//! Virtual machines. To the runtime, each is a container whose program is the `monitor`: so leases, limits, logs and restarts
-//! are those of any machine, and QEMU has the rights of a container without capabilities.
+//! Virtual machines. The runtime sees each as a container whose main process is the `monitor`. Leases, limits, logs and
+//! restarts therefore work as for any machine, and QEMU runs in a container without capabilities.
 //!
-//! A node describes the machine in a [`plan::Plan`], and talks to the monitor by the lines of [`talk`].
+//! A node describes the VM in a [`plan::Plan`] and controls the monitor through [`protocol`].
 
 mod agent;
 mod cpu;
@@ -20,7 +20,7 @@ use std::ffi::OsString;
 
 use fabric::model::GUEST_ROLE;
 
-/// Runs a role of the program inside a virtual machine's container, if the arguments ask for one. Returns the exit code.
+/// Runs the VM helper selected by the arguments, if any, and returns its exit code.
 pub fn dispatch(args: &[OsString]) -> Option<i32> {
     if args.get(1)? != GUEST_ROLE {
         return None;

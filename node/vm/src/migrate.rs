@@ -1,4 +1,4 @@
-//! Both ends of a live move, as commands of QEMU. It moves the memory; the node moves the volumes.
+//! The QMP commands for both sides of a live migration. QEMU transfers the memory; the node transfers the volumes.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,12 +11,12 @@ use crate::plan::Hardware;
 use crate::qmp::Qmp;
 use crate::{protocol, qemu};
 
-/// The guest is paused once the rest of its memory takes so long. One that writes too much for that is slowed down.
+/// The guest is paused once its remaining memory can be sent in this time. A guest that dirties memory too fast is
+/// throttled.
 const DOWNTIME_LIMIT_MS: u64 = 30;
-/// Longest time between two looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The state of the move, after news or a while.
+/// Queries the migration state after the next event or the poll interval.
 async fn poll_state(qmp: &Qmp, events: &mut tokio::sync::watch::Receiver<()>) -> io::Result<Value> {
     let _ = tokio::time::timeout(POLL_INTERVAL, events.changed()).await;
     qmp.execute("query-migrate", json!({})).await
@@ -33,7 +33,7 @@ async fn set_up(qmp: &Qmp, capabilities: &[&str], memory: OwnedFd) -> io::Result
     qmp.pass_fd("memory", memory).await
 }
 
-/// Sends the memory, and tells the node how that goes. The guest stands afterwards.
+/// Sends the memory and reports progress to the node. Leaves the guest paused.
 pub async fn send(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut events = qmp.events.clone();
     set_up(qmp, &["events", "pause-before-switchover", "auto-converge"], memory).await?;
@@ -60,13 +60,13 @@ pub async fn send(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpi
     }
 }
 
-/// Lets the guest go on here, however far its move has come.
+/// Cancels the migration at any stage and resumes the guest here.
 pub async fn abort(qmp: &Qmp) -> io::Result<()> {
     let mut events = qmp.events.clone();
     qmp.execute("migrate_cancel", json!({})).await?;
     let is_finished =
         |state: &Value| matches!(state["status"].as_str(), None | Some("completed" | "failed" | "cancelled"));
-    // QEMU refuses while it finishes.
+    // QEMU rejects `cont` until the migration has finished.
     while !is_finished(&qmp.execute("query-migrate", json!({})).await?)
         || qmp.execute("query-status", json!({})).await?["status"] == "finish-migrate"
     {
@@ -75,7 +75,7 @@ pub async fn abort(qmp: &Qmp) -> io::Result<()> {
     qmp.execute("cont", json!({})).await.map(drop)
 }
 
-/// Receives the memory. The guest stands afterwards.
+/// Receives the memory. Leaves the guest paused.
 pub async fn receive(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut events = qmp.events.clone();
     set_up(qmp, &["events"], memory).await?;
@@ -91,7 +91,7 @@ pub async fn receive(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + U
     }
 }
 
-/// Gives a guest that was received its disks, which are below `volumes`, and lets it run.
+/// Attaches the disks below `volumes` to a received guest and resumes it.
 pub async fn run(qmp: &Qmp, hardware: &Hardware, volumes: &OwnedFd) -> io::Result<()> {
     let mut disks = Vec::new();
     for (number, (path, read_only)) in hardware.files().into_iter().enumerate() {

@@ -1,5 +1,5 @@
-//! The program of a virtual machine: prepares its disks, runs QEMU, presses the power button for SIGTERM, and serves its node.
-//! Its terminal is the guest's serial port.
+//! The main process of a VM: prepares the disks, runs QEMU, presses the power button on SIGTERM, and serves the node's
+//! commands. Its terminal is the guest's serial port.
 #![expect(clippy::disallowed_methods, reason = "works in the machine's own root")]
 
 use std::cell::RefCell;
@@ -25,19 +25,19 @@ use crate::plan::{self, GuestLayout, Plan};
 use crate::qmp::Qmp;
 use crate::{agent, dhcp, disks, host, migrate, protocol, qemu, seed};
 
-/// The power button is pressed this often: a guest that boots does not notice it.
+/// The power button is pressed repeatedly, since a booting guest ignores it.
 const POWERDOWN_INTERVAL: Duration = Duration::from_secs(3);
-/// How long a monitor waits for the move for which it was started, and a source for its destination.
+/// How long either side of a migration waits for the other to start.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Where a guest is.
+/// The guest's migration state.
 enum Stage {
-    /// Its memory is to come.
+    /// Waiting for an incoming migration.
     Waiting,
     Receiving,
-    /// Its memory is here, and it may be running at its source, too.
+    /// The memory has arrived, but the guest may still be running at the source.
     Received,
-    /// It is this node's. One that has arrived has its volumes by a descriptor.
+    /// The guest runs on this node. After a migration, the descriptor keeps its volumes mounted.
     Local(#[expect(dead_code, reason = "they are mounted as long as it is open")] Option<OwnedFd>),
 }
 
@@ -46,13 +46,13 @@ struct Monitor {
     sizes: Vec<u64>,
     qmp: Qmp,
     stage: RefCell<Stage>,
-    /// Held while the guest is sent, and until it has gone on after a failure.
+    /// Held while the guest is being sent, and after a failure until it has resumed.
     send_lock: Mutex<()>,
-    /// A guest that was to arrive stays elsewhere.
+    /// Notified when the incoming migration is aborted.
     aborted: Notify,
 }
 
-/// Runs the machine to its end. Returns the exit code.
+/// Runs the VM until it exits and returns the exit code.
 pub fn run() -> io::Result<i32> {
     let plan: Plan = serde_json::from_slice(&fs::read(plan::PATH)?)?;
     let listener = std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(MONITOR_SOCKET)?)?;
@@ -78,7 +78,7 @@ async fn supervise(plan: Plan, sizes: Vec<u64>, listener: std::os::unix::net::Un
     let mut qemu = tokio::process::Command::new(host::QEMU).args(qemu::arguments(&plan)).kill_on_drop(true).spawn()?;
     let serving = async {
         let stage = RefCell::new(if plan.arrival.is_some() { Stage::Waiting } else { Stage::Local(None) });
-        // If QEMU does not answer, it is about to end, and has said why.
+        // If the connection fails, QEMU is about to exit and has printed the reason.
         let Ok(qmp) = Qmp::connect().await else { return std::future::pending().await };
         let monitor = Rc::new(Monitor { plan, sizes, qmp, stage, send_lock: Mutex::new(()), aborted: Notify::new() });
         let accepting = monitor.clone();
@@ -99,7 +99,7 @@ async fn supervise(plan: Plan, sizes: Vec<u64>, listener: std::os::unix::net::Un
     }
 }
 
-/// The first line of a connection, with its descriptor.
+/// Reads the first line of a connection and its attached descriptor.
 async fn read_command(stream: &UnixStream) -> io::Result<(String, OwnedFd)> {
     let receive = || {
         let (mut bytes, mut space) = ([0; 128], nix::cmsg_space!([i32; 1]));
@@ -111,7 +111,7 @@ async fn read_command(stream: &UnixStream) -> io::Result<(String, OwnedFd)> {
         });
         let (length, fd) = (message.bytes, fd.ok_or_else(|| io::Error::other("no descriptor"))?);
         #[expect(unsafe_code, reason = "nix gives a bare number here")]
-        // SAFETY: the kernel has just made it for this message; nobody else knows it.
+        // SAFETY: the kernel just created this descriptor for the message, so it has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
         Ok((String::from_utf8_lossy(&bytes[..length]).trim_end().to_owned(), fd))
     };
@@ -123,7 +123,7 @@ impl Monitor {
         matches!(*self.stage.borrow(), Stage::Local(_))
     }
 
-    /// Returns when the guest for which this monitor was started does not come.
+    /// Returns when the incoming migration is aborted or does not start in time.
     async fn wait_for_abort(&self) {
         let has_started = || !matches!(*self.stage.borrow(), Stage::Waiting);
         if tokio::time::timeout(MIGRATION_TIMEOUT, self.aborted.notified()).await.is_err() && has_started() {
@@ -131,7 +131,7 @@ impl Monitor {
         }
     }
 
-    /// Presses the button until QEMU ends, or the supervisor kills both.
+    /// Presses the power button until QEMU exits or the supervisor kills the machine.
     async fn shut_down(&self) {
         while self.is_local() {
             let _ = self.qmp.execute("system_powerdown", json!({})).await;
@@ -166,7 +166,7 @@ impl Monitor {
             reply(&mut writer, sent).await;
             std::future::pending().await
         };
-        // The node freezes this process before it gives the guest away, and thaws it only if the guest stays.
+        // The node freezes this process before the handover, and thaws it only if the migration is aborted.
         tokio::select! {
             _ = reader.read_u8() => {}
             () = sending => {}
@@ -198,20 +198,20 @@ impl Monitor {
     }
 
     async fn run(&self, id: &str, volumes: OwnedFd) -> io::Result<()> {
-        // The memory of another move does not fit these disks.
+        // Memory from a different migration would not match these disks.
         let id_matches = self.plan.arrival.as_ref().is_some_and(|arrival| arrival.id == id);
         if !id_matches || !matches!(*self.stage.borrow(), Stage::Received) {
             return Err(io::Error::other("the memory of this move is not here"));
         }
         migrate::run(&self.qmp, &self.plan.hardware, &volumes).await?;
         self.stage.replace(Stage::Local(Some(volumes)));
-        // Its clock has stood. A guest without an agent sets it by itself, if at all.
+        // The guest's clock stopped during the migration. Without an agent, the guest has to correct it itself.
         std::thread::spawn(agent::set_clock);
         Ok(())
     }
 }
 
-/// Tells the node how an order has ended, if it still listens.
+/// Sends a command's result to the node, ignoring write errors.
 async fn reply(node: &mut (impl AsyncWriteExt + Unpin), result: io::Result<()>) {
     let line = result.map_or_else(|error| error.to_string().replace('\n', " "), |()| protocol::DONE.to_owned());
     let _ = node.write_all(format!("{line}\n").as_bytes()).await;

@@ -1,55 +1,49 @@
-//! What a node tells the monitor of a virtual machine. Pure.
+//! The VM description that a node passes to the monitor. No IO.
 
 use std::net::IpAddr;
 
 use fabric::model::GuestNic;
 use serde::{Deserialize, Serialize};
 
-/// Where the monitor finds its plan.
 pub const PATH: &str = "/etc/guest.json";
 /// The directory in which volumes are mounted, each under its number.
 pub const VOLUMES: &str = "/disks";
-/// The file of a volume that is the guest's disk.
+/// Name of the guest's disk file in a volume.
 pub(crate) const DISK: &str = "disk.raw";
-/// The file of the first volume with the variables of UEFI.
+/// Name of the UEFI variables file in the first volume.
 pub(crate) const UEFI_VARS: &str = "uefi.fd";
 
-/// A virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The machine's id: cloud-init sets a guest up once for each.
+    /// The machine ID. cloud-init runs its setup once per ID.
     pub id: String,
-    /// Its host name.
+    /// Host name.
     pub name: String,
-    /// The domain in which it looks up short names.
+    /// DNS search domain.
     pub domain: String,
-    /// Its name servers.
     pub resolvers: Vec<IpAddr>,
     /// Public keys for cloud-init.
     pub ssh_keys: Vec<String>,
     /// User data for cloud-init.
     pub cloud_init: String,
-    /// The format of its image as QEMU names it, or `iso`, and the bytes of the disk in it.
+    /// Image format (QEMU's name, or `iso`) and virtual disk size in bytes.
     pub image: (String, u64),
-    /// What the guest sees.
     pub hardware: Hardware,
     /// The disks whose volumes are host folders or NFS exports: each disk's number and the volume's name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<(usize, String)>,
-    /// The guest does not boot, but comes from another node.
+    /// Set if the guest migrates from another node instead of booting.
     pub arrival: Option<IncomingMigration>,
 }
 
-/// What a guest sees. It must be the same at both ends of a live move: QEMU checks only some of it.
+/// A guest's virtual hardware. Must be identical on both sides of a live migration, which QEMU only partly checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hardware {
-    /// Its memory.
     pub memory_bytes: u64,
-    /// Its processors.
     pub cpus: u32,
-    /// They are the host's, by KVM, and not emulated.
+    /// Use KVM instead of emulation.
     pub kvm: bool,
-    /// They have all features of the host's.
+    /// Pass all host CPU features through.
     pub host_cpu: bool,
     /// The CPU model is x86-64-v3 instead of v2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -60,42 +54,36 @@ pub struct Hardware {
     /// Enables Hyper-V enlightenments under KVM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub windows: bool,
-    /// It boots by UEFI.
     pub uefi: bool,
-    /// Disks and cards are those of virtio.
+    /// Use virtio for disks and NICs.
     pub virtio: bool,
-    /// Its image is a CD.
+    /// The image is a CD.
     pub cd: bool,
-    /// One for each volume; it boots from the first.
+    /// One per volume. The guest boots from the first.
     pub disks: Vec<Disk>,
-    /// Its network cards.
     pub cards: Vec<GuestNic>,
 }
 
-/// A disk of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// Its serial number, by which the guest finds it.
+    /// Serial number, which identifies the disk in the guest.
     pub serial: String,
-    /// It can only be read.
     pub read_only: bool,
 }
 
-/// A live move that brings a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IncomingMigration {
-    /// The move's id.
     pub id: String,
-    /// See [`Shape::sizes`].
+    /// See [`GuestLayout::sizes`].
     pub sizes: Vec<u64>,
 }
 
-/// What the destination of a live move has to know of a guest that runs.
+/// The description of a running guest that a migration's destination needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestLayout {
-    /// What it was started with.
+    /// The hardware that the guest was started with.
     pub hardware: Hardware,
-    /// Bytes of each of its [files](Hardware::files).
+    /// Size in bytes of each of the [files](Hardware::files).
     pub sizes: Vec<u64>,
 }
 
@@ -105,7 +93,7 @@ impl Hardware {
         self.mitigations.retain(|feature| source.mitigations.contains(feature));
     }
 
-    /// The files in volumes that QEMU opens, each with whether it can only be read: the disks, then the variables of UEFI.
+    /// The volume files that QEMU opens, each with its read-only flag: the disks, then the UEFI variables.
     pub fn files(&self) -> Vec<(String, bool)> {
         let disks = self.disks.iter().enumerate().map(|(number, disk)| (format!("{number}/{DISK}"), disk.read_only));
         disks.chain(self.uefi.then(|| (format!("0/{UEFI_VARS}"), false))).collect()

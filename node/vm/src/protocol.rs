@@ -1,12 +1,16 @@
-//! The lines between a node and the monitor of a virtual machine. A connection begins with an order, which carries a descriptor.
+//! The line protocol between a node and a VM's monitor. A connection starts with a command that carries a descriptor.
 //!
-//! | order | descriptor | then |
+//! | command | descriptor | exchange |
 //! |---|---|---|
-//! | [`SEND`] | takes the memory | the monitor tells the guest's shape, waits for [`GO`], and tells [`LEFT`], [`PAUSED`] and [`DONE`]. When the connection ends, the guest goes on |
-//! | [`RECEIVE`] | brings the memory | [`READY`], then [`DONE`]. When the connection ends before [`RUN`], the monitor does, too |
-//! | [`RUN`] and a move's id | has the volumes | [`DONE`]: the guest runs |
+//! | [`SEND`] | memory output | guest layout, wait for [`GO`], then [`REMAINING`], [`PAUSED`], [`DONE`] |
+//! | [`RECEIVE`] | memory input | [`READY`], then [`DONE`] |
+//! | [`RUN`] and a move ID | volumes | [`DONE`] once the guest runs |
 //!
-//! Any other answer says why it has failed. A guest may have taken its monitor over, so nodes believe it nothing but that.
+//! When a `SEND` connection closes, the guest resumes. When a `RECEIVE` connection closes before `RUN`, the monitor
+//! exits.
+//!
+//! Any other response is an error message. A guest may have compromised its monitor, so nodes trust nothing else from
+//! it.
 
 use std::io;
 use std::time::Duration;
@@ -15,27 +19,23 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 /// Send the guest's memory.
 pub const SEND: &str = "send";
-/// Receive it.
+/// Receive the guest's memory.
 pub const RECEIVE: &str = "receive";
-/// Let the guest run that was received.
+/// Resume the received guest.
 pub const RUN: &str = "run";
 /// The destination is ready.
 pub const GO: &str = "go";
 /// QEMU waits for the memory.
 pub const READY: &str = "ready";
-/// So many bytes are still to be sent.
+/// Followed by the number of bytes still to send.
 pub const REMAINING: &str = "left";
-/// The guest stands, and its disks have all that it has written.
+/// The guest is paused and all its writes have reached its disks.
 pub const PAUSED: &str = "paused";
-/// The order is carried out.
+/// The command succeeded.
 pub const DONE: &str = "done";
 
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
-/// The next line.
-///
-/// # Errors
-/// When none comes in time.
 pub async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), timeout: Duration) -> io::Result<String> {
     let mut line = String::new();
     tokio::time::timeout(timeout, reader.take(LINE_BYTES_MAX).read_line(&mut line)).await??;
@@ -43,10 +43,7 @@ pub async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), timeout: Durati
     Ok(line.replace(char::is_control, " "))
 }
 
-/// Waits for this line.
-///
-/// # Errors
-/// With any other one.
+/// Reads a line and returns it as an error unless it is `expected`.
 pub async fn expect(reader: &mut (impl AsyncBufRead + Unpin), expected: &str, timeout: Duration) -> io::Result<()> {
     let line = read_line(reader, timeout).await?;
     if line == expected { Ok(()) } else { Err(io::Error::other(line)) }

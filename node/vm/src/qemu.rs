@@ -7,16 +7,13 @@ use crate::cpu;
 use crate::host::{MACHINE_TYPE, UEFI};
 use crate::plan::{Hardware, Plan, VOLUMES};
 
-/// The socket of QMP.
 pub const QMP_SOCKET: &str = "/run/qmp";
-/// The socket that leads to the guest agent.
 pub const AGENT_SOCKET: &str = "/run/agent";
-/// The socket of VNC.
 pub const VNC_SOCKET: &str = "/run/screen";
 /// The directory that the guest sees as its seed disk.
 pub const SEED: &str = "/run/seed";
 
-/// The block node `file{number}`, for a file of a volume. It goes round the host's cache: the guest has its own.
+/// The block node `file{number}` for a volume file. Bypasses the host's page cache, since the guest has its own.
 pub fn file(number: usize, path: &str, read_only: bool) -> Value {
     json!({
         "driver": "file", "node-name": format!("file{number}"), "filename": path, "read-only": read_only,
@@ -24,7 +21,7 @@ pub fn file(number: usize, path: &str, read_only: bool) -> Value {
     })
 }
 
-/// The block node `disk{number}`, which a device has, over another node.
+/// The block node `disk{number}`, which connects a device to a backing node.
 pub fn disk(number: usize, backing: &str, read_only: bool) -> Value {
     json!({
         "driver": "raw", "node-name": format!("disk{number}"), "file": format!("{backing}{number}"),
@@ -32,7 +29,6 @@ pub fn disk(number: usize, backing: &str, read_only: bool) -> Value {
     })
 }
 
-/// The arguments of QEMU.
 pub fn arguments(plan: &Plan) -> Vec<String> {
     let hardware = &plan.hardware;
     let flash =
@@ -51,7 +47,7 @@ pub fn arguments(plan: &Plan) -> Vec<String> {
         ("-chardev", format!("socket,id=agent,path={AGENT_SOCKET},server=on,wait=off")),
     ];
     options.extend(block_nodes(plan).into_iter().map(|node| ("-blockdev", node.to_string())));
-    // The node has made these devices, and connects them.
+    // The node creates and connects the tap devices.
     let taps = (0..hardware.cards.len())
         .map(|number| format!("tap,id=net{number},ifname=tap{number},script=no,downscript=no"));
     options.extend(taps.map(|tap| ("-netdev", tap)));
@@ -64,7 +60,7 @@ pub fn arguments(plan: &Plan) -> Vec<String> {
     args
 }
 
-/// A guest that arrives has empty nodes in place of its files, which are still being copied.
+/// An incoming guest gets null nodes in place of its files, which are still being copied.
 fn block_nodes(plan: &Plan) -> Vec<Value> {
     let mut nodes = Vec::new();
     for (number, (path, read_only)) in plan.hardware.files().into_iter().enumerate() {
@@ -85,7 +81,7 @@ fn block_nodes(plan: &Plan) -> Vec<Value> {
     nodes
 }
 
-/// Their order gives them their addresses, which a guest remembers: cards come before disks, of which it may get more.
+/// The order determines device addresses, which a guest remembers. NICs come first, since disks may be added later.
 fn devices(hardware: &Hardware) -> Vec<String> {
     let always = [
         "VGA",
@@ -112,7 +108,7 @@ fn devices(hardware: &Hardware) -> Vec<String> {
             (false, false) => format!("ide-hd,bus=ide.{number}"),
         };
         let boot_index = if number == 0 { ",bootindex=0" } else { "" };
-        // A guest that is told of a full volume can be repaired. One that is paused looks as if it ran.
+        // Report a full volume to the guest, which can then be repaired. A paused guest would appear to be running.
         devices.push(format!("{model},drive=disk{number},serial={},werror=report{boot_index}", disk.serial));
     }
     devices.push(if hardware.virtio { "virtio-blk-pci,drive=seed" } else { "usb-storage,drive=seed" }.to_owned());

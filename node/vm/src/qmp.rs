@@ -1,4 +1,4 @@
-//! A client of QEMU's machine protocol.
+//! A QEMU Machine Protocol (QMP) client.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::qemu::QMP_SOCKET;
 
-/// Pause between two tries to reach a QEMU that starts.
+/// Delay between connection attempts while QEMU starts.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A connection to QEMU.
@@ -47,12 +47,12 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Runs a command. The caller may give up at any time.
+    /// Runs a command. Cancel-safe.
     pub async fn execute(&self, command: &str, arguments: Value) -> io::Result<Value> {
         self.execute_with(command, arguments, &[]).await
     }
 
-    /// Gives QEMU a descriptor under a name.
+    /// Passes a named descriptor to QEMU.
     pub async fn pass_fd(&self, name: &str, fd: OwnedFd) -> io::Result<()> {
         self.execute_with("getfd", json!({ "fdname": name }), &[ControlMessage::ScmRights(&[fd.as_raw_fd()])])
             .await
@@ -63,7 +63,7 @@ impl Qmp {
         let (writer, responses, id) = &mut *self.connection.lock().await;
         *id += 1;
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments, "id": *id }));
-        // The socket has room for many such lines.
+        // The socket buffer holds many such lines.
         sendmsg::<()>(
             writer.as_ref().as_raw_fd(),
             &[IoSlice::new(line.as_bytes())],

@@ -1,4 +1,5 @@
-//! The files that cloud-init reads from its seed disk (its source NoCloud). JSON is YAML, and keeps users' text text. Pure.
+//! Generates cloud-init's NoCloud seed files. They are written as JSON, which is valid YAML and quotes user input
+//! safely. No IO.
 
 use fabric::model::{GuestNic, Mac};
 use serde_json::{Map, Value, json};
@@ -15,7 +16,7 @@ pub fn files(plan: &Plan) -> [(&'static str, String); 3] {
     [("meta-data", meta.to_string()), ("network-config", network.to_string()), ("user-data", user.to_owned())]
 }
 
-/// A guest reads this at its first boot alone. IPv4 comes by DHCP, so that it follows later changes.
+/// A guest reads this only at first boot. IPv4 uses DHCP, so that later changes take effect.
 fn nic(card: &GuestNic, number: usize) -> Value {
     let mut config = json!({
         "match": { "macaddress": Mac(card.mac).to_string() },

@@ -1,4 +1,4 @@
-//! Carries out `fetch`, `env.KV` and `env.DB`, on tokio instead of the engine's thread.
+//! Executes `fetch`, `env.KV` and `env.DB` calls on tokio, off the engine's thread.
 
 pub mod policy;
 mod store;
@@ -39,22 +39,20 @@ const CONNECTION_HEADERS: [&str; 8] = [
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// An answer, with the turn that it takes at the key-value store until it is read.
+/// A response, with the key-value store permit that it holds until it has been read.
 type CallResult = Result<(Response, Option<OwnedSemaphorePermit>), String>;
 
-/// The way in which redirections are handled.
+/// How `fetch` handles redirects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Redirect {
-    /// Follow the redirection.
     Follow,
-    /// Return the redirection as the answer.
+    /// Return the redirect response to the app.
     Manual,
-    /// Fail.
     Error,
 }
 
 impl Redirect {
-    /// Parses the name that the web's API uses.
+    /// Parses the Fetch API's `redirect` option.
     pub fn from_name(name: &str) -> Self {
         match name {
             "manual" => Redirect::Manual,
@@ -82,7 +80,7 @@ impl Resolve for FilteringResolver {
 }
 
 fn client(policy: EgressPolicy) -> Result<Client, String> {
-    // The TLS provider is set for the whole process. One that is set already stays.
+    // The TLS provider is process-wide. An existing one is left in place.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = || {
         let builder = Client::builder().redirect(redirect::Policy::none()).no_proxy().connect_timeout(CONNECT_TIMEOUT);
@@ -110,7 +108,7 @@ pub fn flatten_headers(headers: &HeaderMap) -> Vec<String> {
     headers.iter().flat_map(|(name, value)| [name.as_str().to_owned(), text(value)]).collect()
 }
 
-/// The reverse of [`flat`]. Invalid headers and those of the connection are left out.
+/// The inverse of [`flatten_headers`]. Drops invalid and connection-level headers.
 pub fn headers(flat: &[String]) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for pair in flat.chunks_exact(2) {
@@ -125,7 +123,6 @@ pub fn headers(flat: &[String]) -> HeaderMap {
     headers
 }
 
-/// Whether a request asks for a websocket.
 pub fn is_websocket_upgrade(flat: &[String]) -> bool {
     flat.chunks_exact(2).any(|pair| pair[0] == "upgrade" && pair[1].eq_ignore_ascii_case("websocket"))
 }
@@ -154,7 +151,7 @@ impl Request {
         })
     }
 
-    /// Whether the answer accepts the websocket that this request has asked for.
+    /// Whether the response accepts this request's websocket handshake.
     fn is_accepted(&self, response: &Response) -> bool {
         let key = self.headers.get(SEC_WEBSOCKET_KEY).and_then(|key| key.to_str().ok());
         key.is_some_and(|key| {
@@ -168,7 +165,7 @@ impl Request {
         builder.send().await
     }
 
-    /// The next request after a redirection.
+    /// Builds the request that follows a redirect.
     fn follow_redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
         let url = self.url.join(location).map_err(|error| format!("redirected to {location:?}: {error}"))?;
         let becomes_get = match status {
@@ -202,7 +199,8 @@ fn has_network() -> bool {
     })
 }
 
-/// The reason why a request has failed. A machine without a network cannot even look up names, which says little.
+/// Describes a failed request. Adds a hint if the machine has no network, because the resulting DNS error is
+/// misleading.
 fn describe_error(error: &reqwest::Error, policy: EgressPolicy) -> String {
     let message = with_causes(error);
     match error.is_connect() && !policy.loopback && !has_network() {
@@ -236,8 +234,7 @@ async fn fetch(
     Err(format!("more than {REDIRECTS_MAX} redirections"))
 }
 
-/// Passes an answer to the engine, one piece each time that the app asks for more. A websocket is served by its own
-/// task.
+/// Passes a response to the engine, one chunk each time the app requests more. A websocket is served by its own task.
 async fn relay(
     call: u32,
     mut response: Response,
@@ -278,13 +275,13 @@ async fn relay(
 /// A request in progress.
 #[derive(Debug)]
 pub struct Call {
-    /// Requests the next piece of the answer.
+    /// Requests the next response chunk.
     pub pull: mpsc::UnboundedSender<()>,
     /// Cancels the request.
     pub task: AbortHandle,
 }
 
-/// Carries out an app's requests.
+/// Executes an app's outbound requests.
 pub struct Egress {
     tokio: Handle,
     policy: EgressPolicy,
@@ -295,15 +292,15 @@ pub struct Egress {
 }
 
 impl Egress {
-    /// Creates the client side of an app. Connections are set up at the first request.
+    /// Connections are set up lazily, on the first request.
     pub(crate) fn new(tokio: Handle, settings: &Settings, inbox: Sender<Event>) -> Self {
         let store = settings.store.clone().map(|socket| Arc::new(Store::new(socket)));
         let (policy, database) = (settings.reach, settings.database.clone());
         Egress { tokio, policy, inbox, client: Arc::default(), store, database }
     }
 
-    /// Begins a request. The engine gets its outcome as events with the number `call`. `socket` is for a connection
-    /// that becomes a websocket.
+    /// Starts a request. The engine receives the result as events tagged with `call`. `socket` is used if the
+    /// connection is upgraded to a websocket.
     pub fn call(&self, call: u32, app_request: AppRequest, redirect: Redirect, socket: Option<Socket>) -> Call {
         let (client_cell, policy) = (self.client.clone(), self.policy);
         self.spawn_call(call, socket, async move {
@@ -312,12 +309,11 @@ impl Egress {
         })
     }
 
-    /// Whether the app has a key-value store.
     pub fn has_store(&self) -> bool {
         self.store.is_some()
     }
 
-    /// Sends a question to the app's key-value store. The engine gets the outcome as for [`Outside::call`].
+    /// Sends a request to the app's key-value store. The engine receives the result as for [`Egress::call`].
     pub fn query_store(&self, call: u32, request: AppRequest) -> Call {
         let store = self.store.clone();
         self.spawn_call(call, None, async move {
@@ -328,12 +324,11 @@ impl Egress {
         })
     }
 
-    /// Whether the app has a database.
     pub fn has_database(&self) -> bool {
         self.database.is_some()
     }
 
-    /// Sends a question to the app's database, which answers with one piece of JSON.
+    /// Sends a query to the app's database. The result is a single JSON document.
     pub fn query_database(&self, call: u32, query: String) -> Call {
         let pending = self.database.as_ref().map(|database| database.request(query));
         let inbox = self.inbox.clone();
@@ -360,7 +355,7 @@ impl Egress {
         let inbox = self.inbox.clone();
         let task = self.tokio.spawn(async move {
             match pending.await {
-                // Another question may take its turn when this answer has been read, or is no longer wanted.
+                // The permit is released once the response has been read or cancelled.
                 Ok((response, _permit)) => relay(call, response, socket, pull_rx, &inbox).await,
                 Err(message) => drop(inbox.send(Event::Failed { call, message })),
             }

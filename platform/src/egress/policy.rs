@@ -1,7 +1,7 @@
-//! Addresses that `fetch` may reach. Pure.
+//! Decides which addresses `fetch` may reach. Pure.
 //!
-//! The machine's network keeps an app away from the hosts of the cluster. This module covers addresses that the network
-//! cannot filter: the machine's own loopback, and addresses that lead to the services of a host or a cloud.
+//! The machine's network isolates an app from the cluster's hosts. This module covers addresses that the network cannot
+//! filter: the machine's own loopback, and addresses of host or cloud services.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,7 +10,7 @@ use url::{Host, Url};
 /// Addresses that are allowed besides the internet and the app's networks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EgressPolicy {
-    /// Programs on the same host, for an app in development.
+    /// Allows processes on the same host, for an app in development.
     pub loopback: bool,
 }
 
@@ -36,10 +36,7 @@ impl EgressPolicy {
         }
     }
 
-    /// Checks a URL before its name is resolved. The addresses behind a name are checked when it is.
-    ///
-    /// # Errors
-    /// The reason why the URL is not allowed.
+    /// Checks a URL before DNS resolution. The addresses of a host name are checked when it is resolved.
     pub fn check(self, url: &Url) -> Result<(), String> {
         let address = match url.host() {
             Some(Host::Ipv4(v4)) => IpAddr::V4(v4),
@@ -51,7 +48,6 @@ impl EgressPolicy {
     }
 }
 
-/// The message for a host that is not allowed.
 pub fn blocked_message(host: &str) -> String {
     format!("{host} is closed to apps: fetch reaches the outside and the networks of the app, but not its own host")
 }

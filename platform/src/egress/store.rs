@@ -1,4 +1,4 @@
-//! `env.KV`: a client for the socket of an app's key-value store, which speaks the protocol of workerd's KV bindings.
+//! `env.KV`: a client for the socket of an app's key-value store. Uses the protocol of workerd's KV bindings.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -13,22 +13,21 @@ use super::{CallResult, Request, with_causes};
 use crate::engine::AppRequest;
 use crate::limits::STORE_CONNECTIONS_MAX;
 
-/// Time during which connecting is retried: the node creates the socket anew when it starts.
+/// How long to retry connecting: the node recreates the socket when it starts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Idle time after which a connection is closed, before the other end closes it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client of a key-value store. Questions beyond [`STORE_CONNECTIONS_MAX`] wait for their turn.
+/// A key-value store client. Requests beyond [`STORE_CONNECTIONS_MAX`] are queued.
 pub struct Store {
     socket: PathBuf,
     client: OnceCell<Client>,
     permits: Arc<Semaphore>,
 }
 
-/// Whether the other end has closed the connection instead of answering, as it does with idle ones. Every question may be
-/// repeated: writing the same value twice is the same as writing it once.
+/// Whether the server closed the connection without responding, as it does with idle ones. Retrying is safe because all
+/// requests are idempotent.
 fn is_closed_early(error: &reqwest::Error) -> bool {
     let mut cause = error.source();
     while let Some(inner) = cause {
@@ -41,7 +40,7 @@ fn is_closed_early(error: &reqwest::Error) -> bool {
 }
 
 impl Store {
-    /// Creates the client. It connects at the first question.
+    /// Connects lazily, on the first request.
     pub fn new(socket: PathBuf) -> Self {
         Store { socket, client: OnceCell::new(), permits: Arc::new(Semaphore::new(STORE_CONNECTIONS_MAX)) }
     }
@@ -54,7 +53,7 @@ impl Store {
         builder.build().map_err(|error| with_causes(&error))
     }
 
-    /// Sends a question. Retries while the connection fails. The caller keeps the permit until it has read the answer.
+    /// Sends a request, retrying on connection failures. The caller holds the permit until it has read the response.
     pub async fn send(&self, app_request: AppRequest) -> CallResult {
         // The semaphore is never closed.
         let permit = self.permits.clone().acquire_owned().await.ok();

@@ -6,7 +6,7 @@ use std::mem;
 use flate2::Compression;
 use flate2::write::{DeflateDecoder, DeflateEncoder, GzDecoder, GzEncoder, ZlibDecoder, ZlibEncoder};
 
-/// Largest output for one piece of input: a small compressed piece can expand to very much.
+/// Maximum output per input chunk, since a small compressed chunk can expand enormously.
 const CHUNK_BYTES_MAX: usize = 32 << 20;
 
 /// Output that the caller has not taken yet.
@@ -29,10 +29,10 @@ impl Write for OutputBuffer {
 
 /// Compresses or decompresses a stream.
 pub trait Coder {
-    /// Takes the next piece of input, or `None` at its end, and returns the output so far.
+    /// Processes the next input chunk, or `None` at EOF, and returns the output so far.
     ///
     /// # Errors
-    /// When the stream is invalid, or one piece expands too much.
+    /// If the stream is invalid, or one chunk expands too much.
     fn step(&mut self, chunk: Option<&[u8]>) -> io::Result<Vec<u8>>;
 }
 
@@ -51,7 +51,7 @@ macro_rules! coders {
 }
 coders!(DeflateDecoder DeflateEncoder GzDecoder GzEncoder ZlibDecoder ZlibEncoder);
 
-/// The coder for a format of the web's API (`gzip`, `deflate`, `deflate-raw`); none for other formats.
+/// The coder for a Web API format (`gzip`, `deflate`, `deflate-raw`), or `None` for other formats.
 pub fn coder(format: &str, decompress: bool) -> Option<Box<dyn Coder>> {
     let (out, level) = (OutputBuffer::default(), Compression::default());
     let coder: Box<dyn Coder> = match (format, decompress) {

@@ -1,4 +1,4 @@
-//! Random numbers, digests, signatures, encryption, and keys from passwords.
+//! Random numbers, digests, signatures, encryption and password-based key derivation.
 
 use std::num::NonZeroU32;
 
@@ -8,17 +8,17 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::*;
 use ring::{digest, hmac, pbkdf2};
 
-/// Most random bytes of one call, as in the web's API.
+/// Maximum random bytes per call, as in Web Crypto.
 const RANDOM_BYTES_MAX: usize = 65_536;
-/// Most rounds of PBKDF2, summed over all blocks of a key: nothing can interrupt them.
+/// Maximum PBKDF2 iterations, summed over all blocks of a key, since they cannot be interrupted.
 const ROUNDS_MAX: usize = 1_000_000;
 /// Size of a PBKDF2 block with the shortest hash, SHA-1.
 const BLOCK_BYTES: usize = 20;
 
-/// Most memory of scrypt, in blocks of 128 bytes, and most blocks that it goes through: nothing can interrupt that, either.
+/// Limits on scrypt's memory and total work, in 128-byte blocks, since it cannot be interrupted.
 const SCRYPT_BLOCKS_MAX: u64 = 1 << 19;
 const SCRYPT_WORK_MAX: u64 = 1 << 20;
-/// Most bytes of a key from scrypt.
+/// Maximum length of a scrypt key.
 const SCRYPT_BYTES_MAX: usize = 1 << 20;
 
 /// Cryptographically secure random bytes; none if `count` is too large, or if the host provides none.
@@ -48,7 +48,7 @@ fn hash(name: &str) -> Option<Hash> {
     Some(Hash { digest, hmac, pbkdf2 })
 }
 
-/// The digest by an algorithm, which has its name in the web's API. MD5 is for checksums of old protocols.
+/// Hashes data with the algorithm of this Web Crypto name. MD5 is for checksums in legacy protocols.
 pub fn digest(name: &str, data: &[u8]) -> Option<Vec<u8>> {
     if name == "MD5" {
         return Some(Md5::digest(data).to_vec());
@@ -145,7 +145,7 @@ pub fn seal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<V
     Some(data)
 }
 
-/// The reverse of [`seal`]; none also if the data were changed.
+/// The reverse of [`seal`]. Also returns `None` if the data was modified.
 pub fn unseal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
     let length = aes(key)?.open_in_place(nonce, Aad::from(aad), &mut data).ok()?.len();
@@ -170,7 +170,7 @@ pub fn scrypt(password: &[u8], salt: &[u8], cost: u8, size: u32, parallel: u32, 
     if blocks > SCRYPT_BLOCKS_MAX || work > SCRYPT_WORK_MAX || length > SCRYPT_BYTES_MAX {
         return None;
     }
-    // The length here is only for another format of passwords.
+    // This length parameter applies only to another password hash format.
     let params = ::scrypt::Params::new(cost, size, parallel, ::scrypt::Params::RECOMMENDED_LEN).ok()?;
     let mut key = vec![0; length];
     ::scrypt::scrypt(password, salt, &params, &mut key).ok()?;
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn scrypt_derives_keys_and_enforces_limits() {
-        // The second vector of RFC 7914, and its beginning.
+        // The first bytes of the second test vector in RFC 7914.
         let key = scrypt(b"password", b"NaCl", 10, 8, 16, 8).unwrap();
         assert_eq!(key, [0xfd, 0xba, 0xbe, 0x1c, 0x9d, 0x34, 0x72, 0x00]);
         for (cost, size, parallel) in [(20, 8, 1), (63, 8, 1), (64, 1, 1), (14, 8, 100), (0, 0, 1)] {

@@ -3,11 +3,9 @@
 /// A field of a form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Field {
-    /// Name of the field.
     pub name: String,
     /// Name of the file, if the field is a file.
     pub file_name: Option<String>,
-    /// Type of the file.
     pub content_type: String,
     /// The value, or the content of the file.
     pub content: Vec<u8>,
@@ -48,7 +46,7 @@ fn field(head: &str, content: &[u8]) -> Option<Field> {
     })
 }
 
-/// The fields of a form; none if the body is no form, or incomplete.
+/// Parses a form. Returns `None` if the body is malformed or incomplete.
 pub fn fields(body: &[u8], boundary: &str) -> Option<Vec<Field>> {
     let delimiter = format!("\r\n--{boundary}");
     let first = find(body, &delimiter.as_bytes()[2..])?;

@@ -1,4 +1,4 @@
-//! Measures the CPU time of the engine's thread, and tells when its JavaScript must be interrupted.
+//! Measures the CPU time of the engine's thread, and decides when to interrupt its JavaScript.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -18,13 +18,12 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Starts a measurement.
     pub fn begin(&self, budget: Duration) {
         self.start.set(cpu_time());
         self.deadline.set(self.start.get() + budget);
     }
 
-    /// Whether the budget is used up. The engine asks regularly, and interrupts the JavaScript then.
+    /// Whether the budget is used up. The engine polls this and then interrupts the JavaScript.
     pub fn is_spent(&self) -> bool {
         cpu_time() >= self.deadline.get()
     }

@@ -1,8 +1,8 @@
 //! One app in one engine: a thread that runs its JavaScript, and the handle to it.
 //!
-//! The thread sleeps until an event arrives (a request, a timer, an answer to `fetch`), hands it to the JavaScript, and
-//! runs all jobs that follow. CPU time is measured for each event and charged to the request that the event belongs to.
-//! An engine that has run out of memory, or that cannot be interrupted, is worn: its owner replaces it.
+//! The thread sleeps until an event arrives (a request, a timer, a `fetch` response), passes it to the JavaScript, and
+//! runs all resulting jobs. CPU time is measured per event and charged to the event's request. An engine that has run
+//! out of memory, or cannot be interrupted, must be replaced by its owner.
 #![expect(
     clippy::disallowed_methods,
     reason = "runs and times a tenant's program in a process of its own, no part of a node"
@@ -42,7 +42,7 @@ use crate::limits::{Limits, THREAD_STACK_BYTES};
 use crate::program::Program;
 use crate::socket::Socket;
 
-/// Receives the app's output. The flag is true for its error output.
+/// Receives the app's output. The flag is true for stderr.
 pub type Log = Arc<dyn Fn(bool, &str) + Send + Sync>;
 
 /// Settings of an engine.
@@ -62,7 +62,7 @@ pub struct Settings {
     pub log: Log,
 }
 
-/// The reason why an app did not answer.
+/// The reason why an app did not respond.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Fault {
     /// The app itself failed.
@@ -71,28 +71,28 @@ pub enum Fault {
     /// The request exceeded its CPU time.
     #[error("{location}the request has used more than {limit:?} of CPU time")]
     Cpu {
-        /// Place in the app's source, followed by a colon.
+        /// Source location in the app, followed by a colon.
         location: String,
-        /// The CPU time of a request.
+        /// The CPU time limit per request.
         limit: Duration,
     },
     /// The app exceeded its memory.
     #[error("{location}the app has used more than {limit} MiB of memory")]
     Memory {
-        /// Place in the app's source, followed by a colon.
+        /// Source location in the app, followed by a colon.
         location: String,
-        /// The app's memory, in MiB.
+        /// The memory limit, in MiB.
         limit: usize,
     },
-    /// The answer did not begin in time.
+    /// The response did not start in time.
     #[error("the answer has not begun within {limit:?}{why}")]
     Timeout {
-        /// Time until an answer must begin.
+        /// Time limit for the response to start.
         limit: Duration,
         /// The likely reason, if there is one.
         why: &'static str,
     },
-    /// The engine ended before it answered.
+    /// The engine exited before it responded.
     #[error("the app has been started anew: another request has brought it to an end")]
     EngineExited,
 }
@@ -110,21 +110,17 @@ pub struct AppRequest {
     pub body: Vec<u8>,
 }
 
-/// An app's answer.
 #[derive(Debug)]
 pub struct AppResponse {
     /// 200 to 599.
     pub status: u16,
     /// Names and values, alternating.
     pub headers: Vec<String>,
-    /// Its body.
     pub content: ResponseBody,
 }
 
-/// The body of an answer.
 #[derive(Debug)]
 pub enum ResponseBody {
-    /// The whole body.
     Full(Vec<u8>),
     /// A stream that the app is still writing.
     Stream(BodyStream),
@@ -132,7 +128,7 @@ pub enum ResponseBody {
     Socket(Socket),
 }
 
-/// A body that the app is still writing. Dropping it tells the app that the client is gone.
+/// A body that the app is still writing. Dropping it notifies the app that the client has disconnected.
 #[derive(Debug)]
 pub struct BodyStream {
     id: u32,
@@ -141,8 +137,7 @@ pub struct BodyStream {
 }
 
 impl BodyStream {
-    /// Returns the next piece, upon which the app writes another one. Returns none at the end, and an error if the app
-    /// failed.
+    /// Returns the next chunk and lets the app write another. Returns `None` at the end, or an error if the app failed.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<u8>, String>>> {
         let next = ready!(self.chunks.poll_recv(context));
         if matches!(next, Some(Ok(_))) {
@@ -158,33 +153,67 @@ impl Drop for BodyStream {
     }
 }
 
-/// Sends the answer to a request.
+/// Sends the response to a request.
 type Reply = oneshot::Sender<Result<AppResponse, Fault>>;
 
 /// An event for an engine.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A request for `fetch`.
-    Request { id: u32, request: AppRequest, reply: Reply },
+    Request {
+        id: u32,
+        request: AppRequest,
+        reply: Reply,
+    },
     /// A schedule of the app is due.
-    Scheduled { id: u32, cron: String, at_ms: u64, reply: Reply },
-    /// The last piece of an answer was taken, so the app may write the next one.
-    ChunkConsumed { id: u32 },
-    /// The client no longer waits for the answer.
-    ClientGone { id: u32 },
-    /// The head of the answer to a `fetch`.
-    Head { call: u32, status: u16, reason: String, url: String, headers: Vec<String> },
-    /// The next piece of that answer; none at its end.
-    Chunk { call: u32, content: Option<Vec<u8>> },
+    Scheduled {
+        id: u32,
+        cron: String,
+        at_ms: u64,
+        reply: Reply,
+    },
+    /// The previous response chunk was consumed, so the app may write the next one.
+    ChunkConsumed {
+        id: u32,
+    },
+    /// The client no longer waits for the response.
+    ClientGone {
+        id: u32,
+    },
+    /// The status and headers of a `fetch` response.
+    Head {
+        call: u32,
+        status: u16,
+        reason: String,
+        url: String,
+        headers: Vec<String>,
+    },
+    /// The next chunk of a `fetch` response, or `None` at the end.
+    Chunk {
+        call: u32,
+        content: Option<Vec<u8>>,
+    },
     /// A `fetch` failed.
-    Failed { call: u32, message: String },
-    /// The answer of the database.
-    DatabaseResult { call: u32, json: String },
-    /// A message from the other end of a websocket. The connection reads on when `taken` is dropped.
-    SocketMessage { socket: u32, message: Message, ack: oneshot::Sender<()> },
-    /// A websocket was closed.
-    SocketClosed { socket: u32, code: u16, reason: String, is_clean: bool },
-    /// All websockets must close.
+    Failed {
+        call: u32,
+        message: String,
+    },
+    DatabaseResult {
+        call: u32,
+        json: String,
+    },
+    /// A message from a WebSocket peer. The connection resumes reading when `ack` is dropped.
+    SocketMessage {
+        socket: u32,
+        message: Message,
+        ack: oneshot::Sender<()>,
+    },
+    SocketClosed {
+        socket: u32,
+        code: u16,
+        reason: String,
+        is_clean: bool,
+    },
     CloseSockets,
     /// All websockets must close, and no further requests will come.
     Stop,
@@ -196,11 +225,11 @@ pub struct Engine {
     inbox: Sender<Event>,
     next_id: AtomicU32,
     needs_restart: Arc<AtomicBool>,
-    /// Resolves when the thread has ended.
+    /// Resolves when the thread has exited.
     exited: Option<oneshot::Receiver<()>>,
 }
 
-/// Tells the engine that the client is gone, unless the answer has come.
+/// Notifies the engine that the client has disconnected, if dropped before the response arrives.
 struct CancelGuard<'a> {
     engine: &'a Engine,
     id: Option<u32>,
@@ -215,11 +244,11 @@ impl Drop for CancelGuard<'_> {
 }
 
 impl Engine {
-    /// Starts an app, and returns after its modules have run. Must be called on a tokio runtime, which carries out the
-    /// app's `fetch`.
+    /// Starts an app and returns after its modules have run. Must be called on a tokio runtime, which executes the
+    /// app's `fetch` calls.
     ///
     /// # Errors
-    /// The mistake in the app, with file, line and column.
+    /// The error in the app, with file, line and column.
     pub async fn start(program: Arc<Program>, settings: Settings) -> Result<Self, Fault> {
         let (inbox, events) = channel();
         let (ready, started) = oneshot::channel();
@@ -240,18 +269,12 @@ impl Engine {
         Ok(Engine { inbox, next_id: AtomicU32::new(1), needs_restart, exited: Some(exited) })
     }
 
-    /// Sends the app a request.
-    ///
-    /// # Errors
-    /// The reason why the app did not answer. It is also in the app's log.
+    /// Sends a request to the app. Errors are also written to the app's log.
     pub async fn fetch(&self, request: AppRequest) -> Result<AppResponse, Fault> {
         self.response(|id, reply| Event::Request { id, request, reply }).await
     }
 
     /// Calls the app's `scheduled`.
-    ///
-    /// # Errors
-    /// As [`Engine::fetch`].
     pub async fn scheduled(&self, cron: String, at_ms: u64) -> Result<(), Fault> {
         self.response(|id, reply| Event::Scheduled { id, cron, at_ms, reply }).await.map(drop)
     }
@@ -271,7 +294,7 @@ impl Engine {
         let _ = self.inbox.send(Event::CloseSockets);
     }
 
-    /// Waits until everything that the app has begun has ended.
+    /// Stops the engine and waits for the app's in-flight work to finish.
     pub async fn close(mut self) {
         let exited = self.exited.take();
         drop(self);
@@ -280,7 +303,7 @@ impl Engine {
         }
     }
 
-    /// Whether the engine must be replaced. Requests that it has begun may still succeed.
+    /// Whether the engine must be replaced. In-flight requests may still succeed.
     pub fn needs_restart(&self) -> bool {
         self.needs_restart.load(Ordering::Relaxed)
     }

@@ -1,5 +1,5 @@
-//! Finds modules for the engine: the library of the web's APIs, compiled to bytecode with this program, and the modules
-//! of the app, compiled when it starts. Bytecode of others is never loaded.
+//! Resolves and loads modules: the Web API library, compiled to bytecode at build time, and the app's modules, compiled
+//! at startup. Untrusted bytecode is never loaded.
 
 use std::sync::Arc;
 
@@ -91,15 +91,14 @@ const _: [&str; 36] = [
     include_str!("../../web/main.js"),
 ];
 
-/// Prefix of the names of library modules.
 const LIBRARY_PREFIX: &str = "smartnode:";
 /// The library module that calls the app.
 pub const MAIN: &str = "smartnode:main";
 
-/// Loads a library module that was not imported at the start, and returns its exports. Library modules never wait, so
-/// they have run completely afterwards.
+/// Loads a library module on demand and returns its exports. Library modules never await, so they are fully evaluated
+/// on return.
 pub fn load<'js>(ctx: Ctx<'js>, name: String) -> Result<Object<'js>> {
-    // The parser leaves an error behind where it has first taken a pattern for a division, as in `if (a) /#/.test(b)`.
+    // The parser leaves a pending error when it first mistakes a regex for a division, as in `if (a) /#/.test(b)`.
     ctx.catch();
     let mut library = LIBRARY;
     let (module, promise) = library.load(&ctx, &name, None)?.eval()?;
@@ -119,12 +118,12 @@ impl Resolver for Modules {
         name: &str,
         _attributes: Option<ImportAttributes<'js>>,
     ) -> Result<String> {
-        // An empty base means that this program imports the module, not another module.
+        // An empty base means that the host imports the module directly.
         if name.starts_with(LIBRARY_PREFIX) && (base.is_empty() || base.starts_with(LIBRARY_PREFIX)) {
             return Ok(name.to_owned());
         }
         if let Some(builtin) = imports::library_module(name) {
-            // Only a bundle is written so that values can be followed through it: see `program::bundler`.
+            // Only bundled code is transformed to propagate async context: see `program::bundler`.
             return match builtin == imports::ASYNC_HOOKS && self.0.map.is_none() {
                 true => Err(Exception::throw_message(ctx, &imports::needs_bundler_message(base, name))),
                 false => Ok(builtin.to_owned()),

@@ -30,7 +30,7 @@ pub fn buffer<'js>(ctx: &Ctx<'js>, bytes: &[u8]) -> Result<ArrayBuffer<'js>> {
     ArrayBuffer::new_copy::<u8>(ctx.clone(), bytes)
 }
 
-/// Like [`buffer`], but throws `what` in the app if there are no bytes.
+/// Like [`buffer`], but throws `message` if `bytes` is `None`.
 fn buffer_or_throw<'js>(ctx: &Ctx<'js>, bytes: Option<Vec<u8>>, message: &str) -> Result<ArrayBuffer<'js>> {
     match bytes {
         Some(bytes) => buffer(ctx, &bytes),
@@ -78,11 +78,10 @@ fn register_text<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
     native.set("multipart", Function::new(new(), multipart)?)
 }
 
-/// Name of the field, name of the file, type of the file, content.
+/// Field name, file name, content type and content.
 type FormField<'js> = List<(String, Option<String>, String, ArrayBuffer<'js>)>;
 
-/// Compression. `coder` returns a function for each stream, which is called with each piece, and without one at the
-/// end.
+/// Compression. `coder` returns one function per stream, which is called with each chunk and then without an argument.
 fn register_compression<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
     let coder = |ctx: Ctx<'js>, format: String, decompress: bool| -> Result<Option<Function<'js>>> {
         let Some(coder) = compress::coder(&format, decompress) else { return Ok(None) };
@@ -151,7 +150,7 @@ fn register_crypto<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
     native.set("scrypt", Function::new(new(), scrypt)?)
 }
 
-/// Functions for the app's answers and its output.
+/// Functions for the app's responses and log output.
 fn register_responses<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
     let new = || (ctx.clone(), state.clone());
     let (ctx, state_ref) = new();
@@ -176,7 +175,6 @@ fn register_responses<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<Stat
     native.set("done", Function::new(ctx, move |id: u32| state_ref.close(id).map(List))?)
 }
 
-/// Functions for websockets.
 fn register_sockets<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
     let new = || (ctx.clone(), state.clone());
     let (ctx, state_ref) = new();

@@ -23,36 +23,36 @@ use crate::program::{LocationMap, Program};
 
 /// CPU time for cleaning up after a request that was interrupted.
 const CLEANUP_BUDGET: Duration = Duration::from_millis(50);
-/// Consecutive interruptions after which the engine is given up: its JavaScript cannot be stopped.
+/// Consecutive interruptions after which the engine is abandoned, since its JavaScript cannot be stopped.
 const INTERRUPTIONS_MAX: u32 = 20;
 /// Memory in use below which no garbage collection runs: an app that has just started uses less, and has no garbage.
 const GC_THRESHOLD_BYTES: usize = 1 << 20;
-/// Interval between two counts of the memory in use, which take time.
+/// Measuring memory usage is slow, so it is done only periodically.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Connects the thread with its surroundings.
+/// The channels and handles of the engine's thread.
 pub struct EngineChannels {
-    /// Receives the answers to the app's own requests.
+    /// Sends the responses to the app's outgoing requests back to this thread.
     pub inbox: Sender<Event>,
     /// Events for the app.
     pub events: Receiver<Event>,
-    /// See [`super::Engine::is_worn`].
+    /// See [`super::Engine::needs_restart`].
     pub needs_restart: Arc<AtomicBool>,
-    /// Carries out requests of the app.
+    /// Executes the app's outgoing requests.
     pub tokio: Handle,
     /// Dropped when the thread ends.
     pub running: oneshot::Sender<()>,
 }
 
-/// An input of the JavaScript.
+/// An input to the JavaScript.
 enum Input {
     Event(Event),
     Due(TimerId),
-    /// These requests have no answer, and nothing outside could bring it.
+    /// These requests have no response, and no pending I/O could produce one.
     Stalled(Vec<u32>),
 }
 
-/// The engine must be given up.
+/// The engine must be abandoned.
 struct EngineLost;
 
 /// Fields are in the order in which they must be dropped: nothing may outlive the runtime.
@@ -86,7 +86,7 @@ pub fn run(
     }
 }
 
-/// Calls a function of the library.
+/// Calls an event handler of the library.
 fn invoke<'js, A: IntoArgs<'js>>(handlers: &Object<'js>, name: &str, arguments: A) -> rquickjs::Result<()> {
     handlers.get::<_, Function<'js>>(name)?.call(arguments)
 }
@@ -100,7 +100,7 @@ fn rejection_handler(
     Ok(Persistent::save(ctx, reject))
 }
 
-/// Describes a thrown value. The library does so if it can.
+/// Formats a thrown value, using the library if possible.
 fn format_thrown<'js>(ctx: &Ctx<'js>, handlers: Option<&Object<'js>>, thrown: &Value<'js>) -> String {
     let describe = handlers.and_then(|handlers| handlers.get::<_, Function<'js>>("describe").ok());
     if let Some(Ok(description)) = describe.map(|describe| describe.call::<_, String>((thrown.clone(),))) {
@@ -113,7 +113,7 @@ fn format_thrown<'js>(ctx: &Ctx<'js>, handlers: Option<&Object<'js>>, thrown: &V
     format!("{}{}", location(&text("stack")), text("message"))
 }
 
-/// The first place in a stack trace that lies in the app, followed by a colon.
+/// The first app location in a stack trace, followed by a colon.
 fn location(stack: &str) -> String {
     let locations = stack.lines().filter(|line| !line.contains("smartnode:"));
     let locations = locations.filter_map(|line| line.trim().rsplit([' ', '(']).next());
@@ -152,7 +152,7 @@ impl Script {
         Ok(Script { handlers, context, runtime, state: state.clone(), limits })
     }
 
-    /// Handles events until the last request after [`Event::Stop`] has ended, or until the engine must be given up.
+    /// Handles events until the last request after [`Event::Stop`] has finished, or the engine must be abandoned.
     fn serve(&self, events: &Receiver<Event>, needs_restart: &AtomicBool) {
         let (mut is_stopping, mut was_due, mut last_check) = (false, false, Instant::now());
         while !(is_stopping && self.state.is_idle()) {
@@ -207,8 +207,8 @@ impl Script {
         }
     }
 
-    /// Marks the engine as worn if the app keeps most of its memory even after a garbage collection, before it runs
-    /// out.
+    /// Flags the engine for replacement before it runs out of memory, if most memory is still in use after garbage
+    /// collection.
     fn check_memory(&self, needs_restart: &AtomicBool) {
         let used = |runtime: &Runtime| usize::try_from(runtime.memory_usage().malloc_size).unwrap_or(0);
         let threshold = self.limits.memory_bytes / 4 * 3;
@@ -339,8 +339,8 @@ impl Script {
         Err(EngineLost)
     }
 
-    /// Logs an uncaught error. An error that JavaScript cannot catch is an exceeded limit: it ends its request, and
-    /// `true` is returned.
+    /// Logs an uncaught error. An uncatchable error means that a limit was exceeded: the request is aborted and `true`
+    /// is returned.
     fn handle_uncaught<'js>(&self, ctx: &Ctx<'js>, handlers: &Object<'js>, thrown: &Value<'js>) -> bool {
         if !thrown.is_uncatchable_error() {
             self.state.log(true, &format_thrown(ctx, Some(handlers), thrown));
@@ -361,7 +361,7 @@ impl Script {
     }
 }
 
-/// The thrown value behind an error. An error of this program is thrown first, so that it becomes one.
+/// The JavaScript value of an error. A Rust error is thrown first to convert it.
 fn take_exception<'js>(ctx: &Ctx<'js>, error: Error) -> Value<'js> {
     if !error.is_exception() {
         let _ = rquickjs::Exception::throw_message(ctx, &error.to_string());
@@ -369,7 +369,7 @@ fn take_exception<'js>(ctx: &Ctx<'js>, error: Error) -> Value<'js> {
     ctx.catch()
 }
 
-/// The limit that the engine has enforced.
+/// Identifies which limit the engine enforced.
 fn limit_fault(thrown: &Value<'_>, limits: Limits) -> Fault {
     let text = |name: &str| {
         let object = thrown.as_object()?;
@@ -408,7 +408,6 @@ fn start<'js>(ctx: &Ctx<'js>, handlers: &Object<'js>, program: &Program, variabl
     invoke(handlers, "start", (exports, variables))
 }
 
-/// The reason why an app does not start.
 fn startup_fault<'js>(
     ctx: &Ctx<'js>,
     handlers: Option<&Object<'js>>,
@@ -425,7 +424,7 @@ fn startup_fault<'js>(
         return limit_fault(&thrown, limits);
     }
     let description = format_thrown(ctx, handlers, &thrown);
-    // Errors of this program about modules have no place in a source, and need no `Error: ` before them.
+    // Module errors from the host have no source location and need no `Error: ` prefix.
     Fault::App(description.strip_prefix("Error: ").unwrap_or(&description).to_owned())
 }
 

@@ -1,4 +1,4 @@
-//! The requests in progress: where their answers go, and how much they have used.
+//! Tracks in-flight requests: their response channels and resource usage.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,19 +16,18 @@ use crate::limits::{CACHE_MEMORY_DIVISOR, Limits, SOCKET_QUEUE_BYTES_MAX, SOCKET
 use crate::program::LocationMap;
 use crate::socket::{Socket, SocketHandle, pair};
 
-/// A request in progress.
 #[derive(Debug)]
 struct ActiveRequest {
     reply: Option<Reply>,
     chunks: Option<mpsc::UnboundedSender<Result<Vec<u8>, String>>>,
-    /// CPU time that is left.
+    /// Remaining CPU time.
     cpu_left: Duration,
     subrequests: u32,
-    /// Number of its questions to the key-value store and the database.
+    /// Number of key-value store and database queries so far.
     store_queries: u32,
-    /// The request has set a timer, or begun a call or a websocket.
+    /// The request has set a timer, started a call or opened a websocket.
     has_async_work: bool,
-    /// The websocket with which the request was answered. While it is open, each event may use as much as a request.
+    /// The websocket that the request was upgraded to. While it is open, each event gets a full request's budget.
     socket: Option<u32>,
 }
 
@@ -53,24 +52,23 @@ pub struct State {
     /// Websockets are numbered like calls: one that the app opens has the number of its call.
     sockets: RefCell<BTreeMap<u32, (u32, SocketHandle)>>,
     last_call: Cell<u32>,
-    /// Requests that had no answer after their last event.
+    /// Requests that still had no response after their last event.
     unanswered: RefCell<BTreeSet<u32>>,
-    /// No garbage is collected for [`State::take_quiet`] before this time.
+    /// Earliest time of the next garbage collection for [`State::take_stalled`].
     next_gc: Cell<Option<Instant>>,
 }
 
-/// Divisor of the time that may go into looking for requests that no answer can reach.
+/// Detecting stalled requests may take about 1/N of the time.
 const GC_TIME_DIVISOR: u32 = 20;
 
-/// The least CPU time in which a request can fill the memory with small objects, which leave none for an error object.
-/// The engine needs at least some ten nanoseconds for each.
+/// Minimum CPU time that a request needs to fill the memory with small objects, leaving none for an error object. The
+/// engine needs at least tens of nanoseconds per object.
 fn min_fill_time(memory_bytes: usize) -> Duration {
     const BYTES_PER_MICROSECOND: u64 = 8 << 10;
     Duration::from_micros(memory_bytes as u64 / BYTES_PER_MICROSECOND)
 }
 
 impl State {
-    /// Creates the state of an app without requests.
     pub fn new(settings: &Settings, source_map: LocationMap, egress: Egress, inbox: Sender<Event>) -> Self {
         State {
             meter: Meter::default(),
@@ -92,12 +90,12 @@ impl State {
         }
     }
 
-    /// Prints the app's output. Places in a bundle are replaced by places in its sources.
+    /// Prints the app's output, with bundle locations mapped to source locations.
     pub fn log(&self, is_error: bool, message: &str) {
         (self.log)(is_error, &self.source_map.map_locations(message));
     }
 
-    /// Replaces places in a bundle by places in its sources.
+    /// Maps the bundle locations in a fault to source locations.
     pub fn map_locations(&self, fault: Fault) -> Fault {
         let remap = |message: &str| self.source_map.map_locations(message);
         match fault {
@@ -136,8 +134,8 @@ impl State {
         }
     }
 
-    /// Takes the requests that have no answer and wait for nothing outside. What they wait for may never come: only a
-    /// garbage collection shows whether another request could still bring it.
+    /// Takes the requests that have no response and no pending I/O or timers. They may be stuck: only a garbage
+    /// collection shows whether another request could still settle their promise.
     pub fn take_stalled(&self, now: Instant) -> Vec<u32> {
         if self.unanswered.borrow().is_empty() || self.next_gc.get().is_some_and(|next| now < next) {
             return vec![];
@@ -150,17 +148,16 @@ impl State {
         self.unanswered.take().into_iter().filter(is_stalled).collect()
     }
 
-    /// Notes how long that garbage collection has taken, so that the next one comes late enough.
+    /// Delays the next garbage collection in proportion to the duration of the last one.
     pub fn record_gc(&self, started: Instant, now: Instant) {
         self.next_gc.set(Some(now + now.saturating_duration_since(started) * GC_TIME_DIVISOR));
     }
 
-    /// Whether no request is in progress.
     pub fn is_idle(&self) -> bool {
         self.running.borrow().is_empty()
     }
 
-    /// Begins a request.
+    /// Registers a new request.
     pub fn open(&self, id: u32, reply: Reply, now: Instant) {
         let (reply, left) = (Some(reply), self.limits.cpu);
         let running = ActiveRequest {
@@ -176,7 +173,7 @@ impl State {
         self.timers.borrow_mut().set(TimerId::Request(id), now + self.limits.wall_time, id);
     }
 
-    /// Sends the answer, or only its head if pieces will follow.
+    /// Sends the response, or only its head if the body is streamed.
     pub fn respond(&self, id: u32, status: u16, headers: Vec<String>, body: Option<Vec<u8>>, now: Instant) {
         let mut running = self.running.borrow_mut();
         let Some(running) = running.get_mut(&id) else { return };
@@ -198,7 +195,7 @@ impl State {
         let _ = reply.send(Ok(AppResponse { status, headers, content }));
     }
 
-    /// Sends a piece of a streamed answer.
+    /// Sends a chunk of a streamed response.
     pub fn send_chunk(&self, id: u32, bytes: Vec<u8>) {
         if let Some(running) = self.running.borrow_mut().get_mut(&id) {
             running.cpu_left = self.limits.cpu;
@@ -208,7 +205,7 @@ impl State {
         }
     }
 
-    /// Ends a streamed answer, successfully or with an error.
+    /// Ends a streamed response, successfully or with an error.
     pub fn finish(&self, id: u32, error: Option<String>, now: Instant) {
         if let Some(running) = self.running.borrow_mut().get_mut(&id)
             && let Some(chunks) = running.chunks.take()
@@ -221,8 +218,8 @@ impl State {
         }
     }
 
-    /// Fails a request with the app's own error. The engine throws null if there is no memory left for an error, and so
-    /// may the app: the CPU time used tells which it was.
+    /// Fails a request with an error thrown by the app. The engine throws null if there is no memory left for an error
+    /// object, but the app may throw null too; the CPU time used distinguishes the cases.
     pub fn reject(&self, id: u32, message: String, is_null: bool) {
         self.maybe_out_of_memory.set(self.maybe_out_of_memory.get() || is_null);
         let left = self.running.borrow().get(&id).map_or(self.limits.cpu, |running| running.cpu_left);
@@ -234,7 +231,7 @@ impl State {
         self.fail(id, fault);
     }
 
-    /// Ends a request that has failed before or during its answer.
+    /// Fails a request before or during its response.
     pub fn fail(&self, id: u32, fault: Fault) {
         let fault = self.map_locations(fault);
         (self.log)(true, &fault.to_string());
@@ -251,7 +248,7 @@ impl State {
         }
     }
 
-    /// Ends a request whose time has run out: for its answer, or for what it was still doing after the answer.
+    /// Handles a timeout, either of the response or of background work after the response.
     pub fn expire(&self, id: u32) {
         let is_answered = self.running.borrow().get(&id).is_none_or(|running| running.reply.is_none());
         let limit = self.limits.wall_time;
@@ -274,8 +271,8 @@ impl State {
         owners.filter(|(_, theirs)| **theirs == owner).map(|(call, _)| *call).collect()
     }
 
-    /// Ends a request and all that it has begun. Returns the numbers of its timers and those of its calls; none if it
-    /// had begun nothing.
+    /// Removes a request and cancels its pending work. Returns its timer ids and call ids, or `None` if it never
+    /// started any.
     pub fn close(&self, id: u32) -> Option<(Vec<u32>, Vec<u32>)> {
         let ended = self.running.borrow_mut().remove(&id);
         self.unanswered.borrow_mut().remove(&id);
@@ -290,10 +287,7 @@ impl State {
         Some((ended, dropped))
     }
 
-    /// Sets a timer of the app.
-    ///
-    /// # Errors
-    /// When there are too many.
+    /// Sets a timer for the app. Fails if there are too many.
     pub fn set_timer(&self, id: u32, wait: Duration, now: Instant) -> Result<(), String> {
         let mut timers = self.timers.borrow_mut();
         if timers.count() >= TIMERS_MAX {
@@ -304,12 +298,11 @@ impl State {
         Ok(())
     }
 
-    /// Removes a timer of the app.
     pub fn clear_timer(&self, id: u32) {
         self.timers.borrow_mut().clear(TimerId::Timer(id));
     }
 
-    /// The time at which the next timer is due, or [`State::take_quiet`] may look again.
+    /// When the next timer is due or [`State::take_stalled`] may run again, whichever is earlier.
     pub fn next_due(&self) -> Option<Instant> {
         let gc_at = self.next_gc.get().filter(|_| !self.unanswered.borrow().is_empty());
         self.timers.borrow().next().into_iter().chain(gc_at).min()
@@ -320,10 +313,7 @@ impl State {
         self.timers.borrow_mut().take(now)
     }
 
-    /// Begins a `fetch` of the app.
-    ///
-    /// # Errors
-    /// When this request has sent too many.
+    /// Starts a `fetch`. Fails if the current request has reached its subrequest limit.
     pub fn call(&self, request: AppRequest, redirect: Redirect) -> Result<u32, String> {
         let max = self.limits.subrequests;
         if !self.within_limit(|running| &mut running.subrequests, max) {
@@ -338,14 +328,14 @@ impl State {
         Ok(call)
     }
 
-    /// Notes that a request has begun something that must end with it.
+    /// Records that a request has started work that must be cancelled when it ends.
     fn mark_async_work(&self, owner: u32) {
         if let Some(running) = self.running.borrow_mut().get_mut(&owner) {
             running.has_async_work = true;
         }
     }
 
-    /// Creates a websocket for a request. Returns its number and the end for the connection.
+    /// Creates a websocket for a request. Returns its id and the connection's half.
     fn socket(&self, owner: u32) -> Result<(u32, Socket), String> {
         let mut sockets = self.sockets.borrow_mut();
         if sockets.len() >= SOCKETS_MAX {
@@ -358,10 +348,8 @@ impl State {
         Ok((id, socket))
     }
 
-    /// Answers a request with a websocket, and returns its number. The request lasts as long as the websocket.
-    ///
-    /// # Errors
-    /// When there are too many.
+    /// Upgrades a request to a websocket and returns the socket id. The request lasts as long as the websocket. Fails
+    /// if there are too many websockets.
     pub fn upgrade(&self, id: u32, headers: Vec<String>) -> Result<u32, String> {
         let (number, socket) = self.socket(id)?;
         if let Some(running) = self.running.borrow_mut().get_mut(&id)
@@ -391,20 +379,19 @@ impl State {
         }
     }
 
-    /// Closes a websocket.
     pub fn close_socket(&self, socket: u32, code: u16, reason: &str) {
         if let Some((_, handle)) = self.sockets.borrow().get(&socket) {
             handle.close(code, reason);
         }
     }
 
-    /// Closes all websockets, since the app ends or restarts.
+    /// Closes all websockets because the app is stopping or restarting.
     pub fn close_all_sockets(&self) {
         self.sockets.borrow().values().for_each(|(_, handle)| handle.close(1001, "the app ends, or is started anew"));
     }
 
-    /// Removes a websocket that was closed. If it was the answer to a request, the promises that the request gave to
-    /// `waitUntil` have some time left.
+    /// Removes a closed websocket. If it came from an upgraded request, starts the timeout for that request's
+    /// `waitUntil` promises.
     pub fn remove_socket(&self, socket: u32, now: Instant) {
         let Some((owner, _)) = self.sockets.borrow_mut().remove(&socket) else { return };
         if let Some(running) = self.running.borrow_mut().get_mut(&owner)
@@ -415,34 +402,26 @@ impl State {
         }
     }
 
-    /// Bytes of the answers that the app's `caches` may hold.
+    /// Capacity of the app's `caches`, in bytes.
     pub fn cache_bytes(&self) -> f64 {
         (self.limits.memory_bytes / CACHE_MEMORY_DIVISOR) as f64
     }
 
-    /// Whether the app has a key-value store.
     pub fn has_store(&self) -> bool {
         self.egress.has_store()
     }
 
-    /// Asks the key-value store of the app.
-    ///
-    /// # Errors
-    /// When this request has asked too often.
+    /// Starts a key-value store query. Fails if the current request has reached its query limit.
     pub fn query_store(&self, request: AppRequest) -> Result<u32, String> {
         self.charge_query()?;
         Ok(self.start_call(|call| self.egress.query_store(call, request)))
     }
 
-    /// Whether the app has a database.
     pub fn has_database(&self) -> bool {
         self.egress.has_database()
     }
 
-    /// Asks the database of the app.
-    ///
-    /// # Errors
-    /// As [`State::ask_store`].
+    /// Starts a database query. Shares its limit with [`State::query_store`].
     pub fn query_database(&self, query: String) -> Result<u32, String> {
         self.charge_query()?;
         Ok(self.start_call(|call| self.egress.query_database(call, query)))
@@ -455,7 +434,7 @@ impl State {
         }
     }
 
-    /// Whether the present request may do something once more that is limited to `max` times. If so, it is counted.
+    /// Increments a counter of the current request. Returns false if the counter has already reached `max`.
     fn within_limit(&self, count: impl Fn(&mut ActiveRequest) -> &mut u32, max: u32) -> bool {
         let mut running = self.running.borrow_mut();
         let Some(count) = running.get_mut(&self.owner.get()).map(count) else { return true };
@@ -482,14 +461,13 @@ impl State {
         self.calls.borrow().get(&call).map(|(owner, _)| *owner)
     }
 
-    /// Requests the next piece of an answer to a `fetch`.
+    /// Requests the next chunk of a `fetch` response.
     pub fn request_chunk(&self, call: u32) {
         if let Some((_, call)) = self.calls.borrow().get(&call) {
             let _ = call.pull.send(());
         }
     }
 
-    /// Ends a call.
     pub fn cancel(&self, call: u32) {
         if let Some((_, call)) = self.calls.borrow_mut().remove(&call) {
             call.task.abort();

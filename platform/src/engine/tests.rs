@@ -1,4 +1,4 @@
-//! Small programs and their answers. workerd and Deno answer the same, where they have the API.
+//! Small scripts and their expected responses. workerd and Deno respond identically where they have the API.
 
 mod standards;
 
@@ -9,8 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 
-/// Bodies of async functions with the arguments request, env and ctx. A result that is no Response or string is
-/// answered as JSON.
+/// Bodies of async functions with the arguments request, env and ctx. A result that is neither a Response nor a string
+/// is returned as JSON.
 const PROGRAMS: [(&str, &str); 34] = [
     (
         r#"const url = new URL("../b?x=1#y", "https://u:p@example.org:8443/a/c");
@@ -259,7 +259,6 @@ fn request(path: &str) -> AppRequest {
     AppRequest { method: "POST".into(), url: format!("http://app{path}"), headers, body: b"body".into() }
 }
 
-/// Reads the content of an answer.
 async fn read_body(mut response: AppResponse) -> Result<Vec<u8>, Fault> {
     let mut bytes = match &mut response.content {
         ResponseBody::Full(bytes) => std::mem::take(bytes),
@@ -273,7 +272,7 @@ async fn read_body(mut response: AppResponse) -> Result<Vec<u8>, Fault> {
     Ok(bytes)
 }
 
-/// Reads a whole answer.
+/// Fetches `path` and returns the response body.
 async fn text(engine: &Engine, path: &str) -> Result<String, Fault> {
     let response = engine.fetch(request(path)).await?;
     Ok(String::from_utf8(read_body(response).await?).unwrap())
@@ -288,7 +287,7 @@ async fn web_apis_match_other_runtimes() {
     check(&PROGRAMS).await;
 }
 
-/// Runs programs in one app, and compares their answers.
+/// Runs the scripts in one app and checks their responses.
 async fn check(programs: &[(&str, &str)]) {
     let all: String =
         programs.iter().map(|(body, _)| format!("async (request, env, ctx) => {{\n{body}\n}},\n")).collect();
@@ -479,7 +478,7 @@ async fn database_behaves_like_d1() {
     assert!(fault.starts_with("main.js:2:") && fault.contains("D1_ERROR: near \"SELEC\""), "{fault}");
 }
 
-/// Answers one request on a port of this test.
+/// Serves one request on the test's listener and returns the request text.
 async fn serve_once(listener: &tokio::net::TcpListener, response: &[u8]) -> String {
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut head = Vec::new();

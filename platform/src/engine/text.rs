@@ -1,4 +1,4 @@
-//! URLs and encodings, for the web's APIs in the library. Pure.
+//! URL parsing and text decoding for the library's web APIs. Pure.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ const WINDOWS_1252: [char; 32] = [
     '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',
 ];
 
-/// Decodes bytes as text. With `is_strict`, invalid UTF-8 gives none.
+/// Decodes bytes as text. With `is_strict`, returns `None` for invalid UTF-8.
 pub fn decode(encoding: &str, bytes: &[u8], is_strict: bool) -> Option<String> {
     match encoding {
         "utf-8" if is_strict => std::str::from_utf8(bytes).ok().map(str::to_owned),
@@ -50,8 +50,8 @@ pub fn parse_url(text: &str, base: Option<&str>) -> Option<Vec<String>> {
     Url::options().base_url(base.as_ref()).parse(&text).ok().map(|url| parts(&encode_caret(url)))
 }
 
-/// Writes out the scheme that a text takes over from its base, if it begins with more than two slashes: the parser knows only
-/// then that a host follows.
+/// Prepends the base's scheme if `text` starts with more than two slashes. Otherwise the parser would not recognize the
+/// host.
 fn with_scheme<'a>(text: &'a str, base: &Url) -> Cow<'a, str> {
     let is_blank = |c: char| matches!(c, '\t' | '\n' | '\r');
     let trimmed = text.trim_start_matches(|c: char| c <= ' ');
@@ -63,7 +63,7 @@ fn with_scheme<'a>(text: &'a str, base: &Url) -> Cow<'a, str> {
     }
 }
 
-/// Encodes the one character of paths that the parser leaves as it is.
+/// Percent-encodes `^` in the path, which the parser leaves unencoded.
 fn encode_caret(mut url: Url) -> Url {
     if !url.cannot_be_a_base() && url.path().contains('^') {
         let path = url.path().replace('^', "%5E");
@@ -97,7 +97,7 @@ pub fn parse_form(form: &str) -> Vec<String> {
     pairs.flat_map(|(name, value)| [name.into_owned(), value.into_owned()]).collect()
 }
 
-/// The reverse of [`pairs`].
+/// The inverse of [`parse_form`].
 pub fn form(pairs: &[String]) -> String {
     let mut form = form_urlencoded::Serializer::new(String::new());
     form.extend_pairs(pairs.chunks_exact(2).map(|pair| (&pair[0], &pair[1])));

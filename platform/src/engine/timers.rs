@@ -1,14 +1,13 @@
-//! Timers of an app and time-outs of its requests. Pure.
+//! App timers and request timeouts. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// Something that becomes due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TimerId {
-    /// A timer of the app, by number.
+    /// A timer set by the app.
     Timer(u32),
-    /// The time-out of a request.
+    /// A request's timeout.
     Request(u32),
 }
 
@@ -27,14 +26,12 @@ impl Timers {
         self.entries.insert(due, (at, owner));
     }
 
-    /// Removes a timer.
     pub fn clear(&mut self, due: TimerId) {
         if let Some((at, _)) = self.entries.remove(&due) {
             self.order.remove(&(at, due));
         }
     }
 
-    /// The number of timers.
     pub fn count(&self) -> usize {
         self.entries.len()
     }

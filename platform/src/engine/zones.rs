@@ -1,9 +1,9 @@
-//! Time zones, for `Intl` in the library: those of this host, or else those that this program contains.
+//! Time zones for the library's `Intl`. Uses the host's database, falling back to the one bundled in the binary.
 
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, db};
 
-/// The name of a time zone as it is usually written, or of the one of this process; none if there is no such zone.
+/// Returns the canonical name of a time zone, by default the system's. `None` if the zone does not exist.
 pub fn canonical_name(requested: Option<&str>) -> Option<String> {
     match requested {
         Some(requested) => Some(TimeZone::get(requested).ok()?.iana_name()?.to_owned()),
@@ -14,14 +14,12 @@ pub fn canonical_name(requested: Option<&str>) -> Option<String> {
     }
 }
 
-/// Seconds that the clocks of a zone are ahead of UTC at a time; none for unknown zones, and for years that have more than four
-/// digits.
+/// A zone's UTC offset in seconds at the given time. `None` for unknown zones and for years with more than four digits.
 pub fn utc_offset(zone: &str, time_ms: f64) -> Option<i32> {
     let time = Timestamp::from_millisecond(time_ms as i64).ok()?;
     Some(TimeZone::get(zone).ok()?.to_offset(time).seconds())
 }
 
-/// The names of all zones.
 pub fn all_names() -> Vec<String> {
     db().available().map(|name| name.to_string()).filter(|name| name.contains('/') || name == "UTC").collect()
 }

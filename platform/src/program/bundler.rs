@@ -9,7 +9,6 @@ use base64::engine::general_purpose::STANDARD;
 use super::{Program, ProgramError, imports, is_installed};
 use crate::limits::PROGRAM_BYTES_MAX;
 
-/// Name of the bundled module.
 const BUNDLE: &str = "bundle.js";
 /// Prefix of the last line, which holds the source map.
 const SOURCE_MAP_PREFIX: &str = "//# sourceMappingURL=data:application/json;base64,";
@@ -29,13 +28,13 @@ const FLAGS: [&str; 13] = [
     "--loader:.txt=text",
 ];
 
-/// Which builds of a package are taken, if it has several: first those for Workers, which may need modules of Node.js, and where
-/// they need more than there are, those for browsers.
+/// Export conditions, in order of preference. A package's Workers build comes first; if it needs unsupported Node.js
+/// modules, its browser build is used.
 const CONDITIONS: [&str; 2] = ["--conditions=workerd,worker,browser", "--conditions=worker,browser"];
-/// Writes `await` as calls of `then`, which `node:async_hooks` can follow.
+/// Compiles `await` to `then` calls, which `node:async_hooks` can track.
 const LOWER_ASYNC_FLAGS: [&str; 3] =
     ["--supported:async-await=false", "--supported:async-generator=false", "--supported:for-await=false"];
-/// What esbuild writes for `require` of a module that is not part of the bundle, and the beginning that makes it work.
+/// Text that esbuild emits for a `require` of an external module. Such bundles need [`REQUIRE_SHIM`].
 const DYNAMIC_REQUIRE: &str = "Dynamic require of \"";
 const REQUIRE_SHIM: &str = "import { createRequire } from \"node:module\"; const require = createRequire(\"/\"); ";
 
@@ -52,7 +51,7 @@ fn location(line: &str) -> Option<String> {
     Some(format!("{place}:{}:", column.parse::<u32>().ok()? + 1))
 }
 
-/// The errors of esbuild, one line each. Its advice about missing modules is replaced, since it does not apply to apps.
+/// Formats esbuild's errors, one per line. Replaces its advice on missing modules, which does not apply to apps.
 fn format_errors(stderr: &str) -> String {
     let errors = stderr.split("[ERROR] ").skip(1).map(|error| {
         let message = error.lines().next().unwrap_or_default();
@@ -78,7 +77,8 @@ fn split(code: &str) -> (String, Option<String>) {
     (code.to_owned(), map)
 }
 
-/// The modules of Node.js that stay outside of the bundle. An installed package of the same name is meant by that name.
+/// Flags that exclude the supported Node.js modules from the bundle. An installed package with the same name takes
+/// precedence.
 fn external_flags(folder: &Path) -> impl Iterator<Item = String> {
     let names = imports::NODE_MODULES.iter().map(|(name, _)| *name);
     let plain = names.clone().filter(move |name| !is_installed(folder, name)).map(|name| format!("--external:{name}"));
@@ -89,7 +89,7 @@ fn external_flags(folder: &Path) -> impl Iterator<Item = String> {
 pub fn bundle(folder: &Path, main: &str) -> Result<Program, ProgramError> {
     let [first, second] = CONDITIONS;
     let (code, conditions) = match run(folder, main, &[first]) {
-        // If the other builds have faults as well, those of the first ones are told.
+        // If the browser builds fail too, report the errors of the first attempt.
         Err(ProgramError::Bundler(message)) => match run(folder, main, &[second]) {
             Err(ProgramError::Bundler(_)) => return Err(ProgramError::Bundler(message)),
             result => (result?, second),
@@ -132,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// The bundle that an app gets from this stand-in for esbuild.
+    /// Bundles an app with this shell script in place of esbuild.
     fn bundle_with(script: &str) -> Result<String, String> {
         let folder = tempfile::tempdir().unwrap();
         let esbuild = folder.path().join("node_modules/.bin/esbuild");
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn errors_are_reported_with_locations() {
-        // The Node.js program that starts esbuild appends its own stack trace.
+        // The Node.js wrapper around esbuild appends its own stack trace.
         let stderr = "x [ERROR] Could not resolve \"fs\"\n\n    node_modules/old/index.js:3:19:\n      3 | require(\"fs\")\n\n  \
                      The package \"fs\" wasn't found on the file system but is built into node.\n\n\
                      x [ERROR] Expected \")\" but found \";\"\n\n    main.ts:5:1:\n      5 | };\n\n\

@@ -1,6 +1,6 @@
-//! Finds the imports of a module, and the modules that they name. Pure.
+//! Finds and resolves a module's imports. Pure.
 
-/// Modules of Node.js that apps have, and the library modules that replace them.
+/// Supported Node.js modules, and the library modules that implement them.
 pub static NODE_MODULES: [(&str, &str); 6] = [
     ("async_hooks", ASYNC_HOOKS),
     ("buffer", "smartnode:buffer"),
@@ -9,10 +9,10 @@ pub static NODE_MODULES: [(&str, &str); 6] = [
     ("module", "smartnode:require"),
     ("util", "smartnode:util"),
 ];
-/// The library module that follows values through a bundle.
+/// The library module behind `node:async_hooks`. Works only in a bundle.
 pub const ASYNC_HOOKS: &str = "smartnode:async";
 
-/// Modules of Node.js that apps do not have, and what they use instead.
+/// Unsupported Node.js modules, and the suggested alternative for each.
 const UNSUPPORTED: [(&str, &str); 24] = [
     ("assert", "throw an Error"),
     ("child_process", "nothing: an app starts no programs"),
@@ -40,7 +40,7 @@ const UNSUPPORTED: [(&str, &str); 24] = [
     ("zlib", "CompressionStream and DecompressionStream"),
 ];
 
-/// The library module for one of Node.js; none if apps have no such module.
+/// The library module that implements a Node.js module, if it is supported.
 pub fn library_module(specifier: &str) -> Option<&'static str> {
     let name = specifier.strip_prefix("node:").unwrap_or(specifier);
     NODE_MODULES.iter().find(|(builtin, _)| *builtin == name).map(|(_, module)| *module)
@@ -51,7 +51,7 @@ pub fn needs_bundler_message(base: &str, specifier: &str) -> String {
     format!("{base} imports {specifier:?}, for which esbuild rewrites the app: npm install --save-dev esbuild")
 }
 
-/// The replacement for a module of Node.js; none for any other module.
+/// The suggested alternative to an unsupported Node.js module; `None` for any other module.
 pub fn alternative(specifier: &str) -> Option<&'static str> {
     let name = specifier.strip_prefix("node:").unwrap_or(specifier);
     match UNSUPPORTED.iter().find(|(builtin, _)| *builtin == name) {
@@ -71,7 +71,7 @@ pub fn package(specifier: &str) -> &str {
     specifier.match_indices('/').nth(parts - 1).map_or(specifier, |(at, _)| &specifier[..at])
 }
 
-/// The error for a missing import, with advice. `base` is the importing module, perhaps with the place in it.
+/// The error message for a missing import, with a hint. `base` is the importing module, optionally with a location.
 pub fn missing_message(base: &str, specifier: &str) -> String {
     let prefix = format!("{base} imports {specifier:?}");
     if let Some(instead) = alternative(specifier) {
@@ -126,8 +126,7 @@ fn path(base: &str, specifier: &str) -> Option<String> {
     Some(parts.join("/"))
 }
 
-/// Finds the module for a relative specifier: the exact name, or else the endings that bundlers and TypeScript would
-/// try.
+/// Resolves a relative specifier: tries the exact name, then the suffixes that bundlers and TypeScript would try.
 pub fn resolve(base: &str, specifier: &str, exists: impl Fn(&str) -> bool) -> Option<String> {
     let path = path(base, specifier)?;
     let typed = path.strip_suffix(".js").or_else(|| path.strip_suffix(".mjs")).map(|stem| format!("{stem}.ts"));

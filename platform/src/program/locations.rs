@@ -1,4 +1,4 @@
-//! Translates places in a bundle into places in its sources.
+//! Maps bundle locations to source locations.
 
 use swc_sourcemap::SourceMap;
 
@@ -18,13 +18,13 @@ fn split_number(text: &str) -> Option<(u32, &str)> {
 }
 
 impl LocationMap {
-    /// Reads the source map of an app. Without one, all places stay as they are.
+    /// Reads an app's source map. Without one, locations are left unchanged.
     pub fn new(program: &Program) -> Self {
         let map = program.map.as_ref().and_then(|map| SourceMap::from_slice(map.as_bytes()).ok());
         LocationMap { bundle: format!("{}:", program.main), map }
     }
 
-    /// The source for a place `LINE:COLUMN` in the bundle, and the text after that place.
+    /// Maps a leading `LINE:COLUMN` to its source location. Also returns the remaining text.
     fn source<'a>(&self, location: &'a str) -> Option<(String, &'a str)> {
         let (line, rest) = split_number(location)?;
         let (column, rest) = split_number(rest.strip_prefix(':')?)?;
@@ -34,7 +34,7 @@ impl LocationMap {
         Some((format!("{source}:{}:{}", line.checked_add(1)?, column.checked_add(1)?), rest))
     }
 
-    /// Replaces all places in the bundle by places in its sources.
+    /// Replaces all bundle locations in `text` with source locations.
     pub fn map_locations(&self, text: &str) -> String {
         let (mut mapped, mut rest) = (String::with_capacity(text.len()), text);
         while let Some(at) = rest.find(&self.bundle).filter(|_| self.map.is_some()) {

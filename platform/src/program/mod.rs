@@ -27,7 +27,7 @@ use thiserror::Error;
 use crate::limits::{MODULES_MAX, PROGRAM_BYTES_MAX};
 pub use locations::LocationMap;
 
-/// Main modules of a folder without a package.json that names one, in order of precedence.
+/// Main module candidates if no package.json names one, in order of precedence.
 const DEFAULT_MAINS: [&str; 8] =
     ["main.ts", "main.js", "index.ts", "index.js", "src/main.ts", "src/main.js", "src/index.ts", "src/index.js"];
 
@@ -43,26 +43,17 @@ pub struct Program {
     pub map: Option<String>,
 }
 
-/// The reason why a folder or a file is not an app.
 #[derive(Debug, Error)]
 pub enum ProgramError {
-    /// A file cannot be read.
     #[error("cannot read {}", .path.display())]
-    Io {
-        /// Path of the file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// The folder has no main module.
     #[error("{} has no main module: expected main.ts, main.js, index.ts, index.js, or \"main\" in its package.json", .0.display())]
     NoMain(PathBuf),
-    /// The app is too large.
     #[error("the app has more than {max} {what}")]
     TooLarge {
         /// The unit: bytes, or modules.
         what: &'static str,
-        /// The limit.
         max: usize,
     },
     /// The app uses packages, and esbuild is not installed.
@@ -71,14 +62,9 @@ pub enum ProgramError {
     /// esbuild reports errors.
     #[error("{0}")]
     Bundler(String),
-    /// The file was not packed by this program.
+    /// The file is not a valid packed app.
     #[error("{} is no packed app", .path.display())]
-    NotPacked {
-        /// Path of the file.
-        path: PathBuf,
-        /// The cause.
-        source: serde_json::Error,
-    },
+    NotPacked { path: PathBuf, source: serde_json::Error },
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> ProgramError + '_ {
@@ -113,19 +99,13 @@ fn is_installed(folder: &Path, package: &str) -> bool {
 }
 
 impl Program {
-    /// Loads an app from its folder, or from its main module.
-    ///
-    /// # Errors
-    /// See [`ProgramError`]. Mistakes in the sources are reported when the engine starts.
+    /// Loads an app from its folder or its main module. Errors in the sources are only reported when the engine starts.
     pub fn load(path: &Path) -> Result<Self, ProgramError> {
         let (folder, main) = locate(path)?;
         Program::load_main(&folder, &main)
     }
 
     /// Loads the app with this main module in a folder.
-    ///
-    /// # Errors
-    /// As [`Program::load`].
     pub fn load_main(folder: &Path, main: &str) -> Result<Self, ProgramError> {
         let mut program = Program { main: main.to_owned(), ..Program::default() };
         let (mut pending, mut bytes, mut packages) = (vec![main.to_owned()], 0, BTreeSet::new());
@@ -157,7 +137,7 @@ impl Program {
             return bundler::bundle(folder, main);
         }
         if program.needs_bundler() {
-            // Without esbuild, the engine says what it cannot do.
+            // Without esbuild, the engine reports the unsupported feature.
             return match bundler::bundle(folder, main) {
                 Err(ProgramError::NoBundler(_)) => Ok(program),
                 result => result,
@@ -166,26 +146,24 @@ impl Program {
         Ok(program)
     }
 
-    /// Whether a module has what only esbuild can translate: `require`, or more of TypeScript than types.
+    /// Whether a module uses something that only esbuild can translate: `require`, or TypeScript features beyond type
+    /// annotations.
     fn needs_bundler(&self) -> bool {
         let mut scripts = self.modules.iter().filter(|(name, _)| is_script(name));
         scripts.any(|(name, source)| source.contains("require(") || to_javascript(name, source).is_err())
     }
 
-    /// Reads a file that [`Program::packed`] has made.
-    ///
-    /// # Errors
-    /// When the file cannot be read, or is not a packed app.
+    /// Reads a file created by [`Program::pack`].
     pub fn unpack(path: &Path) -> Result<Self, ProgramError> {
         // Sources grow when they are encoded as JSON.
         let text = read(path, 8 * PROGRAM_BYTES_MAX)?;
         serde_json::from_str(&text).map_err(|source| ProgramError::NotPacked { path: path.to_owned(), source })
     }
 
-    /// Packs the app into one text. Types are removed already, so that the app starts faster.
+    /// Serializes the app. Types are stripped in advance so that it starts faster.
     pub fn pack(&self) -> String {
         let strip = |(name, source): (&String, &String)| {
-            // A module with mistakes stays as it is. The engine reports them if the app uses the module.
+            // A module with errors is left unchanged. The engine reports them if the app uses the module.
             let source = to_javascript(name, source).unwrap_or_else(|_| source.clone());
             (name.clone(), source)
         };
@@ -213,10 +191,8 @@ pub fn data_module(name: &str, source: &str) -> String {
     }
 }
 
-/// The JavaScript of a script: types are removed, and lines and columns stay the same.
-///
-/// # Errors
-/// The mistake in its types, with file, line and column.
+/// Converts a script to JavaScript by stripping types, preserving lines and columns. Errors include file, line and
+/// column.
 pub fn to_javascript(name: &str, source: &str) -> Result<String, String> {
     if is_typescript(name) { types::strip_types(name, source) } else { Ok(source.to_owned()) }
 }

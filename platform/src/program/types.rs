@@ -1,4 +1,4 @@
-//! Removes the types of TypeScript. They are replaced by spaces, so that lines and columns stay the same.
+//! Strips TypeScript types. They are replaced with spaces to preserve lines and columns.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use swc_common::errors::{DiagnosticBuilder, Emitter, Handler};
 use swc_common::sync::Lrc;
 use swc_ts_fast_strip::{Options, operate};
 
-/// Keeps the first error, with its place.
+/// Records the first error and its location.
 struct FirstError {
     name: String,
     sources: Lrc<SourceMap>,
@@ -26,10 +26,10 @@ impl Emitter for FirstError {
     }
 }
 
-/// Removes the types of a source.
+/// Strips the types from a source.
 ///
 /// # Errors
-/// The mistake, with file, line and column: a syntax error, or a feature of TypeScript that is more than a type.
+/// A syntax error, or a TypeScript feature beyond type annotations, with file, line and column.
 pub fn strip_types(name: &str, source: &str) -> Result<String, String> {
     let sources: Lrc<SourceMap> = Lrc::default();
     let message = Rc::new(RefCell::new(None));

@@ -1,4 +1,4 @@
-//! An app's answer as the body of an HTTP response.
+//! Adapts an app's response body to hyper.
 
 use std::io;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use hyper::body::{Bytes, Frame, SizeHint};
 
 use crate::engine::{BodyStream, ResponseBody};
 
-/// The whole body, or a stream of pieces.
+/// A complete body, or a stream of chunks.
 pub enum Body {
     Full(Option<Bytes>),
     Stream(BodyStream),

@@ -1,4 +1,4 @@
-//! Detects changes in the sources of an app, and restarts the app then.
+//! Watches an app's sources and restarts the app when they change.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use super::{App, Source};
 
-/// Interval between two checks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Most files that are checked.
+/// Maximum number of watched files.
 const FILES_MAX: usize = 5000;
 
 /// A hash of the names, times and sizes of all files in a folder, except packages and hidden files.
@@ -37,7 +36,7 @@ fn fingerprint(folder: &Path) -> u64 {
     hasher.finish()
 }
 
-/// The sources of an app, as of the last check.
+/// Polls an app's sources for changes.
 #[derive(Debug)]
 pub struct SourceWatcher {
     folder: PathBuf,
@@ -45,7 +44,7 @@ pub struct SourceWatcher {
 }
 
 impl SourceWatcher {
-    /// Notes the present state of an app, which is given by its folder or its main module.
+    /// Records the current state of the sources. `app` is the folder or the main module.
     pub fn new(app: &Path) -> Self {
         let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
         SourceWatcher { folder: folder.to_owned(), last_fingerprint: fingerprint(folder) }

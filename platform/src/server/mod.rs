@@ -1,4 +1,4 @@
-//! The HTTP server around one app. It starts the engine, and replaces it when it is worn or when the sources change.
+//! The HTTP server for one app. Starts the engine, and replaces it when it needs recycling or the sources change.
 #![expect(clippy::disallowed_methods, reason = "a tenant's program in a process of its own, no part of a node")]
 
 mod body;
@@ -38,19 +38,17 @@ use body::Body;
 
 pub use changes::SourceWatcher;
 
-/// Time for unfinished answers when the server is told to end.
+/// Grace period for in-flight responses at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
-/// Pause after a connection that could not be accepted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Path that calls `scheduled` by hand, during development.
 const TRIGGER_PATH: &str = "/__scheduled";
 
-/// The source of an app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// The folder of its sources, or its main module. The sources are watched, and clients see errors.
+    /// The source folder or main module. The sources are watched, and errors are shown to clients.
     Folder(PathBuf),
-    /// A file that [`Program::packed`] has made.
+    /// A file created by [`Program::pack`].
     Packed(PathBuf),
 }
 
@@ -63,36 +61,29 @@ impl Source {
     }
 }
 
-/// The address of the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listen {
     /// A TCP address; port 0 picks a free one.
     Tcp(SocketAddr),
-    /// A unix socket.
     Unix(PathBuf),
 }
 
-/// Options of a server.
 #[derive(Clone)]
 pub struct Options {
-    /// The app to serve.
     pub source: Source,
-    /// The address to listen on.
     pub listen: Listen,
-    /// Settings of the engine.
     pub settings: Settings,
 }
 
-/// A call of the app's function `scheduled`.
+/// One invocation of the app's `scheduled` handler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScheduledEvent {
     /// The schedule that is due.
     pub cron: String,
-    /// The time for which it was planned, in milliseconds since 1970.
+    /// The scheduled time, in Unix milliseconds.
     pub at_ms: u64,
 }
 
-/// The reason why a server did not start.
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// The app cannot be loaded.
@@ -103,38 +94,32 @@ pub enum ServeError {
     App(#[from] Fault),
     /// The address cannot be used.
     #[error("cannot listen on {place}")]
-    Listen {
-        /// The address.
-        place: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// Another error of the host.
+    Listen { place: String, source: io::Error },
+    /// Any other I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// The present engine of the app.
+/// The app's current engine.
 #[derive(Default)]
 struct EngineSlot {
     program: Option<Arc<Program>>,
     engine: Option<Arc<Engine>>,
-    /// The reason why there is no engine.
+    /// Why there is no engine.
     error: String,
 }
 
 struct App {
     options: Options,
     slot: Mutex<EngineSlot>,
-    /// Tells connections to end after their present answers.
+    /// Signals connections to close after their current response.
     shutdown: watch::Sender<bool>,
 }
 
-/// Serves an app until the process is told to end. `due` yields each schedule when it is due, upon which `scheduled` is
-/// called.
+/// Serves an app until SIGTERM or SIGINT. Calls `scheduled` for each event from `due`.
 ///
 /// # Errors
-/// See [`ServeError`]. An app in a folder is no error if it does not work: the folder is watched until it does.
+/// See [`ServeError`]. A broken app in a folder is not an error: the folder is watched until the app works.
 pub async fn serve(options: Options, due: mpsc::Receiver<ScheduledEvent>) -> Result<(), ServeError> {
     let app = Arc::new(App { options, slot: Mutex::default(), shutdown: watch::Sender::new(false) });
     let is_watched = matches!(app.options.source, Source::Folder(_));
@@ -175,7 +160,7 @@ async fn listen(app: &Arc<App>, permits: &Arc<Semaphore>) -> Result<(), ServeErr
             loop {
                 let Ok(place) = permits.clone().acquire_owned().await else { return Ok(()) };
                 let Ok((stream, _)) = listener.accept().await else {
-                    // The client broke off before, or the host has no resources for the connection.
+                    // The client already disconnected, or the host is out of resources.
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
@@ -199,7 +184,6 @@ async fn listen(app: &Arc<App>, permits: &Arc<Semaphore>) -> Result<(), ServeErr
     }
 }
 
-/// Serves one connection.
 fn spawn_connection(
     app: Arc<App>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -225,10 +209,7 @@ fn spawn_connection(
     });
 }
 
-/// Calls an app's `scheduled` once, without a server. A job of the cluster does so whenever it is due.
-///
-/// # Errors
-/// See [`ServeError`].
+/// Calls an app's `scheduled` once, without a server. Used by the cluster's cron jobs.
 pub async fn run_once(source: &Source, settings: Settings, event: ScheduledEvent) -> Result<(), ServeError> {
     let engine = Engine::start(Arc::new(source.program()?), settings).await?;
     engine.scheduled(event.cron, event.at_ms).await?;
@@ -253,7 +234,7 @@ impl App {
         (self.options.settings.log)(true, message);
     }
 
-    /// Starts the app from its source. If that fails, the running engine stays.
+    /// Starts the app from its source. On failure, the current engine keeps running.
     async fn load(&self) -> Result<(), ServeError> {
         let started = self.start().await;
         let mut slot = self.slot.lock().await;
@@ -356,7 +337,7 @@ impl App {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let url = Url::parse(&format!("{scheme}://{host}{path}"));
         let url = url.map_err(|error| (400, format!("the address of the request is invalid: {error}")))?;
-        // In the web's API such requests have no body, so an app could not read it.
+        // The Fetch API gives such requests no body, so an app could not read it.
         let has_body = !matches!(head.method, Method::GET | Method::HEAD);
         let app_request = AppRequest {
             method: head.method.to_string(),

@@ -15,7 +15,7 @@ use crate::limits::{Limits, MESSAGE_BYTES_MAX};
 
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
-/// A chat: all clients get each message, and learn how others leave.
+/// A chat app that broadcasts every message and every close event to all clients.
 const CHAT: &str = r#"
 const peers = new Set();
 const tell = (words) => peers.forEach((peer) => peer.send(words));

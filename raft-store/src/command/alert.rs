@@ -1,46 +1,39 @@
-//! Problems that the leader notes: when each began and ended, so that each is reported once, even if the leader
-//! changes.
+//! Alert commands. The leader records when each alert is raised and resolved, so that it is reported once even across
+//! leader changes.
 
 use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Identity of a problem, which stays the same for as long as it lasts.
+/// Identifies an alert for as long as it is active.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AlertKeyV1 {
-    /// The tenant; none for a problem of the cluster.
+    /// `None` for a cluster-wide alert.
     pub tenant: Option<Name>,
-    /// Kind of the object that has the problem, such as `machine`: stable.
+    /// Stable kind of the affected object, such as `machine`.
     pub kind: String,
-    /// Name of that object.
+    /// Name of the affected object.
     pub name: String,
-    /// Code of the problem, such as `node-down`: stable.
+    /// Stable alert code, such as `node-down`.
     pub code: String,
 }
-/// Current version of a trouble's key.
 pub type AlertKey = AlertKeyV1;
 
-/// A problem that has begun or ended.
+/// An alert that was raised or resolved.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct AlertUpdateV1 {
-    /// The problem.
     pub key: AlertKey,
-    /// Its reason, in the user's words.
+    /// User-facing reason.
     pub reason: String,
     /// When it began, Unix milliseconds.
     pub since_ms: u64,
 }
-/// Current version of such news.
 pub type AlertUpdate = AlertUpdateV1;
 
-/// A change of the noted problems.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum AlertCommandV1 {
-    /// These problems have begun.
     Raise(Vec<AlertUpdate>),
-    /// These problems have ended.
     Resolve(Vec<AlertUpdate>),
 }
-/// Current version of what is to be noted.
 pub type AlertCommand = AlertCommandV1;
 
 impl AlertCommandV1 {
@@ -52,14 +45,12 @@ impl AlertCommandV1 {
         }
     }
 
-    /// The problems.
     pub fn updates(&self) -> &[AlertUpdate] {
         match self {
             AlertCommandV1::Raise(news) | AlertCommandV1::Resolve(news) => news,
         }
     }
 
-    /// The object of the request, for the audit.
     pub fn audit_target(&self) -> String {
         self.updates().iter().map(|update| update.key.name.as_str()).collect::<Vec<_>>().join(", ")
     }

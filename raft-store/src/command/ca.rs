@@ -18,18 +18,16 @@ pub enum CaCommandV1 {
     Confirm {
         /// Ledger index of that change.
         revision: u64,
-        /// The nodes.
         nodes: Vec<NodeId>,
     },
     /// Removes the old CA.
     Retire {
-        /// Its fingerprint, so that a delayed request cannot end a later rotation.
+        /// Fingerprint of the old CA, so that a delayed request cannot end a later rotation.
         ca: Digest,
         /// Proceed although some nodes have no certificate of the new CA.
         force: bool,
     },
 }
-/// Current version of the step.
 pub type CaCommand = CaCommandV1;
 
 impl CaCommandV1 {

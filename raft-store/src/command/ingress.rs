@@ -1,4 +1,4 @@
-//! Requests about front doors: certificates of domains, and ACME accounts to order them.
+//! Ingress commands: TLS certificates and the ACME accounts used to order them.
 
 use std::fmt;
 
@@ -17,7 +17,6 @@ pub struct CertificateV1 {
     /// End of its validity, Unix milliseconds.
     pub not_after_ms: u64,
 }
-/// Current version of a certificate.
 pub type Certificate = CertificateV1;
 
 impl fmt::Debug for CertificateV1 {
@@ -27,32 +26,27 @@ impl fmt::Debug for CertificateV1 {
     }
 }
 
-/// A request about the certificate of a domain.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum CertificateCommandV1 {
-    /// Uses this certificate, which the tenant provides.
+    /// Installs a certificate provided by the tenant.
     Upload(Box<Certificate>),
-    /// Removes the certificate.
     Delete,
-    /// A front door orders a certificate from an ACME server. Meanwhile every front door answers the server's
-    /// challenges, and no other one places an order.
+    /// An ingress node starts an ACME order. Until it ends, all ingress nodes serve the challenges and no other one
+    /// starts an order.
     Order {
-        /// Thumbprint of the account's key, which is part of the answers to challenges.
+        /// Thumbprint of the account key, used in challenge responses.
         thumbprint: String,
-        /// Longest duration of the order, milliseconds.
         timeout_ms: u64,
     },
     /// The order succeeded, and this is the certificate.
     Issued(Box<Certificate>),
     /// The order failed.
     Fail {
-        /// Why.
         reason: String,
         /// No further order before this time has passed, milliseconds.
         back_off_ms: u64,
     },
 }
-/// Current version of what is asked.
 pub type CertificateCommand = CertificateCommandV1;
 
 impl CertificateCommandV1 {
@@ -67,13 +61,13 @@ impl CertificateCommandV1 {
         }
     }
 
-    /// Whether tenants may send it. All others come from front doors.
+    /// Whether tenants may send this command. The others come from ingress nodes.
     pub fn is_from_tenant(&self) -> bool {
         matches!(self, CertificateCommandV1::Upload(_) | CertificateCommandV1::Delete)
     }
 }
 
-/// An account at an ACME server, with which all front doors order certificates.
+/// An ACME account shared by all ingress nodes.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct AcmeAccountV1 {
     /// URL of the server's directory.
@@ -81,7 +75,6 @@ pub struct AcmeAccountV1 {
     /// Id and private key, in the client library's format; none on nodes that must not have them (spares).
     pub credentials: Option<String>,
 }
-/// Current version of an account.
 pub type AcmeAccount = AcmeAccountV1;
 
 impl fmt::Debug for AcmeAccountV1 {
@@ -91,24 +84,18 @@ impl fmt::Debug for AcmeAccountV1 {
     }
 }
 
-/// A request about front doors.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum IngressCommandV1 {
-    /// A request about the certificate of a domain.
     Certificate {
-        /// Its tenant.
         tenant: Name,
-        /// The domain, or `*.` and the domain above it.
+        /// The domain, or a wildcard such as `*.example.com`.
         domain: String,
-        /// The request.
         command: CertificateCommand,
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
     /// Stores an account at an ACME server.
     Account(AcmeAccount),
 }
-/// Current version of what is asked for front doors.
 pub type IngressCommand = IngressCommandV1;
 
 impl IngressCommandV1 {

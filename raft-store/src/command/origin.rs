@@ -19,22 +19,16 @@ pub enum OriginChangeV1 {
         offset: u32,
         /// Size of the complete manifest.
         total_bytes: u32,
-        /// The part.
         bytes: Vec<u8>,
     },
 }
-/// Current version of an origin change.
 pub type OriginChange = OriginChangeV1;
 
 /// Fields of `VolumeCommand::SetOrigin`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SetOriginV1 {
-    /// The volume's tenant.
     pub tenant: Name,
-    /// The volume's name.
     pub name: Name,
-    /// The change.
     pub change: OriginChange,
 }
-/// Current version of the request.
 pub type SetOrigin = SetOriginV1;

@@ -1,5 +1,5 @@
-//! Standing orders of the cluster and its tenants: sinks, mutes, prices, budgets, retention of logs, the provider of logins,
-//! domains behind a login, and what else than machines is in networks. Also what nodes report about them, and about usage.
+//! Cluster and tenant policies: sinks, alert mutes, prices, budgets, log retention, the SSO provider, login-protected
+//! domains, and network endpoints other than machines. Also the nodes' status and usage reports.
 
 use std::net::IpAddr;
 
@@ -10,11 +10,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The kinds of [`PolicyV1`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyKindV1 {
-    /// Has a name that its creator chooses.
+    /// Named by its creator.
     Sink,
-    /// Its name says which alarms are meant.
+    /// The name selects the alerts to mute.
     Mute,
-    /// Its name is the first month for which it holds.
+    /// Named after the first month in which the prices apply.
     Prices,
     /// Has no name.
     Budget,
@@ -22,129 +22,114 @@ pub enum PolicyKindV1 {
     Logs,
     /// Has no name.
     Provider,
-    /// Its name is a host.
+    /// Named after the host.
     IngressLogin,
-    /// Has a name that its creator chooses.
+    /// Named by its creator.
     Client,
-    /// Has a name that its creator chooses.
+    /// Named by its creator.
     Floating,
-    /// Its name is a network's.
+    /// Named after the network.
     Routes,
-    /// Its name is a network's.
+    /// Named after the network.
     Lan,
 }
-/// Current version of a policy's kind.
 pub type PolicyKind = PolicyKindV1;
 
 /// Identifies a policy.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyKeyV1 {
-    /// Its kind.
     pub kind: PolicyKindV1,
-    /// Its tenant; none for the whole cluster.
+    /// `None` for a cluster-wide policy.
     pub tenant: Option<Name>,
-    /// See the kinds.
+    /// The meaning depends on [`PolicyKindV1`].
     pub name: String,
 }
-/// Current version of a policy's key.
 pub type PolicyKey = PolicyKeyV1;
 
 impl PolicyKeyV1 {
-    /// The key with these parts.
     pub fn new(kind: PolicyKind, tenant: Option<&Name>, name: &str) -> Self {
         PolicyKey { kind, tenant: tenant.cloned(), name: name.to_owned() }
     }
 }
 
-/// Something that a sink can get.
+/// A stream that a sink can subscribe to.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TopicV1 {
-    /// Beginnings and ends of problems.
+    /// Raised and resolved alerts.
     Alarms,
-    /// Events of the ledger.
     Events,
-    /// Entries of the audit, with refusals.
+    /// Audit log entries, including rejected requests.
     Audit,
-    /// Records of usage.
     Usage,
-    /// Lines of machines.
+    /// Machine logs.
     Logs,
 }
-/// Current version of a topic.
 pub type Topic = TopicV1;
 
-/// A place outside that is told what happens.
+/// An external destination for alerts, events and other topics.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SinkV1 {
-    /// Its address without what may be secret.
+    /// The URL with secrets redacted.
     pub display_url: String,
-    /// Its whole address and its secrets, encrypted with a key that follows from the CA's.
+    /// The full URL and credentials, encrypted with a key derived from the CA key.
     pub sealed: Vec<u8>,
-    /// The form of its messages.
+    /// Message format.
     pub format: String,
-    /// What it gets.
     pub topics: Vec<TopicV1>,
-    /// The only kinds of events, or verbs of the audit, that it gets; empty for all.
+    /// Filter by event kind or audit verb; empty means all.
     pub kinds: Vec<String>,
-    /// Requests to the API are taken from it.
+    /// API requests are accepted from this sink.
     pub accepts_commands: bool,
 }
-/// Current version of a sink.
 pub type Sink = SinkV1;
 
-/// The role that the people of a group have.
+/// Maps an SSO group to a role.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct GrantV1 {
-    /// As the provider names it.
+    /// The group name at the provider.
     pub group: String,
-    /// None for a role of the cluster.
+    /// `None` for a cluster-wide role.
     pub tenant: Option<Name>,
-    /// The role.
     pub role: AccessRole,
 }
-/// Current version of a grant.
 pub type Grant = GrantV1;
 
-/// A provider of OpenID Connect.
+/// An OpenID Connect provider.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ProviderV1 {
-    /// Its address.
+    /// Issuer URL.
     pub issuer: String,
-    /// The name of the cluster there.
     pub client_id: String,
     /// The client's secret, encrypted like a sink's address; empty for a public client.
     pub sealed: Vec<u8>,
-    /// Scopes to ask for, with spaces between them.
+    /// Space-separated scopes to request.
     pub scopes: String,
-    /// The claim that has a person's groups.
+    /// The claim that lists a user's groups.
     pub groups_claim: String,
-    /// The first one that fits a person counts.
+    /// The first matching grant applies.
     pub grants: Vec<GrantV1>,
 }
-/// Current version of a provider.
 pub type Provider = ProviderV1;
 
-/// A laptop or phone that is in a network by WireGuard.
+/// A laptop or phone that joins a network over WireGuard.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct VpnClientV1 {
-    /// Its network.
     pub network: Name,
-    /// Its public key.
+    /// WireGuard public key.
     pub key: [u8; 32],
-    /// Its addresses, one of each subnet. The ledger assigns those that a request leaves out.
+    /// One address per subnet. The ledger assigns any that the request omits.
     pub addresses: Vec<IpAddr>,
-    /// Its labels, for rules of firewalls.
+    /// Labels that firewall rules can match.
     pub labels: Labels,
-    /// The nodes that its configuration names. The first one carries its packets.
+    /// The gateways in the client's configuration. The first one routes its traffic.
     pub gateways: Vec<NodeId>,
-    /// Who has made it, as the audit names them. The ledger sets this.
+    /// The creator's audit subject. Set by the ledger.
     pub owner: String,
 }
-/// Current version of a client.
 pub type VpnClient = VpnClientV1;
 
 impl VpnClientV1 {
-    /// The id under which it is an endpoint of its network, like a machine.
+    /// The client's endpoint id in its network, like a machine's id.
     pub fn id(&self) -> MachineId {
         let mut id = MachineId::default();
         id.0.copy_from_slice(&Digest::of(&self.key).0[..16]);
@@ -152,50 +137,55 @@ impl VpnClientV1 {
     }
 }
 
-/// An address that leads to the first of some machines that runs.
+/// A floating address, routed to the first running machine in a list.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct FloatingAddressV1 {
-    /// Its network.
     pub network: Name,
     /// The address in each subnet. The ledger assigns those that a request leaves out.
     pub addresses: Vec<IpAddr>,
     /// Names of the machines, the preferred one first.
     pub machines: Vec<Name>,
 }
-/// Current version of a floating address.
 pub type FloatingAddress = FloatingAddressV1;
 
-/// A standing order.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyV1 {
-    /// See [`SinkV1`].
     Sink(SinkV1),
-    /// Alarms that do not begin before this time.
-    Mute { until_ms: u64, reason: String },
-    /// Millionths of the currency for a unit of each meter.
-    Prices { currency: String, micros: [u64; 9] },
-    /// What a tenant and those below it may spend in a month, and whether their machines stop then.
-    Budget { micros: u64, stops: bool },
-    /// How much of a tenant's logs is kept, and for how long.
-    Logs { bytes: u64, for_ms: u64 },
-    /// See [`ProviderV1`].
+    /// Suppresses new alerts until this time.
+    Mute {
+        until_ms: u64,
+        reason: String,
+    },
+    /// Unit price of each meter, in millionths of the currency.
+    Prices {
+        currency: String,
+        micros: [u64; 9],
+    },
+    /// Monthly spending limit of a tenant and its descendants, and whether reaching it stops their machines.
+    Budget {
+        micros: u64,
+        stops: bool,
+    },
+    /// A tenant's log retention, by size and age.
+    Logs {
+        bytes: u64,
+        for_ms: u64,
+    },
     Provider(ProviderV1),
-    /// Front doors let only the tenant's people through to this host.
+    /// The ingress admits only the tenant's members to this host.
     IngressLogin,
-    /// See [`VpnClientV1`].
     Client(VpnClientV1),
-    /// See [`FloatingV1`].
     Floating(FloatingAddressV1),
-    /// The networks, by tenant and name, with which a network agrees to exchange packets.
+    /// The networks, as (tenant, name), that this network agrees to peer with.
     Routes(Vec<(Name, Name)>),
-    /// The machines of a network are on the LAN at this interface of their hosts.
-    Lan { interface: String },
+    /// Attaches the network's machines to the LAN on this host interface.
+    Lan {
+        interface: String,
+    },
 }
-/// Current version of a policy.
 pub type Policy = PolicyV1;
 
 impl PolicyV1 {
-    /// Its kind.
     pub fn kind(&self) -> PolicyKind {
         match self {
             Policy::Sink(_) => PolicyKind::Sink,
@@ -213,19 +203,16 @@ impl PolicyV1 {
     }
 }
 
-/// How a sink or a budget stands.
+/// Status of a sink or budget.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PolicyStatusV1 {
-    /// The policy.
     pub key: PolicyKeyV1,
-    /// Its revision. News of an earlier one is ignored.
+    /// The policy's revision. Updates for an older one are ignored.
     pub revision: u64,
-    /// For a sink the index up to which it has got everything. For a budget the percentage that it has passed.
+    /// For a sink, the last index delivered. For a budget, the percentage threshold passed.
     pub watermark: u64,
-    /// What is wrong with it.
     pub problem: Option<String>,
 }
-/// Current version of it.
 pub type PolicyStatus = PolicyStatusV1;
 
 /// A change in the health of a sink.
@@ -238,43 +225,50 @@ pub enum SinkEventV1 {
     /// The reporting node fails to send logs, or has recovered.
     LogError(Option<String>),
 }
-/// Current version of a sink event.
 pub type SinkEvent = SinkEventV1;
 
 /// A node's report about a sink.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SinkReportV1 {
-    /// The sink.
     pub key: PolicyKeyV1,
     /// The sink's revision. A report about an older one is ignored.
     pub revision: u64,
-    /// The change.
     pub event: SinkEventV1,
 }
-/// Current version of a sink report.
 pub type SinkReport = SinkReportV1;
 
-/// A request about policies or usage.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyCommandV1 {
-    /// Makes a policy, or replaces it.
-    Put { key: PolicyKeyV1, policy: PolicyV1 },
-    /// Removes a policy.
+    /// Creates or replaces a policy.
+    Put {
+        key: PolicyKeyV1,
+        policy: PolicyV1,
+    },
     Delete(PolicyKeyV1),
-    /// Makes an entry in the audit that this sink alone gets.
+    /// Creates an audit entry that is delivered only to this sink.
     Test(PolicyKeyV1),
-    /// News of the leader.
+    /// Sent by the leader.
     UpdateStatus(Vec<PolicyStatusV1>),
-    /// Records that a node has closed. Its batches have rising numbers, by which a repeated one counts once.
-    Usage { batch: u64, records: Vec<UsageRecordV1> },
-    /// A gateway carries the packets of a VPN client from now on, if the client's record still has this revision.
-    SetGateway { client: PolicyKeyV1, revision: u64 },
-    /// Makes a network on a LAN.
-    Attach { key: PolicyKeyV1, interface: String, subnets: Vec<Subnet>, mtu: u16 },
+    /// A node's finalized usage records. Batch numbers increase, so a retried batch counts once.
+    Usage {
+        batch: u64,
+        records: Vec<UsageRecordV1>,
+    },
+    /// Makes the sender the active gateway of a VPN client, if the client's record still has this revision.
+    SetGateway {
+        client: PolicyKeyV1,
+        revision: u64,
+    },
+    /// Creates a network attached to a LAN.
+    Attach {
+        key: PolicyKeyV1,
+        interface: String,
+        subnets: Vec<Subnet>,
+        mtu: u16,
+    },
     /// Updates the health of sinks.
     Report(Vec<SinkReportV1>),
 }
-/// Current version of such a request.
 pub type PolicyCommand = PolicyCommandV1;
 
 impl PolicyCommandV1 {
@@ -306,8 +300,8 @@ impl PolicyCommandV1 {
         }
     }
 
-    /// The policy of a client's request. Reports of nodes have none, and no entry in the audit: a sink would otherwise be told
-    /// that it was told.
+    /// The policy that a client's command targets. Node reports have none and are not audited: each delivery to a sink
+    /// would create another entry to deliver.
     pub fn key(&self) -> Option<&PolicyKey> {
         match self {
             PolicyCommand::Put { key, .. } | PolicyCommand::Delete(key) | PolicyCommand::Test(key) => Some(key),
@@ -319,7 +313,6 @@ impl PolicyCommandV1 {
         }
     }
 
-    /// The object of the request, for the audit.
     pub fn audit_target(&self) -> String {
         match self.key() {
             Some(PolicyKey { tenant: Some(tenant), name, .. }) if name.is_empty() => tenant.to_string(),

@@ -1,4 +1,4 @@
-//! Answers of the ledger.
+//! Responses to ledger commands.
 
 use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::NodeRecord;
@@ -11,42 +11,31 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub enum PlaceResultV1 {
     /// The machine has an owner.
     Placed {
-        /// The machine.
         machine: MachineId,
-        /// Its owner.
         node: NodeId,
         /// The owner's epoch.
         epoch: u64,
     },
     /// The machine has no owner. If no node could take it, its `waiting` field has the reason, too.
-    Refused {
-        /// The machine.
-        machine: MachineId,
-        /// Why.
-        refusal: Refusal,
-    },
+    Refused { machine: MachineId, refusal: Refusal },
 }
-/// Current version of a placement's result.
 pub type PlaceResult = PlaceResultV1;
 
-/// Result of a command that was carried out.
+/// Result of a successful command.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum OutcomeV1 {
     /// The object is in the requested state.
     Done {
-        /// Its revision; the same as before if nothing had to change.
+        /// Unchanged if the command was a no-op.
         revision: u64,
     },
     /// A machine was created.
     Created {
-        /// Its id.
         id: MachineId,
-        /// Its revision.
         revision: u64,
     },
     /// A node was admitted.
     Admitted {
-        /// Its record.
         node: Box<NodeRecord>,
     },
     /// A batch was decided, item by item in the given order.
@@ -58,34 +47,27 @@ pub enum OutcomeV1 {
     Owner {
         /// The owner; none while the machine waits for a node.
         node: Option<NodeId>,
-        /// Its last epoch.
         epoch: u64,
-        /// Its revision.
         revision: u64,
     },
-    /// The object was removed.
     Removed,
-    /// A move has begun.
+    /// A move has started.
     Moving {
-        /// The move. If the idempotency key is known, it is the recorded move and not the requested one.
+        /// For a repeated idempotency key, the recorded move instead of the requested one.
         id: MoveId,
         /// The source's epoch.
         epoch: u64,
     },
 }
 fabric::declare_send_sync!(OutcomeV1);
-/// Current version of an outcome.
 pub type Outcome = OutcomeV1;
 
-/// An outcome or a refusal, in the form in which it is recorded and sent.
+/// A command's result, in the form that is stored and sent.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum CommandResponseV1 {
-    /// The command was carried out.
     Done(Outcome),
-    /// The command was refused.
     Refused(Refusal),
 }
-/// Current version of an answer.
 pub type CommandResponse = CommandResponseV1;
 
 impl From<Result<Outcome, Refusal>> for CommandResponseV1 {

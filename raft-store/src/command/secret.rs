@@ -5,15 +5,14 @@ use std::fmt;
 use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The part of the secrets' encryption key that is drawn anew at each rotation. The other part is the CA's key.
+/// The part of the secrets' encryption key that is regenerated at each rotation. The other part is the CA key.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct SecretKeyV1 {
-    /// Its number, counted from 1.
+    /// Starts at 1.
     pub number: u64,
     /// The key part; none on nodes that must not have it (spares).
     pub part: Option<[u8; 32]>,
 }
-/// Current version of that part.
 pub type SecretKey = SecretKeyV1;
 
 impl fmt::Debug for SecretKeyV1 {
@@ -26,24 +25,19 @@ impl fmt::Debug for SecretKeyV1 {
 /// A value that was encrypted again with a newer key.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ResealedV1 {
-    /// Tenant of its secret.
     pub tenant: Name,
-    /// Name of its secret.
     pub name: Name,
     /// Version of the value.
     pub version: u64,
     /// The encrypted value.
     pub sealed: Vec<u8>,
 }
-/// Current version of such a value.
 pub type Resealed = ResealedV1;
 
-/// A request about secrets.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum SecretCommandV1 {
     /// Sets the value of a secret.
     Set {
-        /// Its tenant.
         tenant: Name,
         /// Unique among the tenant's secrets.
         name: Name,
@@ -51,16 +45,11 @@ pub enum SecretCommandV1 {
         key: u64,
         /// The value, encrypted.
         sealed: Vec<u8>,
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
-    /// Deletes a secret.
     Delete {
-        /// Its tenant.
         tenant: Name,
-        /// Its name.
         name: Name,
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
     /// Uses another key for all values from now on.
@@ -69,11 +58,9 @@ pub enum SecretCommandV1 {
     Reseal {
         /// Number of the key part.
         key: u64,
-        /// The values.
         values: Vec<Resealed>,
     },
 }
-/// Current version of what is asked.
 pub type SecretCommand = SecretCommandV1;
 
 impl SecretCommandV1 {
@@ -97,7 +84,6 @@ impl SecretCommandV1 {
         }
     }
 
-    /// The object of the request, for the audit.
     pub fn audit_target(&self) -> String {
         match self {
             SecretCommandV1::Rotate(SecretKeyV1 { number, .. }) | SecretCommandV1::Reseal { key: number, .. } => {

@@ -1,109 +1,86 @@
-//! Requests about services, from tenants and from the caretakers.
+//! Service commands, sent by tenants and by service controllers.
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{ServiceChange, ServiceSpecUpdate};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// One step by which a caretaker brings a service to its desired state.
+/// One reconcile step towards a service's desired state.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum ServiceStepV1 {
     /// Creates a machine.
     Add {
-        /// The machine's name is that of the service with this number.
+        /// Appended to the service name to form the machine name.
         number: u32,
-        /// Number of the template that it is made from.
+        /// Number of the template to create the machine from.
         template: u64,
-        /// The node for which it is made, when every node has one.
+        /// The target node, for a service that runs on every node.
         node: Option<NodeId>,
-        /// The run of a job for which it is made; 0 for none.
+        /// The job run that the machine belongs to; 0 for none.
         run: u64,
     },
-    /// Makes ports and names lead to other machines, while this one finishes its requests.
-    Retire {
-        /// The machine.
-        machine: MachineId,
-    },
+    /// Stops routing ports and names to the machine while it drains its requests.
+    Retire { machine: MachineId },
     /// Deletes a machine.
-    Remove {
-        /// The machine.
-        machine: MachineId,
-    },
+    Remove { machine: MachineId },
     /// An update is complete, or new machines did not become ready.
     FinishUpdate {
         /// Why the update failed.
         failure: Option<String>,
     },
-    /// Changes the number of machines because of the load.
-    Scale {
-        /// The new number.
-        replicas: u32,
-    },
-    /// Begins a run of a job.
+    /// Autoscales the service.
+    Scale { replicas: u32 },
     StartRun {
         /// The time for which the run was scheduled, Unix milliseconds.
         due_ms: u64,
-        /// The run is skipped, because the one before is still going on.
+        /// The run is skipped because the previous one is still active.
         skipped: bool,
     },
     /// A run has failed, and will be retried later by another machine.
     Retry {
-        /// Its number.
         run: u64,
         /// The machine that failed.
         machine: MachineId,
     },
-    /// A run has ended.
     EndRun {
-        /// Its number.
         run: u64,
         /// Why it failed.
         failure: Option<String>,
-        /// The last lines that its program printed.
+        /// The last lines of the process's output.
         last_lines: Vec<String>,
     },
-    /// Places a machine that the step before has created. Otherwise its caretaker would need another entry for that.
+    /// Places the machine created by the previous step, which saves a separate log entry.
     Place {
-        /// Its number.
         number: u32,
         /// Like the candidates of [`super::PlaceItem`].
         candidates: Vec<NodeId>,
     },
 }
-/// Current version of a step.
 pub type ServiceStep = ServiceStepV1;
 
-/// Steps that a caretaker decided together.
+/// The steps from one reconcile pass.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ServiceStepsV1 {
-    /// Number of earlier steps. If there are others since, the caretaker has to decide anew.
+    /// Number of steps applied before these. On a mismatch the controller must plan again.
     pub after: u64,
     /// The steps, in order.
     pub steps: Vec<ServiceStep>,
 }
-/// Current version of such steps.
 pub type ServiceSteps = ServiceStepsV1;
 
-/// A request about a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum ServiceCommandV1 {
-    /// Creates it.
     Create(Box<ServiceSpecUpdate>),
-    /// Changes it.
     Change {
-        /// The change.
         change: ServiceChange,
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
-    /// Deletes it with its machines.
+    /// Deletes the service and its machines.
     Delete {
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
-    /// Takes steps towards its desired state. Sent by caretakers.
+    /// Sent by the service's controller.
     Reconcile(ServiceSteps),
 }
-/// Current version of what is asked.
 pub type ServiceCommand = ServiceCommandV1;
 
 impl ServiceCommandV1 {

@@ -1,4 +1,4 @@
-//! Settings of tenants and of the whole cluster, which operators change, and what nodes report about them.
+//! Commands that change tenant and cluster settings, and related node reports.
 
 use fabric::human::count;
 use fabric::ids::MachineId;
@@ -7,16 +7,13 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::ca::{CA_ROTATION_LEVEL, CaCommand};
 
-/// A request about settings.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum SettingCommandV1 {
-    /// Changes limits of a tenant, even to less than it uses.
+    /// Changes a tenant's quota, even to below its current usage.
     Quota {
-        /// The tenant.
         tenant: Name,
         /// The limits that change.
         limits: Vec<Limit>,
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
     /// Switches automatic balancing of the nodes on or off.
@@ -26,9 +23,8 @@ pub enum SettingCommandV1 {
     },
     /// Permits machines to move for balancing. Each move then has its own commands.
     Rebalance {
-        /// The machines.
         machines: Vec<MachineId>,
-        /// Why, in the user's words.
+        /// User-facing reason.
         reason: String,
     },
     /// Schedules backups of the cluster itself: of the ledger, and of apps' data in key-value stores.
@@ -51,7 +47,6 @@ pub enum SettingCommandV1 {
     /// A step of a CA rotation.
     Ca(Box<CaCommand>),
 }
-/// Current version of what is asked.
 pub type SettingCommand = SettingCommandV1;
 
 impl SettingCommandV1 {
@@ -71,7 +66,6 @@ impl SettingCommandV1 {
         }
     }
 
-    /// The object of the request, for the audit.
     pub fn audit_target(&self) -> String {
         match self {
             SettingCommandV1::Quota { tenant, .. } => tenant.to_string(),

@@ -1,146 +1,89 @@
-//! Requests about what tenants own of the things that all share, and how much they may take.
+//! Tenant policy commands: limits, and ownership of shared resources such as ports, domains and nodes.
 
 use fabric::ids::NodeId;
 use fabric::model::{Bound, Limit, Name, PortGrant, Subnet};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Changes of a tenant; what is absent stays.
+/// A partial update of a tenant; absent fields are unchanged.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct TenantChangeV1 {
-    /// Limits of its quota.
     pub quota: Vec<Limit>,
-    /// Further limits; none is no limit.
+    /// Limits beyond the quota; `None` means unlimited.
     pub limits: Vec<(Bound, Option<u64>)>,
-    /// All ports that it is given.
+    /// Replaces the tenant's port grants.
     pub ports: Option<Vec<PortGrant>>,
-    /// All ranges that are opened for it.
+    /// Replaces the address ranges that the tenant may reach.
     pub reach: Option<Vec<Subnet>>,
-    /// Whether it is guarded.
     pub is_restricted: Option<bool>,
 }
-/// Current version of such changes.
 pub type TenantChange = TenantChangeV1;
 
 impl TenantChangeV1 {
-    /// Whether it gives or takes what only operators have to give.
     pub fn requires_operator(&self) -> bool {
         self.ports.is_some() || self.reach.is_some() || self.is_restricted.is_some()
     }
 
-    /// Whether feature level 3 knows all of it.
+    /// Such changes are supported at feature level 3.
     pub fn is_quota_only(&self) -> bool {
         self.limits.is_empty() && !self.requires_operator()
     }
 }
 
-/// Why a domain is a tenant's.
+/// How a tenant's ownership of a domain was established.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnershipProofV1 {
-    /// An operator has given it, with all names below it.
+    /// Granted by an operator, including subdomains.
     Granted,
-    /// A record in the DNS, which also proves the names below it.
+    /// A DNS record, which also covers subdomains.
     Dns,
-    /// A page of its web server, which proves this name alone.
+    /// An HTTP challenge, which covers only this name.
     Http,
 }
-/// Current version of a proof.
 pub type OwnershipProof = OwnershipProofV1;
 
-/// A way into a machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineAccessV1 {
-    /// A program.
     Exec,
-    /// Its console.
     Console,
-    /// A copy of files.
+    /// File copy.
     Copy,
-    /// A forwarded port.
+    /// Port forwarding.
     Forward,
 }
-/// Current version of such a way.
 pub type MachineAccess = MachineAccessV1;
 
-/// A request about the walls between tenants.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TenantPolicyCommandV1 {
     /// Creates a tenant, and changes it in the same entry.
     Create {
-        /// The tenant.
         tenant: Name,
-        /// The one above it.
         parent: Option<Name>,
-        /// What is not as usual.
+        /// Overrides of the defaults.
         change: TenantChange,
     },
-    /// Changes a tenant, even to less than it uses.
-    Change {
-        /// The tenant.
-        tenant: Name,
-        /// What changes.
-        change: TenantChange,
-        /// See [`super::CommandV1`].
-        expected_revision: Option<u64>,
-    },
-    /// Gives a node to a tenant, or back to all.
-    Dedicate {
-        /// The node.
-        node: NodeId,
-        /// The tenant.
-        tenant: Option<Name>,
-    },
-    /// The ports of a node's front door; empty when it has none.
-    IngressPorts {
-        /// The node.
-        node: NodeId,
-        /// Its ports.
-        ports: Vec<u16>,
-    },
-    /// Gives a domain to a tenant. The node that proposes this has seen the proof.
-    Claim {
-        /// The tenant.
-        tenant: Name,
-        /// The domain.
-        host: String,
-        /// Why it is the tenant's.
-        proof: OwnershipProof,
-    },
-    /// The proof of a domain is gone. It stays the tenant's.
-    ProofLost {
-        /// The tenant.
-        tenant: Name,
-        /// The domain.
-        host: String,
-    },
-    /// A tenant gives a domain up.
-    Release {
-        /// The tenant.
-        tenant: Name,
-        /// The domain.
-        host: String,
-    },
-    /// Changes nothing but the audit: a token has reached into a machine.
-    AuditAccess {
-        /// The tenant.
-        tenant: Name,
-        /// The machine.
-        machine: Name,
-        /// How.
-        method: MachineAccess,
-    },
+    /// Updates a tenant. Limits may drop below current usage.
+    Change { tenant: Name, change: TenantChange, expected_revision: Option<u64> },
+    /// Dedicates a node to a tenant, or makes it shared again.
+    Dedicate { node: NodeId, tenant: Option<Name> },
+    /// Records a node's ingress ports; empty if it runs no ingress.
+    IngressPorts { node: NodeId, ports: Vec<u16> },
+    /// Assigns a domain to a tenant. The proposing node has verified the proof.
+    Claim { tenant: Name, host: String, proof: OwnershipProof },
+    /// A domain's proof can no longer be verified. The tenant keeps the domain.
+    ProofLost { tenant: Name, host: String },
+    /// Releases a tenant's domain.
+    Release { tenant: Name, host: String },
+    /// Records in the audit log that a token accessed a machine. Changes no other state.
+    AuditAccess { tenant: Name, machine: Name, method: MachineAccess },
     /// Sets whether a tenant requires dedicated nodes.
     RequireDedicated {
-        /// The new setting.
         required: bool,
-        /// The tenant.
         tenant: Name,
         /// Other changes to apply in the same entry.
         change: Box<TenantChange>,
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
 }
-/// Current version of what is asked.
 pub type TenantPolicyCommand = TenantPolicyCommandV1;
 
 impl TenantPolicyCommandV1 {
@@ -163,7 +106,7 @@ impl TenantPolicyCommandV1 {
         }
     }
 
-    /// The tenant of its object, and that object, for the audit.
+    /// The command's tenant and target, for the audit log.
     pub fn subject(&self) -> (Option<&Name>, String) {
         match self {
             TenantPolicyCommand::Create { tenant, .. } | TenantPolicyCommand::Change { tenant, .. } => {

@@ -7,17 +7,13 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A request about the volumes of a placement group.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct GroupCommandV1 {
-    /// The tenant.
     pub tenant: Name,
     /// The new snapshot, or the volume that the client named.
     pub name: Name,
-    /// The operation.
     pub action: GroupActionV1,
 }
-/// Current version of the request.
 pub type GroupCommand = GroupCommandV1;
 
-/// An operation on a group.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum GroupActionV1 {
     /// Creates snapshots of one instant. The first has the request's name, the others `NAME-VOLUME`.
@@ -26,25 +22,17 @@ pub enum GroupActionV1 {
         sources: Vec<(Name, VolumeId)>,
         /// Copies of each snapshot on other nodes.
         copies: u32,
-        /// Sync interval of these copies, milliseconds.
         sync_interval_ms: u64,
     },
     /// Restores every volume of a group snapshot.
     Restore {
         /// The snapshot of the named volume.
         from: Name,
-        /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
     /// Gives the named volume a backup schedule that covers its group.
-    Schedule {
-        /// The schedule.
-        plan: Box<BackupPlan>,
-        /// See [`super::CommandV1`].
-        expected_revision: Option<u64>,
-    },
+    Schedule { plan: Box<BackupPlan>, expected_revision: Option<u64> },
 }
-/// Current version of the operation.
 pub type GroupAction = GroupActionV1;
 
 impl GroupActionV1 {

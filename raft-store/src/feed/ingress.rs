@@ -1,4 +1,4 @@
-//! The ledger's records that front doors need: targets of domains, and certificates.
+//! The ledger records that the ingress needs: routes and certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use crate::state::{CertificateRecord, State};
 /// The target of a domain: a machine, or a service that has no machine now.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct IngressRouteV1 {
-    /// Name of the host.
     pub host: String,
     /// Prefix of the paths; empty means all paths.
     pub path: String,
@@ -25,23 +24,22 @@ pub struct IngressRouteV1 {
     pub port: Option<u16>,
     /// The tenant that has the domain.
     pub tenant: Name,
-    /// The machine. All zero when the target is a service of which a request has to start a machine, and an id that no
-    /// machine has while the next machine of a service is on its way.
+    /// All zero for a sleeping service that a request must wake. A placeholder id while a service's next machine is
+    /// pending.
     pub machine: MachineId,
-    /// Its owner. None while the machine waits for a node, is not to run, or is being replaced: new requests go to
-    /// other machines.
+    /// The machine's owner. `None` if the machine is unscheduled, stopped or being replaced, so that new requests go
+    /// elsewhere.
     pub node: Option<NodeId>,
-    /// Share of the requests that its service gets: from one percentage to another.
+    /// The service's traffic share, as a range of percentages.
     pub share: [u8; 2],
 }
-/// Current version of where a domain leads.
 pub type IngressRoute = IngressRouteV1;
 
-/// Targets of domains, at most as many as fit into a frame.
+/// One frame of routes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IngressRoutesV1(Vec<IngressRouteV1>);
 
-/// Number of targets in a frame; each has some hundred bytes.
+/// Each route takes a few hundred bytes.
 const ROUTES_PER_FRAME: usize = 512;
 
 /// A host behind a login, with its tenant.
@@ -50,8 +48,7 @@ pub struct LoginV1(pub Name, pub String);
 
 records!(IngressRoutesV1 = (132, 1), LoginV1 = (580, 1));
 
-/// Whether a service gets its next machine without a request for one: its domains stay known until then, and requests
-/// wait.
+/// Whether the service will get a machine without being woken. Until then its routes remain and requests wait.
 fn expects_machines(service: &ServiceRecord) -> bool {
     let spec = &service.spec;
     spec.job.is_none() && !spec.scales_to_zero() && (spec.every_node || service.replicas() > 0)
@@ -65,7 +62,7 @@ fn placeholder_id(service: &ServiceRecord) -> MachineId {
     id
 }
 
-/// The targets of a service's domains while it has no machine.
+/// A service's routes while it has no machine.
 fn placeholder_routes(service: &ServiceRecord, machine: MachineId) -> impl Iterator<Item = IngressRoute> + '_ {
     let domains = service.spec.machine.options.domains.iter().filter_map(|text| Domain::parse(text));
     domains.map(move |Domain { host, path, port }| IngressRoute {
@@ -95,12 +92,12 @@ fn required_logins(state: &State, routes: &[IngressRoute]) -> Vec<LoginV1> {
     required.into_iter().map(|(tenant, host)| LoginV1(tenant, host)).collect()
 }
 
-/// All records that front doors need.
+/// All records that the ingress needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IngressView {
     /// Cluster epoch and index of the state that this was read from.
     pub at: (u64, u64),
-    /// Targets of domains in the order of machines, followed by those of services.
+    /// Machine routes in machine order, followed by service routes.
     pub routes: Vec<IngressRoute>,
     /// Certificates in the order of tenants and domains. Workers get them without keys.
     pub certificates: Vec<Arc<CertificateRecord>>,
@@ -171,7 +168,6 @@ impl IngressView {
         routes.chain(certificates).chain(accounts).chain(logins).collect::<Vec<_>>().concat()
     }
 
-    /// Reads the frames back.
     pub(crate) fn decode(at: (u64, u64), bytes: &[u8]) -> Result<Self, WireError> {
         let mut view = IngressView { at, ..IngressView::default() };
         for frame in Frames(bytes) {

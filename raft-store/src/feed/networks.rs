@@ -1,5 +1,5 @@
-//! A network as its nodes need it: its machines and VPN clients, its services and floating addresses, and the same of the networks
-//! to which it has routes.
+//! A node's view of a network: its machines, VPN clients, services and floating addresses, and those of the networks
+//! that it has routes to.
 
 use std::net::IpAddr;
 
@@ -13,51 +13,44 @@ use super::services::{self, NetworkService, NetworkServicesV1};
 use crate::command::{FloatingAddressV1, Policy, PolicyKind};
 use crate::state::{PolicyRecord, State};
 
-/// A machine with an owner, as the other machines in one of its networks see it.
+/// A scheduled machine, as seen by its peers in a network.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NeighbourV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Its name, unique within the network's tenant.
+    /// Unique within the network's tenant.
     pub name: Name,
-    /// Its labels, which firewalls and services use.
+    /// Matched by firewalls and services.
     pub labels: Labels,
-    /// Its addresses in the network.
     pub addresses: Vec<IpAddr>,
-    /// Its owner.
+    /// The machine's owner.
     pub node: NodeId,
     /// The owner's epoch.
     pub epoch: u64,
     /// The former owner, until the present one runs the machine.
     pub previous: Option<NodeId>,
-    /// Whether it is to run and its owner has reported that it does.
+    /// The machine should run, and its owner has confirmed that it does.
     pub is_running: bool,
 }
-/// Current version of a neighbour.
 pub type Neighbour = NeighbourV1;
 
-/// A network with those of its machines that have an owner, and the services that have addresses in it.
+/// A network with its scheduled machines and the services that have addresses in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkView {
-    /// Its record.
     pub network: NetworkRecord,
-    /// Its VPN clients, and then these machines in order of their ids.
+    /// VPN clients first, then machines in id order.
     pub neighbours: Vec<Neighbour>,
-    /// These services, in order.
     pub services: Vec<NetworkService>,
-    /// See [`FurtherV1`].
     pub extras: NetworkExtras,
     /// The networks to which it has routes, without their own routes.
     pub routed: Vec<NetworkView>,
 }
 
 impl NetworkView {
-    /// A network with nothing in it.
     pub fn empty(network: NetworkRecord) -> Self {
         NetworkView { network, neighbours: vec![], services: vec![], extras: NetworkExtras::default(), routed: vec![] }
     }
 
-    /// The network in a state; none when no network has this number.
+    /// Returns `None` if no network has this VNI.
     pub fn from_state(state: &State, vni: Vni) -> Option<Self> {
         let network = state.networks.get(&vni)?;
         let routed = state.peered_networks(network).map(|other| {
@@ -72,7 +65,6 @@ impl NetworkView {
         Some(NetworkView { routed: routed.collect(), ..Self::without_routes(state, network) })
     }
 
-    /// Appends its frames.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.extend(wire::encode(&self.network));
         self.encode_content(out);
@@ -126,27 +118,26 @@ impl NetworkView {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NeighboursV1(Vec<NeighbourV1>);
 
-/// Number of neighbours in a frame. Each has at most `LABELS_MAX` labels of some hundred bytes, so that they fit.
+/// Sized so that a frame fits even if each neighbour has `LABELS_MAX` labels of a few hundred bytes.
 const NEIGHBOURS_PER_FRAME: usize = 256;
 
-/// What only some networks have.
+/// Optional features of a network.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkExtrasV1 {
-    /// The interface of hosts at which it is, if it is on a LAN.
+    /// The host interface, if the network is attached to a LAN.
     pub lan: Option<String>,
-    /// Its floating addresses with their names.
+    /// Floating addresses by name.
     pub floating: Vec<(String, FloatingAddressV1)>,
 }
-/// Current version of it.
 pub type NetworkExtras = NetworkExtrasV1;
 
-/// Begins a network to which the one before has a route.
+/// Starts the frames of a network that the preceding network has a route to.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RoutedNetworkV1(NetworkRecord);
 
 records!(NeighboursV1 = (163, 1), NetworkExtrasV1 = (591, 1), RoutedNetworkV1 = (592, 1));
 
-/// A VPN client as an endpoint on the gateway that carries its packets.
+/// Represents a VPN client as an endpoint on its active gateway.
 fn client(record: &PolicyRecord) -> Option<Neighbour> {
     let client = record.client()?;
     Some(Neighbour {
@@ -157,12 +148,12 @@ fn client(record: &PolicyRecord) -> Option<Neighbour> {
         node: *client.gateways.first()?,
         epoch: record.revision,
         previous: None,
-        // No service leads to it.
+        // A VPN client is never a service backend.
         is_running: false,
     })
 }
 
-/// The networks of the VPN clients whose packets a node carries.
+/// The networks of the VPN clients whose active gateway is `node`.
 pub(super) fn vpn_networks(state: &State, node: NodeId) -> impl Iterator<Item = Vni> {
     state.policies_of(PolicyKind::Client).filter_map(move |record| {
         let client = record.client().filter(|client| client.gateways.first() == Some(&node))?;
@@ -170,7 +161,7 @@ pub(super) fn vpn_networks(state: &State, node: NodeId) -> impl Iterator<Item = 
     })
 }
 
-/// Reads a frame into the networks that are read so far. False when it is about something else.
+/// Decodes a frame into `networks`. Returns false if it is not a network frame.
 pub(super) fn decode_frame(networks: &mut Vec<NetworkView>, kind: u16, frame: &[u8]) -> Result<bool, WireError> {
     if kind == NetworkRecord::TYPE {
         networks.push(NetworkView::empty(wire::decode(frame)?));

@@ -1,4 +1,4 @@
-//! The services that have addresses of their own in a network. Each node of the network leads these to machines.
+//! Services with virtual addresses in a network. Each node forwards these addresses to the service's machines.
 
 use std::net::IpAddr;
 
@@ -12,21 +12,20 @@ use crate::state::State;
 /// A service with addresses of its own in a network.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NetworkServiceV1 {
-    /// Its name, unique within the network's tenant.
+    /// Unique within the network's tenant.
     pub name: Name,
-    /// Labels of its machines, which have its other names.
+    /// Labels of the service's machines, which include its aliases.
     pub labels: Labels,
-    /// Its addresses in the network, one for each subnet.
+    /// One address per subnet.
     pub addresses: Vec<IpAddr>,
 }
-/// Current version of such a service.
 pub type NetworkService = NetworkServiceV1;
 
-/// Such services, at most as many as fit into a frame.
+/// One frame of services.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NetworkServicesV1(pub(super) Vec<NetworkServiceV1>);
 
-/// Number of services in a frame. Each has at most `LABELS_MAX` labels of some hundred bytes, so that they fit.
+/// Sized so that a frame fits even if each service has `LABELS_MAX` labels of a few hundred bytes.
 const SERVICES_PER_FRAME: usize = 256;
 
 records!(NetworkServicesV1 = (564, 1));

@@ -130,11 +130,11 @@ fn thawing_needs_a_lease_and_a_view_that_still_names_the_owner() {
     assert_eq!(holder.deadline(), Some(secs(16.0)));
 }
 
-/// One step of a schedule. Its numbers choose among the present items, modulo their count.
+/// One step of a schedule. Numeric arguments select an item, modulo the item count.
 #[derive(Debug, Clone)]
 enum Step {
     Advance(u16),
-    /// Just enough time for the leader to judge the holder's lease expired.
+    /// Advances time until the leader considers the lease expired.
     Expire,
     /// A renewal without any delay: the tightest case.
     Renew,
@@ -171,7 +171,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..300)
 }
 
-/// A renewal under way. Each stage may be delayed for as long as the schedule likes.
+/// A renewal in flight. Each stage may be delayed arbitrarily.
 #[derive(Debug)]
 struct Renewal {
     sent: Duration,
@@ -334,7 +334,7 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Invariant I7: from the judgement until its outcome is applied, the holder never believes that it has a lease.
+    /// Invariant I7: the holder has no valid lease from the start of a takeover until its outcome is applied.
     #[test]
     fn takeover_never_overlaps_a_held_lease(
         rates in proptest::array::uniform4(0.99f64..1.01),

@@ -10,7 +10,7 @@ use super::{Inner, Ledger, LedgerError};
 use crate::store::Raft;
 use crate::tuning::{ENTRY_BYTES, LOG_GROWTH_STEP, SNAPSHOT_TIMEOUT};
 
-/// Makes a snapshot and drops the log before it whenever the log has grown by the size of `entries` average entries.
+/// Snapshots and purges the log whenever it has grown by the size of `entries` average entries.
 pub(super) async fn drive(inner: Weak<Inner>, mut growth: watch::Receiver<u64>, entries: u64) {
     let max_steps = (entries * ENTRY_BYTES).div_ceil(LOG_GROWTH_STEP);
     let mut compacted = 0;
@@ -28,15 +28,14 @@ pub(super) async fn drive(inner: Weak<Inner>, mut growth: watch::Receiver<u64>, 
     }
 }
 
-/// Whether the log was compacted in time; none when openraft has stopped. A witness keeps the entries since its former
-/// snapshot, since they are all that it can give a voter that is behind.
+/// Returns whether compaction finished in time, or `None` if openraft has stopped. A witness keeps the entries since
+/// its previous snapshot, because it has nothing else to send to a lagging voter.
 async fn compact(raft: &Raft, is_witness: bool) -> Option<bool> {
     let before = raft.metrics().borrow_watched().clone();
     let mut snapshot = before.snapshot;
     if before.last_applied > snapshot {
         raft.trigger().snapshot().await.ok()?;
-        // Any newer snapshot is enough: one that was already being made covers a little less than what is applied by
-        // now.
+        // Any newer snapshot will do. One that was already being built is only slightly behind.
         let newer = raft.wait(Some(SNAPSHOT_TIMEOUT)).metrics(|now| now.snapshot > before.snapshot, "a snapshot").await;
         let Ok(now) = newer else { return Some(false) };
         snapshot = now.snapshot;

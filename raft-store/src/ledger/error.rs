@@ -38,23 +38,18 @@ impl StartError {
     }
 }
 
-/// Why a write or a linearizable read has no answer. Callers can tell a time-out from a refusal.
+/// Why a write or linearizable read failed. Distinguishes a timeout from a rejection.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 pub enum LedgerError {
     /// The ledger refused the request; nothing has changed.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The request was sent and not answered in time, so it may have been carried out. Asking again with the same
-    /// idempotency key is safe.
+    /// The request timed out and may have been applied. Retrying with the same idempotency key is safe.
     #[error("the ledger did not answer within {after:?}; the outcome is unknown")]
-    Timeout {
-        /// Length of the wait.
-        after: Duration,
-    },
+    Timeout { after: Duration },
     /// No leader could be reached in time, so nothing was done.
     #[error("no leader within {after:?}; voters that cannot be reached: [{}]", unreachable.join(", "))]
     NoLeader {
-        /// Length of the wait.
         after: Duration,
         /// Names of voters that are down according to membership.
         unreachable: Vec<String>,
@@ -62,19 +57,15 @@ pub enum LedgerError {
     /// Too many voters are down for any decision.
     #[error("no answer within {after:?}: {message}")]
     NoQuorum {
-        /// Length of the wait.
         after: Duration,
-        /// The missing voters, in the words of `status`.
+        /// Describes the missing voters, as `status` does.
         message: String,
-        /// Whether the request was sent: it may be carried out when the voters are back.
+        /// If true, the request may still be applied when the voters return.
         sent: bool,
     },
-    /// The ledger of this node has stopped, and no other node could be asked.
+    /// The local ledger has stopped, and no other node could be reached.
     #[error("the ledger of this node has stopped: {reason}")]
-    Halted {
-        /// Why.
-        reason: String,
-    },
+    Halted { reason: String },
 }
 
 impl From<LedgerError> for Refusal {

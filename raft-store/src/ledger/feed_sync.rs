@@ -1,8 +1,8 @@
-//! The feed of spares, which have no Raft replica, on both sides. A spare gets a view of the records that concern it,
-//! by long polling. On request it also gets a copy of the whole state (without CA keys) for reads.
+//! Client and server of the feed for spares, which have no Raft replica. A spare long-polls for a view of the records
+//! that concern it. On request it also gets a copy of the whole state (without CA keys) for reads.
 //!
-//! Both are sent as pages of a blob whose name is its digest. So one scheme serves any size, can be resumed, and needs
-//! only one small answer when nothing is new.
+//! Both are sent as pages of a blob identified by its digest. This handles any size, is resumable, and needs only one
+//! small response when nothing has changed.
 
 mod ingress;
 
@@ -36,7 +36,6 @@ use crate::witness;
 /// The feature level from which members report the age of their pages.
 const DATED_PAGE_LEVEL: u32 = 5;
 
-/// The request for the next page.
 struct FetchRequest {
     subject: SubjectV1,
     known_at: (u64, u64),
@@ -45,7 +44,6 @@ struct FetchRequest {
     wait: Duration,
 }
 
-/// A subject that was fetched.
 struct FetchedBlob {
     at: (u64, u64),
     at_ms: u64,
@@ -62,7 +60,7 @@ impl Ledger {
         if own.at >= feed_view.at && !self.inner.shared.is_worker() { own } else { (*feed_view).clone() }
     }
 
-    /// The ports on which every node listens, and the machines to which they lead.
+    /// The ports that every node listens on, and their target machines.
     pub fn published_ports(&self) -> Vec<PublishedPort> {
         let feed_view = self.inner.view.borrow().clone();
         let machine = self.inner.shared.read();
@@ -73,20 +71,19 @@ impl Ledger {
         }
     }
 
-    /// The bounds of a tenant that has machines on this node; none if it has no walls.
+    /// The bounds of a tenant that has machines on this node; `None` if it has no tenant policy.
     pub fn bounds_of(&self, tenant: &fabric::model::Name) -> Option<fabric::model::TenantBounds> {
         let feed_view = self.inner.view.borrow().clone();
         let machine = self.inner.shared.read();
-        // A worker's own state has no walls, however new it is.
+        // A worker's own state never includes tenant policies, however recent it is.
         let is_complete = machine.position() >= feed_view.at && machine.state.tenants.contains_key(tenant);
         if is_complete { machine.state.bounds_of(tenant) } else { feed_view.bounds.get(tenant).cloned() }
     }
 
-    /// On a spare: makes sure that the copy behind [`Ledger::read`] is at most `age` old. On other nodes there is
-    /// nothing to do.
+    /// On a spare, ensures that the copy behind [`Ledger::read`] is at most `age` old. A no-op on other nodes.
     ///
     /// # Errors
-    /// When no voter or standby sent a copy within 5 s. A worker never gets one.
+    /// No voter or standby sent a copy within 5 s. Always fails on a worker.
     pub fn refresh(&self, age: Duration) -> BoxFuture<'_, Result<(), LedgerError>> {
         Box::pin(async move { self.inner.refresh(age, 0).await })
     }
@@ -127,7 +124,7 @@ impl Inner {
         if request.subject == SubjectV1::State && peer.role != Role::Voter {
             return Err(Refusal::new(codes::DENIED, "a worker is told what concerns itself, and no more"));
         }
-        // A member that hears no leader gets no new entries, and would make the spare wait for them, too.
+        // A member without leader contact gets no new entries, and would stall the spare too.
         let cut_off = self.staleness().is_none_or(|age| age > PARTITIONED_AFTER);
         if request.subject != SubjectV1::State && cut_off {
             return Err(Refusal::new(codes::BEHIND, "this node hears no leader"));
@@ -205,7 +202,7 @@ impl Inner {
             if is_new || timeout_at(deadline, applied.changed()).await.is_err() {
                 return blob;
             }
-            // The first entry after a pause is passed on at once. Not every entry of a burst is worth a look.
+            // Send the first entry after a pause immediately, but coalesce bursts.
             sleep_until(polled_at + RETRY_MAX / 4).await;
         }
     }
@@ -214,15 +211,14 @@ impl Inner {
         let view = self.build_view(node);
         let bytes = Bytes::from(view.encode());
         let blob = Blob { at: view.at, at_ms: view.at_ms, digest: FeedView::digest(&bytes), bytes };
-        // A blob that fits into a page is never asked for again, and the views of many nodes would displace larger
-        // ones.
+        // A single-page blob is never requested again, and caching the views of many nodes would evict larger blobs.
         if blob.bytes.len() > CHUNK_BYTES {
             self.blobs().insert(blob.clone());
         }
         blob
     }
 
-    /// A copy of the state without CA keys, made at most a few times a second unless a newer one is needed.
+    /// A copy of the state without CA keys, rebuilt at most a few times a second unless a newer one is needed.
     async fn state_blob(&self, min_index: u64) -> Blob {
         let recent = *self.last_state_blob.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some((built_at, digest)) = recent
@@ -297,8 +293,8 @@ impl Inner {
         members
     }
 
-    /// The members that a spare asks, in order. Those from its last view come first, and each spare begins with another
-    /// one of them.
+    /// The members that a spare polls, in order. Those from its last view come first, rotated per spare to spread the
+    /// load.
     pub(super) fn sources(&self) -> Vec<NodeId> {
         let mut sources: Vec<NodeId> = self.view.borrow().members.iter().map(|member| member.node).collect();
         let first = usize::from(self.me.0[0]) % sources.len().max(1);
@@ -375,7 +371,7 @@ impl Inner {
         true
     }
 
-    /// One round of the feed, for a view of at least `min_index`. Returns whether it was answered.
+    /// Polls the feed once for a view of at least `min_index`. Returns whether it succeeded.
     async fn follow_once(&self, target: NodeId, min_index: u64, wait: Duration) -> bool {
         let (known_at, known_digest) = {
             let view = self.view.borrow();
@@ -387,9 +383,9 @@ impl Inner {
         self.install_view(&fetched) && self.expose_to_readers(fetched.at).await
     }
 
-    /// Makes a fetched view this node's, unless the node has a newer one by now, since the feed and an urgent read can
-    /// fetch at the same time. Without bytes, the view is the one that the node had when it sent the request. Returns
-    /// whether this node now has a view that is at least as new.
+    /// Installs a fetched view unless a newer one has arrived, since the feed and an urgent read can fetch
+    /// concurrently. No bytes means that the view is unchanged since the request. Returns whether the local view is now
+    /// at least as new.
     fn install_view(&self, fetched: &FetchedBlob) -> bool {
         let FetchedBlob { at, at_ms, digest, ref bytes } = *fetched;
         let _guard = self.view_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -428,13 +424,13 @@ impl Inner {
         self.view.send_replace(Arc::new(view));
     }
 
-    /// On a worker: returns once its view is at least as new as `index`. The feed only sends changes, and an entry may
-    /// change nothing for this worker, so it asks the members, beginning with the last known leader.
+    /// On a worker, waits until its view reaches `index`. The feed only sends changes, and an entry may not affect this
+    /// worker, so this polls the members, starting with the last known leader.
     pub(super) async fn wait_for_view(&self, index: u64, deadline: Instant) -> Result<(), LedgerError> {
         let reached = |ledger: &Inner| ledger.view.borrow().at.1 >= index;
         let polling = async {
             while !reached(self) {
-                // One task asks for all others, which then find what they need.
+                // One task polls on behalf of all waiters.
                 let Ok(_permit) = self.fetching.acquire().await else { return };
                 let hint = self.contact().hint;
                 let others = self.sources().into_iter().filter(|source| Some(*source) != hint);
@@ -482,7 +478,7 @@ fn read_state(bytes: &[u8]) -> Option<State> {
 }
 
 fn page(blob: &Blob, request: &PageRequestV1) -> PageV1 {
-    // If the peer began with another blob, it gets the first page of the present one.
+    // If the peer started with a different blob, restart at the first page of the current one.
     let same = request.known_digest == Some(blob.digest);
     let offset = if same { request.offset } else { 0 };
     let rest = blob.bytes.get(offset as usize..).unwrap_or_default();
@@ -490,7 +486,7 @@ fn page(blob: &Blob, request: &PageRequestV1) -> PageV1 {
     PageV1 { at: blob.at, at_ms: blob.at_ms, digest: blob.digest, total: blob.bytes.len() as u64, offset, data }
 }
 
-/// Follows the feed of any member that answers, while this node is a spare.
+/// Follows the feed of any reachable member while this node is a spare.
 pub(super) async fn follow(inner: Weak<Inner>) {
     let mut attempt = 0;
     let mut pause = RETRY_MAX;
@@ -504,7 +500,7 @@ pub(super) async fn follow(inner: Weak<Inner>) {
         drop(ledger);
         if succeeded {
             pause = RETRY_MAX;
-            // A burst of changes counts as one, after the first.
+            // Coalesce bursts of changes.
             sleep(RETRY_MAX / 4).await;
         } else {
             attempt += 1;

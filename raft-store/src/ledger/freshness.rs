@@ -16,9 +16,9 @@ use super::{Inner, Ledger};
 use crate::tuning::READ_TIMEOUT;
 use crate::types::term_of;
 
-/// A longer silence of the leader is a gap.
+/// A longer interval between heartbeats counts as a gap.
 const GAP: Duration = Duration::from_millis(500);
-/// Most evidence that waits for its index. Beyond that, the newest is replaced.
+/// Maximum observations waiting for their index to become visible. Beyond that, the newest is replaced.
 const PENDING_MAX: usize = 16;
 
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! The requests of peers that the ledger answers.
+//! Registers the ledger's RPC handlers.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,7 +27,7 @@ where
         async move {
             match ledger {
                 Some(ledger) => match ledger.halt_reason() {
-                    // A stopped voter is as good as dead. It refuses at once instead of letting peers wait.
+                    // A halted voter is as good as dead. Fail fast instead of letting peers time out.
                     Some(reason) => Err(Refusal::new("halted", format!("the ledger of this node stopped: {reason}"))),
                     None => serve(ledger, peer, body).await,
                 },

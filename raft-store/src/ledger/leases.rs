@@ -1,9 +1,8 @@
-//! Drives the lease book: tells it who is the leader, answers renewals, and judges takeovers before they are proposed.
+//! Drives the lease table: tracks leadership, serves renewals, and checks takeovers before they are proposed.
 //!
-//! The book is pure and is stored beside the state, so that every applied entry reaches it in order. A renewal is
-//! answered only after a ReadIndex round that began after its arrival. A takeover is judged here in the same step in
-//! which it is proposed, and carries the term of that judgement. Until its outcome is applied, the machine's owner gets
-//! no lease.
+//! The table is stored next to the state, so it sees every applied entry in order. A renewal is granted only after a
+//! ReadIndex round that started after its arrival. A takeover is checked and proposed in one step, and carries the term
+//! of that check. The machine's owner gets no lease until the outcome is applied.
 
 use futures_util::future::BoxFuture;
 use std::sync::Weak;
@@ -32,15 +31,14 @@ use crate::types::term_of;
 pub struct Renewal {
     /// `Clock::boottime` of this node just before the request was sent.
     pub sent: Duration,
-    /// The leader's grant.
     pub grant: Grant,
 }
 
 impl Ledger {
-    /// Renews this node's lease with the leader in a single attempt, within 1.5 s. The caller has to repeat it.
+    /// Makes one attempt to renew this node's lease, with a 1.5 s timeout. The caller retries.
     ///
     /// # Errors
-    /// When no grant arrived. A leader may have granted the lease all the same.
+    /// No grant arrived. The leader may still have granted the lease.
     pub fn renew_lease(&self) -> BoxFuture<'_, Result<Renewal, LedgerError>> {
         Box::pin(async move {
             let ledger = &self.inner;
@@ -53,11 +51,11 @@ impl Ledger {
         })
     }
 
-    /// The leader's judgement of an owner: whether its machines may be taken over now. It is only a forecast, since the
-    /// leader judges again when a takeover is proposed.
+    /// Queries the leader whether the machines of `owner` may be taken over now. Advisory: the leader checks again when
+    /// a takeover is proposed.
     ///
     /// # Errors
-    /// When no leader could be asked within 1.5 s.
+    /// No leader responded within 1.5 s.
     pub fn check_lease(&self, owner: NodeId, exclusive: bool) -> BoxFuture<'_, Result<LeaseVerdict, LedgerError>> {
         Box::pin(async move {
             let ledger = &self.inner;
@@ -84,15 +82,15 @@ impl Inner {
         self.unavailable_error(RENEW_TIMEOUT, false)
     }
 
-    /// Asks the leader, following one hint. Only for requests that can be repeated: if the connection breaks, the
-    /// request is sent again. After a time-out it is not, since the caller's time is used up.
+    /// Calls the leader, following at most one redirect. The request must be idempotent: it is resent after a
+    /// connection failure, but not after a timeout, which has used up the caller's time.
     async fn call_leader(&self, kind: fabric::rpc::Kind, body: Vec<u8>) -> Result<Vec<u8>, LedgerError> {
         for _ in 0..2 {
             let Some(target) = self.leader_target() else { return Err(self.no_leader()) };
             match self.rpc.call(target, kind, body.clone(), RENEW_TIMEOUT).await {
                 Ok(bytes) => {
-                    // Only a leader answers this request. A worker has no other way to learn who leads, and its writes
-                    // would have to ask several nodes.
+                    // Only a leader serves this request. This is how a worker learns the leader; otherwise its writes
+                    // would have to try several nodes.
                     self.learn_leader(Some(target));
                     return Ok(bytes);
                 }
@@ -126,7 +124,7 @@ impl Inner {
             Err(_) => {
                 let relayed = self.request_renewal_via_relay();
                 tokio::pin!(relayed);
-                // Takes the first good answer; fails only when both attempts have failed.
+                // Take the first success; fail only if both attempts fail.
                 tokio::select! { biased;
                     first = direct.as_mut() => if let Ok(bytes) = first { bytes } else { relayed.await? },
                     first = relayed.as_mut() => if let Ok(bytes) = first { bytes } else { direct.await? },
@@ -168,7 +166,8 @@ impl Inner {
         let index = self.own_read_index().await.map_err(|_| self.not_leader())?;
         let caught_up = self.wait_applied(index, Instant::now() + READ_INDEX_TIMEOUT).await;
         caught_up.map_err(|error| Refusal::new(codes::NOT_LEADER, error.to_string()))?;
-        // Held while it is granted: a takeover that is applied in between ends what keeps the owner from a grant.
+        // Hold the state lock while granting: a takeover applied in between would lift the block on the owner's
+        // renewals.
         let machine = self.shared.read();
         let revision = machine.state.placement_revision(holder);
         let granted = self.shared.leases().grant(self.clock.boottime(), holder, revision);
@@ -186,9 +185,9 @@ impl Inner {
         Ok(wire::encode(&RenewResponseV1 { grant }))
     }
 
-    /// Serves [`RELAY_RENEW`]. A request from its origin is passed on to the leader. A request that was passed on is
-    /// granted like a direct one, after its own ReadIndex round. A voter is believed about the origin, as in
-    /// `serve_relay`: a lease that no node asked for could only delay a takeover.
+    /// Serves [`RELAY_RENEW`]. A request from its origin is forwarded to the leader, which grants it like a direct one,
+    /// after its own ReadIndex round. As in `serve_relay`, a voter's claim about the origin is trusted: an unrequested
+    /// lease could only delay a takeover.
     pub(super) async fn serve_relayed_renew(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: RelayRenewV1 =
             wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
@@ -208,7 +207,7 @@ impl Inner {
         }
     }
 
-    /// Serves [`JUDGE`].
+    /// Serves [`CHECK_LEASE`].
     pub(super) fn serve_check_lease(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: CheckLeaseV1 =
             wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
@@ -224,15 +223,14 @@ impl Inner {
         Ok(wire::encode(&verdict))
     }
 
-    /// Checks a command before it is proposed. Notes a message of an owner, and refuses to remove a voter. Judges a
-    /// takeover and puts the term of the judgement into it; from then on the owner of an exclusive machine gets no lease
-    /// until the proposal was refused or its entry applied.
+    /// Checks a command before it is proposed. Records contact with an owner, and rejects the removal of a voter. For a
+    /// takeover, checks the lease and sets the term; the owner of an exclusive machine then gets no lease until the
+    /// proposal is rejected or applied.
     pub(super) fn admit(&self, envelope: &mut Envelope) -> Result<(), Refusal> {
         self.shared.read().state.check_level(&envelope.command)?;
         if let Command::Confirm { .. } = envelope.command {
-            // An owner that writes is alive, although the leader may hear it only through other nodes. Without this,
-            // the confirmation that a machine runs and a takeover that finds no node for it could follow each other for
-            // ever, as fast as both can be written.
+            // An owner that writes is alive, even if it reaches the leader only through other nodes. Without this,
+            // confirmations and takeovers that find no node could alternate in a tight loop forever.
             self.shared.leases().record_contact(self.clock.boottime(), envelope.actor.node);
         }
         if let Command::RemoveNode { node, .. } = envelope.command {
@@ -269,7 +267,7 @@ impl Inner {
         shared.state.machines.get(&machine).is_none_or(|record| shared.state.is_leased(record))
     }
 
-    /// Called now and then on the leader: acknowledgements of Raft's followers count as messages from these nodes.
+    /// Called periodically on the leader, to count Raft acknowledgements as contact.
     fn record_follower_acks(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let now = self.clock.boottime();
@@ -283,7 +281,7 @@ impl Inner {
     }
 }
 
-/// The term and the owner of a judged takeover in an envelope.
+/// The term and former owner, if the envelope holds a takeover.
 pub(super) fn takeover_of(envelope: &Envelope) -> Option<(u64, NodeId)> {
     match &envelope.command {
         Command::Takeover { from, leader_term, .. } | Command::ForgetLost { from, leader_term, .. } => {
@@ -293,7 +291,7 @@ pub(super) fn takeover_of(envelope: &Envelope) -> Option<(u64, NodeId)> {
     }
 }
 
-/// Tells the book whether this node leads, and in which term.
+/// Keeps the lease table informed of leadership changes.
 pub(super) async fn drive(inner: Weak<Inner>) {
     let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
     loop {

@@ -8,17 +8,17 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::command::Outcome;
 use crate::lease::GrantV1;
 
-/// Sends writes to the leader, many at once.
+/// Forwards a batch of writes to the leader.
 pub(crate) const FORWARD: Kind = 105;
-/// A follower asks the leader for which index a linearizable read has to wait.
+/// Requests the index that a linearizable read must wait for from the leader.
 pub(crate) const READ_INDEX: Kind = 106;
 
-/// A node asks the leader to renew its lease.
+/// Renews the sender's lease with the leader.
 pub(crate) const RENEW: Kind = 107;
-/// A caretaker asks the leader about an owner's lease.
+/// Queries the leader for the status of an owner's lease. Sent by a rescheduler.
 pub(crate) const CHECK_LEASE: Kind = 108;
 
-/// A spare asks for a page of a view or a copy.
+/// Fetches one page of a view or state copy. Sent by a spare.
 pub(crate) const PAGE: Kind = 109;
 
 /// Sends writes to the leader through another member, from a node that does not reach the leader.
@@ -74,7 +74,7 @@ pub(crate) enum WriteResponseV1 {
     Unknown,
 }
 
-/// One answer for each envelope, in order.
+/// One response per envelope, in order.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ForwardResponseV1 {
     pub(crate) responses: Vec<WriteResponseV1>,
@@ -87,7 +87,6 @@ pub(crate) enum ReadIndexV1 {
     NotLeader(Option<NodeId>),
 }
 
-/// A message without content.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EmptyV1;
 
@@ -97,8 +96,7 @@ pub(crate) struct RenewResponseV1 {
     pub(crate) grant: GrantV1,
 }
 
-/// Asks for a lease for `origin`, which sends this to a member. The member passes it on to the leader. There is no
-/// second hop.
+/// A lease request that `origin` sends to a member, which forwards it to the leader. There is no second hop.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RelayRenewV1 {
     pub(crate) origin: NodeId,
@@ -111,7 +109,7 @@ pub(crate) struct CheckLeaseV1 {
     pub(crate) exclusive: bool,
 }
 
-/// The leader's answer to a [`JudgeV1`].
+/// The response to [`CheckLeaseV1`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VerdictV1 {
     Expired { term: u64 },
@@ -122,28 +120,26 @@ pub(crate) enum VerdictV1 {
 records!(ForwardV1 = (154, 1), ForwardResponseV1 = (155, 1), ReadIndexV1 = (156, 1), EmptyV1 = (157, 1));
 records!(RenewResponseV1 = (158, 1), CheckLeaseV1 = (159, 1), VerdictV1 = (160, 1));
 
-/// The content of which a page is requested.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubjectV1 {
-    /// The records that concern the asking node.
+    /// The records that concern the requesting node.
     View,
     /// The whole state without CA keys.
     State,
-    /// The records that front doors need.
+    /// Ingress routes and certificates.
     Ingress,
 }
 
-/// Requests a page.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PageRequestV1 {
     pub(crate) subject: SubjectV1,
-    /// The newest (cluster epoch, index) that the requesting node has. An older answer would be useless.
+    /// The newest (cluster epoch, index) that the client has. An older response would be useless.
     pub(crate) known_at: (u64, u64),
     /// Digest of the blob that the requesting node has, completely (offset zero) or up to the offset.
     pub(crate) known_digest: Option<Digest>,
-    /// The answering node must have applied the log up to this index.
+    /// The server must have applied the log up to this index.
     pub(crate) min_index: u64,
-    /// How long the answering node may wait for a change.
+    /// How long the server may wait for a change.
     pub(crate) wait_ms: u64,
     pub(crate) offset: u64,
 }

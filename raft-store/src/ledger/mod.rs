@@ -1,8 +1,8 @@
-//! The ledger's interface for the rest of the node: writes from any node, reads of the state, and the present leader.
+//! The ledger's interface to the rest of the node: writes from any node, state reads, and leader status.
 //!
-//! Every node runs an instance. A member of the Raft group follows the log and reads its own replica. The instance of a
-//! spare has no log: it writes through the leader, and reads a copy that it fetches from a voter or standby. No lock is
-//! held across an await, and no answer on which a peer relies is sent before the data is on disk.
+//! Every node runs an instance. A Raft member follows the log and reads its own replica. A spare has no log: it writes
+//! through the leader and reads a copy fetched from a voter or standby. No lock is held across an await, and no
+//! response that a peer relies on is sent before the data is on disk.
 
 mod compaction;
 mod error;
@@ -37,7 +37,7 @@ use tokio::time::{Instant, timeout};
 
 pub use error::{LedgerError, StartError};
 
-/// The ledger's files in the data directory: its database, the journal, a note that identifies the database, and a
+/// The ledger's files in the data directory: the database, the journal, a marker that identifies the database, and a
 /// spare's view.
 pub const FILES: [&str; 4] = [crate::store::FILE, crate::store::JOURNAL, crate::store::MARKER_FILE, crate::feed::FILE];
 /// Those of [`FILES`] that hold secrets.
@@ -61,20 +61,17 @@ use crate::tuning::{self, CLOSE_TIMEOUT, FORWARD_QUEUE, FORWARDS_IN_FLIGHT};
 use crate::types::{Member, TC};
 use crate::witness;
 
-/// Configuration of the ledger.
 #[derive(Debug, Clone)]
 pub struct LedgerConfig {
-    /// This node.
     pub node: NodeId,
-    /// Address at which it listens, for the list of members.
+    /// Listen address, recorded in the member list.
     pub address: String,
     /// The role in which it was admitted. A worker never gets a copy of the whole state, only the records that concern
     /// it.
     pub role: Role,
     /// This node had a ledger in an earlier run, so it must not start without one.
     pub must_exist: bool,
-    /// Newest feature level that this program supports: [`crate::limits::FEATURE_LEVEL`], or less when the simulator
-    /// runs an earlier version of it.
+    /// [`crate::limits::FEATURE_LEVEL`], or lower when the simulator runs an older version.
     pub max_feature_level: u32,
 }
 
@@ -83,25 +80,25 @@ pub struct LedgerConfig {
 pub trait GossipHints: Send + Sync {
     /// Nodes that are alive according to membership, this one included.
     fn alive(&self) -> BTreeSet<NodeId>;
-    /// Nodes that say that they are leader, voter or standby, the likeliest leader first.
+    /// Nodes that advertise themselves as leader, voter or standby, with the likeliest leader first.
     fn ledger_nodes(&self) -> Vec<NodeId>;
-    /// Nodes that may have a replica of the ledger, according to their last gossip. They may be silent now.
+    /// Nodes whose last gossip suggests that they have a replica. They may be unreachable now.
     fn possible_replicas(&self) -> BTreeSet<NodeId>;
-    /// The newest feature level that a node says it supports; none while nothing is known of the node.
+    /// The highest feature level that a node advertises, if known.
     fn feature_level(&self, node: NodeId) -> Option<u32>;
 }
 
-/// The handlers of the ledger's requests, which answer once the ledger is started.
+/// The ledger's registered RPC handlers, which serve requests once the ledger has started.
 #[derive(Default, Clone)]
 pub struct Registration {
     slot: Arc<OnceLock<Weak<Inner>>>,
     snapshot_every: Option<u64>,
 }
 
-/// The ledger. Clones share it; it stops when the last one is dropped.
+/// Handle to the ledger, which stops when the last clone is dropped.
 ///
-/// Methods that wait return a boxed future: the code of an `async fn` is compiled again in each program that calls it,
-/// and compiling openraft's takes a minute.
+/// Async methods return boxed futures, because an `async fn` is recompiled in every binary that calls it, and
+/// openraft's take a minute to compile.
 #[derive(Clone)]
 pub struct Ledger {
     inner: Arc<Inner>,
@@ -138,11 +135,10 @@ struct Inner {
     time: Arc<timekeeping::ClockSync>,
     freshness: Mutex<freshness::Freshness>,
     heartbeat_gap: Arc<Notify>,
-    /// When a leader was last heard, and the leader that a peer last named.
     contact: Mutex<LeaderContact>,
     forward: mpsc::Sender<writes::PendingWrite>,
     forwards: Arc<Semaphore>,
-    /// Selects the node to ask next while no leader is known.
+    /// Selects the node to try next while no leader is known.
     next_target: AtomicUsize,
     tasks: Mutex<JoinSet<()>>,
     disk: Arc<dyn Disk>,
@@ -157,7 +153,7 @@ struct Inner {
     fetching: Semaphore,
     /// Blobs that are served to spares, page by page.
     blobs: Mutex<Blobs>,
-    /// When a copy of the whole state was last made for spares, and its digest.
+    /// Build time and digest of the last full state copy for spares.
     last_state_blob: Mutex<Option<(Instant, Digest)>>,
     /// The newest index that a reader here can see.
     announced_index: watch::Sender<u64>,
@@ -177,15 +173,14 @@ struct Replica {
 struct LeaderContact {
     /// When a leader last sent entries or a heartbeat.
     at: Option<Instant>,
-    /// That leader.
     leader: Option<NodeId>,
-    /// When a member last answered this spare's feed.
+    /// When this spare last received a feed response.
     feed_at: Option<Instant>,
     hint: Option<NodeId>,
 }
 
 impl Registration {
-    /// Makes a snapshot every `entries` entries and keeps half as many behind it; none means the default number.
+    /// Snapshots every `entries` entries and retains half as many in the log; `None` uses the default.
     pub fn snapshot_every(mut self, entries: impl Into<Option<u64>>) -> Self {
         self.snapshot_every = entries.into();
         self
@@ -265,25 +260,24 @@ impl Registration {
 }
 
 impl Ledger {
-    /// Adds the handlers of the ledger's requests to a router. They answer after [`Registration::start`].
+    /// Registers the ledger's RPC handlers. They serve requests after [`Registration::start`].
     pub fn register(router: &mut Router) -> Registration {
         let registration = Registration::default();
         handlers::register(router, &registration.slot);
         registration
     }
 
-    /// Runs `look` on the state. It must be short, since entries are not applied meanwhile.
+    /// Runs `f` on the state. Keep it short: it blocks entries from being applied.
     ///
-    /// On a spare, this is the copy that was fetched last (see [`Ledger::refresh`]). On a node that was never in Raft
-    /// and has fetched no copy, such as a worker, the state has only the records that concern the node. Before anything
-    /// is given up because it is missing in the state, call [`Ledger::linearizable`].
+    /// On a spare, the state is the last fetched copy (see [`Ledger::refresh`]). A node that was never in Raft and has
+    /// fetched no copy, such as a worker, sees only the records that concern it. Call [`Ledger::linearizable`] before
+    /// discarding anything because it is missing from the state.
     pub fn read<T>(&self, f: impl FnOnce(&State) -> T) -> T {
         self.read_at(|_, state| f(state))
     }
 
-    /// Like [`Ledger::read`], with the index of the state that is passed to `look`. That index may be behind
-    /// [`Ledger::changed`] for a while, when a node has just joined Raft and is still receiving its log. Decisions
-    /// about leases must use this index.
+    /// Like [`Ledger::read`], but also passes the state's index. It may lag [`Ledger::changed`] while a node that has
+    /// just joined Raft catches up. Lease decisions must use this index.
     pub fn read_at<T>(&self, f: impl FnOnce(u64, &State) -> T) -> T {
         let (mut f, mut result) = (Some(f), None);
         self.with_state(&mut |index, state| result = f.take().map(|f| f(index, state)));
@@ -312,18 +306,17 @@ impl Ledger {
         self.inner.syncs.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// The id of this node.
     pub fn node(&self) -> NodeId {
         self.inner.me
     }
 
-    /// The newest index that [`Ledger::read`] or [`Ledger::mine`] show on this node. It only tells that there is
-    /// something new.
+    /// Watches the newest index visible through [`Ledger::read`] or [`Ledger::local_view`]. Use it only as a change
+    /// notification.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.inner.announced_index.subscribe()
     }
 
-    /// Commands as they are applied on this node. A subscriber that is too slow loses some, and is told how many.
+    /// Streams commands as they are applied on this node. A slow subscriber misses some and receives their count.
     pub fn subscribe(&self) -> broadcast::Receiver<AppliedEntry> {
         self.inner.shared.events.subscribe()
     }
@@ -333,11 +326,10 @@ impl Ledger {
         self.inner.raft.is_initialized().await.unwrap_or(false)
     }
 
-    /// Creates the cluster on its first node: a ledger with one voter whose first entry is `command`. Repeating the
-    /// call after a crash completes what was begun.
+    /// Bootstraps a single-voter ledger whose first entry is `command`. Safe to repeat after a crash.
     ///
     /// # Errors
-    /// See [`LedgerError`]; a ledger of another cluster refuses.
+    /// See [`LedgerError`]. Rejected if the ledger belongs to another cluster.
     pub fn init(&self, actor: Actor, command: Command) -> BoxFuture<'_, Result<Applied, LedgerError>> {
         Box::pin(async move {
             let members = BTreeMap::from([(Member(self.inner.me), self.inner.address.clone())]);
@@ -369,7 +361,7 @@ impl Ledger {
 }
 
 impl Inner {
-    /// Starts the tasks of a ledger. They hold what this returns, and end with the ledger.
+    /// Starts the background tasks. They hold the returned weak reference, so they exit with the ledger.
     fn start_tasks(
         self: &Arc<Self>,
         queue: mpsc::Receiver<writes::PendingWrite>,

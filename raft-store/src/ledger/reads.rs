@@ -159,7 +159,7 @@ impl Inner {
         Ok(wire::encode(&response))
     }
 
-    /// Serves [`RELAY_READ_INDEX`]: asks the leader, which can only answer for itself.
+    /// Serves [`RELAY_READ_INDEX`] by calling the leader, which does not relay further.
     pub(super) async fn serve_relayed_read_index(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
         let unknown = || wire::encode(&ReadIndexV1::NotLeader(None));

@@ -1,17 +1,15 @@
-//! Continues without a majority of the voters that is lost for good, and starts a ledger with the state of a backup.
+//! Recovers from the permanent loss of a quorum, and restores a ledger from a backup.
 //!
-//! In both cases a new epoch begins, with one snapshot of everything that is known and with one voter. Its term and
-//! index are greater than any that a node of the former epoch can have, so Raft itself does the rest. The other
-//! survivors are behind, and get the snapshot like any follower; a node of the former epoch gets no vote
-//! (`types::stands_in_its_epoch`). The lost nodes are removed in the same step, so their certificates are void before
-//! anything else is written.
+//! Both start a new epoch with one voter and one snapshot of all known state. Its term and index exceed any that the
+//! old epoch can have, so Raft does the rest: other survivors receive the snapshot like any lagging follower, and a
+//! node from the old epoch gets no votes (`types::has_log_of_epoch`). The lost nodes are removed in the same step, so
+//! their certificates are revoked before any other write.
 //!
-//! The snapshot is installed like any other, as if it came from the leader of a term without one. The daemon keeps
-//! running, and so do the readers of the ledger. After a crash there is either the old ledger or the new one
-//! (`store::log`).
+//! The snapshot is installed normally, as if sent by the leader of a leaderless term. The daemon and the ledger's
+//! readers keep running. A crash leaves either the old ledger or the new one (`store::log`).
 //!
-//! Of the remaining logs, the most advanced one has every committed entry that any of them has: the same fact makes
-//! elections safe. Its uncommitted end is kept as well, since it may have been acknowledged. Entries that only the lost
+//! The most advanced surviving log has every committed entry that any survivor has, by the same argument that makes
+//! elections safe. Its uncommitted tail is kept too, since it may have been acknowledged. Entries that only the lost
 //! nodes had are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,19 +42,18 @@ use crate::types::{
     term_of,
 };
 
-/// A node that may rebuild the ledger asks how far the replica of another node reaches.
+/// Queries a replica's log position before the ledger is rebuilt.
 pub(crate) const LOG_POSITION: Kind = 330;
-/// A node that does not answer within this time counts as dead.
+/// A node that does not respond within this time counts as dead.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The only voter becomes the leader within this time.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Refusal: a node that was said to be dead is alive, or no majority is lost.
+/// Error code: a node declared dead is alive, or the quorum is intact.
 const NOT_LOST: &str = "quorum-not-lost";
-/// Refusal: another node has to rebuild the ledger, or is doing it now.
+/// Error code: another node must rebuild the ledger, or is already doing so.
 const ELSEWHERE: &str = "recover-elsewhere";
 
-/// Content of [`REACH`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogPositionRequestV1 {
     /// The requesting node is about to rebuild the ledger, so no other node may do so. A later request without this
@@ -64,14 +61,14 @@ pub(crate) struct LogPositionRequestV1 {
     claims_rebuild: bool,
 }
 
-/// The answer to [`REACH`].
+/// The response to [`LOG_POSITION`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogPositionV1 {
     /// Epoch of the node's state.
     epoch: u64,
     /// The last entry of its log.
     last: Option<LogIdV1>,
-    /// Whether it leads with the support of a majority, or hears a leader.
+    /// Whether the node leads with a quorum, or is in contact with a leader.
     has_leader: bool,
 }
 
@@ -95,22 +92,21 @@ pub struct Recovery {
     pub uncommitted: u64,
     /// Time of the last entry that was applied here, Unix milliseconds.
     pub last_ms: u64,
-    /// Time since this node last heard a leader; none when it has not heard one since its start.
+    /// Time since the last leader contact; `None` if there has been none since startup.
     pub silent_for: Option<Duration>,
     /// Other nodes with a replica of the ledger. They follow the new one by themselves.
     pub survivors: Vec<NodeId>,
 }
 
-/// Answer to the question how far a replica reaches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ProbeResult {
     Position(LogPositionV1),
-    /// The node is alive and refuses to answer.
+    /// The node is alive but rejected the request.
     Refused(String),
     NoResponse,
 }
 
-/// Everything that is known before the ledger is rebuilt.
+/// The facts gathered before the ledger is rebuilt.
 #[derive(Debug, Clone)]
 struct Survey {
     me: NodeId,
@@ -119,9 +115,9 @@ struct Survey {
     voters: Vec<BTreeSet<NodeId>>,
     /// Voters and standbys.
     members: BTreeSet<NodeId>,
-    /// Nodes that are lost for good, according to the operator.
+    /// Nodes that the operator has declared permanently lost.
     dead: BTreeSet<NodeId>,
-    /// Answers of all nodes that may have a replica, including those said to be dead.
+    /// Results for all nodes that may have a replica, including those declared dead.
     probes: BTreeMap<NodeId, ProbeResult>,
     names: BTreeMap<NodeId, String>,
 }
@@ -144,7 +140,7 @@ impl Survey {
         others.chain([(&self.me, &self.own)])
     }
 
-    /// Checks that a majority is lost, and that all other nodes have answered.
+    /// Checks that the quorum is lost and that all other nodes have responded.
     fn check_quorum_lost(&self) -> Result<(), Refusal> {
         let refuse = |message: String| Err(Refusal::new(NOT_LOST, message));
         if self.dead.contains(&self.me) {
@@ -214,10 +210,7 @@ impl Survey {
 }
 
 impl Ledger {
-    /// Returns what [`Ledger::recover`] would continue with. Changes nothing.
-    ///
-    /// # Errors
-    /// Those of [`Ledger::recover`].
+    /// A dry run of [`Ledger::recover`], with the same errors.
     pub fn plan_recovery(&self, dead: BTreeSet<NodeId>) -> BoxFuture<'_, Result<Recovery, LedgerError>> {
         Box::pin(async move {
             let survey = self.inner.survey(dead, false).await;
@@ -226,12 +219,12 @@ impl Ledger {
         })
     }
 
-    /// Continues with this node's replica of the ledger and with this node as the only voter. The `dead` nodes are
-    /// removed, and entries that only they had are lost. For the case that a majority of the voters will never be back.
+    /// Recovers from permanent quorum loss, with this node's replica and this node as the only voter. The `dead` nodes
+    /// are removed, and entries that only they had are lost.
     ///
     /// # Errors
-    /// When one of the dead nodes answers, a majority is present, another node with a replica does not answer, or its
-    /// replica is more advanced. Nothing has changed then.
+    /// Fails without changes if a dead node responds, a quorum exists, or another replica is unreachable or more
+    /// advanced.
     pub fn recover(&self, actor: Actor, dead: BTreeSet<NodeId>) -> BoxFuture<'_, Result<Recovery, LedgerError>> {
         Box::pin(async move {
             let ledger = &self.inner;
@@ -255,7 +248,7 @@ impl Inner {
         }
     }
 
-    /// Serves [`REACH`].
+    /// Serves [`LOG_POSITION`].
     pub(super) fn serve_log_position(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: LogPositionRequestV1 =
             wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
@@ -287,8 +280,7 @@ impl Inner {
         (node, result)
     }
 
-    /// Asks all nodes that may have a replica of the ledger, according to this replica and to earlier gossip of nodes
-    /// that it does not know yet.
+    /// Probes all nodes that may have a replica, including those known only from gossip.
     async fn survey(&self, dead: BTreeSet<NodeId>, claims_rebuild: bool) -> Survey {
         let metrics = self.server_metrics();
         let membership = metrics.membership_config.membership();
@@ -356,12 +348,11 @@ impl Inner {
     }
 }
 
-/// Starts the ledger of a new data directory with the state of a backup. `founder` becomes its only node and only
-/// voter; `term` is the term of the backup. Returns the tombstones of all nodes that are removed now or were removed
-/// before.
+/// Initializes the ledger in a new data directory from a backup taken in `term`. `first_node` becomes the only node and
+/// voter. Returns all tombstones, old and new.
 ///
 /// # Errors
-/// When the state cannot be used (it lacks the key of its CA), or the disk fails.
+/// The backup lacks the CA key, or the disk fails.
 pub fn restore<'a>(
     seams: &'a Seams,
     backup: State,

@@ -25,7 +25,6 @@ pub type LedgerRole = RaftRole;
 /// A snapshot of the ledger's status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LedgerStatus {
-    /// This node's role in Raft.
     pub role: LedgerRole,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
@@ -39,7 +38,7 @@ pub struct LedgerStatus {
     pub epoch: u64,
     /// The voters, without witnesses; both the old and the new ones while they change.
     pub voters: Vec<NodeId>,
-    /// Witnesses that vote. They have no replica, and answer no requests.
+    /// Voting witnesses. They have no replica and serve no requests.
     pub witnesses: Vec<NodeId>,
     /// The voters are being changed. Until the change is committed, both the old and the new ones are needed.
     pub changing: bool,
@@ -49,7 +48,7 @@ pub struct LedgerStatus {
     pub unreachable: Vec<NodeId>,
     /// How many more voters may fail before writes stop; none when writes have stopped already.
     pub tolerance: Option<u32>,
-    /// The same in words for people: `losing n1 stops writes: add a third node`.
+    /// User-facing form of `tolerance`, such as `losing n1 stops writes: add a third node`.
     pub tolerance_message: String,
     /// Time since the last contact with a leader, if any. The state may be older: see [`Ledger::state_age`].
     pub staleness: Option<Duration>,
@@ -63,7 +62,6 @@ impl Ledger {
         self.inner.staleness()
     }
 
-    /// The present status.
     pub fn status(&self) -> LedgerStatus {
         self.inner.status()
     }
@@ -82,8 +80,7 @@ impl Ledger {
     }
 }
 
-/// How many more of the living voters may fail, for sets of voters that each need a majority; none when one set has
-/// lost its majority.
+/// How many more live voters may fail while every set in `configs` keeps a majority; `None` if one has already lost it.
 fn tolerance(configs: &[BTreeSet<Member>], alive: &BTreeSet<NodeId>) -> Option<u32> {
     let margin = |set: &BTreeSet<Member>| {
         let up = set.iter().filter(|member| alive.contains(&member.0)).count();
@@ -93,7 +90,6 @@ fn tolerance(configs: &[BTreeSet<Member>], alive: &BTreeSet<NodeId>) -> Option<u
     margins?.into_iter().min().map(|least| least as u32)
 }
 
-/// Describes for people what the loss of voters would do.
 fn describe_tolerance(state: &State, voters: &[NodeId], alive: &BTreeSet<NodeId>) -> String {
     let name = |node: &NodeId| state.nodes.get(node).map_or_else(|| node.short(), |record| record.name.to_string());
     let mut named: Vec<(String, bool)> = voters.iter().map(|node| (name(node), alive.contains(node))).collect();
@@ -166,7 +162,7 @@ impl Inner {
         }
     }
 
-    /// The nodes that are alive, without those that have announced an absence and may not have left yet.
+    /// Live nodes, excluding those that have announced an absence but may not have left yet.
     fn available_nodes(&self) -> BTreeSet<NodeId> {
         let mut alive = self.gossip.alive();
         self.with_newest_state(|state| alive.retain(|node| !state.is_absent(*node)));
@@ -215,8 +211,8 @@ impl Inner {
         }
     }
 
-    /// This node's role, according to the list of members. A node that has not heard a leader for long counts as a
-    /// spare, since it may have been removed without knowing it.
+    /// This node's role according to the member list. A node without recent leader contact counts as a spare, since it
+    /// may have missed its own removal.
     pub(super) fn raft_role(&self) -> LedgerRole {
         let metrics = self.server_metrics();
         if self.is_leader() {
@@ -237,8 +233,8 @@ impl Inner {
         }
     }
 
-    /// The error when no answer came within `after`. It names missing voters if too many are down. `sent` means that
-    /// the request may have been carried out.
+    /// The error for a request that got no response within `after`. Names the missing voters if the quorum is lost.
+    /// `sent` means that the request may have been applied.
     pub(super) fn unavailable_error(&self, after: Duration, sent: bool) -> LedgerError {
         let LedgerStatus { tolerance, tolerance_message: message, voters, unreachable, .. } = self.status();
         match (tolerance, sent) {
@@ -248,7 +244,6 @@ impl Inner {
         }
     }
 
-    /// The names of these nodes.
     pub(super) fn names(&self, nodes: &[NodeId]) -> Vec<String> {
         self.with_newest_state(|state| nodes.iter().map(|node| state.name_of(*node)).collect())
     }
@@ -277,7 +272,7 @@ pub(super) async fn watch_halt(inner: Weak<Inner>) {
     if let Some(error) = fatal {
         ledger.shared.halt.on_fatal(&error);
     }
-    // After a failure of the store, this voter must no longer answer for it.
+    // A voter whose store has failed must stop responding.
     ledger.stop_raft().await;
 }
 

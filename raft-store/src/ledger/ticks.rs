@@ -1,17 +1,15 @@
-//! Pauses openraft's ticks while they would have no effect: each costs every node a little, fifty times a second, and
-//! most nodes of a cluster are not voters.
+//! Pauses openraft's ticks while they have no effect. They fire fifty times a second on every node, and most nodes are
+//! not voters.
 //!
-//! Ticks make a leader send heartbeats, and a follower start an election. A node that is not a voter needs neither. A
-//! follower needs no ticks while it hears its leader: every accepted append renews the leader's lease (`ELECTION_MAX`),
-//! so no election can be due before that ends.
+//! Ticks make a leader send heartbeats and a follower start an election. A non-voter needs neither. Nor does a follower
+//! in contact with its leader: every accepted append renews the leader's lease (`ELECTION_MAX`), and no election is due
+//! before that expires.
 //!
-//! When a voter is removed by an entry that is not committed yet, openraft considers it a learner. It may be the only
-//! node with that entry. No other node can be elected then, so it must stand for election (Ongaro's dissertation,
-//! section 4.2.2).
+//! openraft treats a voter removed by an uncommitted entry as a learner. If it is the only node with that entry, no
+//! other node can be elected, so it must still campaign (Ongaro's dissertation, section 4.2.2).
 //!
-//! This module also tells the node's `pace` how often the leader is heard, how late the node's own timers are, and how
-//! often terms change. When that has slowed down openraft's clock, this module sends the heartbeats, since followers
-//! with shorter time-outs wait for them.
+//! This module also reports heartbeat gaps, local timer delays and term changes to the adaptive timeouts. While those
+//! slow down openraft's clock, this module sends the heartbeats itself, since followers may have shorter timeouts.
 
 use std::sync::Weak;
 
@@ -24,10 +22,10 @@ use super::Inner;
 use crate::pace::STRETCH_NONE;
 use crate::tuning::{HEARTBEAT, LEADER_SILENT, WITNESS_ELECTION_DELAY};
 
-/// Time-outs in percent of the normal ones. Beyond this the slowness is logged for operators.
+/// A warning is logged once timeouts reach this percentage of their normal length.
 const SLOW_PERCENT: u32 = 300;
 
-/// The duty of a node in this state. `votes` means that it is a voter in the last committed list of members.
+/// `is_voter` refers to the last committed membership.
 fn effective_state(state: ServerState, is_voter: bool) -> ServerState {
     match state {
         ServerState::Learner if is_voter => ServerState::Follower,
@@ -35,7 +33,7 @@ fn effective_state(state: ServerState, is_voter: bool) -> ServerState {
     }
 }
 
-/// Whether a node with this duty needs ticks. `silent` means that it has not heard a leader for [`LEADER_SILENT`].
+/// `silent` means no leader contact for [`LEADER_SILENT`].
 fn needs_ticks(state: ServerState, silent: bool) -> bool {
     match state {
         ServerState::Learner | ServerState::Shutdown => false,

@@ -35,7 +35,7 @@ pub(super) struct ClockSync {
 struct ClockReading {
     /// The stamp according to entries and peers alone.
     confirmed_ms: u64,
-    /// The same, but no earlier than the host's clock while the node is not synchronized.
+    /// Like `confirmed_ms`, but no earlier than the host clock until the node is synchronized.
     estimated_ms: u64,
     offset_ms: u64,
 }

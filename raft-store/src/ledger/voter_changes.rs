@@ -49,7 +49,7 @@ pub(super) async fn drive(inner: Weak<Inner>) {
 }
 
 impl Inner {
-    /// As a witness that was elected: hands the leadership to a voter as soon as one has the whole log.
+    /// On an elected witness, transfers leadership as soon as a voter has the whole log.
     async fn transfer_from_witness(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let members = metrics.membership_config.membership();
@@ -111,9 +111,9 @@ impl Inner {
         }
     }
 
-    /// Raises the feature level to what all members of the ledger and all living nodes support. A member of which
-    /// nothing is known counts as one that supports no more, since it may come back with its old program. The level is
-    /// never lowered, so a node that was absent for longer has to be upgraded before it is of use.
+    /// Raises the feature level to the highest that all ledger members and all live nodes support. A member with an
+    /// unknown level blocks this, since it may return with its old binary. The level is never lowered, so any other
+    /// absent node must be upgraded before it can rejoin.
     async fn raise_level(&self) {
         let current = self.shared.read().state.settings.feature_level;
         if current == 0 || current >= self.shared.max_feature_level {
@@ -143,9 +143,9 @@ impl Inner {
         let _ = self.propose(envelope, Instant::now() + CHANGE_TIMEOUT).await;
     }
 
-    /// As the leader, before the removal of a node is proposed: a voter is replaced first, since a voter that was cut
-    /// off weakens the quorum, and several of them end it. From here on the node is not chosen as a voter, and the
-    /// caller tries again until it is replaced.
+    /// Called on the leader before a node's removal is proposed. A voter must be replaced first, since removing it
+    /// would weaken or break the quorum. Marks the node as ineligible and fails until it has been replaced; the caller
+    /// retries.
     pub(super) fn ensure_not_voter(&self, node: NodeId) -> Result<(), Refusal> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let effective = &metrics.membership_config;
@@ -176,7 +176,6 @@ impl Inner {
         }
     }
 
-    /// Everything that is known of each admitted node.
     fn candidates(&self, metrics: &RaftMetrics<TC>) -> Vec<Candidate> {
         let alive = self.gossip.alive();
         let last = metrics.last_log_index.unwrap_or(0);

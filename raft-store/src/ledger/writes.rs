@@ -1,7 +1,7 @@
 //! Writes: the leader proposes them, and all other nodes forward theirs to it in batches.
 //!
-//! A write always carries an idempotency key, so that it can be sent again after its answer was lost. While requests to
-//! the leader are under way, further writes wait and share the next request, and thus one sync to disk.
+//! Every write carries an idempotency key, so it can be retried after a lost response. While requests to the leader are
+//! in flight, further writes queue up and share the next request, and thus one disk sync.
 
 use futures_util::future::BoxFuture;
 use std::pin::pin;
@@ -38,13 +38,11 @@ use crate::types::{Proposal, TC};
 /// A write that was applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// Index of the write's entry. When the request was a repetition, this is the entry of the repetition.
+    /// Log index of the write. For a repeated request, the index of the repeat.
     pub index: u64,
-    /// Result of the command.
     pub outcome: Outcome,
 }
 
-/// Why one attempt had no result.
 #[derive(Debug)]
 pub(super) enum AttemptError {
     Refused(Refusal),
@@ -60,19 +58,16 @@ struct PreparedWrite {
     takeover: Option<(u64, NodeId)>,
 }
 
-/// A write on its way to the leader.
+/// A write queued for forwarding to the leader.
 pub(super) struct PendingWrite {
     frame: Vec<u8>,
     reply: oneshot::Sender<Result<Applied, AttemptError>>,
 }
 
 impl Ledger {
-    /// Writes to the ledger, from any node.
+    /// Writes to the ledger from any node.
     ///
-    /// Without a key, a random one is used, so that the change is not made twice when an answer is lost.
-    ///
-    /// # Errors
-    /// See [`LedgerError`].
+    /// Without a key, a random one is used, so that a retry after a lost response is not applied twice.
     pub fn write(
         &self,
         actor: Actor,
@@ -81,8 +76,8 @@ impl Ledger {
     ) -> BoxFuture<'_, Result<Applied, LedgerError>> {
         Box::pin(async move {
             let key = key.unwrap_or_else(|| IdempotencyKey(random_bytes(&*self.inner.entropy)));
-            // A leader of an earlier version could not read the command, or would accept more than it understands. So a
-            // node that does not know the cluster's feature level yet learns it first.
+            // An older leader could fail to decode the command, or accept more than it understands. So fetch the
+            // cluster's feature level first if it is still unknown.
             if command.needs_level() > 1 && self.read(|state| state.settings.feature_level == 0) {
                 self.linearizable().await?;
             }
@@ -156,7 +151,7 @@ impl Inner {
         }
     }
 
-    /// Notes a hint about the leader. Returns whether it is new.
+    /// Records a leader hint. Returns whether it is new.
     pub(super) fn learn_leader(&self, hint: Option<NodeId>) -> bool {
         let hint = hint.filter(|node| *node != self.me && !self.is_witness(*node));
         let mut contact = self.contact();
@@ -216,8 +211,8 @@ impl Inner {
         timeout_at(deadline, proposing).await.unwrap_or(Err(AttemptError::Unknown))
     }
 
-    /// Proposes a takeover in its own task, because the caller may stop waiting. If then no task noticed that the
-    /// takeover was never proposed, the machine's owner would get no lease for the rest of the term.
+    /// Proposes a takeover in its own task, because the caller may be cancelled. If a failed proposal went unnoticed,
+    /// the machine's owner would get no lease for the rest of the term.
     fn propose_detached(&self, prepared: PreparedWrite) -> JoinHandle<Result<Applied, AttemptError>> {
         let (raft, shared) = (self.raft.clone(), self.shared.clone());
         tokio::spawn(async move {
@@ -236,7 +231,7 @@ impl Inner {
         }
         match timeout_at(deadline, response).await {
             Ok(Ok(result)) => result,
-            // The batch may still be under way.
+            // The batch may still be in flight.
             Ok(Err(_)) | Err(_) => Err(AttemptError::Unknown),
         }
     }
@@ -277,9 +272,9 @@ impl Inner {
         }
     }
 
-    /// Sends writes to the leader and, when it cannot be reached or does not answer soon, through another member as
-    /// well (the network may be cut in one direction, or between two nodes only). Because of the writes' keys it does
-    /// no harm if both arrive. The writes are known to have failed only when neither request can have had an effect.
+    /// Sends writes to the leader, and also through a relay if the leader is unreachable or slow (a partition may be
+    /// one-way or affect only two nodes). Idempotency keys make duplicates harmless. The writes count as failed only if
+    /// neither request can have had an effect.
     async fn send_writes(&self, target: NodeId, envelopes: Vec<Vec<u8>>) -> Result<Vec<WriteResponseV1>, CallError> {
         let body = wire::encode(&ForwardV1 { envelopes: envelopes.clone() });
         let direct = self.call_batch(target, FORWARD, body);
@@ -315,7 +310,7 @@ impl Inner {
         }
     }
 
-    /// Answers to writes that another request may have brought to a leader, too.
+    /// Turns `NotLeader` into `Unknown`, since a parallel request may have reached a leader.
     fn mark_uncertain(&self, responses: Vec<WriteResponseV1>) -> Vec<WriteResponseV1> {
         let downgrade = |response| match response {
             WriteResponseV1::NotLeader(hint) => {
@@ -332,7 +327,7 @@ impl Inner {
         let call = self.rpc.call(target, kind, body, FORWARD_TIMEOUT);
         let bytes = tokio::select! { biased;
             outcome = call => outcome?,
-            // There is a new leader, so the old one may never answer.
+            // There is a new leader, so the old one may never respond.
             () = self.wait_for_successor(target), if kind == FORWARD => {
                 return Err(CallError::Broken { node: target, cause: "it leads no longer".into() });
             }
@@ -342,8 +337,8 @@ impl Inner {
         Ok(response.responses)
     }
 
-    /// A member that relays requests to the leader, another one each time. Other nodes are used only while no member is
-    /// known, since they do not hear the leader, and a leader does not accept requests that a worker relays.
+    /// Picks a member to relay requests to the leader, round-robin. Non-members are used only while no member is known:
+    /// they have no leader contact, and the leader rejects requests relayed by a worker.
     pub(super) fn pick_relay(&self, leader: NodeId) -> Option<NodeId> {
         let alive = self.gossip.alive();
         let members = self.other_members();
@@ -375,11 +370,10 @@ impl Inner {
         Ok(wire::encode(&self.propose_for(peer.id, &request.envelopes).await))
     }
 
-    /// Serves [`RELAY`]. A request from its origin is passed on to the leader. A request that was passed on is
-    /// proposed.
+    /// Serves [`RELAY`]: forwards a request from its origin to the leader, or proposes one that was already forwarded.
     ///
-    /// The relaying node is believed about the origin if it has the role of a voter, since it could be elected, and a
-    /// leader can write any entry. A worker is not believed.
+    /// A relay with the voter role is trusted about the origin, since it could be elected and then write any entry. A
+    /// worker is not.
     pub(super) async fn serve_relay(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: RelayV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
         let first_hop = peer.id == request.origin;
@@ -467,12 +461,10 @@ impl Inner {
     }
 }
 
-/// Whether a request that failed with this error cannot have had an effect.
 fn had_no_effect(error: &CallError) -> bool {
     matches!(error, CallError::Unreachable { .. } | CallError::Refused(_))
 }
 
-/// Result of a proposal.
 fn proposal_result(
     shared: &Shared,
     result: Result<ClientWriteResponse<TC>, RaftError<TC, ClientWriteError<TC>>>,
@@ -500,7 +492,7 @@ fn applied(index: u64, reply: crate::types::Reply) -> Result<Applied, AttemptErr
     match reply {
         Some(Ok(outcome)) => Ok(Applied { index, outcome }),
         Some(Err(refusal)) => Err(AttemptError::Refused(refusal)),
-        // The entry of a command always has its own answer.
+        // A command entry always has a reply.
         None => Err(AttemptError::Unknown),
     }
 }
@@ -523,7 +515,7 @@ fn from_response(response: WriteResponseV1) -> Result<Applied, AttemptError> {
     }
 }
 
-/// Sends waiting writes in batches. While the maximum number of requests is under way, the next batch grows.
+/// Sends queued writes in batches. The next batch grows while the maximum number of requests is in flight.
 pub(super) async fn forwarder(inner: Weak<Inner>, mut queue: mpsc::Receiver<PendingWrite>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, FORWARD_BATCH).await > 0 {
@@ -531,7 +523,7 @@ pub(super) async fn forwarder(inner: Weak<Inner>, mut queue: mpsc::Receiver<Pend
         let permits = ledger.forwards.clone();
         while !waiting.is_empty() {
             let Ok(permit) = permits.clone().acquire_owned().await else { return };
-            // Writes that arrived while all requests were under way join this batch.
+            // Writes that arrived while waiting for a permit join this batch.
             while waiting.len() < FORWARD_BATCH
                 && let Ok(pending) = queue.try_recv()
             {

@@ -1,9 +1,8 @@
-//! openraft's clock and runtime: those of tokio, with time slowed down as [`Patience`] asks.
+//! openraft's clock and runtime: tokio's, slowed down by [`AdaptiveTimeouts`].
 //!
-//! openraft asks for the time without naming a ledger, and a process may have several ledgers. So the clock is a
-//! task-local value of a ledger's tasks, and each task that one of them starts inherits it. Pauses before a retry
-//! ([`Paced::sleep`]) take their real time. Calls from other tasks (a client's `wait`) use the normal clock, which is
-//! consistent in itself.
+//! openraft reads the time globally, and a process may have several ledgers. So the clock is task-local and inherited
+//! by spawned tasks. Retry delays ([`PacedRuntime::sleep`]) use real time. Calls from other tasks (a client's `wait`)
+//! consistently use the normal clock.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -33,7 +32,7 @@ pub(crate) struct PacedClock {
 #[derive(Debug)]
 struct ClockState {
     timeouts: AdaptiveTimeouts,
-    /// The speed of the clock since the time `real`, when it showed `slow`.
+    /// The slowdown in effect since real time `real`, when this clock read `slow`.
     stretch: u32,
     real: Instant,
     slow: Instant,
@@ -57,23 +56,21 @@ impl PacedClock {
         state
     }
 
-    /// Passes a measurement to the patience.
     fn record(&self, update: impl FnOnce(&mut AdaptiveTimeouts, Duration)) {
         let now = Instant::now();
         update(&mut self.state(now).timeouts, now.saturating_duration_since(self.started));
     }
 
-    /// Notes how long a peer took to answer a heartbeat or a request for its vote.
+    /// Records the latency of a heartbeat or vote request.
     pub(crate) fn record_latency(&self, took: Duration) {
         self.record(|timeouts, now| timeouts.record_latency(now, took));
     }
 
-    /// Notes for how long a leader was silent that still leads, or how late a timer fired.
+    /// Records a gap in the current leader's heartbeats, or the delay of a timer.
     pub(crate) fn record_silence(&self, length: Duration) {
         self.record(|timeouts, now| timeouts.record_silence(now, length));
     }
 
-    /// Notes the newest term.
     pub(crate) fn record_term(&self, term: u64) {
         self.record(|timeouts, now| timeouts.record_term(now, term));
     }
@@ -116,7 +113,7 @@ fn stretched(length: Duration, stretch: u32) -> Duration {
     length.saturating_mul(stretch).saturating_add(Duration::from_nanos(u64::from(STRETCH_NONE) - 1)) / STRETCH_NONE
 }
 
-/// A moment on a ledger's clock. It also has its real time, from which its age is computed.
+/// An instant on a ledger's clock. Also stores the real time, to compute its age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PacedInstant {
     slow: Instant,
@@ -172,7 +169,7 @@ impl openraft_rt::Instant for PacedInstant {
     }
 }
 
-/// The runtime whose clock is [`Pace`].
+/// The runtime whose clock is [`PacedClock`].
 #[derive(Debug)]
 pub(crate) struct PacedRuntime(Base);
 

@@ -1,8 +1,7 @@
-//! Members of tenants, and tokens of the admin API.
+//! Tenant members and admin API tokens.
 //!
-//! The ledger has hashes of tokens, never their secrets. Every node with a replica checks tokens in memory, so a
-//! revocation holds wherever its entry has arrived. A member's token has no role of its own: it follows the member's, and
-//! ends with the member.
+//! The ledger stores only token hashes. Every replica checks tokens in memory, so a revocation takes effect wherever
+//! its entry is applied. A member's token inherits the member's role and is deleted with the member.
 
 use fabric::human::count;
 use fabric::ids::{Digest, TokenId};
@@ -22,54 +21,47 @@ use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX, TOKEN_GRACE};
 /// A member of a tenant.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecordV1 {
-    /// The tenant.
     pub tenant: Name,
     /// Unique among the tenant's members.
     pub name: Name,
-    /// The role in the tenant.
     pub role: AccessRole,
     /// When the member was added, Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a member.
 pub type MemberRecord = MemberRecordV1;
 
 /// A token of the admin API, without its secret.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ApiTokenRecordV1 {
-    /// Its public half.
+    /// The public part of the token.
     pub id: TokenId,
-    /// Hash of its secret half.
     pub secret_hash: Digest,
     /// The tenant to which it gives access; none for the whole cluster.
     pub tenant: Option<Name>,
-    /// The member that holds it, whose role it has.
+    /// The member that owns the token and supplies its role.
     pub member: Option<Name>,
-    /// Its role; none for a member's token.
+    /// `None` for a member's token.
     pub role: Option<AccessRole>,
-    /// What its creator calls it.
     pub name: Option<Name>,
-    /// The only services that it is for; empty when it is for everything.
+    /// Restricts the token to these services; empty means unrestricted.
     pub services: Vec<Name>,
-    /// The only addresses from which it is accepted; empty when it is accepted from anywhere.
+    /// Allowed source addresses; empty means any.
     pub from: Vec<Subnet>,
-    /// The credential that asked for it.
+    /// The credential that requested the token.
     pub created_by: String,
-    /// When it was made, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
-    /// When it ends, Unix milliseconds.
+    /// Unix milliseconds.
     pub expires_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a token's record.
 pub type ApiTokenRecord = ApiTokenRecordV1;
 
 records!(MemberRecordV1 = (567, 1), ApiTokenRecordV1 = (568, 1));
 
-/// The refusal for an unknown token.
 pub(super) fn no_token(id: TokenId) -> Refusal {
     Refusal::new(codes::NOT_FOUND, format!("there is no API token {id}"))
         .field("token", id)
@@ -87,7 +79,6 @@ fn limit_error(what: &str) -> Refusal {
     Refusal::new(codes::LIMIT, message).hint("remove some of them first")
 }
 
-/// Checks the parts of an order against each other.
 fn check_token_spec(spec: &ApiTokenSpec) -> Result<(), Refusal> {
     let invalid =
         |field: &str, value: String, message: &str| Err(Refusal::new(codes::INVALID, message).field(field, value));
@@ -122,7 +113,7 @@ fn check_token_spec(spec: &ApiTokenSpec) -> Result<(), Refusal> {
     }
 }
 
-/// A token in words, for the audit.
+/// Describes a token for the audit log.
 fn describe_token(id: TokenId, name: Option<&Name>, member: Option<&Name>) -> String {
     match (name, member) {
         (Some(name), _) => format!("{id} ({name})"),
@@ -162,7 +153,7 @@ impl State {
         }
     }
 
-    /// The role that a token gives now. None if its member is gone, which ends the token, too.
+    /// The token's current role; `None` if its member was removed, which invalidates the token.
     pub fn role_of(&self, token: &ApiTokenRecord) -> Option<AccessRole> {
         match (&token.tenant, &token.member) {
             (Some(tenant), Some(member)) => Some(self.members.get(&(tenant.clone(), member.clone()))?.role),
@@ -276,7 +267,7 @@ impl State {
         Ok(prunable)
     }
 
-    /// Tokens that have ended long enough ago to be removed. Until then their holders learn that their time is over.
+    /// Tokens past their grace period. Until then, clients get an error that the token has expired.
     fn prunable_api_tokens(&self) -> Vec<TokenId> {
         let now_ms = self.now_ms();
         let is_prunable = |token: &&ApiTokenRecord| token.expires_ms.saturating_add(millis(TOKEN_GRACE)) <= now_ms;

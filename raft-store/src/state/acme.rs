@@ -1,6 +1,6 @@
-//! Shares of the order rate of the cluster's ACME account.
+//! Divides the ACME account's order rate limit among tenants.
 //!
-//! Orders are recorded apart from certificates, so deleting a certificate or a sub-tenant does not return them.
+//! Orders are recorded separately from certificates, so deleting a certificate or sub-tenant does not refund them.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ const WINDOW_MS: u64 = 3 * 3_600_000;
 const POOL: u64 = 270;
 
 impl State {
-    /// The top-level tenant that pays for a tenant's orders. None if only operators use it: it is not guarded and has
-    /// no tokens.
+    /// The top-level tenant that is charged for a tenant's orders. `None` if only operators use it: it is unrestricted
+    /// and has no tokens.
     fn acme_payer(&self, tenant: &Name) -> Option<Name> {
         let top = self.top_of(tenant);
         let is_restricted = self.bounds_of(tenant).is_some_and(|bounds| bounds.is_restricted);

@@ -1,7 +1,7 @@
-//! Problems that were reported, as judged by the leader.
+//! Active alerts, as evaluated by the leader.
 //!
-//! The ledger does not judge. It remembers which problems have begun, so that another leader, or the same one after a
-//! restart, neither reports a problem again nor misses its end, and so that every node knows when it began.
+//! The ledger only records them, so that a new or restarted leader neither raises an alert twice nor misses its
+//! resolution, and so that every node has its start time.
 
 use fabric::model::Name;
 use fabric::records;
@@ -13,43 +13,40 @@ use crate::codes;
 use crate::command::{AlertCommand, AlertKey, AlertUpdate, Command, Outcome};
 use crate::limits::REASON_BYTES_MAX;
 
-/// Most problems that are remembered. Further ones are still listed by all nodes, but have no events.
+/// Maximum recorded alerts. Further ones are still listed by all nodes, but produce no events.
 pub const ALERTS_MAX: usize = 1_000;
-/// Most problems in one entry.
 pub const ALERTS_PER_ENTRY_MAX: usize = 32;
-/// Longest kind, name and code of a problem, in bytes.
+/// Maximum length of an alert's kind, name and code.
 const KEY_PART_BYTES_MAX: usize = 256;
 
-/// A problem that has not ended.
+/// An active alert.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct AlertRecordV1 {
-    /// Its identity.
     pub key: AlertKey,
-    /// The reason when it was reported, in the user's words.
+    /// The user-facing reason at the time the alert was raised.
     pub reason: String,
     /// When it began, Unix milliseconds.
     pub since_ms: u64,
     /// Ledger index of the entry that reported it.
     pub revision: u64,
 }
-/// Current version of the record.
 pub type AlertRecord = AlertRecordV1;
 
 records!(AlertRecordV1 = (138, 1));
 
-/// A problem in words: `machine db: its node n2 is down`.
+/// Formats an alert, such as `machine db: its node n2 is down`.
 fn describe(update: &AlertUpdate) -> String {
     format!("{} {}: {}", update.key.kind, update.key.name, update.reason)
 }
 
-/// Describes the problems of an entry, for its event.
+/// Describes an entry's alerts for its event.
 pub(super) fn details(command: &Command) -> Option<String> {
     let Command::Alert(request) = command else { return None };
     let all: Vec<String> = request.updates().iter().map(describe).collect();
     Some(clip(&all.join("; "), REASON_BYTES_MAX))
 }
 
-/// The tenant to which all problems of the request belong, if it is only one.
+/// The tenant of the command's alerts, if they all have the same one.
 pub(super) fn sole_tenant(request: &AlertCommand) -> Option<&Name> {
     let mut tenants = request.updates().iter().map(|update| update.key.tenant.as_ref());
     let first = tenants.next()??;

@@ -1,4 +1,4 @@
-//! The audit log and the idempotency records, both of limited size: requests with their answers.
+//! The audit log and the idempotency records: size-limited histories of requests and their responses.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::command::{
 };
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX};
 
-/// Recognises a repeated request: verb and subject, since the ids in it may be drawn anew.
+/// Identifies a repeated request by verb and target only, since a retry may regenerate its ids.
 fn fingerprint(envelope: &Envelope) -> [u8; 8] {
     let mut hash = blake3::Hasher::new();
     hash.update(envelope.command.verb().as_bytes()).update(&[0]).update(envelope.command.audit_target().as_bytes());
@@ -23,7 +23,7 @@ fn fingerprint(envelope: &Envelope) -> [u8; 8] {
     out
 }
 
-/// The result of a command as one word: `ok` or a code. A batch counts as refused when none of its machines got a node.
+/// `ok` or an error code. A placement batch counts as rejected if none of its machines got a node.
 fn result_code(result: &Result<Outcome, Refusal>) -> String {
     let code = match result {
         Err(refusal) => Some(&refusal.code),
@@ -52,7 +52,7 @@ fn key_in_scope(scope: [&[u8]; 3], key: IdempotencyKey) -> IdempotencyKey {
     IdempotencyKey(out)
 }
 
-/// A subject without the address from which it has asked.
+/// Strips the client address from a subject.
 fn credential(subject: &str) -> &str {
     subject.rsplit_once(" from ").map_or(subject, |(credential, _)| credential)
 }
@@ -66,9 +66,8 @@ pub(super) fn move_key(verb: &str, machine: MachineId, key: IdempotencyKey) -> I
 type Subject = (Option<Name>, String);
 
 impl State {
-    /// The key in the scope of its actor. For moves there is an exception: the source proposes a move in its client's
-    /// name, with a key that already is in the client's scope, and after a change of owner the next owner proposes the
-    /// repeated request. So the key's scope is the machine, for all its owners.
+    /// Scopes the key to its actor, except for moves. The source proposes a move for its client with an already scoped
+    /// key, and a retry may come from the next owner. So move keys are scoped to the machine.
     fn scoped_key(&self, envelope: &Envelope, key: IdempotencyKey) -> IdempotencyKey {
         use CommandV1::{MoveBegin, MoveSwitch};
         match &envelope.command {
@@ -81,11 +80,11 @@ impl State {
         }
     }
 
-    /// The key in the scope of its client. Clients choose their own keys, so the key of one client must not match the
-    /// request of another. All operators count as one client, through whichever voter they send requests: if the first
-    /// node dies and an operator repeats the request on another, it must not be carried out twice. The actor's name in
-    /// requests of a worker is only the worker's claim, so those keys are bound to the node. A node that is no longer a
-    /// member may have been a voter, so its repeated requests keep their old scope.
+    /// Scopes a key to its client, since clients choose their own keys and must not collide.
+    ///
+    /// All operators count as one client on every voter, so that a request retried on another node is not applied
+    /// twice. A worker's claim about the actor is not trusted, so those keys are bound to the node. A removed node may
+    /// have been a voter, so its retries keep their old scope.
     pub fn client_key(&self, actor: &Actor, key: IdempotencyKey) -> IdempotencyKey {
         let role = self.nodes.get(&actor.node).map(|node| node.role);
         let client: [&[u8]; 3] = match (role, &actor.tenant) {
@@ -96,12 +95,12 @@ impl State {
         key_in_scope(client, key)
     }
 
-    /// The recorded answer to a request with this key, unless it has expired.
+    /// The unexpired record for this key.
     pub(super) fn idempotency_record(&self, key: IdempotencyKey) -> Option<&IdempotencyRecord> {
         self.idempotency.get(&key).map(|record| &**record).filter(|record| !self.is_expired(record))
     }
 
-    /// The recorded answer to an earlier request with this key.
+    /// The stored response to an earlier request with the same key.
     pub fn cached_response(&self, envelope: &Envelope) -> Option<Result<Outcome, Refusal>> {
         let record = self.idempotency_record(self.scoped_key(envelope, envelope.idempotency?))?;
         let tenant = envelope.actor.tenant.as_ref().and_then(|tenant| self.tenants.get(tenant));
@@ -126,13 +125,12 @@ impl State {
         record.at_ms.saturating_add(IDEMPOTENCY_TTL.as_millis() as u64) <= self.settings.at_ms
     }
 
-    /// Records an answer under the request's key, and removes records that are expired or too many.
+    /// Stores a response under the request's key, and evicts expired or excess records.
     pub(super) fn cache_response(&mut self, index: u64, envelope: &Envelope, result: &Result<Outcome, Refusal>) {
         self.evict();
         let Some(key) = envelope.idempotency else { return };
         let key = self.scoped_key(envelope, key);
-        // The answer to a batch may be long, and is of use only for a moment: a node that repeats the request looks at
-        // the machines instead.
+        // A batch's response can be large and is soon stale. A node that retries reads the machines instead.
         let result = match (&envelope.command, result) {
             (Command::Place { .. }, Ok(_)) => &Ok(Outcome::Placed { items: Vec::new() }),
             (_, result) => result,
@@ -147,10 +145,9 @@ impl State {
         self.push_idempotency_record(record);
     }
 
-    /// Adds a record as the newest one.
     pub(crate) fn push_idempotency_record(&mut self, record: IdempotencyRecord) {
         if self.idempotency.contains_key(&record.key) {
-            // An expired record that has not been removed yet. This is rare, so the search may take long.
+            // An expired record that has not been evicted yet. This is rare, so a linear search is fine.
             self.idempotency_order.retain(|other| other.key != record.key);
         }
         let record = Arc::new(record);
@@ -170,12 +167,12 @@ impl State {
         }
     }
 
-    /// The recorded answers, oldest first.
+    /// Oldest first.
     pub fn idempotency_records(&self) -> impl Iterator<Item = &IdempotencyRecord> + '_ {
         self.idempotency_order.iter().map(|record| &**record)
     }
 
-    /// Names of the object of a command, from the state before the command, which may remove the names.
+    /// Resolves a command's target. Call it before applying the command, which may delete the names.
     pub(super) fn subject(&self, command: &Command) -> Subject {
         use CommandV1::*;
         match command {
@@ -284,7 +281,6 @@ impl State {
         (sole_tenant, names.join(", "))
     }
 
-    /// Further details for the audit entry of a command.
     fn audit_details(&self, command: &Command) -> Option<String> {
         let machine_details = self.takeover_details(command).or_else(|| self.move_details(command));
         let other_details = || {
@@ -298,7 +294,6 @@ impl State {
             .or_else(|| alerts::details(command))
     }
 
-    /// Adds an entry to the audit log.
     pub(super) fn append_audit(
         &mut self,
         index: u64,

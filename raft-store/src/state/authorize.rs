@@ -14,7 +14,7 @@ use crate::command::{
     SettingCommand, TenantPolicyCommand, VolumeCommand,
 };
 
-/// The feature level from which on tenants create tenants below themselves that have a limit for volumes.
+/// The feature level from which tenants can create sub-tenants with a volume limit.
 const SUBTENANT_VOLUME_LIMIT_LEVEL: u32 = 4;
 
 impl State {
@@ -81,8 +81,8 @@ impl State {
         self.machines.get(&machine).and_then(|m| m.placement).is_some_and(|p| p.node == node)
     }
 
-    /// Whether a tenant may send a command about a volume. Scheduled backups send data to places outside the cluster, an import
-    /// brings data from there, and a volume that no node keeps is on a host or a server, so all of them are for operators.
+    /// Scheduled backups, imports and external volumes all access storage outside the cluster, so they require an
+    /// operator.
     fn allows_volume_command(&self, actor: &Name, command: &VolumeCommand) -> bool {
         match command {
             VolumeCommand::Import { .. } | VolumeCommand::Schedule { .. } | VolumeCommand::Mount(_) => false,
@@ -97,7 +97,7 @@ impl State {
         }
     }
 
-    /// Whether a tenant may send a request about walls. It limits the tenants below it, and gives them nothing of the cluster's.
+    /// A tenant may limit its descendants, but cannot grant them cluster resources.
     fn allows_tenant_policy_command(&self, actor: &Name, request: &TenantPolicyCommand) -> bool {
         match request {
             TenantPolicyCommand::Create { parent, change, .. } => {
@@ -124,7 +124,7 @@ impl State {
             | CreateNetwork { tenant, .. }
             | DeleteNetwork { tenant, .. }
             | SetNetworkFirewall { tenant, .. } => self.is_within(tenant, actor),
-            // Only its caretakers decide which steps a service needs.
+            // Only controllers may send reconcile steps.
             Service { tenant, command: request, .. } => {
                 !matches!(**request, ServiceCommand::Reconcile(_)) && self.is_within(tenant, actor)
             }
@@ -144,8 +144,7 @@ impl State {
             | RestartMachine { machine, .. }
             | MoveBegin { machine, .. }
             | MoveAbort { machine, .. } => match self.machines.get(machine) {
-                // The same answer as for a machine that does not exist, so that the token does not reveal machines of
-                // other tenants.
+                // Return the same error as for a missing machine, so that other tenants' machines are not revealed.
                 Some(record) if !self.is_within(&record.tenant, actor) => {
                     return Err(super::machines::no_machine(*machine));
                 }
@@ -169,7 +168,7 @@ impl State {
                 // A token without a tenant gives access to the whole cluster.
                 AccessCommand::CreateToken(spec) => spec.tenant.as_ref().is_some_and(|it| self.is_within(it, actor)),
                 AccessCommand::RevokeToken { id } => match self.api_tokens.get(id) {
-                    // The same answer as for a token that does not exist.
+                    // Return the same error as for a missing token.
                     Some(token) if !token.tenant.as_ref().is_some_and(|it| self.is_within(it, actor)) => {
                         return Err(super::access::no_token(*id));
                     }
@@ -191,8 +190,7 @@ fn denied(message: String) -> Refusal {
 }
 
 impl State {
-    /// `name` and the tenants above it, bottom up. The length is limited to the tree's depth, even if the records are
-    /// wrong.
+    /// `name` and its ancestors, bottom up. Bounded by the maximum tree depth, even if the records are corrupt.
     pub(super) fn lineage(&self, name: &Name) -> Vec<Name> {
         let mut line = Vec::new();
         let mut next = Some(name.clone());

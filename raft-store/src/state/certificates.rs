@@ -1,8 +1,6 @@
-//! Certificates of domains. Tenants provide them, or front doors order them from an ACME server, one front door at a
-//! time.
+//! TLS certificates, uploaded by tenants or ordered from an ACME server by one ingress node at a time.
 //!
-//! Their keys are sent to the same nodes as the CA's key: to voters and standbys, and to front doors on nodes that may
-//! become one.
+//! Private keys go to the same nodes as the CA key: voters, standbys, and ingress nodes that may become one.
 
 use std::sync::Arc;
 
@@ -17,42 +15,35 @@ use crate::codes;
 use crate::command::{AcmeAccount, AcmeAccountV1, Certificate, CertificateCommand, IngressCommand, Outcome};
 use crate::limits::{BACK_OFF_MAX, REASON_BYTES_MAX};
 
-/// Most certificates of one cluster.
 pub(super) const CERTIFICATES_MAX: usize = 10_000;
-/// Most bytes of a certificate with its issuers.
 const CHAIN_BYTES_MAX: usize = 32 * 1024;
-/// Most bytes of a key, of an account's credentials, and of the URL of its server.
+/// Maximum size of a key, an account's credentials or a directory URL.
 const KEY_BYTES_MAX: usize = 8 * 1024;
-/// Most ACME servers at which the cluster has an account.
 const ACCOUNTS_MAX: usize = 16;
-/// Longest duration of an order.
 const ORDER_MS_MAX: u64 = 600_000;
 
-/// An order that is under way.
+/// An ACME order in progress.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct AcmeOrderV1 {
-    /// The front door that ordered.
+    /// The ingress node that placed the order.
     pub node: NodeId,
-    /// Thumbprint of the account's key: see [`CertificateAsk::Order`].
+    /// See [`CertificateCommand::Order`].
     pub thumbprint: String,
-    /// After this time another front door may order, by the cluster's clock.
+    /// Cluster time after which another ingress node may order.
     pub until_ms: u64,
 }
-/// Current version of an order.
 pub type AcmeOrder = AcmeOrderV1;
 
 /// The certificate of a domain, or why there is none.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct CertificateRecordV1 {
-    /// The tenant to which it belongs.
     pub tenant: Name,
-    /// The domain, or `*.` and the domain above it.
+    /// The domain, or a wildcard such as `*.example.com`.
     pub domain: String,
     /// The certificate; none until the first order succeeds.
     pub certificate: Option<Certificate>,
-    /// Whether its tenant provided it. Then front doors do not order another.
+    /// Uploaded certificates are never renewed through ACME.
     pub is_uploaded: bool,
-    /// The order that is under way.
     pub order: Option<AcmeOrder>,
     /// Why the last order failed.
     pub last_error: Option<String>,
@@ -63,7 +54,6 @@ pub struct CertificateRecordV1 {
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a certificate's record.
 pub type CertificateRecord = CertificateRecordV1;
 
 records!(CertificateRecordV1 = (130, 1), AcmeAccountV1 = (131, 1));
@@ -76,14 +66,14 @@ impl CertificateRecordV1 {
     }
 }
 
-/// Checks the domain of a certificate: a host, or all names directly below one.
+/// Accepts a host name or a single-level wildcard.
 fn check_domain(domain: &str) -> Result<(), Refusal> {
     let host = domain.strip_prefix("*.").unwrap_or(domain);
     let is_host = Domain::parse(host).is_some_and(|parsed| parsed.path.is_empty() && parsed.host == host);
     if is_host && !host.contains('=') {
         return Ok(());
     }
-    // The text is cut, because answers are stored for a day.
+    // Truncate the input, because responses are stored for a day.
     Err(Refusal::new(codes::INVALID, format!("{:?} is no domain of a certificate", clip(domain, 80)))
         .field("domain", domain)
         .hint("write it as shop.example.org or *.example.org"))
@@ -193,7 +183,7 @@ impl State {
 }
 
 impl CertificateRecordV1 {
-    /// Why a front door may not send this request now; none when it may.
+    /// Why an ingress node may not send this command now, if anything prevents it.
     fn rejection_reason(&self, node: NodeId, now_ms: u64, command: &CertificateCommand) -> Option<&'static str> {
         let order = self.order.as_ref();
         match command {
@@ -211,7 +201,7 @@ impl CertificateRecordV1 {
         }
     }
 
-    /// Carries out all requests except [`CertificateAsk::Delete`].
+    /// Applies any command except [`CertificateCommand::Delete`].
     fn apply(&mut self, node: NodeId, now_ms: u64, command: &CertificateCommand) -> Result<(), Refusal> {
         if let Some(why) = self.rejection_reason(node, now_ms, command) {
             let message = format!("the certificate of {} is not this node's to change: {why}", self.domain);

@@ -1,12 +1,11 @@
-//! The index: data that follows from the records and is updated with them, so that an entry costs O(log n). It has
-//! names, the resources that each node has promised and each tenant uses, the members of networks, and machines without
-//! an owner.
+//! The index: data derived from the records and updated with them, so that applying an entry costs O(log n). It covers
+//! names, resource claims per node, usage per tenant, network members and unscheduled machines.
 //!
-//! A machine claims its guaranteed resources on its owner, on the destination of its move from the announcement on, and
-//! on the source of its move until the destination runs it, so that it can always go back.
+//! A machine claims its guaranteed resources on its owner. During a move it also claims them on the destination from
+//! the start, and on the source until the destination runs it, so that it can always move back.
 //!
-//! A published port belongs to a machine from its creation until its record is removed, on every node, since every node
-//! listens on it. In the same way a domain belongs to a tenant.
+//! A published port is reserved cluster-wide for as long as its machine's record exists, since every node listens on
+//! it. A domain is reserved for a tenant in the same way.
 //!
 //! Sums saturate: `apply` keeps them far below the limit, and a hostile snapshot must not cause a panic.
 
@@ -28,7 +27,7 @@ use super::{PlacementRevision, State};
 use crate::codes;
 use crate::command::DeploymentKey;
 
-/// Resources that one node has promised to machines.
+/// Resources reserved for machines on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeClaims {
     /// Machines that the node owns.
@@ -57,14 +56,13 @@ impl NodeClaims {
     }
 }
 
-/// Total use of a tenant and all tenants below it.
+/// Total usage of a tenant and its descendants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Sum of guarantees, thousandths of a core.
     pub cpu_millis: u64,
     /// Sum of guarantees, bytes.
     pub memory_bytes: u64,
-    /// Machines.
     pub machines: u32,
     /// Bytes of volumes and snapshots, with their copies.
     pub volume_bytes: u64,
@@ -80,15 +78,15 @@ pub(crate) struct Index {
     pub machine_names: OrdMap<Name, OrdMap<Name, MachineId>>,
     pub claims: OrdMap<NodeId, NodeClaims>,
     pub usage: OrdMap<Name, Usage>,
-    /// Tenants directly below a tenant.
+    /// Number of direct children of each tenant.
     pub children: OrdMap<Name, u32>,
     /// Number of machines that use an image, by (tenant, image).
     pub image_users: OrdMap<(Name, Name), u32>,
     /// Published ports with the machines that publish them.
     pub ports: OrdMap<(PortKind, u16), Publishers>,
-    /// Domains by host, with the machines to which they lead.
+    /// The machines that each host routes to.
     pub domains: OrdMap<String, BTreeSet<MachineId>>,
-    /// Domains by host, with the services to which they lead and that may have no machines.
+    /// The scale-to-zero services that each host routes to.
     pub scale_to_zero: OrdMap<String, BTreeSet<ServiceKey>>,
     pub network_names: OrdMap<Name, BTreeMap<Name, Vni>>,
     /// Members of each network that has machines.
@@ -103,15 +101,15 @@ pub(crate) struct Index {
     pub volume_users: OrdMap<(Name, Name), BTreeSet<MachineId>>,
     /// Volumes of which a node has the content or a copy.
     pub volumes_on: OrdMap<NodeId, BTreeSet<VolumeId>>,
-    /// Volumes that are being made from the content of another one, by that other volume.
+    /// Clones in progress, by source volume.
     pub pending_clones: OrdMap<VolumeId, BTreeSet<VolumeId>>,
-    /// The deployment of each order.
+    /// The deployment that each request belongs to.
     pub deployment_requests: OrdMap<OperationId, DeploymentKey>,
-    /// Deployments with an order that is under way.
+    /// Deployments with a request in progress.
     pub deploying: OrdSet<DeploymentKey>,
-    /// What each tenant has.
+    /// Resource counts per tenant.
     pub tallies: OrdMap<Name, super::resources::Tally>,
-    /// The use of all tenants together.
+    /// Resource counts across all tenants.
     pub totals: super::resources::Tally,
     /// The tenants of dedicated nodes.
     pub dedicated: OrdMap<NodeId, Name>,
@@ -142,7 +140,7 @@ fn adjust_count(map: &mut OrdMap<(Name, Name), u32>, key: (Name, Name), incremen
     }
 }
 
-/// The hosts from which front doors lead to a machine.
+/// The hosts that the ingress routes to a machine.
 fn hosts_of(spec: &MachineSpec) -> impl Iterator<Item = String> + '_ {
     super::domains::hosts(&spec.options.domains)
 }
@@ -169,7 +167,7 @@ impl Index {
         }
     }
 
-    /// Adds what follows from a machine's placement and desired state.
+    /// Indexes a machine's placement and desired state.
     pub fn add_placement(&mut self, machine: &MachineRecord) {
         match &machine.placement {
             Some(placement) => {
@@ -183,7 +181,7 @@ impl Index {
         }
     }
 
-    /// Removes what [`Index::enter`] added for the same record.
+    /// Reverses [`Index::add_placement`] for the same record.
     pub fn remove_placement(&mut self, machine: &MachineRecord) {
         self.unplaced.remove(&machine.id);
         if let Some(placement) = &machine.placement {
@@ -223,7 +221,7 @@ impl Index {
         }
     }
 
-    /// Adds or removes the domains of a service that may have no machines.
+    /// Adds or removes the domains of a scale-to-zero service.
     pub fn index_domains(&mut self, service: &ServiceRecord, add: bool) {
         if !service.spec.scales_to_zero() {
             return;
@@ -267,8 +265,7 @@ impl Index {
 }
 
 impl State {
-    /// Changes a machine, and everything that follows from its placement and desired state. The machine gets the
-    /// entry's index as its revision.
+    /// Updates a machine and reindexes its placement and desired state. Sets its revision to the entry's index.
     pub(super) fn change_machine(&mut self, id: MachineId, change: impl FnOnce(&mut MachineRecord)) {
         let revision = self.settings.index;
         if let Some(machine) = self.machines.get_mut(&id) {
@@ -340,7 +337,7 @@ impl State {
         Some(machine)
     }
 
-    /// The first port of `spec` that another machine than `id` publishes at the same address, with that machine.
+    /// The first port of `spec` that a machine other than `id` publishes on the same address, with that machine.
     /// Machines of one service share their ports.
     pub(super) fn taken_port(&self, id: MachineId, tenant: &Name, spec: &MachineSpec) -> Option<(String, MachineId)> {
         let same_service = |other: MachineId| {
@@ -366,18 +363,18 @@ impl State {
         })
     }
 
-    /// The services that may have no machines, in order. Front doors route requests to them.
+    /// The scale-to-zero services that have domains, in order.
     pub fn scale_to_zero_services(&self) -> impl Iterator<Item = &ServiceRecord> + '_ {
         let keys: BTreeSet<&ServiceKey> = self.index.scale_to_zero.values().flatten().collect();
         keys.into_iter().filter_map(|key| self.services.get(key))
     }
 
-    /// Such services to which a host leads.
+    /// The scale-to-zero services that `host` routes to.
     pub fn scale_to_zero_services_at(&self, host: &str) -> impl Iterator<Item = &ServiceRecord> + '_ {
         self.index.scale_to_zero.get(host).into_iter().flatten().filter_map(|key| self.services.get(key))
     }
 
-    /// The machines to which domains lead, in order.
+    /// In id order.
     pub fn machines_with_domains(&self) -> impl Iterator<Item = &MachineRecord> + '_ {
         let machines: BTreeSet<&MachineId> = self.index.domains.values().flatten().collect();
         machines.into_iter().filter_map(|id| self.machines.get(id))
@@ -422,7 +419,7 @@ impl State {
         });
     }
 
-    /// Changes the use of a tenant and of all tenants above it.
+    /// Updates the usage of a tenant and its ancestors.
     pub(super) fn charge(&mut self, tenant: &Name, change: impl Fn(&mut Usage)) {
         for name in self.lineage(tenant) {
             let usage = self.index.usage.entry(name.clone()).or_default();

@@ -1,4 +1,4 @@
-//! Cluster time: the correctable time of day of each entry, which is its stamp less the offset in force.
+//! Cluster time: each entry's time of day, computed as its stamp minus the current correction offset.
 
 use std::sync::Arc;
 

@@ -27,7 +27,7 @@ impl State {
         tenant: &Name,
     ) -> Result<Outcome, Refusal> {
         if self.initialized() {
-            // After a crash between the entry and its answer, `init` sends the command again.
+            // `init` resends the command after a crash between the entry and its response.
             return match self.nodes.get(&node.id) {
                 Some(record) if self.settings.cluster_id == cluster_id => {
                     Ok(Outcome::Admitted { node: Box::new(record.clone()) })
@@ -169,10 +169,10 @@ impl State {
         self.tokens.values().filter(is_prunable).take(PRUNED_PER_ENTRY_MAX).map(|token| token.id).collect()
     }
 
-    /// The token that a joining node presents, if it is still of any use.
+    /// Looks up the token that a joining node presents.
     ///
     /// # Errors
-    /// `token-wrong`: there is no token with this id and secret.
+    /// `token-wrong`: no token has this id and secret.
     pub fn check_token(&self, id: TokenId, secret_hash: Digest) -> Result<&TokenRecord, Refusal> {
         let wrong = || {
             Refusal::new(codes::TOKEN_WRONG, "this cluster has no such token, or its secret is wrong")

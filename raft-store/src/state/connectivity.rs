@@ -1,8 +1,8 @@
-//! What else than machines and services is in a network, or connected with it: VPN clients, floating addresses, routes to other
-//! networks, a host's LAN. All are kept as policies.
+//! Network connectivity beyond machines and services: VPN clients, floating addresses, routes to other networks, and
+//! host LANs. All are stored as policies.
 //!
-//! A route is in force while each of two networks names the other. Within a tenant the ledger keeps both lists alike. A list may
-//! name a network of another tenant that does not exist, so that a request does not tell which ones do.
+//! A route is active while both networks list each other. Within a tenant the ledger keeps the lists symmetric. A list
+//! may name a nonexistent network of another tenant, so that requests do not reveal which ones exist.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,13 +19,13 @@ use super::{State, check_name, retain};
 use crate::codes;
 use crate::command::{Actor, FloatingAddress, Policy, PolicyKey, PolicyKind, VpnClient};
 
-/// Most VPN clients of a cluster.
+/// Per cluster.
 pub const VPN_CLIENTS_MAX: usize = 5_000;
-/// Most gateways of a client.
+/// Per VPN client.
 pub const GATEWAYS_MAX: usize = 3;
-/// Most machines of a floating address.
+/// Per floating address.
 pub const FLOATING_MACHINES_MAX: usize = 8;
-/// Most routes of a network.
+/// Per network.
 pub const ROUTES_MAX: usize = 16;
 
 fn invalid(message: impl Into<String>) -> Refusal {
@@ -45,12 +45,11 @@ fn overlap(one: &NetworkRecord, other: &NetworkRecord) -> bool {
 }
 
 impl PolicyRecord {
-    /// The VPN client, if it is one.
     pub fn client(&self) -> Option<&VpnClient> {
         if let Policy::Client(client) = &self.policy { Some(client) } else { None }
     }
 
-    /// The network in which it has addresses, and these.
+    /// The record's network and its addresses there.
     fn attachment(&self) -> Option<(&Name, &[IpAddr])> {
         match &self.policy {
             Policy::Client(VpnClient { network, addresses, .. }) => Some((network, addresses)),
@@ -68,7 +67,7 @@ impl State {
         all
     }
 
-    /// The addresses of VPN clients in a network, and its floating ones, each with its record.
+    /// A network's VPN client and floating addresses, each with its policy key.
     pub fn reserved_in(&self, network: &NetworkRecord) -> Vec<(IpAddr, &PolicyKey)> {
         let all = [PolicyKind::Client, PolicyKind::Floating]
             .into_iter()
@@ -76,7 +75,7 @@ impl State {
         all.flat_map(|it| it.attachment().into_iter().flat_map(|(_, own)| own).map(|ip| (*ip, &it.key))).collect()
     }
 
-    /// The interface of hosts at which a network is, if it is on a LAN.
+    /// The host interface, if the network is attached to a LAN.
     pub fn lan_of(&self, network: &NetworkRecord) -> Option<&str> {
         match &self.policies.get(&key_of(PolicyKind::Lan, network))?.policy {
             Policy::Lan { interface } => Some(interface),
@@ -84,7 +83,7 @@ impl State {
         }
     }
 
-    /// The networks with which one agrees to exchange packets.
+    /// The networks that this one has agreed to peer with.
     pub fn routes_of(&self, network: &NetworkRecord) -> &[(Name, Name)] {
         match self.policies.get(&key_of(PolicyKind::Routes, network)).map(|record| &record.policy) {
             Some(Policy::Routes(routes)) => routes,
@@ -92,13 +91,13 @@ impl State {
         }
     }
 
-    /// Those of them that agree, too.
+    /// The networks with an active route: both sides list each other.
     pub fn peered_networks<'a>(&'a self, network: &'a NetworkRecord) -> impl Iterator<Item = &'a NetworkRecord> {
         let named = self.routes_of(network).iter().filter_map(|(tenant, name)| self.network_by_name(tenant, name));
         named.filter(|other| self.routes_of(other).iter().any(|route| is_named(network, route)))
     }
 
-    /// Refuses what only overlay networks have.
+    /// Rejects an overlay-only feature on a LAN network.
     pub(super) fn check_overlay(&self, network: &NetworkRecord, what: &str) -> Result<(), Refusal> {
         let refuse = |_| Err(invalid(format!("network {} is on a LAN, and has no {what}", network.name)));
         self.lan_of(network).map_or(Ok(()), refuse)
@@ -110,7 +109,7 @@ impl State {
         self.check_overlay(network, what).map(|()| network)
     }
 
-    /// Checks a policy that concerns a network, and returns it with its addresses. Others are returned as they are.
+    /// Validates a network policy and assigns its addresses. Other policies are returned unchanged.
     pub(super) fn resolve_network_policy(
         &self,
         actor: &Actor,
@@ -160,7 +159,7 @@ impl State {
             return Err(Refusal::new(codes::EXISTS, format!("there is a VPN client {} already", key.name))
                 .hint("choose another name, or delete that one first"));
         }
-        // Gateways tell clients apart by their keys alone.
+        // Gateways identify clients only by their keys.
         if self.policies_of(PolicyKind::Client).any(|it| it.client().is_some_and(|other| other.key == client.key)) {
             return Err(Refusal::new(codes::EXISTS, "another VPN client has this key").hint("make a new key"));
         }
@@ -173,7 +172,7 @@ impl State {
         Ok(())
     }
 
-    /// An address of each subnet for a record: the wanted one, or the one that it has, or a free one of the upper quarter.
+    /// Picks one address per subnet: the requested one, else the current one, else a free one from the top quarter.
     fn reserve_policy_addresses(
         &self,
         key: &PolicyKey,
@@ -205,7 +204,7 @@ impl State {
         network.subnets.iter().map(of).collect()
     }
 
-    /// Checks that each address would still mean one machine, at both ends of every route that comes into force.
+    /// Checks that addresses stay unambiguous at both ends of every route that becomes active.
     fn check_routes(&self, network: &NetworkRecord, routes: &[(Name, Name)]) -> Result<(), Refusal> {
         let too_many = |of: &Name| Refusal::new(codes::LIMIT, format!("network {of} has at most {ROUTES_MAX} routes"));
         if routes.len() > ROUTES_MAX {
@@ -249,7 +248,7 @@ impl State {
         self.policies.insert(record.key.clone(), Arc::new(record));
     }
 
-    /// After a list of routes was set: makes the lists of the tenant's other networks agree with it.
+    /// Updates the tenant's other networks to match a route list that was just set.
     pub(super) fn mirror_routes(&mut self, key: &PolicyKey) {
         let (PolicyKind::Routes, Some(tenant), Ok(name)) = (key.kind, &key.tenant, key.name.parse::<Name>()) else {
             return;
@@ -268,7 +267,7 @@ impl State {
         changed.into_iter().for_each(|(key, routes)| self.write_routes(key, routes));
     }
 
-    /// Takes networks out of all lists of routes: a later network of the same name is another one.
+    /// Removes networks from all route lists, so that a later network with the same name inherits no routes.
     pub(super) fn remove_routes(&mut self, is_gone: impl Fn(&(Name, Name)) -> bool) {
         let without = |record: &Arc<PolicyRecord>| match &record.policy {
             Policy::Routes(routes) if routes.iter().any(&is_gone) => {
@@ -280,7 +279,7 @@ impl State {
         changed.into_iter().for_each(|(key, routes)| self.write_routes(key, routes));
     }
 
-    /// Removes what belongs to a network that is to be deleted, or refuses while it has VPN clients.
+    /// Removes the policies of a network that is being deleted. Fails while it has VPN clients.
     pub(super) fn clear_network(&mut self, network: &NetworkRecord) -> Result<(), Refusal> {
         let clients = self.policies_on_network(PolicyKind::Client, network).len();
         if clients > 0 {
@@ -302,7 +301,7 @@ impl State {
         retain(&mut self.policies, |_, record| record.client().is_none_or(|client| client.owner != owner));
     }
 
-    /// Makes the network of a request to attach one.
+    /// Creates the network for an `Attach` command.
     pub(super) fn create_lan(
         &mut self,
         key: &PolicyKey,
@@ -322,7 +321,7 @@ impl State {
         self.create_any_network((tenant, &name), subnets, Some(mtu), &[], true).map(drop)
     }
 
-    /// Puts a gateway first among those of a client. The record's revision is the epoch of the client's endpoint.
+    /// Makes `node` a client's active (first) gateway. The record's revision is the epoch of the client's endpoint.
     pub(super) fn set_vpn_gateway(&mut self, node: NodeId, key: &PolicyKey, revision: u64) -> Result<(), Refusal> {
         let current = self.revision();
         let record = self.policies.get(key).ok_or_else(|| no_policy(key))?;
@@ -338,7 +337,7 @@ impl State {
         Ok(())
     }
 
-    /// I3 for clients and floating addresses, and that no two networks with the same addresses are reached from one.
+    /// Checks I3 for VPN clients and floating addresses, and that no network has routes to overlapping networks.
     pub(super) fn check_connectivity(&self) -> Result<(), String> {
         let mut reserved = 0;
         for network in self.networks.values() {

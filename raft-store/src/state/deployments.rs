@@ -1,7 +1,7 @@
-//! Deployments: the versions of projects, and the orders by which projects and apps change.
+//! Deployments: project versions, and the requests that change projects and apps.
 //!
-//! Only the last order of a deployment can be under way. Each write of its runner names the runner's turn, so a node that was
-//! paused or cut off changes nothing once the order has another runner, or a successor.
+//! Only a deployment's latest request can be in progress. Every write by its executor carries a fencing token, so a
+//! paused or partitioned node changes nothing once the request has a new executor or is superseded.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,88 +21,82 @@ use crate::command::{
 };
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX};
 
-/// Most bytes of an order's content, and of the wishes of all versions that a project keeps.
+/// Maximum size of a request's content, and of all stored specs of a project together.
 pub const DEPLOYMENT_BYTES_MAX: usize = 1536 << 10;
-/// Most versions that a project keeps.
+/// Versions retained per project.
 pub const VERSIONS_MAX: usize = 10;
-/// Most orders that a deployment keeps.
+/// Requests retained per deployment.
 const REQUESTS_MAX: usize = 5;
-/// Most writes that an order remembers.
+/// Writes recorded per request.
 const STEPS_MAX: usize = 4_096;
-/// Most bytes of the notes of an order that has ended, and of the message of its error.
+/// Maximum size of a finished request's notes, and of its error message.
 pub const NOTES_BYTES_MAX: usize = 16 << 10;
-/// Most deployments of all tenants together.
+/// Across all tenants.
 pub(super) const DEPLOYMENTS_MAX: usize = 10_000;
-/// A deployment without versions is kept this long after its last order, so that clients learn how that has ended.
+/// A deployment without versions is retained this long after its last request, so that clients can read the result.
 const FINISHED_TTL_MS: u64 = 3_600_000;
 
-/// What a project was once wished to be.
+/// One version of a project's desired state.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ProjectVersionV1 {
     /// Counted from 1.
     pub number: u64,
-    /// The resolved files, as runners read them. They hold no values of secrets.
+    /// The resolved files, in the executor's format. Contains no secret values.
     pub spec: Vec<u8>,
-    /// The credential that asked for it.
+    /// The credential that requested the version.
     pub created_by: String,
-    /// When, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
-    /// An order has brought it about.
+    /// A request has deployed this version successfully.
     pub succeeded: bool,
 }
-/// Current version of a project's version.
 pub type ProjectVersion = ProjectVersionV1;
 
-/// A change of a deployment.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DeploymentRequestV1 {
-    /// The id of its operation.
     pub id: OperationId,
     /// The kind of its operation.
     pub kind: String,
-    /// The version that it brings about; 0 for none.
+    /// The version that the request creates; 0 for none.
     pub version: u64,
-    /// It removes the deployment.
+    /// The request deletes the deployment.
     pub removes: bool,
-    /// What is to be done and for whom, as runners read it; empty once the order has ended.
+    /// The work and its requester, in the executor's format. Cleared when the request finishes.
     pub task: Vec<u8>,
-    /// Its present or last runner.
+    /// The current or last executor.
     pub executor: Executor,
-    /// The writes that were made for it, as [`step_name`] calls them; empty once it has ended.
+    /// The writes made so far, named by [`step_name`]. Cleared when the request finishes.
     pub steps: BTreeSet<String>,
-    /// When it began, Unix milliseconds.
+    /// Unix milliseconds.
     pub started_ms: u64,
-    /// When it last got a runner, or ended.
+    /// When the request last changed executor, or finished.
     pub changed_ms: u64,
-    /// None while it is under way.
+    /// `None` while in progress.
     pub result: Option<DeploymentResult>,
 }
-/// Current version of an order.
 pub type DeploymentRequest = DeploymentRequestV1;
 
 /// A project or an app.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DeploymentRecordV1 {
-    /// Its identity.
     pub key: DeploymentKey,
-    /// Versions of a project, the latest one last. Those of an app are images.
+    /// Project versions, oldest first. An app's versions are images instead.
     pub versions: Vec<ProjectVersion>,
-    /// The last orders, the latest one last.
+    /// Recent requests, oldest first.
     pub requests: Vec<DeploymentRequest>,
-    /// An order that is about to begin, and the beginning of its content.
+    /// The content uploaded so far for a request that has not started yet.
     pub staged: Option<(OperationId, Vec<u8>)>,
     /// When it last changed, Unix milliseconds.
     pub changed_ms: u64,
-    /// Ledger index at which its last order began.
+    /// Ledger index at which the latest request started.
     pub revision: u64,
 }
-/// Current version of a deployment.
 pub type DeploymentRecord = DeploymentRecordV1;
 
 records!(DeploymentRecordV1 = (569, 1));
 
 impl DeploymentRecordV1 {
-    /// The order that is under way.
+    /// The request in progress.
     pub fn running(&self) -> Option<&DeploymentRequest> {
         self.requests.last().filter(|request| request.result.is_none())
     }
@@ -111,7 +105,7 @@ impl DeploymentRecordV1 {
         self.requests.last_mut().filter(|request| request.result.is_none())
     }
 
-    /// Whether this turn may write.
+    /// Whether this fencing token may still write.
     pub fn accepts_token(&self, token: FencingToken) -> bool {
         self.running().is_some_and(|request| (request.id, request.executor.token) == (token.request, token.number))
     }
@@ -127,12 +121,12 @@ impl DeploymentRecordV1 {
         }
     }
 
-    /// Adds a version, and drops the oldest ones that have no room beside it.
+    /// Adds a version and drops the oldest ones that exceed the limits.
     fn add_version(&mut self, version: ProjectVersion) {
         self.versions.push(version);
         let bytes = |versions: &[ProjectVersion]| versions.iter().map(|version| version.spec.len()).sum::<usize>();
         while self.versions.len() > VERSIONS_MAX || bytes(&self.versions) > DEPLOYMENT_BYTES_MAX {
-            // Failed versions go first: a rollback needs one that has worked.
+            // Drop failed versions first: a rollback needs a successful one.
             let earlier = &self.versions[..self.versions.len() - 1];
             let failed = earlier.iter().position(|version| !version.succeeded);
             self.versions.remove(failed.unwrap_or(0));
@@ -140,12 +134,11 @@ impl DeploymentRecordV1 {
     }
 }
 
-/// How an order remembers a write: `verb` and `about` are those of its command.
+/// The name under which a request records a write, from the command's audit verb and target.
 pub fn step_name(verb: &str, target: &str) -> String {
     format!("{verb} {target}")
 }
 
-/// Whether a text can be the name of a deployment.
 pub fn is_deployment_name(kind: DeploymentKind, name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     match kind {
@@ -158,7 +151,7 @@ pub fn is_deployment_name(kind: DeploymentKind, name: &str) -> bool {
     }
 }
 
-/// Whether a runner may write this. Commands that the leader judges before it proposes them are not among these.
+/// Whether an executor may write this command. Excludes commands that the leader checks before proposing.
 fn is_step(command: &Command) -> bool {
     use crate::command::CommandV1::*;
     matches!(
@@ -185,7 +178,7 @@ fn fenced_error() -> Refusal {
     Refusal::new(codes::ORDER_OVER, "the operation has ended, or another node goes on with it")
 }
 
-/// An ending within its bounds.
+/// Truncates a result to the size limits.
 fn truncated(result: &DeploymentResult) -> DeploymentResult {
     let mut left = NOTES_BYTES_MAX;
     let fits = |note: &&String| left.checked_sub(note.len() + 8).map(|rest| left = rest).is_some();
@@ -201,13 +194,13 @@ fn truncated(result: &DeploymentResult) -> DeploymentResult {
 }
 
 impl State {
-    /// The deployment that has an order, with that order.
+    /// Finds a request and its deployment.
     pub fn deployment_request(&self, id: OperationId) -> Option<(&DeploymentRecord, &DeploymentRequest)> {
         let record = self.deployments.get(self.index.deployment_requests.get(&id)?)?;
         Some((record, record.requests.iter().find(|request| request.id == id)?))
     }
 
-    /// The deployments with an order that is under way.
+    /// The deployments with a request in progress.
     pub fn deploying(&self) -> impl Iterator<Item = &DeploymentRecord> + '_ {
         self.index.deploying.iter().filter_map(|key| self.deployments.get(key)).map(|record| &**record)
     }
@@ -218,7 +211,7 @@ impl State {
         self.deployments.range(first..).map(|(_, record)| &**record).take_while(move |it| it.key.tenant == *tenant)
     }
 
-    /// The command that a runner has sent within its turn, in an envelope of its own; none for all other entries.
+    /// Unwraps an executor's step if its fencing token is valid; `None` for all other entries.
     pub(super) fn unwrap_step(&self, envelope: &Envelope) -> Option<(DeploymentKey, Envelope)> {
         let Command::Deploy(deploy) = &envelope.command else { return None };
         let DeployAction::Step { token, frame } = &deploy.action else { return None };
@@ -229,7 +222,7 @@ impl State {
         Some((deploy.key.clone(), Envelope { actor: actor.clone(), idempotency: *idempotency, at_ms: *at_ms, command }))
     }
 
-    /// Remembers a write of the order that is under way.
+    /// Records a write of the request in progress.
     pub(super) fn record_step(&mut self, key: &DeploymentKey, command: &Command) {
         let request = self.deployments.get_mut(key).and_then(|record| Arc::make_mut(record).running_mut());
         if let Some(request) = request.filter(|request| request.steps.len() < STEPS_MAX) {
@@ -253,7 +246,7 @@ impl State {
             }
             DeployAction::Begin(new) => self.begin_request(&mut record, actor, new)?,
             DeployAction::Claim(token) => claim(&mut record, *token, actor.node, now_ms)?,
-            // A step within its turn never gets here.
+            // A step with a valid token never gets here.
             DeployAction::Step { .. } => return Err(fenced_error()),
             DeployAction::End { token, result } if record.accepts_token(*token) => {
                 record.end(truncated(result), now_ms)
@@ -328,7 +321,7 @@ impl State {
         Ok(())
     }
 
-    /// Removes deployments that have nothing but old orders, and refuses if too many are left.
+    /// Removes deployments that have only old requests left. Fails if the limit is still reached.
     fn prune_deployments(&mut self) -> Result<(), Refusal> {
         let before_ms = self.now_ms().saturating_sub(FINISHED_TTL_MS);
         let is_prunable = |record: &&Arc<DeploymentRecord>| {
@@ -344,7 +337,6 @@ impl State {
         Ok(())
     }
 
-    /// Adds a deployment, or replaces it.
     pub(super) fn put_deployment(&mut self, record: impl Into<Arc<DeploymentRecord>>) {
         let record = record.into();
         self.remove_deployment(&record.key);
@@ -360,7 +352,7 @@ impl State {
         self.index.deploying.remove(key);
     }
 
-    /// Every deployment belongs to a tenant that exists, and only its last order can be under way.
+    /// Checks that every deployment's tenant exists, and that only its latest request is in progress.
     pub(super) fn check_deployments(&self) -> Result<(), String> {
         for (key, record) in &self.deployments {
             let older_finished = record.requests.iter().rev().skip(1).all(|request| request.result.is_some());
@@ -379,7 +371,7 @@ fn claim(record: &mut DeploymentRecord, token: FencingToken, node: NodeId, now_m
     Ok(())
 }
 
-/// Takes the first `bytes` of an order's content, which must have been staged.
+/// Takes the first `bytes` of a request's content, which must have been staged.
 fn take_staged(record: &mut DeploymentRecord, request: OperationId, bytes: usize) -> Result<Vec<u8>, Refusal> {
     let content = record.staged.take().filter(|(id, _)| *id == request).map(|(_, content)| content).unwrap_or_default();
     if content.len() == bytes {

@@ -1,7 +1,6 @@
-//! Data that machines leave behind on dead nodes: disks for which they wait or without which they continue, and copies
-//! of deleted machines.
+//! Data that machines leave on dead nodes: disks that they wait for or abandon, and copies of deleted machines.
 //!
-//! All of this needs feature level 3, because replicas of earlier programs must apply the same entries in the same way.
+//! All of this requires feature level 3, because replicas running older binaries must apply entries identically.
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{AbandonedDisk, Desired, MachineRecord, OnLoss, Placement};
@@ -16,14 +15,14 @@ use crate::command::{Command, Outcome};
 pub const DISK_AWAY: &str = "disk-away";
 /// Code of the refusal to abandon a disk for which no machine waits.
 const NOT_WAITING: &str = "not-waiting";
-/// From this feature level on, the ledger notes which disk a machine has left behind.
+/// The feature level from which the ledger records abandoned disks.
 const ABANDONED_DISK_LEVEL: u32 = 3;
 
 impl State {
-    /// Checks that a machine may continue without its disk on its dead owner.
+    /// Checks that a machine may continue without the disk on its dead owner.
     ///
-    /// If the machine is to wait for its disk, that already applies to its first placement: the owner may have started
-    /// it without being heard since.
+    /// Waiting for the disk applies even to a first, unconfirmed placement: the owner may have started the machine
+    /// without reporting it.
     pub(super) fn check_abandon_disk(&self, machine: &MachineRecord, placement: &Placement) -> Result<(), Refusal> {
         let options = &machine.spec.options;
         // A disk that is a volume is handled like other volumes.
@@ -41,8 +40,8 @@ impl State {
         Err(Refusal::new(DISK_AWAY, message).field("machine", &machine.name))
     }
 
-    /// Whether a machine waits for the disk on its dead owner and its record already says so, so that another takeover
-    /// attempt would change nothing.
+    /// Whether the machine is already recorded as waiting for the disk on its dead owner, so that another takeover
+    /// attempt would be a no-op.
     pub fn waits_for_disk(&self, machine: &MachineRecord) -> bool {
         let settled = machine.placement.filter(|placement| unsettled_move(placement).is_none());
         let waits = settled.and_then(|placement| self.check_abandon_disk(machine, &placement).err());
@@ -53,7 +52,7 @@ impl State {
         AbandonedDisk { node: self.name_of(placement.node), epoch: placement.epoch, since_ms: self.now_ms() }
     }
 
-    /// Notes the disk that a takeover leaves behind. A disk that was never reported to be in use is no loss.
+    /// Records the disk that a takeover abandons, unless it was never reported in use.
     pub(super) fn record_abandoned_disk(&mut self, id: MachineId, placement: &Placement) {
         if self.settings.feature_level < ABANDONED_DISK_LEVEL {
             return;
@@ -68,7 +67,7 @@ impl State {
         });
     }
 
-    /// Describes for people what a takeover has just left behind, in words that follow the machine's name.
+    /// Audit details for a takeover that abandoned a disk, phrased to follow the machine's name.
     pub(super) fn takeover_details(&self, command: &Command) -> Option<String> {
         let Command::Takeover { machine, epoch, .. } = command else { return None };
         let record = self.machines.get(machine)?;

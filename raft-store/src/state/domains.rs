@@ -1,6 +1,6 @@
-//! Domains that tenants own: proven or granted, and kept until they are released.
+//! Domain ownership: verified or granted, and kept until released.
 //!
-//! A name belongs to the tenant with the longest domain that covers it. Tokens use only names of their tenant.
+//! A name belongs to the tenant with the longest domain that covers it. Tokens may use only their tenant's names.
 
 use fabric::model::{Domain, Name};
 use fabric::records;
@@ -11,26 +11,21 @@ use super::State;
 use crate::codes;
 use crate::command::OwnershipProof;
 
-/// A domain of a tenant.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DomainRecordV1 {
-    /// Its name.
     pub host: String,
-    /// Its owner.
     pub tenant: Name,
-    /// Why it is that tenant's.
     pub proof: OwnershipProof,
-    /// Since when, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
-    /// Since when its proof is gone.
+    /// When the proof stopped being verifiable.
     pub lapsed_ms: Option<u64>,
 }
-/// Current version of a domain's record.
 pub type DomainRecord = DomainRecordV1;
 
 records!(DomainRecordV1 = (573, 1));
 
-/// The names of a spec's domains.
+/// The host names in a spec's domains.
 pub(super) fn hosts(domains: &[String]) -> impl Iterator<Item = String> + '_ {
     domains.iter().filter_map(|text| Some(Domain::parse(text)?.host))
 }
@@ -41,16 +36,16 @@ fn foreign_domain_error(host: &str, field: &str) -> Refusal {
 }
 
 impl State {
-    /// The record by which a name belongs to a tenant.
+    /// The ownership record that covers `host`.
     pub fn domain_of(&self, host: &str) -> Option<&DomainRecord> {
         let parents = host.match_indices('.').filter_map(|(at, _)| self.domains.get(&host[at + 1..]));
         self.domains.get(host).into_iter().chain(parents.filter(|domain| domain.proof != OwnershipProof::Http)).next()
     }
 
-    /// Refuses a domain that a tenant cannot get by this proof.
+    /// Checks that a tenant may claim a domain with this proof.
     ///
     /// # Errors
-    /// `invalid`, or `exists` for one of another tenant. Operators may give a name below that of another one.
+    /// `invalid`, or `exists` if another tenant owns it. Operators may grant a subdomain of another tenant's domain.
     pub fn check_claim(&self, tenant: &Name, host: &str, proof: OwnershipProof) -> Result<(), Refusal> {
         self.tenant_of(tenant)?;
         if Domain::parse(host).is_none_or(|domain| domain.host != host) {
@@ -67,7 +62,7 @@ impl State {
         self.check_claim(tenant, host, proof)?;
         let existing = self.domains.get(host);
         let created_ms = existing.map_or(self.now_ms(), |existing| existing.created_ms);
-        // A weaker proof takes nothing away.
+        // A weaker proof does not replace a stronger one.
         let proof = existing.map(|existing| existing.proof).filter(|had| (*had as u8) < proof as u8).unwrap_or(proof);
         let record = DomainRecord { host: host.to_owned(), tenant: tenant.clone(), proof, created_ms, lapsed_ms: None };
         self.domains.insert(host.to_owned(), record);
@@ -94,7 +89,8 @@ impl State {
         Ok(())
     }
 
-    /// Refuses a name that a tenant does not use yet: for everybody one of another tenant, and for tokens one of nobody.
+    /// Checks a host name that a tenant starts to use. Another tenant's name is always rejected; an unowned name is
+    /// rejected for tokens.
     pub(super) fn check_domain_owner(&self, tenant: &Name, host: &str, by_token: bool) -> Result<(), Refusal> {
         match self.domain_of(host) {
             Some(owner) if self.is_within(tenant, &owner.tenant) => Ok(()),

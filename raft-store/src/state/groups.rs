@@ -1,10 +1,10 @@
-//! Groups: machines that share volumes to which at least one of them writes.
+//! Placement groups: machines that share volumes to which at least one of them writes.
 //!
-//! A file system is mounted on one node only. So the machines of a group run on one node and get another one together,
-//! in one entry. Groups are not recorded: they follow from the volumes that machines name, directly or through other
-//! machines. A machine that shares nothing is a group of its own.
+//! A file system is mounted on only one node, so a group's machines run on the same node and are rescheduled together,
+//! in one entry. Groups are not stored; they are derived, transitively, from the volumes that machines mount. A machine
+//! that shares nothing is a group by itself.
 //!
-//! Below feature level 4 only one machine can write to a volume, and every machine counts as a group of its own.
+//! Below feature level 4 a volume has at most one writer, and every machine is its own group.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,7 +23,7 @@ use crate::codes;
 /// From this feature level on, several machines can write to one volume.
 const GROUPS_LEVEL: u32 = 4;
 
-/// The nodes besides its home that have a volume's present content, or the content with which its epoch begins.
+/// The nodes other than the primary that have a volume's current content, or the content that its epoch starts from.
 pub(super) fn good_copies(volume: &VolumeRecord, primary: VolumePrimary) -> impl Iterator<Item = NodeId> + '_ {
     let is_good = move |copy: &&VolumeCopy| {
         // Copies that are recorded during a restore hold the previous content, to which a failover falls back.
@@ -34,18 +34,16 @@ pub(super) fn good_copies(volume: &VolumeRecord, primary: VolumePrimary) -> impl
     volume.copies.iter().filter(is_good).map(|copy| copy.node).chain(primary.from)
 }
 
-/// Whether a machine writes to a volume of its tenant.
 fn writes_volume(machine: &MachineRecord, volume: &VolumeRecord) -> bool {
     machine.spec.options.writes_to(Some(&volume.name))
 }
 
-/// The owner of a machine.
 fn owner(machine: &MachineRecord) -> Option<NodeId> {
     machine.placement.map(|placement| placement.node)
 }
 
-/// Whether a machine's program runs once and does not begin again elsewhere, as after `run --like`. If others of its
-/// group leave a dead node, it stays behind and keeps none of them waiting.
+/// Whether a machine runs once and is never restarted elsewhere, as after `run --like`. When its group fails over, it
+/// stays behind and does not block the others.
 pub(super) fn runs_once(machine: &MachineRecord) -> bool {
     let never = machine.spec.restart == Restart::Never && machine.spec.options.on_loss == OnLoss::Wait;
     never && machine.spec.service().is_none()
@@ -74,18 +72,17 @@ impl fmt::Display for NodeConstraint {
 #[derive(Debug, Clone, Copy)]
 struct NeededVolume<'a> {
     volume: &'a VolumeRecord,
-    /// A machine that does not come along writes to it and has an owner, so the volume stays where it is.
+    /// A scheduled machine outside this group writes to the volume, so it cannot move.
     is_held: bool,
 }
 
 impl NeededVolume<'_> {
-    /// Whether a node has the volume for these machines. If the home is `gone` or has lost the content, a good copy is
-    /// enough.
+    /// Whether `node` can provide the volume. If the primary is down or has lost the content, a good copy is enough.
     fn is_available_on(&self, node: NodeId, primary_down: bool) -> bool {
         let Some(primary) = self.volume.primary else { return true };
         let mut copies = good_copies(self.volume, primary);
         if primary.node == node {
-            // If no other node has the content either, it may come back: its disk may only not be mounted.
+            // If no other node has the content, wait for it here: the disk may just be unmounted.
             return !primary.lost || copies.next().is_none();
         }
         let is_new = !primary.settled && primary.origin == EpochOrigin::Empty;
@@ -93,17 +90,17 @@ impl NeededVolume<'_> {
     }
 }
 
-/// Machines that get a node together, with all volumes that they use.
+/// Machines that are scheduled together, with all their volumes.
 #[derive(Debug, Clone)]
 pub struct PlacementGroup<'a> {
     state: &'a State,
-    /// At least one; the first stands for all.
+    /// Never empty; the first represents the group.
     machines: Vec<&'a MachineRecord>,
     volumes: Vec<NeededVolume<'a>>,
 }
 
 impl<'a> PlacementGroup<'a> {
-    /// The machines, of which the first stands for all.
+    /// The first machine represents the group.
     pub fn machines(&self) -> &[&'a MachineRecord] {
         &self.machines
     }
@@ -113,13 +110,12 @@ impl<'a> PlacementGroup<'a> {
         self.machines.iter().map(|machine| machine.id).collect()
     }
 
-    /// The volumes that the machines use, each one once.
+    /// The volumes that the machines use, without duplicates.
     pub fn volumes(&self) -> impl Iterator<Item = &'a VolumeRecord> + '_ {
         self.volumes.iter().map(|needed| needed.volume)
     }
 
-    /// Why a node cannot provide all volumes, in words that follow a machine's name; none when it can. `is_gone` says
-    /// which nodes are dead.
+    /// Why `node` cannot provide all volumes, phrased to follow a machine's name; `None` if it can.
     pub fn missing_volume(&self, node: NodeId, is_down: impl Fn(NodeId) -> bool) -> Option<String> {
         let is_lacking = |needed: &&NeededVolume<'_>| {
             let primary_down = needed.volume.primary.is_some_and(|primary| is_down(primary.node));
@@ -147,12 +143,12 @@ impl<'a> PlacementGroup<'a> {
         self.state.settings.feature_level >= ELIGIBILITY_LEVEL && !is_copied(volume) && self.volumes().any(is_copied)
     }
 
-    /// Whether a node that is not the home of a volume has it all the same: as a copy of what its home has lost.
+    /// Whether a node other than the primary can provide the volume, from a copy of content that the primary has lost.
     pub(super) fn has_copy(&self, volume: &VolumeRecord, node: NodeId) -> bool {
         self.volumes.iter().any(|needed| needed.volume.id == volume.id && needed.is_available_on(node, false))
     }
 
-    /// Those of `nodes` that can provide the volumes. The proposing node has checked whether the homes are alive.
+    /// The `nodes` that can provide the volumes. The proposer has checked whether the primaries are alive.
     pub(super) fn nodes_with_volumes(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         nodes.iter().copied().filter(|node| self.missing_volume(*node, |_| true).is_none()).collect()
     }
@@ -169,7 +165,7 @@ impl<'a> PlacementGroup<'a> {
         all.reduce(|all, more| &all & &more).unwrap_or_default()
     }
 
-    /// The guaranteed resources of all machines for which `counts` holds, in thousandths of a core and bytes.
+    /// Total guaranteed (CPU millicores, memory bytes) of the machines selected by `include`.
     pub(super) fn total_resources(&self, include: impl Fn(&MachineRecord) -> bool) -> (u64, u64) {
         let counted = self.machines.iter().filter(|machine| include(machine)).map(|machine| machine.spec.resources);
         counted.fold((0_u64, 0_u64), |(cpu_millis, memory_bytes), needs| {
@@ -177,8 +173,7 @@ impl<'a> PlacementGroup<'a> {
         })
     }
 
-    /// The spec by which a node is looked for: that of the first machine, with the resources of all, and the node to
-    /// which any of them is pinned.
+    /// The spec to schedule by: the first machine's, with the group's total resources and any member's pinned node.
     pub fn spec(&self) -> MachineSpec {
         let first = &self.machines[0].spec;
         let (cpu_millis, memory_bytes) = self.total_resources(|_| true);
@@ -211,7 +206,7 @@ impl State {
         self.settings.feature_level >= GROUPS_LEVEL
     }
 
-    /// The group of a machine, which comes first. It may have another spec than its record.
+    /// A machine's group, with the machine first. `machine` may differ from its stored record.
     pub fn group<'a>(&'a self, machine: &'a MachineRecord) -> Vec<&'a MachineRecord> {
         let mut members = vec![machine];
         if !self.has_groups() || machine.spec.options.volumes.is_empty() {
@@ -220,7 +215,7 @@ impl State {
         let (mut seen_machines, mut seen_volumes, mut cursor) = (BTreeSet::from([machine.id]), BTreeSet::new(), 0);
         while let Some(next) = members.get(cursor).copied() {
             for (_, volume) in self.mounts_of(next) {
-                // Machines can share what no node keeps from wherever they are.
+                // External volumes can be shared across nodes.
                 if !seen_volumes.insert(volume.id) || volume.options.outside.is_some() {
                     continue;
                 }
@@ -235,7 +230,7 @@ impl State {
         members
     }
 
-    /// These machines with their volumes. Of the others, those that are `leaving` hold no volume.
+    /// Builds a group from these machines. Other machines in `leaving` do not hold its volumes in place.
     fn placement_group<'a>(
         &'a self,
         machines: Vec<&'a MachineRecord>,
@@ -248,7 +243,7 @@ impl State {
                 continue;
             }
             let holds = |user: &&MachineRecord| {
-                // A machine that is being deleted does not start any more, and its volume may have moved on.
+                // A machine that is being deleted never starts again, and its volume may already have moved.
                 let is_stale =
                     user.desired == Desired::Deleted && owner(user) != volume.primary.map(|primary| primary.node);
                 let stays = !ids.contains(&user.id) && !leaving.contains(&user.id);
@@ -277,12 +272,12 @@ impl State {
         self.placement_group(members, &BTreeSet::new())
     }
 
-    /// The machines that get a node with this one when it is placed, or taken over from a dead node.
+    /// The machines that are scheduled with this one when it is placed or taken over from a dead node.
     ///
-    /// Machines without an owner are placed together, unless others of their group have a node: each of them joins
-    /// these by itself, if there is room. By a takeover all machines that are to run leave the dead node, except those
-    /// that run once. If only such ones and stopped ones are there, they let go of their volumes, and the machines that
-    /// wait for these are placed.
+    /// Unscheduled machines are placed together, unless part of their group already has a node: then each joins it
+    /// individually, capacity permitting. A takeover moves all machines that should run, except run-once machines. If
+    /// the dead node has only run-once and stopped machines, they release their volumes, and the machines waiting for
+    /// those are placed.
     pub fn scheduling_group<'a>(&'a self, machine: &'a MachineRecord) -> PlacementGroup<'a> {
         let group = self.group(machine);
         let is_new = |other: &&MachineRecord| other.placement.is_none() && other.desired == Desired::Running;
@@ -309,7 +304,7 @@ impl State {
         self.placement_group(to_place, &leaving)
     }
 
-    /// Another machine of its group that has an owner and writes to volumes. A machine without an owner can only join it.
+    /// Another scheduled machine in the group that writes to volumes. An unscheduled machine must join its node.
     pub fn group_anchor<'a>(&'a self, machine: &'a MachineRecord) -> Option<&'a MachineRecord> {
         let holds = |other: &&MachineRecord| {
             other.placement.is_some() && other.desired != Desired::Deleted && other.spec.options.writes_to(None)
@@ -317,7 +312,7 @@ impl State {
         self.group(machine).into_iter().skip(1).find(holds)
     }
 
-    /// The nodes with good copies of all volumes of a machine, and of those that get a node together with it.
+    /// The nodes with good copies of all volumes in a machine's scheduling group.
     pub fn copy_nodes(&self, machine: &MachineRecord) -> BTreeSet<NodeId> {
         self.scheduling_group(machine).copy_nodes()
     }

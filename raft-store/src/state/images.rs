@@ -1,4 +1,4 @@
-//! Images: the names that tenants give to content on the nodes.
+//! Images: tenant-scoped names for content stored on the nodes.
 
 use fabric::human::count;
 use fabric::ids::Digest;
@@ -10,7 +10,7 @@ use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::{Outcome, PulledImage};
 
-/// Most bytes of a reference, and of the digest that it stood for.
+/// Maximum length of an image reference and of its resolved digest.
 const SOURCE_BYTES_MAX: usize = 1_024;
 
 impl State {

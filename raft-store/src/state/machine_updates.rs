@@ -1,9 +1,8 @@
-//! Updates of machines: a machine gets another spec, with the same checks as at its creation.
+//! Machine updates: a machine gets a new spec, with the same checks as at creation.
 //!
-//! An update has the whole new spec. Which of the changes a running machine can take over depends on the versions of
-//! the nodes, which the ledger does not know. So the request itself says whether the machine must restart, and every
-//! replica does the same. The request also names the revision from which the spec was made. Of two updates at the same
-//! time one is refused, and has to be made again from the result of the other.
+//! An update carries the whole spec. Which changes apply live depends on node versions, which the ledger does not
+//! track, so the request states whether the machine must restart. It also names the revision that the spec is based on:
+//! of two concurrent updates, one is rejected and must be rebased on the other.
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Placement, Resources, check};
@@ -24,8 +23,8 @@ impl State {
         revision: u64,
     ) -> Result<Outcome, Refusal> {
         let machine = self.live_machine(id, Some(revision))?.clone();
-        // The user cannot change the machine's history. But this is a new request, like a restart, so the machine may
-        // try again on nodes where it failed to start before.
+        // Users cannot change the history. But like a restart, an update lets the machine retry nodes where it failed
+        // to start.
         let history = MachineHistory { failed_on: Vec::new(), ..machine.spec.options.history.clone() };
         let options = MachineOptions { history, ..update.spec.options.clone() };
         let spec = leased(MachineSpec { options, ..update.spec.clone() });
@@ -46,8 +45,8 @@ impl State {
         if spec == machine.spec && image == machine.image {
             return Ok(Outcome::Done { revision: machine.revision });
         }
-        // The machine's writes depend on the former image. With another image it begins its next epoch on the same node
-        // without them.
+        // The disk's writes are layered on the old image. With a new image, the machine starts a new epoch on the same
+        // node without them.
         let disk_reset = machine.placement.filter(|_| image != machine.image && !update.keep_disk);
         if disk_reset.is_some_and(|placement| placement.moving.is_some() || unsettled_move(&placement).is_some()) {
             return Err(not_settled(&machine));

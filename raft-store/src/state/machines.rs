@@ -64,7 +64,7 @@ impl State {
                 .field("name", name)
                 .hint("choose another name, or delete that one first"));
         }
-        // Services need feature level 3, so earlier programs are not affected.
+        // Services require feature level 3, so older binaries are not affected.
         if spec.service().is_none() {
             self.check_no_service(tenant, name)?;
         }
@@ -125,8 +125,7 @@ impl State {
             machine.desired = desired;
             machine.wait_reason = None;
             if desired == Desired::Running {
-                // This is a new request of the user: it ends the back-off after earlier failures, and replaces a run
-                // that has ended.
+                // An explicit start resets the failure backoff and replaces a run that has exited.
                 clear_failures(machine);
                 machine.restarts += 1;
                 machine.exit_code = None;
@@ -172,14 +171,13 @@ impl State {
         }
         self.change_machine(id, |machine| {
             machine.restarts += 1;
-            // This is a new request of the user, like a start.
+            // An explicit restart resets the failure backoff, like a start.
             clear_failures(machine);
         });
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// The state after the machines that are being deleted are gone, when their resources are free. None when there are
-    /// no such machines.
+    /// The state once all pending machine deletions have freed their resources; `None` if there are none.
     pub fn after_deletions(&self) -> Option<State> {
         let is_leaving = |machine: &&MachineRecord| machine.desired == Desired::Deleted;
         let leaving: Vec<MachineId> = self.machines.values().filter(is_leaving).map(|machine| machine.id).collect();
@@ -189,7 +187,6 @@ impl State {
         Some(after)
     }
 
-    /// The state without a machine.
     pub fn without_machine(&self, machine: MachineId) -> State {
         let mut after = self.clone();
         after.delete_machine(machine);

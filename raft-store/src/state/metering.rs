@@ -1,4 +1,4 @@
-//! Sums of usage by month, tenant and thing. Records of single hours stay only until sinks have got them.
+//! Usage totals by month, tenant and resource. Hourly records are kept only until they are delivered to sinks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ use super::resources::Resource;
 use crate::codes;
 use crate::command::Topic;
 
-/// Most records of one batch, so that it fits into an entry.
+/// Sized so that a batch fits in one entry.
 pub const USAGE_BATCH_MAX: usize = 256;
-/// Months that are kept: the newest ones that have any usage, so that a wrong clock deletes none.
+/// Counts the newest months that have any usage, so that a wrong clock cannot delete data.
 pub const USAGE_MONTHS_MAX: usize = 14;
-/// A record that claims to be older than this, or of the future, counts for the present month.
+/// Records older than this, or dated in the future, count towards the current month.
 const AGE_HOURS_MAX: u64 = 366 * 24;
-/// Lines of one tenant in one month, and of all. Further things share a line.
+/// Maximum bill lines per tenant and month, and overall. Further resources share one line.
 pub(super) const LINES_MAX: [usize; 2] = [2_000, 300_000];
-/// Records that wait for sinks.
+/// Maximum records queued for sinks.
 const UNDELIVERED_MAX: usize = 50_000;
-/// Deleted tenants that are remembered.
+/// Maximum deleted tenants whose payer is recorded.
 const PAYERS_MAX: usize = 10_000;
-/// Longest source and name of a record.
+/// Maximum length of a record's source and name.
 const TEXT_BYTES_MAX: usize = 300;
 /// The name of a shared line.
 const OTHERS: &str = "(others)";
@@ -39,18 +39,17 @@ const OTHERS: &str = "(others)";
 pub struct BillKeyV1 {
     /// Such as 202612.
     pub month: u32,
-    /// Its name; `acme (deleted)` for one that is gone.
+    /// Tenant name, or `acme (deleted)` after deletion.
     pub tenant: String,
-    /// What the line is about.
+    /// The kind of the billed resource.
     pub kind: BilledKindV1,
-    /// Its name.
+    /// The name of the billed resource.
     pub name: String,
 }
-/// Current version of it.
 pub type BillKey = BillKeyV1;
 
 impl BillKeyV1 {
-    /// The line after its tenant was deleted.
+    /// Reassigns the line after its tenant was deleted.
     fn inherited(self, payer: Option<&Name>) -> Self {
         match payer {
             Some(payer) => {
@@ -60,7 +59,7 @@ impl BillKeyV1 {
         }
     }
 
-    /// The least key of a tenant in a month.
+    /// The smallest key of a tenant in a month.
     fn first(month: u32, tenant: &str) -> Self {
         BillKey { month, tenant: tenant.to_owned(), kind: BilledKind::Machine, name: String::new() }
     }
@@ -74,16 +73,14 @@ pub struct BillLineV1(pub BillKeyV1, pub [u64; 9]);
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LastBatchV1(pub NodeId, pub u64);
 
-/// A deleted tenant in a snapshot, with the one that pays for it and the time of its deletion.
+/// Snapshot record: a deleted tenant, its payer and the deletion time.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PayerV1(pub Name, pub (Name, u64));
 
-/// The records of one entry.
+/// The usage records of one log entry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ClosedUsageV1 {
-    /// The entry.
     pub index: u64,
-    /// Its records.
     pub records: Vec<UsageRecordV1>,
 }
 
@@ -95,16 +92,16 @@ pub struct AcmeOrdersV1(pub Vec<(Name, u64)>);
 
 records!(AcmeOrdersV1 = (632, 1));
 
-/// All that the ledger has of usage.
+/// The ledger's usage data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Metering {
-    /// The sums.
+    /// Monthly totals.
     pub lines: OrdMap<BillKey, Amounts>,
     /// The number of each node's last batch.
     pub batches: OrdMap<NodeId, u64>,
-    /// For deleted tenants, the one above that pays for their late records, and when they were deleted.
+    /// For each deleted tenant, the ancestor that pays for its late records, and the deletion time.
     pub payers: OrdMap<Name, (Name, u64)>,
-    /// Records that a sink has not got yet, oldest first.
+    /// Records not yet delivered to every sink, oldest first.
     pub undelivered: Vector<Arc<ClosedUsageV1>>,
     /// Orders that count towards the tenants' shares of the ACME account.
     pub acme_orders: Arc<AcmeOrdersV1>,
@@ -135,8 +132,8 @@ impl Metering {
         add_amounts(self.lines.entry(key).or_default(), amounts);
     }
 
-    /// Gives the lines of a deleted tenant to the one above it, which could otherwise hide what it uses. Without one they stay for
-    /// operators, apart from those of a later tenant of that name.
+    /// Moves a deleted tenant's lines to its parent, which could otherwise hide usage. Without a parent they are kept
+    /// for operators, separate from any later tenant with the same name.
     pub(super) fn retire(&mut self, tenant: &Name, parent: Option<&Name>, now_ms: u64) {
         for month in self.months() {
             for key in self.tenant_keys(month, tenant.as_str()).cloned().collect::<Vec<_>>() {
@@ -163,7 +160,7 @@ impl State {
     /// The line for which a record counts.
     pub fn line_of(&self, record: &UsageRecord) -> BillKey {
         let now = self.now_ms() / HOUR_MS;
-        // The ledger's time stands still between entries, so records that are still open may be ahead of it.
+        // Ledger time advances only with entries, so open records may be ahead of it.
         let is_plausible = (now.saturating_sub(AGE_HOURS_MAX)..=now + 1).contains(&record.hour);
         let month = month_of(if is_plausible { record.hour } else { now } * HOUR_MS);
         let key = BillKey { month, tenant: record.tenant.to_string(), kind: record.kind, name: record.name.clone() };

@@ -1,10 +1,10 @@
-//! Moves of machines. A move is announced and reserves resources. Then it is decided once, for the destination
-//! (MoveSwitch) or for the source (MoveAbort).
+//! Machine migration. A move is first announced, which reserves resources. It is then either committed (MoveSwitch) or
+//! aborted (MoveAbort), exactly once.
 //!
-//! Machines that share volumes move together. Each of these commands names one of them, and is about all.
+//! Machines that share volumes move together. Each command names one of them and applies to all.
 //!
-//! The first of the two that is committed decides: MoveSwitch changes the epoch that MoveAbort names, and MoveAbort
-//! removes the move that MoveSwitch names. Both ends and every client may send MoveAbort, so a move can be aborted
+//! Whichever of the two is committed first wins: MoveSwitch changes the epoch that MoveAbort names, and MoveAbort
+//! removes the move that MoveSwitch names. Both ends and any client may send MoveAbort, so a move can be aborted
 //! through any node.
 
 use fabric::ids::{IdempotencyKey, MachineId, MoveId, NodeId};
@@ -17,7 +17,7 @@ use super::placement::{move_id_for, not_settled, unsettled_move};
 use crate::codes;
 use crate::command::{Command, CommandResponse, Outcome};
 
-/// From this feature level on, the ledger notes the moves of each machine.
+/// The feature level from which the ledger records each machine's moves.
 const MOVE_HISTORY_LEVEL: u32 = 3;
 
 /// State of the move that was requested with a client's key.
@@ -31,7 +31,6 @@ pub enum KeyedMove {
     Done,
     /// The source kept the machine, or lost it in another way.
     Aborted,
-    /// The move was refused.
     Refused(Refusal),
 }
 
@@ -115,7 +114,7 @@ impl State {
         }
         let moved = members.into_iter().filter_map(|other| Some((other, self.switch_one(other)?)));
         let moved: Vec<(MachineId, NodeId)> = moved.collect();
-        // Only now: the home of a volume does not follow while another machine that writes to it is elsewhere.
+        // Do this last: a volume's primary does not move while any of its writers is still elsewhere.
         moved.into_iter().for_each(|(other, to)| self.move_primaries(other, to));
         Ok(self.owner_of(machine))
     }
@@ -149,7 +148,7 @@ impl State {
         Some(to)
     }
 
-    /// Idempotent for as long as the source's epoch lasts, so that a source without an answer can repeat it.
+    /// Idempotent within the source's epoch, so that the source can retry after a lost response.
     pub(super) fn move_abort(&mut self, machine: MachineId, id: MoveId, from_epoch: u64) -> Result<Outcome, Refusal> {
         let (record, placement) = self.placement_in(machine, from_epoch)?;
         if let Some(moving) = placement.moving.filter(|moving| moving.id != id) {
@@ -160,7 +159,7 @@ impl State {
             let placement = self.machines.get(other).and_then(|record| record.placement);
             placement.is_some_and(|placement| placement.moving.is_some())
         };
-        // If this machine is being deleted, the others may still be reserved for.
+        // Even if this machine is being deleted, the others may still hold reservations.
         let mut members = self.machines_in_move(placement.node, (machine, id));
         members.retain(is_open);
         for other in members {
@@ -199,7 +198,7 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// Describes for people the result of a move that was just reported, in words that follow the machine's name.
+    /// Audit details for a completed move, phrased to follow the machine's name.
     pub(super) fn move_details(&self, command: &Command) -> Option<String> {
         let Command::MoveMeasured { machine, epoch, outage_ms, .. } = command else { return None };
         let past = self.machines.get(machine)?.spec.options.history.moves.iter().find(|past| past.epoch == *epoch)?;

@@ -97,7 +97,6 @@ use crate::command::{
 /// Position and time of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryContext {
-    /// Its index.
     pub index: u64,
     /// Term of the leader that proposed it.
     pub term: u64,
@@ -124,7 +123,7 @@ pub struct State {
     pub nodes: OrdMap<NodeId, NodeRecord>,
     /// Planned absences in force.
     pub absences: OrdMap<NodeId, AbsenceRecord>,
-    /// Admitted nodes that are or were named by a placement, with the last change of such a placement.
+    /// For each admitted node that a placement has named, the last change to such a placement.
     pub placement_revisions: OrdMap<NodeId, PlacementRevision>,
     /// Removed nodes.
     pub tombstones: OrdMap<NodeId, Tombstone>,
@@ -132,13 +131,10 @@ pub struct State {
     pub former_nodes: OrdMap<NodeId, FormerNodeRecord>,
     /// Join tokens.
     pub tokens: OrdMap<TokenId, TokenRecord>,
-    /// Tenants.
     pub tenants: OrdMap<Name, TenantRecord>,
     /// Images by (tenant, name).
     pub images: OrdMap<(Name, Name), ImageRecord>,
-    /// Networks.
     pub networks: OrdMap<Vni, NetworkRecord>,
-    /// Machines.
     pub machines: Table<MachineId, MachineRecord>,
     /// Services by (tenant, name).
     pub services: OrdMap<(Name, Name), ServiceRecord>,
@@ -146,13 +142,13 @@ pub struct State {
     pub volumes: OrdMap<VolumeId, VolumeRecord>,
     /// Certificates by (tenant, domain). Shared with copies.
     pub certificates: OrdMap<(Name, String), Arc<CertificateRecord>>,
-    /// Accounts at ACME servers by their directories.
+    /// ACME accounts by directory URL.
     pub accounts: OrdMap<String, AcmeAccount>,
     /// Secrets by (tenant, name). Shared with copies.
     pub secrets: OrdMap<(Name, Name), Arc<SecretRecord>>,
     /// Parts of the keys with which secrets are encrypted, by number.
     pub secret_keys: OrdMap<u64, SecretKey>,
-    /// Problems that were noted and have not ended.
+    /// Active alerts.
     pub alerts: OrdMap<AlertKey, AlertRecord>,
     /// Members by (tenant, name).
     pub members: OrdMap<(Name, Name), MemberRecord>,
@@ -162,20 +158,19 @@ pub struct State {
     pub volume_origins: OrdMap<VolumeId, Arc<VolumeOrigin>>,
     /// Projects and apps.
     pub deployments: OrdMap<DeploymentKey, Arc<DeploymentRecord>>,
-    /// Walls by tenant. A tenant from before feature level 4 may have none.
+    /// A tenant created before feature level 4 may have no policy.
     pub tenant_policies: OrdMap<Name, TenantPolicyRecord>,
     /// Domains that tenants own, by name.
     pub domains: OrdMap<String, DomainRecord>,
-    /// Standing orders.
+    /// Sinks, budgets, VPN clients and other policies.
     pub policies: OrdMap<PolicyKey, Arc<PolicyRecord>>,
-    /// What tenants have used.
     pub metering: Metering,
-    /// The latest audit entries, oldest first. Like the answers below they are shared with copies, since they are many
-    /// and never change.
+    /// The latest audit entries, oldest first. Like the responses below, they are numerous and immutable, so clones
+    /// share them.
     pub audit: Vector<Arc<AuditEntry>>,
-    /// Answers to requests with an idempotency key.
+    /// Responses to requests with an idempotency key.
     pub(crate) idempotency: OrdMap<IdempotencyKey, Arc<IdempotencyRecord>>,
-    /// The same answers in the order of their entries, for removing the oldest.
+    /// The same records in log order, for eviction.
     pub(crate) idempotency_order: Vector<Arc<IdempotencyRecord>>,
     /// Data that is derived from the records above.
     pub(crate) index: claims::Index,
@@ -184,12 +179,9 @@ pub struct State {
 fabric::declare_send_sync!(State);
 
 impl State {
-    /// Applies one entry. The same state and entry give the same state and answer on every node.
+    /// Applies one entry. The same state and entry produce the same state and response on every node.
     ///
-    /// If [`Command::halts`] returns a reason, the caller must halt instead.
-    ///
-    /// # Errors
-    /// The refusal, in the user's words.
+    /// If [`Command::halt_reason`] returns a reason, the caller must halt instead.
     pub fn apply(&mut self, entry: EntryContext, envelope: &Envelope) -> Result<Outcome, Refusal> {
         if let Some((deployment, step)) = self.unwrap_step(envelope) {
             return self.apply(entry, &step).inspect(|_| self.record_step(&deployment, &step.command));
@@ -295,8 +287,8 @@ impl State {
         }
     }
 
-    /// A copy of the records alone, for a snapshot. No entry is applied while it is made, so it leaves out derived
-    /// data. Each field is named, so that a new one does not compile until it is handled here.
+    /// Clones only the records, for a snapshot. Derived data is omitted because no entry can be applied meanwhile.
+    /// Every field is listed, so that a new one does not compile until it is handled here.
     pub(crate) fn records(&self) -> State {
         State {
             settings: self.settings.clone(),
@@ -400,7 +392,6 @@ impl State {
     }
 }
 
-/// Removes the records for which `stays` is false.
 fn retain<K: Ord + Clone, V: Clone>(records: &mut OrdMap<K, V>, keep: impl Fn(&K, &V) -> bool) {
     let removed: Vec<K> =
         records.iter().filter(|(key, record)| !keep(key, record)).map(|(key, _)| key.clone()).collect();
@@ -428,7 +419,7 @@ fn check_name(field: &str, name: &Name) -> Result<(), Refusal> {
     }
 }
 
-/// Cuts a text from outside to a number of bytes, at a character boundary.
+/// Truncates untrusted text to `bytes_max` at a character boundary.
 fn clip(text: &str, bytes_max: usize) -> String {
     let mut end = text.len().min(bytes_max);
     while !text.is_char_boundary(end) {

@@ -1,8 +1,8 @@
-//! Networks: their numbers, and the addresses of machines. (Those of services are in `services::addresses`.)
+//! Networks: VNI allocation and machine addresses. (Service addresses are in `services::addresses`.)
 //!
-//! An address belongs to a machine from its creation until its record is removed. So no address is lost when a node
-//! dies, and none has two owners (I3). Numbers and addresses are assigned in turn: a free one is reused only after all
-//! others. A client that still uses an old address therefore reaches no machine, instead of a wrong one.
+//! An address belongs to a machine for as long as its record exists, so no address is lost when a node dies, and none
+//! has two owners (I3). VNIs and addresses are allocated round-robin, so a client that still uses an old address
+//! reaches no machine rather than the wrong one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,7 +26,7 @@ use crate::command::Outcome;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NetworkMembers {
     pub machines: BTreeSet<MachineId>,
-    /// These include the link-local ones, which stand for hardware addresses.
+    /// Includes link-local addresses, which represent MAC addresses.
     pub addresses: BTreeMap<IpAddr, MachineId>,
     /// Addresses that are reserved for services.
     pub services: BTreeMap<IpAddr, ServiceKey>,
@@ -41,7 +41,6 @@ impl NetworkMembers {
         !self.addresses.contains_key(address) && !self.services.contains_key(address)
     }
 
-    /// Number of addresses in a subnet that nobody has.
     pub(super) fn free_count(&self, subnet: &Subnet) -> u64 {
         let all = subnet.base()..=subnet.last();
         let taken = self.addresses.range(all.clone()).count() + self.services.range(all).count();
@@ -49,8 +48,8 @@ impl NetworkMembers {
         last_offset(subnet).saturating_sub(2).saturating_sub(taken as u64)
     }
 
-    /// The first free address of a subnet after the one with the number `after`, and its number. The search starts over
-    /// at the end of the subnet, and leaves out what is in `avoided`.
+    /// The first free address after offset `after`, with its offset. Wraps around at the end of the subnet and skips
+    /// `avoided`.
     pub(super) fn free_after(&self, subnet: &Subnet, after: u64, avoided: &BTreeSet<IpAddr>) -> Option<(u64, IpAddr)> {
         let last = last_offset(subnet);
         let next = |n: u64| if n < last { n + 1 } else { 0 };
@@ -64,13 +63,13 @@ impl NetworkMembers {
     }
 }
 
-/// The distance of a subnet's last address from its first one, or the largest number if that is smaller.
+/// The offset of a subnet's last address, saturating at `u64::MAX`.
 pub(super) fn last_offset(subnet: &Subnet) -> u64 {
     let width = if subnet.base().is_ipv4() { 32 } else { 128 };
     1u64.checked_shl(width - u32::from(subnet.prefix())).map_or(u64::MAX, |size| size - 1)
 }
 
-/// An interface that is about to be assigned to a machine, with the new value of [`NetworkRecord::assigned`].
+/// An interface that is about to be assigned to a machine, with the new value of [`NetworkRecord::last_assigned`].
 pub(super) struct AddressAssignment {
     pub interface: Interface,
     cursors: Vec<u64>,
@@ -122,7 +121,7 @@ impl State {
         self.create_any_network((tenant, name), subnets, mtu, firewall, false)
     }
 
-    /// Makes a network. One that `is_lan` may have the addresses of nodes among its own.
+    /// Creates a network. A LAN network may contain node addresses.
     pub(super) fn create_any_network(
         &mut self,
         (tenant, name): (&Name, &Name),
@@ -170,9 +169,9 @@ impl State {
         self.networks.insert(network.vni, network);
     }
 
-    /// Refuses subnets that overlap. Two networks of a tenant may share a machine, which must be able to tell them
-    /// apart. An overlap with the address of a node would make that node unreachable for machines. (The address of a
-    /// node that is admitted later may be in a network. Then machines there reach the machine with that address.)
+    /// Rejects overlapping subnets. A machine may be in two networks of a tenant and must be able to distinguish them.
+    /// An overlap with a node's address would make that node unreachable from machines. (If a later node's address
+    /// falls inside a network, the machine with that address takes precedence there.)
     fn check_overlap(&self, tenant: &Name, subnets: &[Subnet], is_lan: bool) -> Result<(), Refusal> {
         let overlap = |subnet: &Subnet, with: String| {
             Err(Refusal::new(codes::OVERLAP, format!("{subnet} overlaps {with}"))
@@ -386,7 +385,7 @@ impl State {
             .hint("ask for another address, or for none: then a free one is assigned"))
     }
 
-    /// Records the interfaces that [`State::assign`] has chosen, once the machine has passed all checks.
+    /// Commits the interfaces chosen by [`State::assign_addresses`], once the machine has passed all checks.
     pub(super) fn commit_addresses(&mut self, assigned: Vec<AddressAssignment>) -> Vec<Interface> {
         let commit = |AddressAssignment { interface, cursors }| {
             if let Some(network) = self.networks.get_mut(&interface.vni) {
@@ -420,7 +419,7 @@ impl State {
         }
     }
 
-    /// I3, the part that the ledger knows: every address belongs to its network and has one owner.
+    /// Checks the ledger's part of I3: every address is inside its network and has one owner.
     pub(super) fn check_networks(&self) -> Result<(), String> {
         for (vni, network) in &self.networks {
             let is_consistent = network.vni == *vni && network.last_assigned.len() == network.subnets.len();
@@ -460,8 +459,8 @@ impl State {
     }
 }
 
-/// A free address of a subnet, with the matching `cursor`. In a subnet of 64 bits it is the address that the machine's
-/// own system derives from the gateway's router advertisement (RFC 4862, 5.5.3).
+/// Allocates a free address and advances `cursor`. In an IPv6 /64, prefers the address that the machine derives by
+/// SLAAC (RFC 4862, 5.5.3).
 fn free_address(
     subnet: &Subnet,
     cursor: &mut u64,

@@ -30,7 +30,7 @@ impl State {
         check_capacity(&node.capacity)
     }
 
-    /// Whether a node was admitted as a witness. It is cordoned for good.
+    /// Whether a node was admitted as a witness. Witnesses are permanently cordoned.
     pub fn is_witness(&self, node: NodeId) -> bool {
         self.settings.extension.witnesses.contains(&node)
     }
@@ -78,7 +78,7 @@ impl State {
                 .hint(NEW_TOKEN_HINT));
         }
         if let Some(existing) = self.nodes.get(&node.id) {
-            // Admitted by another token before: nothing to do, and no use is burned.
+            // Already admitted with another token, so do not consume a use.
             return Ok(Outcome::Admitted { node: Box::new(existing.clone()) });
         }
         if record.admitted.len() >= record.uses as usize {
@@ -158,7 +158,7 @@ impl State {
         Ok(Outcome::Done { revision })
     }
 
-    /// I4: the resources promised to machines on a node stay within those that it declares.
+    /// I4: a node's guaranteed resources stay within its declared capacity.
     fn check_claims_fit(&self, node: &NodeRecord, capacity: &Capacity) -> Result<(), Refusal> {
         let Some(claims) = self.index.claims.get(&node.id) else { return Ok(()) };
         if claims.cpu_millis <= u64::from(capacity.cpu_millis) && claims.memory_bytes <= capacity.memory_bytes {
@@ -238,10 +238,7 @@ impl State {
         Ok(Outcome::Removed)
     }
 
-    /// Checks that there would be a voter without this node.
-    ///
-    /// # Errors
-    /// `last-voter`: no node could keep the ledger then.
+    /// Fails with `last-voter` if no other node could hold the ledger.
     pub fn check_not_last_voter(&self, id: NodeId) -> Result<(), Refusal> {
         let mut voters = self.nodes.values().filter(|node| node.role == Role::Voter);
         match (voters.next(), voters.next()) {
@@ -276,7 +273,7 @@ impl State {
         }
     }
 
-    /// Keeps the name of a removed node, if the feature level says that every program does so.
+    /// Records the name of a removed node, from feature level 4 on.
     fn record_former_node(&mut self, node: NodeId, name: Name) {
         if self.settings.feature_level < 4 {
             return;

@@ -15,7 +15,6 @@ use super::State;
 use crate::codes;
 use crate::command::{OriginChange, Outcome, SetOrigin};
 
-/// Maximum size of a manifest.
 const MANIFEST_BYTES_MAX: usize = 1536 << 10;
 /// Maximum size of all claims on one volume.
 const CLAIMS_BYTES_MAX: usize = 64 << 10;
@@ -23,9 +22,7 @@ const CLAIMS_BYTES_MAX: usize = 64 << 10;
 /// The origin of a volume's content.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct VolumeOriginV1 {
-    /// The volume.
     pub volume: VolumeId,
-    /// The volume's tenant.
     pub tenant: Name,
     /// The volume names or folders that map to the volume, by project.
     pub claims: BTreeMap<String, BTreeSet<String>>,
@@ -34,7 +31,6 @@ pub struct VolumeOriginV1 {
     /// The parts of the next manifest that have been uploaded so far.
     pub staged: Vec<u8>,
 }
-/// Current version of an origin.
 pub type VolumeOrigin = VolumeOriginV1;
 
 records!(VolumeOriginV1 = (619, 1));

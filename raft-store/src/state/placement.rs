@@ -1,10 +1,9 @@
-//! Ownership of machines: placement, confirmation, failure, release and takeover.
+//! Machine ownership: placement, confirmation, failure, release and takeover.
 //!
-//! Every change of owner gives the machine its next epoch. A move is unsettled until the destination has reported that
-//! the machine runs. Until then the machine's disk is only on the two ends of the move, so only these two can become
-//! its owner.
+//! Every change of owner increments the machine's epoch. A move is unsettled until the destination reports that the
+//! machine runs. Until then only the source and destination have the disk, so only they can become the owner.
 //!
-//! Machines that share volumes get a node together: see [`together`].
+//! Machines that share volumes are placed together: see [`group`].
 
 mod group;
 
@@ -26,11 +25,11 @@ pub fn unsettled_move(placement: &Placement) -> Option<(NodeId, NodeId)> {
     placement.previous.filter(|_| !placement.fresh).map(|previous| (placement.node, previous.node))
 }
 
-/// From this feature level on, the ledger notes the nodes where a machine failed to start, and prefers the reason given
-/// by the node that proposes the placement.
+/// The feature level from which the ledger records the nodes where a machine failed to start, and prefers the
+/// proposer's reason.
 const FAILURES_LEVEL: u32 = 4;
 
-/// Clears earlier failures, because the user has asked again or the machine runs.
+/// Called on an explicit start, or once the machine runs.
 pub(super) fn clear_failures(machine: &mut MachineRecord) {
     (machine.failures, machine.not_before_ms) = (0, 0);
     machine.spec.options.history.failed_on.clear();
@@ -38,9 +37,9 @@ pub(super) fn clear_failures(machine: &mut MachineRecord) {
 
 /// Why a node cannot get a machine.
 enum FitError {
-    /// It must not run the machine, whatever resources it has.
+    /// The node must not run the machine, regardless of resources.
     Forbidden(String),
-    /// It has too few resources.
+    /// The node has only these resources free.
     Insufficient { cpu_millis: u64, memory_bytes: u64 },
 }
 
@@ -68,7 +67,7 @@ impl State {
         Ok((machine, placement))
     }
 
-    /// The same, if `actor` is the owner.
+    /// Like [`State::placement_in`], but also checks that `actor` is the owner.
     pub(super) fn owned_placement(
         &self,
         actor: NodeId,
@@ -121,8 +120,8 @@ impl State {
         }
     }
 
-    /// Why machines without candidates wait. The node that proposes the placement knows more reasons than the state,
-    /// which only knows the nodes with the machines' volumes.
+    /// Why machines without candidates are pending. The proposer has more information than the state, which only tracks
+    /// where their volumes are.
     fn pending_reason(&self, group: &PlacementGroup<'_>, proposed: Option<&str>) -> Option<String> {
         let (from_volumes, proposed) = (group.waiting_reason(), proposed.map(str::to_owned));
         if self.settings.feature_level < FAILURES_LEVEL { from_volumes.or(proposed) } else { proposed.or(from_volumes) }
@@ -162,7 +161,7 @@ impl State {
         placed
     }
 
-    /// The same without the machine's volumes, whose home must become `node` in the same entry.
+    /// Like [`State::hand_over`], but the caller must make `node` the volumes' primary in the same entry.
     fn assign_to(&mut self, id: MachineId, node: NodeId, previous: Option<Previous>, fresh: bool) -> PlaceResult {
         let since_ms = self.now_ms();
         let mut epoch = 0;
@@ -178,8 +177,7 @@ impl State {
         PlaceResult::Placed { machine: id, node, epoch }
     }
 
-    /// Tells the user why the machine has no node. If the text is the same, nothing changes, so that repeated attempts
-    /// do not raise the revision.
+    /// Records why the machine has no node. An unchanged reason is a no-op, so that retries do not bump the revision.
     fn set_waiting(&mut self, id: MachineId, reason: &str) {
         let reason = clip(reason, REASON_BYTES_MAX);
         let is_unchanged = self.machines.get(&id).is_some_and(|m| m.wait_reason.as_deref() == Some(&reason));
@@ -280,7 +278,7 @@ impl State {
         Err(FitError::Insufficient { cpu_millis: free.cpu_millis.into(), memory_bytes: free.memory_bytes })
     }
 
-    /// Checks that the machine may move to `node`. The refusal is in words for people.
+    /// Checks that the machine may move to `node`.
     pub(super) fn check_destination(&self, machine: &MachineRecord, node: NodeId) -> Result<(), Refusal> {
         self.node_of(node)?;
         let group = self.migration_group(machine);
@@ -338,8 +336,7 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// `here` means that the machine's disk is on the owner. On any other node the machine would begin with an empty
-    /// disk.
+    /// `keep_on_node` means that the machine's disk is on the owner. Anywhere else it would start with an empty disk.
     pub(super) fn machine_failed(
         &mut self,
         (actor, keep_on_node): (NodeId, bool),
@@ -350,7 +347,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let (machine, placement) = self.owned_placement(actor, id, epoch)?;
         let is_bound = machine.spec.pinned == Some(actor) || keep_on_node;
-        // Machines that came here with it may have written to their volumes since, so none of them goes back.
+        // Other machines in its group may have written to the volumes since the move, so a group never moves back.
         let is_alone = self.migration_group(machine).machines().len() == 1;
         // A move that failed at one end goes back to the other, which still has the disk and the reserved resources.
         let fallback = unsettled_move(&placement).map(|(_, other)| other);
@@ -433,7 +430,7 @@ impl State {
         Ok(Outcome::Placed { items: vec![result] })
     }
 
-    /// Checks that a machine may be taken from an owner that was judged dead.
+    /// Checks that a machine may be taken from an owner that was declared dead.
     pub(super) fn check_takeover(
         &self,
         machine: &MachineRecord,
@@ -479,9 +476,9 @@ impl State {
         }
     }
 
-    /// The reason that a takeover with these candidates would tell the user because it finds no node; none when it
-    /// finds one, or the machine has no owner. `reason` says why there are no candidates. If the record already has the
-    /// same text, a takeover would only write another entry.
+    /// The waiting reason that a takeover with these candidates would record; `None` if it would succeed or the machine
+    /// has no owner. `reason` explains an empty candidate list. If the record already has this text, the takeover would
+    /// only add a log entry.
     pub fn takeover_wait_reason(&self, machine: &MachineRecord, candidates: &[NodeId], reason: &str) -> Option<String> {
         let placement = machine.placement?;
         let refusal = match self.group(machine).len() {
@@ -531,7 +528,7 @@ impl State {
     }
 }
 
-/// Checks that a machine is to run. Other machines need no owner.
+/// Checks that a machine should run. Other machines need no owner.
 fn check_should_run(machine: &MachineRecord) -> Result<(), Refusal> {
     if machine.desired == Desired::Running {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Standing orders, and how they stand. The node that receives a request checks what it means; the ledger checks whose it is,
-//! and its size.
+//! Policies and their status. The receiving node validates a policy's content; the ledger checks its ownership and
+//! size.
 
 use std::sync::Arc;
 
@@ -18,35 +18,31 @@ use crate::command::{
 };
 use crate::limits::REASON_BYTES_MAX;
 
-/// Most sinks of the cluster and all tenants together.
+/// Across the cluster and all tenants.
 pub const SINKS_MAX: usize = 1_000;
-/// Entries of the audit that are kept while a sink has not got them.
+/// Maximum audit entries retained while a sink is behind.
 pub const AUDIT_FOR_SINKS_MAX: usize = 50_000;
-/// Most bytes of a record.
+/// Maximum size of a cluster-wide policy record.
 const POLICY_BYTES_MAX: usize = 128 << 10;
-/// The same for one of a tenant.
 const TENANT_POLICY_BYTES_MAX: usize = 16 << 10;
 
-/// A policy, and how it stands.
+/// A policy and its status.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PolicyRecordV1 {
-    /// Its identity.
     pub key: PolicyKeyV1,
-    /// The order.
     pub policy: PolicyV1,
-    /// The tenant of the token that has given it; none for an operator.
+    /// The tenant whose token set the policy; `None` for an operator.
     pub set_by: Option<Name>,
-    /// See [`Standing::mark`].
+    /// See [`PolicyStatus::watermark`].
     pub watermark: u64,
-    /// What is wrong with it, and since when, Unix milliseconds.
+    /// The current error, and when it began in Unix milliseconds.
     pub problem: Option<(String, u64)>,
-    /// Ledger index of the last order.
+    /// Ledger index of the last change.
     pub revision: u64,
     /// Extension fields, which only sinks use.
     #[rkyv(with = rkyv::with::Skip)]
     pub health: SinkHealth,
 }
-/// Current version of a policy's record.
 pub type PolicyRecord = PolicyRecordV1;
 
 records!(PolicyRecordV1 = (576, 1));
@@ -64,13 +60,12 @@ impl Extensible for PolicyRecordV1 {
 }
 
 impl PolicyRecordV1 {
-    /// The sink, if it is one.
     pub fn sink(&self) -> Option<&Sink> {
         if let Policy::Sink(sink) = &self.policy { Some(sink) } else { None }
     }
 }
 
-/// What users call a kind, and how many of it a tenant or the cluster may have.
+/// A kind's display name, and its maximum count per tenant or cluster.
 fn name_and_limit(kind: PolicyKind) -> (&'static str, usize) {
     match kind {
         PolicyKind::Sink => ("sink", 20),
@@ -105,12 +100,11 @@ impl State {
         from.take_while(|record| record.key.kind == kind && record.key.tenant.as_ref() == tenant).collect()
     }
 
-    /// One policy.
     pub fn policy(&self, kind: PolicyKind, tenant: Option<&Name>, name: &str) -> Option<&Policy> {
         self.policies.get(&PolicyKey::new(kind, tenant, name)).map(|record| &record.policy)
     }
 
-    /// The provider of logins.
+    /// The SSO provider.
     pub fn provider(&self) -> Option<&Provider> {
         if let Policy::Provider(provider) = self.policy(PolicyKind::Provider, None, "")? {
             Some(provider)
@@ -128,13 +122,13 @@ impl State {
         self.policies_of(PolicyKind::Budget).next().is_some() && self.lineage(tenant).iter().any(stops)
     }
 
-    /// The least index up to which all sinks with one of these topics have got everything.
+    /// The lowest delivered index among the sinks that subscribe to any of these topics.
     pub(super) fn min_sink_cursor(&self, topics: &[Topic]) -> Option<u64> {
         let subscribes = |sink: &Sink| sink.topics.iter().any(|topic| topics.contains(topic));
         self.policies_of(PolicyKind::Sink).filter(|it| it.sink().is_some_and(subscribes)).map(|it| it.watermark).min()
     }
 
-    /// Drops the oldest entries of the audit beyond its size, unless a sink waits for them.
+    /// Drops the oldest audit entries beyond the limit, unless they are still undelivered to a sink.
     pub(super) fn trim_audit(&mut self) {
         if self.audit.len() <= AUDIT_ENTRIES_MAX {
             return;
@@ -147,7 +141,7 @@ impl State {
         }
     }
 
-    /// Whether a tenant may send a request. It does not change a budget or a retention that was given from above.
+    /// A tenant cannot change a budget or log retention that an ancestor or operator has set.
     pub(super) fn allows_policy_command(&self, actor: &Name, command: &PolicyCommand) -> bool {
         let Some(key) = command.key() else { return false };
         let is_within = |tenant: &Option<Name>| tenant.as_ref().is_some_and(|tenant| self.is_within(tenant, actor));
@@ -178,7 +172,7 @@ impl State {
             PolicyCommand::Test(key) => {
                 let record =
                     self.policies.get_mut(key).filter(|it| it.sink().is_some()).ok_or_else(|| no_policy(key))?;
-                // The sender begins anew with a new revision, and does not wait for its next try.
+                // A new revision makes the sender restart immediately instead of waiting for its next retry.
                 let record = Arc::make_mut(record);
                 (record.problem, record.revision) = (None, self.settings.index);
                 (record.health.test_error, record.health.log_error) = (None, None);
@@ -217,7 +211,7 @@ impl State {
         if is_new_sink && self.policies_of(PolicyKind::Sink).count() >= SINKS_MAX {
             return Err(Refusal::new(codes::LIMIT, format!("the cluster has {SINKS_MAX} sinks, and no more fit")));
         }
-        // A sink that is replaced goes on where it was. A new budget stops nothing until it has been judged.
+        // A replaced sink resumes from its watermark. A new budget stops nothing until it has been evaluated.
         let watermark =
             if key.kind == PolicyKind::Sink { existing.map_or(revision, |existing| existing.watermark) } else { 0 };
         let (policy, set_by) = (policy.clone(), actor.tenant.clone());
@@ -243,8 +237,8 @@ impl State {
         record.problem = status.problem.as_ref().map(|message| (clip(message, REASON_BYTES_MAX), since_ms));
     }
 
-    /// Removes the policies of a tenant that is deleted, and what groups were granted in it: a later tenant of that name is
-    /// somebody else's.
+    /// Removes a deleted tenant's policies and SSO grants, so that a later tenant with the same name does not inherit
+    /// them.
     pub(super) fn remove_tenant_policies(&mut self, tenant: &Name) {
         retain(&mut self.policies, |key, _| key.tenant.as_ref() != Some(tenant));
         if let Some(record) = self.policies.get_mut(&PolicyKey::new(PolicyKind::Provider, None, ""))

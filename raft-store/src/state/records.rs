@@ -12,22 +12,20 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::command::CommandResponse;
 
-/// Settings of the cluster that were added after the first format. Older programs drop fields that they do not know, so
-/// each further field needs a new feature level.
+/// Cluster settings added after the first format. Older binaries drop unknown fields, so each new field needs a feature
+/// level.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct SettingsExtension {
-    /// The nodes must have been uneven for this long before the cluster balances them itself, milliseconds; none means
-    /// never.
+    /// How long the nodes must be unbalanced before automatic rebalancing; `None` disables it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balance_after_ms: Option<u64>,
-    /// Machines that were moved lately to balance the nodes, with the time of the move by the cluster's clock.
+    /// Recently rebalanced machines, with the cluster time of each move.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub balanced: BTreeMap<MachineId, u64>,
     /// Scheduled backups of the cluster itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<Box<BackupPlan>>,
-    /// The ports of front doors, by node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "doors")]
     pub ingress_ports: BTreeMap<NodeId, Vec<u16>>,
@@ -70,7 +68,6 @@ pub struct CaRotation {
     pub founded_ms: u64,
 }
 
-/// A correction of cluster time.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct TimeCorrection {
     /// The first stamp to which it applies.
@@ -84,8 +81,7 @@ pub struct TimeCorrection {
 pub struct SettingsV1 {
     /// All zero before `InitCluster`.
     pub cluster_id: ClusterId,
-    /// Grows when an operator rebuilds the ledger after its quorum was lost for good, which fences off nodes of the
-    /// former epoch.
+    /// Incremented by recovery from permanent quorum loss, which fences off nodes of the previous epoch.
     pub epoch: u64,
     /// The feature level, by which `apply` chooses its behaviour.
     pub feature_level: u32,
@@ -97,13 +93,11 @@ pub struct SettingsV1 {
     pub audit_head: Digest,
     /// Number of all audit entries so far, including those that were removed.
     pub audit_count: u64,
-    /// The last network number that was assigned.
+    /// The last VNI assigned.
     pub vni: u32,
-    /// Settings that were added after the first format.
     #[rkyv(with = Skip)]
     pub extension: SettingsExtension,
 }
-/// Current version of the settings.
 pub type Settings = SettingsV1;
 
 impl Extensible for SettingsV1 {
@@ -128,7 +122,6 @@ pub struct CaRecordV1 {
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a CA's record.
 pub type CaRecord = CaRecordV1;
 
 impl fmt::Debug for CaRecordV1 {
@@ -141,9 +134,8 @@ impl fmt::Debug for CaRecordV1 {
 /// A join token, without its secret.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct TokenRecordV1 {
-    /// Its public half.
+    /// The public part of the token.
     pub id: TokenId,
-    /// Hash of the secret half.
     pub secret_hash: Digest,
     /// The role in which it admits nodes.
     pub role: Role,
@@ -151,71 +143,62 @@ pub struct TokenRecordV1 {
     pub uses: u32,
     /// Nodes that it has admitted.
     pub admitted: BTreeSet<NodeId>,
-    /// When it was made, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
-    /// When it expires, Unix milliseconds.
+    /// Unix milliseconds.
     pub expires_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a token's record.
 pub type TokenRecord = TokenRecordV1;
 
 /// A planned absence that has not ended. The node's own record has its end by the cluster's clock; leases need its
 /// length.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbsenceRecordV1 {
-    /// The absent node.
     pub node: NodeId,
     /// Length, milliseconds.
     pub for_ms: u64,
 }
-/// Current version of an absence.
 pub type AbsenceRecord = AbsenceRecordV1;
 
-/// The smallest revision of a view that shows all placements which name this node, and none that no longer does.
+/// The minimum view revision that reflects all placements involving a node.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacementRevisionV1 {
-    /// The node.
     pub node: NodeId,
     /// Ledger index of the last change of a placement that named the node before or after it.
     pub revision: u64,
 }
-/// Current version of the record.
 pub type PlacementRevision = PlacementRevisionV1;
 
 /// The name of a removed node, for readers of records that still refer to it: machines and volumes name the last node
 /// that had them.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct FormerNodeRecordV1 {
-    /// The node.
     pub node: NodeId,
-    /// Its name. Another node may have the same name by now.
+    /// Another node may have reused the name.
     pub name: Name,
     /// When it was removed, Unix milliseconds.
     pub removed_ms: u64,
 }
-/// Current version of the record.
 pub type FormerNodeRecord = FormerNodeRecordV1;
 
-/// The answer to a request with an idempotency key.
+/// The stored response to a request with an idempotency key.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct IdempotencyRecordV1 {
     /// The key, combined with the scope of its actor.
     pub key: IdempotencyKey,
-    /// Hash of the command's name and object. The same key for another request is an error of the client.
+    /// Hash of the command's verb and target. Reusing a key for a different request is a client error.
     pub request: [u8; 8],
-    /// Time of the answer, by the cluster's clock.
+    /// When the response was recorded, by the cluster's clock.
     pub at_ms: u64,
     /// Ledger index of the first entry with the key.
     pub index: u64,
-    /// The answer.
     pub response: CommandResponse,
 }
-/// Current version of an idempotency record.
 pub type IdempotencyRecord = IdempotencyRecordV1;
 
-/// An audit entry. Each has the hash of the one before.
+/// An entry in the hash-chained audit log.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct AuditEntryV1 {
     /// Ledger index of the command.
@@ -232,12 +215,11 @@ pub struct AuditEntryV1 {
     pub tenant: Option<Name>,
     /// The object, by name if it had one.
     pub target: String,
-    /// `ok`, perhaps followed by a colon and further details, or the code of the refusal.
+    /// `ok`, optionally followed by a colon and details, or the error code.
     pub result: String,
     /// Hash of the entry before.
     pub prev: Digest,
 }
-/// Current version of an audit entry.
 pub type AuditEntry = AuditEntryV1;
 
 impl AuditEntryV1 {

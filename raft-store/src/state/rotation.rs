@@ -9,7 +9,7 @@ use super::{CaRecord, CaRotation, State, retain};
 use crate::codes;
 use crate::command::{Ca, CaCommand, Command, Outcome, SettingCommand};
 
-/// Most nodes that an error message names.
+/// Maximum nodes listed in an error message.
 const NAMED_NODES_MAX: usize = 5;
 
 impl From<CaCommand> for Command {

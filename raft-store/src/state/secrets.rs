@@ -1,9 +1,9 @@
-//! Secrets of tenants: encrypted values, which machines find as files.
+//! Tenant secrets: encrypted values that machines read as files.
 //!
-//! Specs name secrets, each with a version. So a machine that is made again finds the same values, a new value is a
-//! change like any other, and a service that returns to an earlier template also returns to its secrets. A value is
-//! kept for as long as any spec names its version. This module never sees a plain value: `smartnode_machines::secrets`
-//! has the key, and `encryption` re-encrypts values when the CA changes.
+//! Specs pin each secret to a version. So a recreated machine gets the same values, a new value is an ordinary spec
+//! change, and a service rollback also rolls back its secrets. A version is retained while any spec refers to it. This
+//! module never sees plaintext: `smartnode_machines::secrets` has the key, and `encryption` re-encrypts values when the
+//! CA changes.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -18,20 +18,19 @@ use super::{State, check_name, check_revision, retain};
 use crate::codes;
 use crate::command::{Outcome, Resealed, SecretCommand, SecretKey, SecretKeyV1};
 
-/// Most secrets of one cluster, and bytes of all their values.
+/// Cluster-wide limits on the number and total size of secrets.
 pub(super) const SECRETS_MAX: usize = 10_000;
 pub(super) const BYTES_MAX: usize = 64 << 20;
-/// Most bytes that encryption adds to a value.
+/// Maximum encryption overhead per value.
 const SEAL_BYTES_MAX: usize = 64;
-/// Most versions that are kept of one secret.
+/// Versions retained per secret.
 const VERSIONS_MAX: usize = 32;
-/// Code of the refusal of values that are not encrypted with the newest key.
+/// Error code for a value that is not encrypted with the newest key.
 const OTHER_KEY: &str = "other-key";
 
-/// A version of a secret.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SecretVersionV1 {
-    /// Its number, counted from 1 for each secret.
+    /// Starts at 1 for each secret.
     pub number: u64,
     /// Number of the key part with which it is encrypted; 0 before the first one.
     pub key: u64,
@@ -40,30 +39,26 @@ pub struct SecretVersionV1 {
     /// When it was set, Unix milliseconds.
     pub created_ms: u64,
 }
-/// Current version of a secret's value.
 pub type SecretVersion = SecretVersionV1;
 
-/// A secret of a tenant.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SecretRecordV1 {
-    /// The tenant to which it belongs.
     pub tenant: Name,
     /// Unique among the tenant's secrets.
     pub name: Name,
-    /// The present version, which is the last one, and earlier versions that are still in use.
+    /// Earlier versions that are still in use, followed by the current one.
     pub versions: Vec<SecretVersion>,
-    /// When it was made, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
 }
-/// Current version of a secret.
 pub type SecretRecord = SecretRecordV1;
 
 records!(SecretRecordV1 = (133, 1), SecretKeyV1 = (134, 1));
 
 impl SecretRecordV1 {
-    /// Number of its present version.
+    /// The current version number.
     pub fn version(&self) -> u64 {
         self.versions.last().map_or(0, |version| version.number)
     }
@@ -76,7 +71,7 @@ impl SecretRecordV1 {
     }
 }
 
-/// The versions of a secret that options name.
+/// The versions of a secret that `options` refer to.
 fn referenced_versions<'a>(options: &'a MachineOptions, name: &'a Name) -> impl Iterator<Item = u64> + 'a {
     let uses = options.secrets.values().filter_map(|text| SecretRef::parse(text));
     uses.filter(move |used| used.name == *name).filter_map(|used| used.version)
@@ -89,7 +84,6 @@ fn no_secret(tenant: &Name, name: &Name) -> Refusal {
 }
 
 impl State {
-    /// The tenant's secret with that name.
     pub fn secret(&self, tenant: &Name, name: &Name) -> Option<&Arc<SecretRecord>> {
         self.secrets.get(&(tenant.clone(), name.clone()))
     }
@@ -104,7 +98,7 @@ impl State {
         self.secret(tenant, name).ok_or_else(|| no_secret(tenant, name))
     }
 
-    /// The spec with a version for each of its secrets: the one that the spec names, or else the present one.
+    /// Pins each unversioned secret in the spec to its current version.
     pub(super) fn with_secrets<'a>(
         &self,
         tenant: &Name,
@@ -127,8 +121,7 @@ impl State {
         Ok(Cow::Owned(spec))
     }
 
-    /// Users of a secret, which therefore cannot be deleted: services, and machines that belong to no service, each
-    /// with its kind.
+    /// The services and standalone machines that prevent a secret's deletion, as `service NAME` or `machine NAME`.
     pub fn users_of_secret(&self, tenant: &Name, name: &Name) -> BTreeSet<String> {
         let uses = |options: &MachineOptions| referenced_versions(options, name).next().is_some();
         let is_needed = |service: &&ServiceRecord| {

@@ -1,10 +1,9 @@
-//! Services, as tenants use them: creation, changes, rollback, and deletion.
+//! Tenant operations on services: create, update, roll back and delete.
 //!
-//! The ledger has a list of the machines of each service, and caretakers bring them to the desired state (`tending`).
-//! Other machines on which a user has set a service's label share its ports and its name, but are not managed by it.
+//! The ledger lists each service's machines, and controllers reconcile them with the desired state (`reconcile`). Other
+//! machines with the service's label share its ports and name, but are not managed by it.
 //!
-//! In networks, the name of a machine hides the same name of a service. So a service and a machine must not have the
-//! same name.
+//! In a network, a machine's name shadows a service's, so the two must not share a name.
 
 mod addresses;
 mod demand;
@@ -26,18 +25,16 @@ use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::{Command, CommandV1, Outcome, ServiceCommand};
 
-/// Most services in one cluster.
 pub(super) const SERVICES_MAX: usize = 10_000;
-/// Bytes that the names of machines have in addition to the name of their service: a dash and a number.
+/// Maximum length of the `-N` suffix in a machine's name.
 const NUMBER_BYTES_MAX: usize = 7;
-/// Code of the refusal to change a single machine of a service.
+/// Error code for an attempt to change an individual machine of a service.
 const PART_OF_SERVICE: &str = "part-of-service";
 
 /// Tenant and name of a service.
 pub(super) type ServiceKey = (Name, Name);
 
 impl State {
-    /// The tenant's service with that name.
     pub fn service(&self, tenant: &Name, name: &Name) -> Option<&ServiceRecord> {
         self.services.get(&(tenant.clone(), name.clone()))
     }
@@ -53,7 +50,7 @@ impl State {
         self.services.get(self.index.machine_services.get(&machine)?)
     }
 
-    /// Whether ports and names no longer lead to a machine, because it is being replaced.
+    /// Whether a machine is being replaced, so that ports and names no longer route to it.
     pub fn is_leaving(&self, machine: MachineId) -> bool {
         let member = self.service_of(machine).and_then(|service| service.members.get(&machine));
         member.is_some_and(|member| member.drain_start_ms.is_some())
@@ -125,8 +122,8 @@ impl State {
         })
     }
 
-    /// The requested spec, with the label by which the machines share their ports and a name. Checks that everything
-    /// that the spec names exists.
+    /// Adds the service label, through which machines share ports and a name, and checks that everything that the spec
+    /// refers to exists.
     fn validated_service_spec(&self, tenant: &Name, name: &Name, spec: &ServiceSpec) -> Result<ServiceSpec, Refusal> {
         let mut spec = spec.clone();
         spec.machine.labels.insert(SERVICE_LABEL.to_owned(), name.to_string());
@@ -238,9 +235,9 @@ impl State {
         let revision = self.revision();
         changed = self.with_addresses(changed);
         changed.revision = revision;
-        // Steps that were decided from the former spec are void.
+        // Invalidate steps that were planned against the old spec.
         changed.steps += 1;
-        // This is a new request of the user.
+        // An explicit change resets the failure backoff.
         (changed.failures, changed.not_before_ms, changed.wait_reason) = (0, 0, None);
         if changed.rollout.state == RolloutState::RolledBack {
             changed.rollout = Rollout { state: RolloutState::Done, since_ms: now_ms, reason: None };
@@ -249,7 +246,6 @@ impl State {
         Ok(Outcome::Done { revision })
     }
 
-    /// The service with another spec.
     fn with_service_spec(
         &self,
         service: &ServiceRecord,
@@ -277,7 +273,7 @@ impl State {
             }
         }
         if service.spec.scaling.is_none() {
-            // From here on the number follows the load, if the new spec asks for that.
+            // The starting count for autoscaling, if the new spec enables it.
             changed.scaled_replicas = spec.replicas;
         }
         changed.spec = spec;
@@ -345,7 +341,6 @@ fn job_schedule(spec: &ServiceSpec) -> Option<(Option<&str>, &str)> {
     spec.job.as_ref().map(|job| (job.schedule.as_deref(), job.time_zone.as_str()))
 }
 
-/// The service with an earlier template.
 fn rolled_back(service: &ServiceRecord, to: Option<u64>, now_ms: u64) -> Result<ServiceRecord, Refusal> {
     let name = &service.name;
     let Some(template) = to.or_else(|| service.history.last().map(|earlier| earlier.number)) else {
@@ -374,7 +369,6 @@ fn resumed(service: &ServiceRecord, now_ms: u64) -> ServiceRecord {
     changed
 }
 
-/// The service with one more run of its job.
 fn with_new_run(service: &ServiceRecord, now_ms: u64) -> Result<ServiceRecord, Refusal> {
     let name = &service.name;
     let Some(job) = &service.spec.job else {

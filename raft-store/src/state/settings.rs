@@ -1,7 +1,7 @@
-//! Settings by operators: quotas of tenants, automatic balancing of the nodes, and backups of the cluster.
+//! Operator settings: tenant quotas, automatic rebalancing and cluster backups.
 //!
-//! The ledger does not know the load of nodes. It remembers which machines were moved for balancing, so that none is
-//! moved back and forth, even if the leader changes.
+//! The ledger does not track node load. It records which machines were rebalanced, so that none bounces back and forth,
+//! even across leader changes.
 
 use fabric::ids::MachineId;
 use fabric::limits::{BALANCE_AFTER_MS, BALANCE_COOLDOWN, BALANCE_MOVES_MAX};
@@ -82,7 +82,7 @@ impl State {
     }
 }
 
-/// Why machines are moved for balancing, in the words of the node that decided it.
+/// The proposer's reason for a rebalance, for the audit log.
 pub(super) fn rebalance_details(command: &Command) -> Option<String> {
     let Command::Setting(setting) = command else { return None };
     let SettingCommand::Rebalance { reason, .. } = &**setting else { return None };

@@ -57,7 +57,7 @@ pub(super) fn share_of(pool: u64, others: u64) -> u64 {
     pool.saturating_sub(others) / 2
 }
 
-/// The use of a tenant and its sub-tenants around a change.
+/// The usage of a tenant and its sub-tenants before and after a change.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Growth {
     pub before: Tally,

@@ -13,7 +13,6 @@ use imbl::OrdMap;
 pub struct Table<K: Ord, V>(pub(super) OrdMap<K, Arc<V>>);
 
 impl<K: Ord + Clone, V: Clone> Table<K, V> {
-    /// Looks up a record.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.0.get(key).map(Arc::as_ref)
     }
@@ -28,27 +27,22 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.0.get(key).cloned()
     }
 
-    /// Whether a record has this key.
     pub fn contains_key(&self, key: &K) -> bool {
         self.0.contains_key(key)
     }
 
-    /// Adds or replaces a record.
     pub fn insert(&mut self, key: K, record: V) {
         self.0.insert(key, Arc::new(record));
     }
 
-    /// Removes a record and returns it.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         self.0.remove(key).map(Arc::unwrap_or_clone)
     }
 
-    /// The number of records.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,7 +1,7 @@
-//! Counts what each tenant has, and refuses commands by which one takes what is not its own.
+//! Counts each tenant's resources, and rejects commands that exceed its limits or use another tenant's resources.
 //!
-//! Both look at the difference between the records before and after a command, which costs what has changed. So no command can
-//! forget to count, and a rollback is judged like an update.
+//! Both work on the diff of the records before and after a command, at a cost proportional to the change. So no command
+//! can skip the accounting, and a rollback is checked like an update.
 
 use fabric::extension::Extensible;
 use fabric::model::{MachineRecord, MachineSpec, Name, Publish, Resources};
@@ -20,9 +20,9 @@ use crate::command::{
     ServiceCommand, TenantPolicyCommand,
 };
 
-/// A record counts with at least so many bytes, since the index and gossip grow with it, too.
+/// Minimum size charged per record, since the index and gossip also grow with it.
 const RECORD_BYTES_MIN: u64 = 1 << 10;
-/// The same for a machine.
+/// Minimum size charged per machine.
 const MACHINE_BYTES_MIN: u64 = 8 << 10;
 
 fn tally(bytes: usize, counts: &[(Resource, u64)]) -> Tally {
@@ -55,7 +55,7 @@ fn deployment_bytes(record: &DeploymentRecord) -> usize {
     requests + versions + record.staged.as_ref().map_or(0, |(_, staged)| staged.len())
 }
 
-/// The records that differ, each as it was and as it is.
+/// The records that differ, as (old, new).
 fn changes<'a, K: Ord, V: PartialEq>(
     before: &'a OrdMap<K, V>,
     after: &'a OrdMap<K, V>,
@@ -77,7 +77,7 @@ fn push_change(found: &mut [Vec<(Name, Tally)>; 2], sides: [Option<(&Name, Tally
     }
 }
 
-/// What records that differ counted before, and what they count now, each with its tenant.
+/// The `[old, new]` tallies of all changed records, each with its tenant.
 fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     let mut found: [Vec<(Name, Tally)>; 2] = Default::default();
     macro_rules! count {
@@ -127,7 +127,7 @@ fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     found
 }
 
-/// Whether a client takes more by a command. What nodes report, and what stops or deletes, is never refused for a limit.
+/// Whether a client's command can increase usage. Node reports, stops and deletions are never rejected by a limit.
 fn may_grow_usage(command: &Command) -> bool {
     use CommandV1::*;
     match command {
@@ -159,7 +159,7 @@ fn may_grow_usage(command: &Command) -> bool {
     }
 }
 
-/// Refuses a token that gives a machine devices or capabilities, or changes what runs beside them.
+/// Tenant tokens may not grant devices or capabilities, or change the workload of a machine that has them.
 fn check_privileges(old: Option<(&MachineSpec, bool)>, new: &MachineSpec) -> Result<(), Refusal> {
     let workload = |spec: &MachineSpec| {
         let mut spec = MachineSpec { resources: Resources::default(), labels: Default::default(), ..spec.clone() };
@@ -176,7 +176,7 @@ fn check_privileges(old: Option<(&MachineSpec, bool)>, new: &MachineSpec) -> Res
 }
 
 impl State {
-    /// Executes a command, counts what it has changed, and undoes it if it has taken too much.
+    /// Executes a command, updates the tallies, and rolls the command back if it violates the tenant's policy.
     pub(super) fn execute_with_limits(
         &mut self,
         entry: &EntryContext,
@@ -184,7 +184,8 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let Envelope { actor, command, .. } = envelope;
         let is_limited = self.settings.feature_level >= TENANT_POLICY_LEVEL && self.is_limited(command);
-        // A service that scales itself is no API token, and goes on as before there were walls.
+        // A service that scales itself is not treated as an API token, which preserves its behaviour from before tenant
+        // policies.
         let token = actor.tenant.as_ref().filter(|_| !actor.subject.starts_with("service "));
         if is_limited {
             self.check_ledger_size(actor)?;
@@ -201,7 +202,7 @@ impl State {
         let binds_operators = self.has_shares() && matches!(command, Command::Access(_) | Command::Ingress { .. });
         let may_fail = is_limited
             && (token.is_some() || binds_operators || !self.tenant_policies.is_empty() || !self.domains.is_empty());
-        // While a copy has the index, each change of it copies a part.
+        // Clone the index only if needed: while it is shared, every change copies part of it.
         let before = if may_fail { self.clone() } else { self.records() };
         let result = self.execute(entry, command, actor);
         let grown = self.update_tallies(&before);
@@ -283,7 +284,7 @@ impl State {
         }
     }
 
-    /// What a tenant has, together with those below it.
+    /// The totals of a tenant and its descendants.
     pub fn tally(&self, tenant: &Name) -> Tally {
         self.index.tallies.get(tenant).copied().unwrap_or_default()
     }
@@ -310,7 +311,7 @@ impl State {
         self.check_limits(tenant, None, &|name| Growth { before: self.tally(name), after: self.tally(name).plus(more) })
     }
 
-    /// Refuses ports, domains and privileges that machines and services have gained since `before`, unless they may have them.
+    /// Checks the ports, domains and privileges that machines and services have gained since `before`.
     fn check_owners(&self, before: &State, by_token: bool) -> Result<(), Refusal> {
         let machines = changes(&before.machines.0, &self.machines.0).filter_map(|(old, new)| {
             new.map(|new| (&new.tenant, old.map(|old| (&old.spec, old.image == new.image)), &new.spec))

@@ -1,7 +1,8 @@
-//! Walls of tenants: their further limits, the ports and nodes that they were given, and the ranges that are opened for them.
+//! Tenant policy: limits beyond the quota, granted ports, dedicated nodes and allowed address ranges.
 //!
-//! A tenant that is created from feature level 4 on is *guarded*: the usual limits hold for it, and its machines reach no
-//! private address. In other tenants the usual limits hold for tokens alone. What a tenant is given holds for those below it.
+//! A tenant created at feature level 4 or later is *restricted*: the default limits apply to it, and its machines
+//! cannot reach private addresses. In other tenants the default limits apply only to tokens. Grants are inherited by
+//! sub-tenants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,36 +16,32 @@ use super::State;
 use crate::codes;
 use crate::command::{Outcome, TenantChange, TenantPolicyCommand};
 
-/// The feature level from which on there are walls.
 pub(super) const TENANT_POLICY_LEVEL: u32 = 4;
-/// Most ranges of ports of one tenant, and most ranges of addresses.
+/// Maximum port ranges, and address ranges, per tenant.
 const RANGES_MAX: usize = 64;
 
-/// The walls of a tenant.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct TenantPolicyRecordV1 {
-    /// The tenant.
     pub tenant: Name,
-    /// The usual limits hold for it, whoever asks, and nodes guard themselves against its machines.
+    /// The default limits apply to every caller, and nodes isolate themselves from the tenant's machines.
     pub is_restricted: bool,
-    /// Limits in place of the usual ones; none is no limit.
+    /// Overrides of the default limits; `None` means unlimited.
     pub limits: BTreeMap<Bound, Option<u64>>,
-    /// The ports that its tokens may publish.
+    /// The ports that the tenant's tokens may publish.
     pub ports: Vec<PortGrant>,
-    /// Ports that it published when they were taken back.
+    /// Ports that were still published when their grant was revoked.
     pub withdrawn: Vec<PortGrant>,
-    /// Closed ranges that it reaches.
+    /// Otherwise blocked address ranges that the tenant may reach.
     pub reach: Vec<Subnet>,
-    /// Nodes that run its machines alone, and the only ones that do.
+    /// Dedicated nodes: they run only this tenant's machines, which run nowhere else.
     pub nodes: BTreeSet<NodeId>,
 }
-/// Current version of a tenant's walls.
 pub type TenantPolicyRecord = TenantPolicyRecordV1;
 
 records!(TenantPolicyRecordV1 = (572, 1));
 
 impl TenantPolicyRecordV1 {
-    /// Those of a tenant that was given nothing.
+    /// A policy without grants or overrides.
     pub fn new(tenant: Name, is_restricted: bool) -> Self {
         let (limits, ports, withdrawn, reach, nodes) = Default::default();
         TenantPolicyRecord { tenant, is_restricted, limits, ports, withdrawn, reach, nodes }
@@ -85,12 +82,12 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// The walls of a tenant, also of one that has no record of them.
+    /// A tenant's policy, or an unrestricted one if it has no record.
     pub fn tenant_policy_of(&self, tenant: &Name) -> TenantPolicyRecord {
         self.tenant_policies.get(tenant).cloned().unwrap_or_else(|| TenantPolicyRecord::new(tenant.clone(), false))
     }
 
-    /// The walls of a tenant and of those above it.
+    /// The policies of a tenant and its ancestors.
     fn inherited_policies(&self, tenant: &Name) -> impl Iterator<Item = &TenantPolicyRecord> + '_ {
         self.lineage(tenant).into_iter().filter_map(|name| self.tenant_policies.get(&name))
     }
@@ -142,7 +139,7 @@ impl State {
         own.flat_map(|(_, spec)| spec.ports().map(|(_, port)| port))
     }
 
-    /// Refuses ports that another tenant was given, or publishes.
+    /// Rejects ports that are granted to or published by another tenant.
     fn check_grants(&self, tenant: &Name, ports: &[PortGrant]) -> Result<(), Refusal> {
         if ports.len() > RANGES_MAX || !ports.iter().all(PortGrant::is_valid) {
             return Err(invalid("ports", ports.len(), &format!("at most {RANGES_MAX} ranges, at no loopback address")));
@@ -161,7 +158,7 @@ impl State {
         }
     }
 
-    /// The ports that were taken back from a tenant, and that it still publishes.
+    /// Revoked ports that the tenant still publishes.
     pub fn published_without_grant(&self, policy: &TenantPolicyRecord) -> BTreeSet<PortGrant> {
         if policy.withdrawn.is_empty() {
             return BTreeSet::new();
@@ -177,8 +174,8 @@ impl State {
         self.inherited_policies(tenant).flat_map(|policy| policy.ports.iter().copied()).collect()
     }
 
-    /// Refuses a port that a tenant does not publish yet: for everybody one that another tenant was given, and for tokens any
-    /// that their tenant was not given, or that a front door has.
+    /// Checks a port that a tenant starts to publish. Operators may not use another tenant's grant. Tokens may use only
+    /// their own tenant's grants, and no ingress port.
     pub(super) fn check_port_owner(&self, tenant: &Name, port: &Publish, by_token: bool) -> Result<(), Refusal> {
         let (wanted, own) = (PortGrant::of(port), self.ports_of(tenant));
         let refuse = |code, message: &str, hint: String| {
@@ -212,7 +209,7 @@ impl State {
         refuse(codes::DENIED, &format!("was not given to tenant {tenant}"), hint)
     }
 
-    /// The limit of a tenant itself; `by_token` if one of its tokens asks.
+    /// A tenant's own limit. `by_token` means that the request uses one of its tokens.
     pub fn limit_of(&self, tenant: &Name, bound: Bound, by_token: bool) -> Option<u64> {
         let policy = self.tenant_policies.get(tenant);
         let default = bound.default_limit().filter(|_| by_token || policy.is_some_and(|policy| policy.is_restricted));
@@ -224,7 +221,7 @@ impl State {
         self.lineage(tenant).pop().unwrap_or_else(|| tenant.clone())
     }
 
-    /// What nodes need to know of a tenant; none if neither it nor one above it has walls.
+    /// The effective policy that nodes enforce for a tenant; `None` if neither it nor an ancestor has a policy.
     pub fn bounds_of(&self, tenant: &Name) -> Option<TenantBounds> {
         let is_over_budget = self.is_over_budget(tenant);
         if !is_over_budget {

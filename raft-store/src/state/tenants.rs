@@ -124,7 +124,7 @@ impl State {
     pub(super) fn set_quota(&mut self, name: &Name, quota: Quota, expected: Option<u64>) -> Result<Outcome, Refusal> {
         let tenant = self.tenant_of(name)?;
         check_revision(expected, tenant.revision)?;
-        // The command cannot name the later limits, so they stay the same.
+        // The command has no fields for extension limits, so keep those.
         let quota = Quota { later: tenant.quota.later, ..quota };
         if tenant.quota != quota
             && let Some(excess) = exceeded(&quota, &Usage::default(), &self.usage(name))
@@ -162,8 +162,8 @@ impl State {
         Outcome::Done { revision }
     }
 
-    /// Checks that a machine fits into the quotas of its tenant and all tenants above. `was` is given when it replaces
-    /// a machine with these resources.
+    /// Checks that a machine fits the quotas of its tenant and all ancestors. `old` is the resources of the machine
+    /// that it replaces.
     pub(super) fn check_quota(
         &self,
         tenant: &Name,
@@ -181,7 +181,7 @@ impl State {
             .map_err(|refusal| refusal.hint("delete machines, ask for less, or have the quota raised"))
     }
 
-    /// The same for the bytes of a volume, which replace `was` bytes.
+    /// Like [`State::check_quota`], for a volume that changes from `old_bytes` to `bytes`.
     pub(super) fn check_volume_quota(&self, tenant: &Name, old_bytes: u64, bytes: u64) -> Result<(), Refusal> {
         let wanted = |used: Usage| {
             let volume_bytes = used.volume_bytes.saturating_sub(old_bytes).saturating_add(bytes);
@@ -192,7 +192,7 @@ impl State {
         })
     }
 
-    /// Whether a tenant and all above it may use what is `wanted` in place of what they use.
+    /// Checks the usage that `wanted` computes against the quotas of a tenant and its ancestors.
     pub(super) fn check_usage(&self, tenant: &Name, wanted: impl Fn(Usage) -> Usage) -> Result<(), Refusal> {
         for name in self.lineage(tenant) {
             let Some(record) = self.tenants.get(&name) else { continue };
@@ -219,8 +219,7 @@ impl ExceededLimit {
     }
 }
 
-/// The first limit that the `wanted` use would exceed. If a limit was lowered to less than is `used`, the present use
-/// is accepted, but may not grow.
+/// The first limit that `wanted` would exceed. Usage already above a lowered limit is accepted, but may not grow.
 pub(super) fn exceeded(quota: &Quota, used: &Usage, wanted: &Usage) -> Option<ExceededLimit> {
     let check = |field, limit: Option<u64>, (used, wanted): (u64, u64), format: fn(u64) -> String| {
         limit.filter(|limit| wanted > (*limit).max(used)).map(|limit| ExceededLimit {

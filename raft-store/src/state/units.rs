@@ -1,4 +1,4 @@
-//! Amounts as text for people.
+//! Formats amounts for messages.
 
 /// Bytes as KiB, MiB or GiB with at most one decimal, rounded down (for available amounts) or up (for needed ones).
 pub fn bytes(amount: u64, round_up: bool) -> String {

@@ -1,11 +1,11 @@
-//! Volumes: the nodes with the content of each volume, and the nodes with good copies.
+//! Volumes: each volume's primary, and the nodes with good copies.
 //!
-//! The content of a volume is on one node, its home. The home follows the machines that write to the volume: every change of
-//! their owner also changes the home, in the same entry, and says with which content the new epoch begins. So no node can
-//! take an older content, or none, for the present one. A copy is good if it is from the home's epoch. Until the new home is
-//! settled, a copy from the epoch before is good, too, since no node has relied on later writes.
+//! A volume's content is on one node, its primary. The primary follows the volume's writers: every change of their
+//! owner changes the primary in the same entry, and records which content the new epoch starts from. So no node can
+//! mistake stale or missing content for the current one. A copy is good if it is from the primary's epoch. Until a new
+//! primary has settled, a copy from the previous epoch is good too, since nothing has relied on later writes.
 //!
-//! Volumes need feature level 3. Machines without volumes are treated as before at every level.
+//! Volumes require feature level 3. Machines without volumes behave the same at every level.
 
 pub(super) mod backups;
 mod damage;
@@ -35,7 +35,7 @@ use super::{PlacementGroup, State, check_name, check_revision, units};
 use crate::codes;
 use crate::command::{Outcome, VolumeCommand};
 
-/// Most volumes, including snapshots.
+/// Includes snapshots.
 pub(super) const VOLUMES_MAX: usize = 20_000;
 /// From this feature level on, a machine's new volumes get as many copies as its disk.
 const INHERITED_COPIES_LEVEL: u32 = 5;
@@ -46,7 +46,7 @@ fn holders(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
     primary.chain(volume.copies.iter().map(|copy| copy.node))
 }
 
-/// The home that follows another one. If the last epoch was never settled, no node has relied on its content.
+/// The primary that succeeds `last`. If the last epoch never settled, nothing has relied on its content.
 fn next_primary(last: Option<VolumePrimary>, node: NodeId, since_ms: u64) -> VolumePrimary {
     let (begins, from) = (EpochOrigin::Empty, None);
     let primary = VolumePrimary { node, epoch: 1, origin: begins, from, settled: false, lost: false, since_ms };
@@ -59,7 +59,7 @@ fn next_primary(last: Option<VolumePrimary>, node: NodeId, since_ms: u64) -> Vol
     }
 }
 
-/// The volume from whose content this one is being made.
+/// The volume that this one is being cloned or restored from.
 fn source_of(volume: &VolumeRecord) -> Option<VolumeId> {
     match volume.primary.filter(|primary| !primary.settled && !volume.deleted)?.origin {
         EpochOrigin::Volume(source) => Some(source),
@@ -72,7 +72,7 @@ fn total_bytes(size_bytes: u64, copies: u32) -> u64 {
     size_bytes.saturating_mul(1 + u64::from(copies))
 }
 
-/// The volume once its home has settled: older copies are no longer good.
+/// Marks the primary as settled and drops copies from older epochs.
 fn settled(mut volume: VolumeRecord) -> VolumeRecord {
     if let Some(primary) = &mut volume.primary {
         (primary.settled, primary.from, primary.lost) = (true, None, false);
@@ -82,7 +82,7 @@ fn settled(mut volume: VolumeRecord) -> VolumeRecord {
     volume
 }
 
-/// The volume without the parts on a node. A home stays unless the volume is deleted, since it says where the content was.
+/// Removes a node from the record. The primary stays unless the volume is deleted, to record where the content was.
 fn without_node(mut volume: VolumeRecord, node: NodeId) -> VolumeRecord {
     volume.copies.retain(|copy| copy.node != node);
     volume.primary = volume.primary.filter(|primary| primary.node != node || !volume.deleted);
@@ -98,7 +98,6 @@ pub(super) fn leased(spec: MachineSpec) -> MachineSpec {
 }
 
 impl State {
-    /// The tenant's volume with that name.
     pub fn volume_by_name(&self, tenant: &Name, name: &Name) -> Option<&VolumeRecord> {
         self.volumes.get(self.index.volume_names.get(&(tenant.clone(), name.clone()))?)
     }
@@ -143,10 +142,7 @@ impl State {
         users.into_iter().flatten().filter_map(|id| self.machines.get(id)).collect()
     }
 
-    /// Checks that a machine can take its volumes along to another node, with the machines that share them.
-    ///
-    /// # Errors
-    /// The reason why it cannot.
+    /// Checks that a machine's volumes, and the machines that share them, can move to another node.
     pub fn check_volume_migration(&self, machine: &MachineRecord, to: NodeId) -> Result<(), Refusal> {
         let group = self.migration_group(machine);
         group.machines().iter().try_for_each(|machine| self.check_host_dirs(machine, to))?;
@@ -188,7 +184,7 @@ impl State {
         self.users_of(volume).into_iter().find(stays)
     }
 
-    /// The command by which a user lets a volume leave its node, if this machine keeps it there.
+    /// A hint for releasing a volume that this machine holds on its node.
     fn release_hint(&self, machine: &MachineRecord) -> String {
         match machine.desired {
             Desired::Deleted if self.has_groups() => "it is being deleted: try again in a moment".to_owned(),
@@ -196,7 +192,7 @@ impl State {
         }
     }
 
-    /// Refuses while another volume is being made from this one, which must stay on its node until then.
+    /// Fails while the volume is the source of a clone or restore, which pins it to its node.
     fn check_not_clone_source(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
         let target = self.index.pending_clones.get(&volume.id).and_then(BTreeSet::first);
         match target.and_then(|other| self.volumes.get(other)) {
@@ -282,7 +278,7 @@ impl State {
             .map_or((0, VOLUME_SYNC_INTERVAL_MS), |disk| (disk.copies_wanted, disk.interval_ms))
     }
 
-    /// The same for a machine that gets another spec.
+    /// Like [`State::check_volumes`], for a machine whose spec changes.
     pub(super) fn check_new_volumes(&self, machine: &MachineRecord, spec: &MachineSpec) -> Result<(), Refusal> {
         let changed = || MachineRecord { spec: spec.clone(), ..machine.clone() };
         if spec.options.volumes == machine.spec.options.volumes {
@@ -314,7 +310,7 @@ impl State {
             if self.volume_by_name(tenant, &name).is_some() {
                 continue;
             }
-            // No random numbers are drawn here. With the entry's index, a volume whose name is used again gets another id.
+            // Derive the id deterministically. The entry's index gives a reused name a different id.
             let mut hash = blake3::Hasher::new();
             hash.update(&machine.0).update(&self.revision().to_le_bytes()).update(name.as_str().as_bytes());
             let mut id = VolumeId::default();
@@ -329,8 +325,8 @@ impl State {
         }
     }
 
-    /// Whether a volume's home follows a machine to its new node: no other machine that writes to the volume stays
-    /// elsewhere. If the machine only reads, the home follows those that write.
+    /// Whether a volume's primary follows a machine to `node`: no other writer stays elsewhere. A reader never pulls
+    /// the primary away from the writers.
     fn primary_follows(&self, machine: &MachineRecord, volume: &VolumeRecord, node: NodeId) -> bool {
         let stays = |user: &MachineRecord| match user.placement {
             // A machine that is being deleted does not start again.
@@ -341,7 +337,7 @@ impl State {
         !others.any(|user| user.spec.options.writes_to(Some(&volume.name)))
     }
 
-    /// Makes the new owner of a machine the home of its volumes. Machines that share them must have that owner, too.
+    /// Makes a machine's new owner the primary of its volumes. Machines that share them must have the same owner.
     pub(super) fn move_primaries(&mut self, id: MachineId, node: NodeId) {
         let Some(machine) = self.machines.get(&id) else { return };
         let is_elsewhere = |volume: &&VolumeRecord| {
@@ -358,8 +354,9 @@ impl State {
         }
     }
 
-    /// The owner of a machine has it in its desired state. This settles volumes whose homes moved there with it, or earlier; the
-    /// owner reports later ones itself, since it may not know them yet. A lost volume is back, or the machine would not start.
+    /// Called when the owner confirms a machine. Settles the volumes whose primary moved there with it or earlier. The
+    /// owner reports later ones itself, since it may not have seen them yet. A lost volume must be back, or the machine
+    /// would not have started.
     pub(super) fn settle_volumes(&mut self, id: MachineId) {
         let Some(machine) = self.machines.get(&id) else { return };
         let Some(placement) = machine.placement else { return };
@@ -373,7 +370,6 @@ impl State {
         open.into_iter().for_each(|volume| self.put_volume(settled(volume)));
     }
 
-    /// Carries out a request about a volume.
     pub(super) fn apply_volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
         self.check_command_volume(command)?;
         match command {
@@ -487,7 +483,8 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// The home of the volume from which another one is made; none when it has no content yet. That node reads the content.
+    /// The initial primary of a clone: the source's node, which reads the content. `None` if the source has no content
+    /// yet.
     fn clone_primary(&self, source: &VolumeRecord) -> Result<Option<VolumePrimary>, Refusal> {
         let Some(primary) = source.primary.filter(|primary| primary.settled || primary.origin != EpochOrigin::Empty)
         else {
@@ -536,7 +533,7 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// The volume, if the reporting node is its home in this epoch.
+    /// The volume, if the reporting node is its primary in this epoch.
     fn volume_on_primary(&self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<&VolumeRecord, Refusal> {
         let is_primary = |volume: &&VolumeRecord| {
             volume.primary.is_some_and(|primary| (primary.node, primary.epoch) == (actor, epoch))
@@ -651,7 +648,7 @@ impl State {
         }
     }
 
-    /// Checks that all machines that write to a volume are on its home. Below the level of groups there is one at most.
+    /// Checks that all of a volume's writers are on its primary. Before placement groups there is at most one.
     pub(super) fn check_volume_rules(&self) -> Result<(), String> {
         for (id, volume) in &self.volumes {
             let name = &volume.name;
@@ -674,7 +671,7 @@ impl State {
             // A machine that is being deleted stays behind when the others of its group move.
             let writers = writers.iter().filter(|writer| !self.has_groups() || writer.desired != Desired::Deleted);
             let mut owners = writers.filter_map(|writer| Some(writer.placement?.node));
-            // The home of a volume may have changed already when the node of its machine was removed.
+            // The primary may already have changed if the machine's node was removed.
             let is_elsewhere = |owner: NodeId| {
                 self.nodes.contains_key(&owner) && volume.primary.is_none_or(|primary| primary.node != owner)
             };
@@ -686,7 +683,6 @@ impl State {
     }
 }
 
-/// A refusal that names the volume.
 fn volume_error(code: &str, name: &Name, message: String) -> Refusal {
     Refusal::new(code, message).field("volume", name)
 }

@@ -11,84 +11,53 @@ use super::layout::{FILE, FORMAT};
 pub enum StoreError {
     /// The file cannot be opened, or is not a database.
     #[error("the ledger's file {file} cannot be opened: {source}")]
-    Open {
-        /// File in the data directory.
-        file: &'static str,
-        /// Why.
-        source: Box<redb::Error>,
-    },
+    Open { file: &'static str, source: Box<redb::Error> },
     /// The file was written earlier, and is missing.
     #[error("the ledger's file {file} is missing: what this node has promised to its peers is lost with it")]
-    Lost {
-        /// File in the data directory.
-        file: &'static str,
-    },
-    /// It is not the file that this node has written.
+    Lost { file: &'static str },
+    /// The file belongs to a different ledger.
     #[error("the ledger's file {file} is not the one that this node has written: what that one promised is lost")]
-    Foreign {
-        /// File in the data directory.
-        file: &'static str,
-    },
-    /// The file was written by a program from before the first release.
+    Foreign { file: &'static str },
+    /// The file was written by a pre-release version.
     #[error(
         "the ledger's file {file} has format {found}, of before the first release: such files are not read any more"
     )]
-    Older {
-        /// File in the data directory.
-        file: &'static str,
-        /// Its format.
-        found: u32,
-    },
-    /// The file was written by a later program.
+    Older { file: &'static str, found: u32 },
+    /// The file was written by a newer version.
     #[error("the ledger's file {file} has format {found}, this program knows {FORMAT}: upgrade this node")]
-    Newer {
-        /// File in the data directory.
-        file: &'static str,
-        /// Its format.
-        found: u32,
-    },
-    /// A record is damaged. It is refused and not skipped, because the entries after it would be applied to a state
-    /// that no other node has.
+    Newer { file: &'static str, found: u32 },
+    /// A record is corrupt. Skipping it would apply later entries to a state that no other node has.
     #[error(
         "{what} in the ledger's file {file} is damaged ({cause}): this node cannot go on with it; \
          remove the node and let it join anew"
     )]
     Damaged {
-        /// File in the data directory.
         file: &'static str,
         /// The record.
         what: String,
-        /// The error.
         cause: String,
     },
-    /// An entry that this program does not understand. It is refused and not skipped, for the same reason.
+    /// This binary cannot decode an entry. Like a corrupt record, it must not be skipped.
     #[error("entry {index} of the ledger is beyond this program ({cause}): upgrade this node")]
     Unknown {
-        /// Its index.
         index: u64,
         /// The part that is not understood.
         cause: String,
     },
     /// An earlier write has failed, so the data on disk is uncertain.
     #[error("the ledger's file has failed before ({reason}): nothing more is written to it until this node restarts")]
-    Stopped {
-        /// The reason of that failure.
-        reason: String,
-    },
+    Stopped { reason: String },
     /// Reading or writing failed.
     #[error("the ledger's file {file} failed while {action}: {source}")]
     Disk {
-        /// File in the data directory.
         file: &'static str,
         /// The operation that failed.
         action: &'static str,
-        /// Why.
         source: Box<redb::Error>,
     },
 }
 
 impl StoreError {
-    /// Whether the disk is full.
     pub fn is_full(&self) -> bool {
         match self {
             StoreError::Open { source, .. } | StoreError::Disk { source, .. } => {
@@ -105,7 +74,7 @@ impl From<StoreError> for io::Error {
     }
 }
 
-/// Adds to redb's errors which operation failed.
+/// Adds the failed operation to redb's errors.
 pub(super) trait During<T> {
     fn during(self, action: &'static str) -> Result<T, StoreError>;
 }

@@ -1,7 +1,7 @@
-//! Safe use of a file that may be damaged, since redb panics on some kinds of damage instead of returning an error.
+//! Converts redb's panics on a corrupt file into errors.
 //!
-//! The check at startup and every transaction run inside [`guarded`]. So damage is reported like other errors, and no
-//! task waits for one that a panic has ended.
+//! The startup check and every transaction run inside [`guarded`]. So corruption is reported like other errors, and no
+//! task waits for one that has panicked.
 
 use std::any::Any;
 use std::cell::Cell;

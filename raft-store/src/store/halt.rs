@@ -1,4 +1,4 @@
-//! The end of this node's ledger. The first reason is kept, and watchers are notified.
+//! Halts this node's ledger. Keeps the first reason and notifies watchers.
 
 use openraft::errors::Fatal;
 use tokio::sync::watch;
@@ -15,12 +15,12 @@ impl Halt {
         self.record(reason, false);
     }
 
-    /// The same for the end of openraft.
+    /// Records a fatal openraft error as the reason.
     pub(crate) fn on_fatal(&self, error: &Fatal<TC>) {
         self.record(error, matches!(error, Fatal::Stopped));
     }
 
-    /// `asked_for` means that the ledger was stopped on purpose, which is no error.
+    /// A requested stop is not logged as an error.
     fn record(&self, reason: impl ToString, is_requested: bool) {
         self.0.send_if_modified(|current| {
             if current.is_some() {

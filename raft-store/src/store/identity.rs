@@ -1,10 +1,9 @@
-//! The identity of this node's ledger file: an id in the database, and a note of it beside the database.
+//! Identifies this node's ledger file: an id in the database, and a marker file with the same id next to it.
 //!
-//! The promises of a voter are in its ledger. If it lost the ledger and started with a new one, it could vote twice in
-//! one term, and help to commit entries that contradict an acknowledged write. Therefore a node refuses to start when
-//! its note names a ledger that is missing. The database is created first, under a temporary name, synced and then
-//! renamed. The note follows, and only then does the node take part. After a crash in between, the next start writes
-//! the note.
+//! A voter that lost its ledger and started with a new one could vote twice in a term, and help commit entries that
+//! contradict an acknowledged write. So a node refuses to start if its marker names a missing ledger. The database is
+//! created first, under a temporary name, then synced and renamed. The marker follows, and only then does the node
+//! participate. After a crash in between, the next start writes the marker.
 
 use fabric::records;
 use fabric::seams::{Disk, Entropy, random_bytes};
@@ -16,19 +15,17 @@ use super::error::{self, StoreError, damaged};
 use super::layout::{FILE, KEY_IDENTITY};
 use super::records::record;
 
-/// The note's name in the data directory.
 pub(crate) const MARKER_FILE: &str = "ledger-id";
 
 /// The id of a ledger's file.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IdentityV1 {
-    /// Random, drawn when the file was created.
+    /// Generated randomly when the file is created.
     id: [u8; 16],
 }
 records!(IdentityV1 = (125, 1));
 
 impl IdentityV1 {
-    /// The id of a file that is about to be created.
     pub(super) fn generate(entropy: &dyn Entropy) -> Self {
         IdentityV1 { id: random_bytes(entropy) }
     }
@@ -38,21 +35,21 @@ fn disk_failed(action: &'static str) -> impl FnOnce(std::io::Error) -> StoreErro
     error::disk_failed(MARKER_FILE, action)
 }
 
-/// The id in the note; none when this node has not written a ledger yet.
+/// `None` if this node has not written a ledger yet.
 pub(super) fn read_marker(disk: &dyn Disk) -> Result<Option<IdentityV1>, StoreError> {
     let content = disk.read(MARKER_FILE).map_err(disk_failed("reading its note"))?;
     let marker = content.map(|frame| wire::decode(&frame)).transpose();
     marker.map_err(|cause| StoreError::Damaged { file: MARKER_FILE, what: "the note".into(), cause: cause.to_string() })
 }
 
-/// Refuses to start without the ledger that was written earlier. The note proves that there was one, or the caller does
-/// with `begun`, in case both the database and the note are gone.
+/// Fails if a previously written ledger is missing. The marker proves that there was one; `must_exist` covers the case
+/// that both files are gone.
 pub(super) fn check_exists(disk: &dyn Disk, marker: Option<&IdentityV1>, must_exist: bool) -> Result<(), StoreError> {
     let exists = disk.exists(FILE).map_err(disk_failed("looking for it"))?;
     if (marker.is_some() || must_exist) && !exists { Err(StoreError::Lost { file: FILE }) } else { Ok(()) }
 }
 
-/// Compares the database's id with the note, or writes the note if there is none. Returns the id.
+/// Compares the database's id with the marker, or writes the marker if there is none. Returns the id.
 pub(super) fn check(
     database: &Database,
     disk: &dyn Disk,

@@ -1,32 +1,31 @@
-//! The journal: a file for the latest appended entries, which is written from front to back. An append needs one write
-//! and one sync, while a transaction of the database copies a path of pages in each of its trees. For a small entry
-//! these were nine writes and 270 µs of CPU time on every voter, half of the cost of a ledger write.
+//! The journal: a write-ahead file for the latest entries. An append needs one write and one sync, whereas a database
+//! transaction copies a path of pages in each tree. For a small entry that was nine writes and 270 µs of CPU time on
+//! every voter, half the cost of a ledger write.
 //!
-//! ```text
-//! file     JOURNAL_BYTES: id of the ledger, last commit, records of the current head, then remains of earlier heads
-//! id       frame of IdentityV1, padded to a SECTOR
-//! commit   frame of CommitV1, padded to a SECTOR
-//! record   frame of JournalRecordV1, in pieces of LOAD bytes with a seal before each, the last one padded with zeros
-//! seal     tag of the head 16 bytes, checksum 8 bytes, number of the piece u16 le, pieces of the record u16 le
-//! ```
+//! Layout:
 //!
-//! The head (run and generation) is in the database. A transaction that moves the journal's entries into the database
-//! also writes a new head. With the same sync the records of the old head become invalid, and the next record is
-//! written at the front again. Nothing is ever erased.
+//! - file (`JOURNAL_BYTES`): ledger id, last commit, records of the current head, then leftovers of earlier heads
+//! - id: an `IdentityV1` frame, padded to a `SECTOR`
+//! - commit: a `CommitV1` frame, padded to a `SECTOR`
+//! - record: a `JournalRecordV1` frame in chunks of `PAYLOAD_BYTES`, each preceded by a seal; the last is zero-padded
+//! - seal: head tag (16 bytes), checksum (8 bytes), chunk number (u16 LE), chunk count (u16 LE)
 //!
-//! Records are written and synced one at a time, and no two share a sector. So a power cut can only tear the last
-//! record, whose entries were not acknowledged yet, and reading ends there. The seals distinguish a torn record from an
-//! acknowledged one that was damaged later. This assumes that the disk writes a sector as a whole or not at all: a
-//! sector with the tag of the head and a wrong checksum was right once. Such a record is refused, and so is a record
-//! that lacks a sector while others follow it. A damaged sector of the last record is not noticed if its tag was
-//! replaced, too: it looks like a sector that was never written. (Write-ahead logging: Mohan et al., ARIES, ACM TODS
-//! 17:1, 1992. A damaged end must not be mistaken for a torn one: Alagappan et al., Protocol-Aware Recovery for
-//! Consensus-Based Storage, FAST 2018.)
+//! The head (nonce and generation) is stored in the database. The transaction that moves the journal's entries into the
+//! database also writes a new head. That one sync invalidates the old records, and the next record is written at the
+//! front again. Nothing is ever erased.
 //!
-//! The database has the same problem with its own last transaction. If the checksums of its pages are wrong, redb
-//! assumes that a power cut has torn it and continues from the transaction before, perhaps without a vote or a snapshot
-//! on which peers rely. Therefore the journal has the number of the last transaction, which is written and synced
-//! before any node relies on the transaction. A database with an older last transaction is refused.
+//! Records are written and synced one at a time and never share a sector. So a power cut can tear only the last record,
+//! which was not yet acknowledged, and reading stops there. Seals distinguish a torn record from an acknowledged one
+//! that was corrupted later. This assumes atomic sector writes: a sector with the right tag and a wrong checksum was
+//! once valid. Such a record is rejected, as is one that lacks a sector while other records follow it. Corruption in
+//! the last record goes unnoticed if it also replaces the tag, since the sector then appears unwritten. (Write-ahead
+//! logging: Mohan et al., ARIES, ACM TODS 17:1, 1992. Distinguishing a corrupt tail from a torn one: Alagappan et al.,
+//! Protocol-Aware Recovery for Consensus-Based Storage, FAST 2018.)
+//!
+//! The database has the same problem with its last transaction. If its page checksums are wrong, redb assumes a torn
+//! write and falls back to the previous transaction, possibly losing a vote or snapshot that peers rely on. So the
+//! journal stores the number of the last transaction, synced before any node relies on it, and an older database is
+//! rejected.
 
 use std::fmt;
 
@@ -47,7 +46,6 @@ use crate::types::{Entry, LogId};
 pub(crate) const JOURNAL: &str = "ledger.journal";
 /// Smallest unit that a disk writes as a whole.
 const SECTOR: usize = 512;
-/// Position of the number of the last commit, and of the first record.
 const COMMIT_OFFSET: usize = SECTOR;
 const RECORDS_OFFSET: usize = 2 * SECTOR;
 /// Bytes of the head's tag in a seal, and of the whole seal.
@@ -55,8 +53,8 @@ const TAG_BYTES: usize = 16;
 const SEAL_BYTES: usize = TAG_BYTES + 12;
 /// Bytes of a frame that fit into a sector.
 const PAYLOAD_BYTES: usize = SECTOR - SEAL_BYTES;
-/// A tag that differs in at most this many bits is the expected one and was damaged: the tags of two heads differ in
-/// about 64.
+/// A tag within this many bits of the expected one counts as corrupted. Tags of different heads differ in about 64
+/// bits.
 const FLIPPED_BITS_MAX: u32 = 8;
 /// Appends with more bytes are written to the database at once.
 const RECORD_BYTES_MAX: usize = JOURNAL_BYTES / 4;
@@ -89,8 +87,8 @@ impl fmt::Debug for Journal {
 }
 
 impl Journal {
-    /// Opens the journal of a ledger, and reads the entries that were appended under `head`, which the database has
-    /// together with its last `commit`. The next entries are appended under `fresh`, once the database has stored it.
+    /// Opens the journal and reads the entries appended under `head`. `head` and `commit` come from the database. New
+    /// entries use `fresh`, once the database has stored it.
     pub(super) fn open(
         disk: &dyn Disk,
         ledger: IdentityV1,
@@ -114,7 +112,7 @@ impl Journal {
             None => return Err(damaged("the record of its id", "it is missing")),
         }
         if !is_commit_recorded(&bytes, commit)? {
-            // This must happen before the next commit: a second one that is not noted would look like damage.
+            // Do this before the next commit: two unrecorded commits would be mistaken for corruption.
             record_commit(&*file, commit)?;
         }
         let records = scan(&bytes, head)?;
@@ -129,7 +127,7 @@ impl Journal {
         self.committed
     }
 
-    /// Makes entries durable. False when there is no room for them: then a transaction has to take everything.
+    /// Makes entries durable. Returns false if they do not fit; the caller must then write everything in a transaction.
     pub(super) fn append(&mut self, batch: &SyncBatch) -> Result<bool, StoreError> {
         if batch.entries.is_empty() {
             return Ok(true);
@@ -154,7 +152,7 @@ impl Journal {
     }
 
     /// Writes all entries into the database as part of a transaction. After its commit, pass the result to
-    /// [`Journal::begin`].
+    /// [`Journal::advance`].
     pub(super) fn put(&self, transaction: &WriteTransaction) -> Result<JournalPosition, StoreError> {
         let commit = CommitV1 { number: self.commit.number + 1 };
         put(transaction, KEY_COMMIT, &commit)?;
@@ -217,8 +215,8 @@ fn record_commit(file: &dyn StorageBackend, commit: CommitV1) -> Result<(), Stor
     result.map_err(disk_failed(JOURNAL, "noting a commit"))
 }
 
-/// Refuses a database that is older than its last noted commit. Returns false when the database is one commit ahead,
-/// because the node stopped before it noted that.
+/// Rejects a database that is older than the last recorded commit. Returns false if it is one commit ahead, because the
+/// node stopped before recording it.
 fn is_commit_recorded(bytes: &[u8], found: CommitV1) -> Result<bool, StoreError> {
     let recorded = frame_at(bytes, COMMIT_OFFSET).ok_or("it is missing".to_owned());
     let recorded = recorded.and_then(|frame| wire::decode::<CommitV1>(frame).map_err(|cause| cause.to_string()));
@@ -246,7 +244,7 @@ fn scan(bytes: &[u8], head: JournalHeadV1) -> Result<Vec<JournalRecordV1>, Store
         records.push(record);
         offset += length;
     }
-    // A damaged record was written, too.
+    // A corrupt record also proves that a write happened.
     let has_record = |offset| match read_sealed_frame(bytes, offset, &tag) {
         Ok(found) => found.is_some_and(|(frame, _)| decode_record(&frame, head).is_ok()),
         Err(_) => true,
@@ -312,8 +310,8 @@ fn chunk_at<'a>(bytes: &'a [u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result
     Ok(Some(Chunk { number, chunks, payload: &sector[SEAL_BYTES..] }))
 }
 
-/// The frame that begins at an offset, if all of it is there, and the number of its bytes. Content of clients is always
-/// inside sealed sectors, so it can neither make this slow nor look like a record.
+/// The complete frame at an offset, and its size in the file. Client data is always inside sealed sectors, so it can
+/// neither slow this down nor imitate a record.
 fn read_sealed_frame(bytes: &[u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<(Vec<u8>, usize)>, String> {
     let Some(first) = chunk_at(bytes, offset, tag)?.filter(|chunk| chunk.number == 0) else { return Ok(None) };
     let mut frame = first.payload.to_vec();
@@ -480,8 +478,8 @@ mod tests {
 
     #[test]
     fn client_data_cannot_forge_a_record() {
-        // Content of a client, at any offset, that imitates a record even with the right head. The seals of its own
-        // record protect against it.
+        // Client data imitates a record, even with the right head, at every offset. The seals of the enclosing record
+        // defeat it.
         let later = JournalRecordV1 { head: HEAD, number: 9, committed: None, entries: Vec::new() };
         let forged = sealed(&tag(HEAD), &wire::encode(&later));
         for before in 0..SECTOR {

@@ -4,7 +4,7 @@ use redb::TableDefinition;
 
 /// The database's name in the data directory.
 pub(crate) const FILE: &str = "ledger.redb";
-/// Version of the database's layout that this program writes.
+/// Database format version that this binary writes.
 pub(super) const FORMAT: u32 = 5;
 
 pub(super) const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");

@@ -107,7 +107,7 @@ impl Store {
         if out.is_empty() && self.memory().must_have(first) {
             return Err(damaged(format!("log entry {first}"), "it is missing"));
         }
-        // A reader with a limit gets only the entries from disk. A reader without one wants all.
+        // With a size limit, return only the entries from disk. Without one, return all.
         if limit_bytes == usize::MAX {
             out.extend(in_memory);
         }
@@ -209,7 +209,7 @@ impl Store {
         }
     }
 
-    /// Whether this node knows of an epoch whose ledger it does not have yet.
+    /// Set while a vote is deferred because this node lacks the ledger of its epoch.
     pub(crate) fn vote_deferred(&self) -> Arc<AtomicBool> {
         self.memory().vote_deferred.clone()
     }
@@ -332,7 +332,7 @@ fn bounds(range: impl RangeBounds<u64>) -> (u64, u64) {
     (first, end)
 }
 
-/// openraft's handle of the log. The writer ends when the last handle is dropped.
+/// openraft's handle to the log. The writer exits when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     store: Store,
@@ -359,10 +359,8 @@ impl WriterWaker {
     }
 }
 
-/// Why the writer of the log wakes up.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WakeReason {
-    /// Something was appended.
     Appended,
     /// Nothing was appended for a while.
     Idle,
@@ -370,8 +368,7 @@ enum WakeReason {
     Closed,
 }
 
-/// Writes the entries that gather in the queue. Moves the journal's entries into the database after a pause and at the
-/// end.
+/// Writes queued entries. Moves the journal's entries into the database when idle and on shutdown.
 struct Writer {
     store: Store,
     disk: Arc<dyn Disk>,
@@ -381,7 +378,6 @@ struct Writer {
 }
 
 impl Writer {
-    /// Starts the writer.
     fn spawn(self) -> WriterWaker {
         match Handle::current().runtime_flavor() {
             RuntimeFlavor::MultiThread => {
@@ -473,7 +469,7 @@ impl LogStore {
         LogStore { store, halt, wake, closed }
     }
 
-    /// Closes when the writer has ended and closed its files, some time after the last handle was dropped.
+    /// Closes once the writer has exited and closed its files, some time after the last handle was dropped.
     pub(crate) fn closed(&self) -> watch::Receiver<()> {
         self.closed.clone()
     }

@@ -1,9 +1,7 @@
-//! openraft's state machine: the state in memory, protected by a lock, with the channels that the rest of the node
-//! watches.
+//! openraft's state machine: the in-memory state behind a lock, and the channels that the rest of the node watches.
 //!
-//! Readers use the state in short closures and never across an await. If an entry has a type, version or feature level
-//! that this program does not know, no further entry is applied: skipping it would give this node a state that no other
-//! node has.
+//! Readers use the state in short closures and never across an await. An entry with an unknown type, version or feature
+//! level halts the ledger: skipping it would give this node a state that no other node has.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,23 +30,22 @@ use crate::state::{EntryContext, State};
 use crate::tuning::{APPLIED_BACKLOG, APPLY_BATCH, READ_BYTES};
 use crate::types::{LogId, Payload, Reply, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, TC, term_of};
 
-/// A node that was allowed to rebuild the ledger keeps other nodes from it for this long.
+/// How long one node's claim to rebuild the ledger excludes other nodes.
 const REBUILD_CLAIM_TTL: Duration = Duration::from_secs(30);
 
 /// An applied entry, for tasks that announce changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedEntry {
-    /// Its index.
     pub index: u64,
     /// The cluster's time when it was applied, Unix milliseconds.
     pub at_ms: u64,
     /// Name of the command, see `Command::verb`.
     pub verb: &'static str,
-    /// Object of the command, see `Command::about`.
+    /// See `Command::audit_target`.
     pub target: String,
     /// The credential that was used.
     pub subject: String,
-    /// The refusal's code, if it was refused.
+    /// The error code, if the command was rejected.
     pub refused: Option<String>,
 }
 
@@ -60,12 +57,11 @@ pub(crate) struct Shared {
     /// The node that is rebuilding the ledger, and since when.
     rebuilder: Mutex<Option<(NodeId, Duration)>>,
     clock: Arc<dyn Clock>,
-    /// Newest feature level that this program supports.
     pub(crate) max_feature_level: u32,
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<AppliedEntry>,
     pub(crate) halt: Halt,
-    /// This node is a worker. If it has a log, it is a witness, and applies no command.
+    /// This node is a worker. If it has a log, it is a witness and applies no commands.
     is_worker: AtomicBool,
 }
 
@@ -87,7 +83,7 @@ impl Shared {
         }
     }
 
-    /// Says that this node reads no commands, before any is applied.
+    /// Disables applying commands. Call it before the first entry is applied.
     pub(crate) fn mark_worker(&self) {
         self.is_worker.store(true, Ordering::Relaxed);
     }
@@ -100,12 +96,13 @@ impl Shared {
         self.machine.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lease book, which is updated with each entry in the order of the log.
+    /// The lease table, updated with each entry in log order.
     pub(crate) fn leases(&self) -> MutexGuard<'_, LeaseTable> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Allows a node to rebuild the ledger. False when another node is doing that, since there would be two ledgers.
+    /// Claims the rebuild for `node`. Returns false if another node holds the claim, since that would create two
+    /// ledgers.
     pub(crate) fn try_claim_rebuild(&self, node: NodeId) -> bool {
         let now = self.clock.boottime();
         let mut rebuilder = self.rebuilder.lock().unwrap_or_else(PoisonError::into_inner);
@@ -116,7 +113,6 @@ impl Shared {
         free
     }
 
-    /// Notes that a node is no longer rebuilding the ledger.
     pub(crate) fn release_rebuild(&self, node: NodeId) {
         let mut rebuilder = self.rebuilder.lock().unwrap_or_else(PoisonError::into_inner);
         *rebuilder = rebuilder.filter(|(other, _)| *other != node);
@@ -143,7 +139,7 @@ impl Shared {
                 if let Ok(outcome) = &result {
                     machine.results.record(&machine.state, &envelope, outcome);
                 }
-                // Nobody may be listening.
+                // There may be no subscribers.
                 let _ = self.events.send(AppliedEntry {
                     index: id.index,
                     at_ms: machine.state.now_ms(),
@@ -160,7 +156,7 @@ impl Shared {
         Ok(reply)
     }
 
-    /// Updates the lease book with the result of an entry.
+    /// Updates the lease table with the result of an entry.
     fn update_leases(&self, envelope: &Envelope, succeeded: bool) {
         match &envelope.command {
             Command::PlanAbsence { node, for_ms } if succeeded => {
@@ -191,7 +187,7 @@ fn restore_absences(leases: &mut LeaseTable, now: Duration, state: &State) {
     }
 }
 
-/// Refuses a state whose feature level this program does not know, since it would apply entries differently from other
+/// Rejects a state with an unsupported feature level, since this binary would apply entries differently from other
 /// nodes.
 fn check_feature_level(machine: &AppliedState, max_feature_level: u32) -> Result<(), StoreError> {
     let level = machine.state.settings.feature_level;
@@ -326,7 +322,7 @@ impl RaftSnapshotBuilder<TC> for StateMachine {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        // Copies the records, because encoding takes too long to hold the lock, for which entries wait.
+        // Clone the records: encoding under the lock would block entries for too long.
         let (meta, state) = {
             let machine = self.shared.read();
             let meta = SnapshotMeta { last_log_id: machine.applied, last_membership: machine.membership.clone() };

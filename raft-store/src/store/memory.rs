@@ -21,10 +21,10 @@ use crate::codec::{EntryV1, LogIdV1};
 use crate::tuning::LOG_TAIL_BYTES;
 use crate::types::{Entry, LogId, TC, Vote, epoch_of, term_of};
 
-/// Name of the operation in errors of appends.
+/// The operation name in append errors.
 pub(super) const APPENDING: &str = "appending to the log";
 
-/// Everything that is known of the log without reading the disk.
+/// The log's in-memory state.
 #[derive(Default)]
 pub(super) struct LogCache {
     pub(super) vote: Option<Vote>,
@@ -120,7 +120,7 @@ impl LogCache {
         own > 0 && epoch_of(vote.leader_id.term) > own
     }
 
-    /// Notes a snapshot that is on disk, or that the present transaction writes. Returns the vote that waited for it.
+    /// Records a snapshot that is on disk or in the current transaction. Returns the vote that was deferred for it.
     pub(super) fn record_snapshot(&mut self, last: Option<LogId>) -> Option<Vote> {
         self.snapshot_epoch = last.map_or(0, |last| epoch_of(term_of(&last))).max(self.snapshot_epoch);
         let vote =

@@ -76,8 +76,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens the database and verifies every record of the log. Creates the database if there never was one; the caller
-    /// excludes that with `begun` if it knows of an earlier one.
+    /// Opens the database and verifies every log record. Creates the database if there never was one, unless
+    /// `must_exist` is set.
     pub(crate) fn open(disk: &dyn Disk, entropy: &dyn Entropy, must_exist: bool) -> Result<Self, StoreError> {
         guarded::guarded(|| Store::read(disk, entropy, must_exist))
     }
@@ -111,7 +111,7 @@ impl Store {
             growth: Arc::default(),
             syncs: Arc::default(),
         };
-        // What the last run has left in the journal.
+        // Move the previous run's journal entries into the database.
         store.write("taking the journal in", |_| Ok(()))?;
         store.verify_log()?;
         store.publish_growth(store.memory().grown_bytes);
@@ -119,8 +119,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Creates the files of a ledger that begins with a snapshot. If the directory has an earlier ledger, no node may
-    /// rely on it.
+    /// Creates a ledger from a snapshot. Deletes any earlier ledger in the directory, so no node may still rely on it.
     pub(crate) async fn create_from_snapshot(
         disk: &dyn Disk,
         entropy: &dyn Entropy,

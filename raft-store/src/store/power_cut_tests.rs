@@ -1,9 +1,8 @@
-//! Power cuts during all operations of the store: nothing acknowledged is lost, and nothing is half done.
+//! Power-cut tests for all store operations: nothing acknowledged is lost, and nothing is half done.
 //!
-//! Every round opens the store, works until the planned power cut, opens the store again and compares it with a model
-//! of what it has promised: entries whose callback was called, and all other operations that returned. Operations that
-//! were waiting or under way at the cut may have happened or not, but only as a whole. The same test must notice a disk
-//! that lies about syncs.
+//! Each round opens the store, works until the planned power cut, reopens the store and compares it with a model of the
+//! acknowledged operations: entries whose callback ran, and other operations that returned. Operations in flight at the
+//! cut may or may not have happened, but must be atomic. The same test must detect a disk that ignores syncs.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +22,7 @@ use super::{FILE, Store};
 use crate::codec::VoteV1;
 use crate::types::{Entry, LogId, Proposal, SnapshotData, SnapshotMeta, StoredMembership, TC, Vote, log_id};
 
-/// Everything that the store has promised.
+/// Everything that the store has acknowledged.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     /// Index to (term, content).
@@ -59,9 +58,9 @@ impl Model {
 enum Operation {
     /// Adds entries to the queue.
     Append(Vec<Entry>),
-    /// Writes the queue to disk, as all further operations do, too.
+    /// Writes the queue to disk. All variants below also do this.
     Flush,
-    /// Moves the journal into the database, as all further operations do, too.
+    /// Moves the journal into the database. All variants below also do this.
     Checkpoint,
     Vote(u64),
     Truncate(Option<(u64, u64)>),
@@ -171,8 +170,8 @@ fn append(store: &Store, entries: Vec<Entry>) -> Result<(), super::StoreError> {
     store.flush_for_test()
 }
 
-/// Works until the power cut, or for a while. Then `model` is what the store has promised, and the returned models are
-/// further states that are allowed.
+/// Runs random operations until the power cut, or up to a limit. Leaves the acknowledged state in `model`, and returns
+/// the other acceptable states.
 fn work_until_cut(store: &Store, model: &mut Model, rng: &mut SmallRng) -> Result<Vec<Model>, String> {
     let (mut ahead, mut waiting) = (model.clone(), PendingAcks::new());
     for _ in 0..100 {

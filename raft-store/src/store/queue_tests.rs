@@ -196,7 +196,7 @@ fn purged_entries_vanish_at_once_and_are_swept_in_batches() {
     });
 }
 
-/// The name of a write to the log or of a snapshot, and the write.
+/// A named write to the log or snapshot.
 type Write = (&'static str, futures_util::future::BoxFuture<'static, ()>);
 
 fn writes(store: &Store, log: &LogStore) -> Vec<Write> {

@@ -16,7 +16,7 @@ where
     record_in(&database.begin_read().during("reading a record")?, key)
 }
 
-/// The same within a transaction.
+/// Like [`record`], within a transaction.
 pub(super) fn record_in<T>(read: &ReadTransaction, key: &'static str) -> Result<Option<T>, StoreError>
 where
     T: wire::Record,

@@ -1,6 +1,7 @@
-//! Records as recent client writes left them, so that a repeated request gets its first response on any replica.
+//! Caches the records produced by recent client writes, so that a repeated request gets its original response on any
+//! replica.
 //!
-//! The replicated state keeps only the outcome of a write, with its revision. This cache is not part of it.
+//! The replicated state keeps only a write's outcome and revision. This cache is not part of it.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -13,7 +14,7 @@ use fabric::model::{
 use crate::command::{AccessCommand, Command, Envelope, Outcome, SettingCommand, VolumeCommand};
 use crate::state::{MemberRecord, SecretRecord, State};
 
-/// Writes whose records are kept.
+/// Maximum cached writes.
 const RESULTS_MAX: usize = 1_024;
 
 /// A record that clients write.

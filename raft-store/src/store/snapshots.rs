@@ -48,7 +48,8 @@ pub(crate) async fn encode_state(state: &State, keys: CaKeys) -> SnapshotData {
 pub(crate) fn decode_state(meta: &SnapshotMeta, snapshot: &SnapshotData) -> Result<AppliedState, StoreError> {
     let bad = |cause: &dyn std::fmt::Display| damaged("the snapshot", cause);
     let to_store_error = |cause: SnapshotError| match cause {
-        // This is valid data of a later program. If it were reported as damage, the operator would give up this node.
+        // This is valid data from a newer version. Reporting it as corruption would make the operator discard this
+        // node.
         SnapshotError::Unknown { .. } => {
             StoreError::Unknown { index: meta.last_log_id.map_or(0, |last| last.index), cause: cause.to_string() }
         }
@@ -149,7 +150,6 @@ impl Store {
         })
     }
 
-    /// The current snapshot.
     pub(super) fn current_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
         let action = "reading a snapshot";
         let read = self.database.begin_read().during(action)?;

@@ -31,7 +31,7 @@ fn members(leader: u8, voters: &[u8], learners: &[u8]) -> Membership {
     Membership { leader: id(leader), voters: set(voters), learners: set(learners) }
 }
 
-/// Carries out the planned changes until there are none.
+/// Applies planned changes until none is left.
 fn settle(mut membership: Membership, nodes: &[Candidate]) -> Membership {
     for _ in 0..50 {
         match plan(&membership, nodes, &Config::default()) {
@@ -197,8 +197,7 @@ fn candidate() -> impl Strategy<Value = Candidate> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// In any cluster, a change keeps the quorum and only makes nodes voters that can be, and the changes come to an
-    /// end.
+    /// For any cluster, every change keeps the quorum and promotes only eligible nodes, and planning terminates.
     #[test]
     fn every_change_is_safe_and_changes_end(
         list in proptest::collection::btree_map(0u8..12, candidate(), 1..12),

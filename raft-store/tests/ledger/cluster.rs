@@ -1,4 +1,4 @@
-//! Ledgers of three and five nodes with lost nodes, network cuts and restarts.
+//! Three- and five-node ledgers under node loss, partitions and restarts.
 
 use crate::common::{Cluster, eventually, run, tenant};
 use raft_store::command::Actor;
@@ -103,7 +103,7 @@ fn lagging_follower_catches_up_from_a_snapshot() {
         let leader = cluster.leader().await;
         let lagging = (leader + 1) % 3;
         cluster.kill(lagging).await;
-        // The hosts make a snapshot every 300 entries and keep 150 behind it.
+        // Hosts take a snapshot every 300 entries and retain the 150 entries before it.
         for number in 0..1_000 {
             cluster.write(leader, tenant(number)).await.unwrap();
         }
@@ -112,7 +112,7 @@ fn lagging_follower_catches_up_from_a_snapshot() {
             (cluster.read(lagging, |state| state.tenants.len()) == 1_001).then_some(())
         })
         .await;
-        // At first the node may show a copy that it has fetched, which has no CA keys, until its own log is as new.
+        // Until its own log catches up, the node may serve a fetched copy of the state, which has no CA keys.
         eventually("both hold the same state", || {
             let [on_leader, on_follower] = [leader, lagging].map(|at| cluster.read(at, |state| state.digest()));
             (on_leader == on_follower).then_some(())
@@ -177,7 +177,7 @@ fn asymmetric_partition_of_the_leader_does_not_stop_writes() {
         let cluster = Cluster::bootstrap(3).await;
         cluster.wait_for_voters(3).await;
         let leader = cluster.leader().await;
-        // The leader can send, but receives no answer.
+        // The leader can send, but receives no responses.
         for at in (0..3).filter(|at| *at != leader) {
             cluster.net.cut_direction(cluster.hosts[at].id, cluster.hosts[leader].id);
         }
@@ -210,7 +210,7 @@ fn voter_with_a_full_disk_halts_and_reports_it() {
     });
 }
 
-/// Such a voter refuses to start (`begun`), but a leader that meets one all the same must not stop.
+/// Such a voter normally refuses to start, but a leader that still encounters one must not halt.
 #[test]
 fn voter_with_a_lost_log_halts_no_other_node() {
     run(async {

@@ -84,7 +84,7 @@ fn confirm_command_alone_keeps_the_owner_alive() {
             assert!(started.elapsed() < fabric::testing::scaled(LEASE_TTL * 3));
             crate::common::poll_pause().await;
         }
-        // The same command through another member.
+        // The command arrives through another member.
         let confirm = Command::Confirm { machine: machine_id(1), epoch: 1 };
         ledger.write(raft_store::command::Actor::fabric(id), None, confirm).await.unwrap();
         assert!(matches!(ledger.check_lease(id, false).await, Ok(LeaseVerdict::Held { .. })));

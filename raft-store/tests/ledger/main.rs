@@ -1,5 +1,5 @@
-//! Tests of ledgers on several hosts in one process. They are a single program, because each program with openraft
-//! takes a minute to compile.
+//! Multi-host ledger tests in one process. They share one binary, because each binary that uses openraft takes a minute
+//! to compile.
 
 mod cluster;
 mod common;

@@ -1,4 +1,4 @@
-//! Recovery after the loss of a majority for good, and of a cluster of which only a copy of its state is left.
+//! Recovery from permanent quorum loss, and restore from a state backup.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ async fn bootstrap(count: u8) -> Cluster {
     cluster
 }
 
-/// Recovers on the survivor that is allowed to, once no node hears a leader any more.
+/// Retries recovery on each survivor until one succeeds, which requires that no node can reach a leader.
 async fn until_recovered(cluster: &Cluster, survivors: &[usize], dead: &BTreeSet<fabric::ids::NodeId>) -> usize {
     let deadline = tokio::time::Instant::now() + fabric::testing::deadline();
     loop {

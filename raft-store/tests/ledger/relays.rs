@@ -17,14 +17,14 @@ fn follower_cut_off_from_the_leader_writes_through_a_relay() {
         for number in 0..5 {
             cluster.write(cut_off, tenant(number)).await.unwrap();
         }
-        // The leader was not deposed, and every write was carried out once.
+        // The leader was not deposed, and every write was applied once.
         assert_eq!(cluster.ledger(leader).status().role, LedgerRole::Leader);
         cluster.ledger(leader).linearizable().await.unwrap();
         assert_eq!(cluster.read(leader, |state| state.tenants.len()), 6);
         let created =
             |state: &raft_store::state::State| state.audit.iter().filter(|e| e.verb == "create-tenant").count();
         assert_eq!(cluster.read(leader, created), 5);
-        // The same when the node can neither send to the leader nor hear it.
+        // Also works with the link to the leader cut in both directions.
         cluster.net.cut_direction(cluster.hosts[cut_off].id, cluster.hosts[leader].id);
         cluster.write(cut_off, tenant(5)).await.unwrap();
         cluster.net.heal();
@@ -33,7 +33,7 @@ fn follower_cut_off_from_the_leader_writes_through_a_relay() {
     });
 }
 
-/// Largest difference between two readings of clocks at the same moment of a test.
+/// Maximum difference between two clock readings taken at the same point in a test.
 const TOLERANCE: Duration = Duration::from_millis(50);
 
 /// Kind of the request that renews a lease through another member.
@@ -65,14 +65,14 @@ fn relayed_lease_counts_from_the_first_request() {
             // The holder's lease is shorter by the time that the detour took. Both clocks are read within a few
             // instructions.
             assert!(took > TOLERANCE && second.sent - first.sent + TOLERANCE > took, "{first:?} {second:?} {took:?}");
-            // The same when the node can neither send to the leader nor hear it.
+            // Also works with the link to the leader cut in both directions.
             cluster.net.cut_direction(other, one);
             assert_eq!(renew(host).await.0.grant.term, term);
             cluster.net.heal();
         }
         assert_eq!(cluster.ledger(leader).status().role, LedgerRole::Leader);
-        // No node uses the worker as a relay, since it does not hear the leader and the leader would not accept the
-        // request.
+        // The worker is never used as a relay: it receives nothing from the leader, which would reject the request
+        // anyway.
         assert!(!cluster.net.called.lock().unwrap().contains(&(id_of(4), RELAY_RENEW)));
     });
 }

@@ -1,5 +1,4 @@
-//! Nodes without a Raft replica: they write and read through other nodes, and get the records that concern them by the
-//! feed.
+//! Nodes without a Raft replica read and write through other nodes, and receive their own records from the feed.
 
 use std::time::Duration;
 
@@ -27,8 +26,7 @@ fn worker_receives_its_machines_and_keeps_them_across_restarts() {
         })
         .await;
         assert_eq!(view.machines[0].id, machine_id(1));
-        // The worker's reads show these machines. If anything else is missing there, that does not mean that it is
-        // gone.
+        // The worker's view holds only its own records. A record missing there may still exist.
         assert_eq!(cluster.read(3, |state| state.machines_on(id_of(4)).count()), 1);
         cluster.ledger(3).linearizable().await.unwrap();
         assert_eq!(cluster.read(3, |state| state.nodes.len()), 1);
@@ -40,7 +38,7 @@ fn worker_receives_its_machines_and_keeps_them_across_restarts() {
             cluster.ledger(3).local_view().machines[0].placement.filter(|placement| placement.confirmed)
         })
         .await;
-        // After a restart without a network the worker still knows its machines.
+        // After an offline restart the worker still has its machines.
         cluster.kill(3).await;
         cluster.isolate(3);
         cluster.start(3).await.unwrap();
@@ -85,8 +83,8 @@ fn a_worker_is_not_held_back_by_a_member_that_is_cut_off() {
             cluster.write(0, command).await.unwrap();
         }
         cluster.write(0, place(machine_id(1), 0, id_of(4))).await.unwrap();
-        // This must hold whichever member feeds the worker. Each follower in turn hears no other member, but can still
-        // talk to the worker.
+        // This must hold whichever member feeds the worker. Each follower in turn receives nothing from other members,
+        // but still reaches the worker.
         let leader = cluster.leader().await;
         for cut_off in (0..3).filter(|at| *at != leader) {
             for other in (0..3).filter(|at| *at != cut_off) {

@@ -20,7 +20,7 @@ async fn add_witness(cluster: &Cluster) {
 fn witness_replicates_missed_writes_to_the_other_voter() {
     run(async {
         let mut cluster = Cluster::with_two_voters().await;
-        // Enough for a snapshot, with which the witness begins.
+        // Write enough that the witness starts from a snapshot.
         for number in 0..700 {
             cluster.write(0, tenant(number)).await.unwrap();
         }

@@ -1,5 +1,4 @@
-//! A run in a process of its own, which determinism requires: this program is started again, and its result is read as
-//! JSON.
+//! Runs a seed in its own process, which determinism requires: re-executes this binary and reads the result as JSON.
 
 use std::io;
 use std::process::Stdio;
@@ -11,34 +10,30 @@ use tokio::time::timeout;
 
 use crate::commands::{Settings, binary_name};
 
-/// Most characters kept of the first line of a run without a report.
+/// Length limit for the error line of a run that produced no report.
 const ERROR_CHARS_MAX: usize = 2_000;
 
 /// The result of a run in its own process.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Seed of the run.
     pub seed: u64,
-    /// The report of the process, if it reached the end.
+    /// The report, if the run completed.
     pub report: Option<Report>,
     /// The violations, or the reason for the missing report.
     pub failures: Vec<String>,
 }
 
-/// This program, even if its file has been replaced or removed.
+/// This binary, even if its file has been replaced or removed.
 const SELF_EXE: &str = "/proc/self/exe";
 
-/// The first line, which tells the reason: it comes before any backtrace.
+/// The first non-empty line, which gives the cause and precedes any backtrace.
 fn first_line(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or("it said nothing");
     first.chars().take(ERROR_CHARS_MAX).collect()
 }
 
-/// Runs a seed, with this time-out in real time. The process ends when the future is dropped.
-///
-/// # Errors
-/// When the process cannot be started.
+/// Runs a seed with a real-time timeout. Dropping the future kills the process.
 pub async fn run(seed: u64, settings: &Settings, wall_timeout: Duration) -> io::Result<Outcome> {
     let mut command = Command::new(SELF_EXE);
     command.arg0(binary_name());

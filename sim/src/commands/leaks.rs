@@ -1,6 +1,6 @@
-//! Software that breaks determinism on purpose, so that a test can see the simulator refuse it.
+//! Software that breaks determinism on purpose, so that tests can check that the simulator rejects it.
 //!
-//! No path here names an existing file: if a leak is not refused, it does no harm.
+//! No path here exists, so an undetected leak does no harm.
 #![expect(clippy::disallowed_methods, reason = "this is what must not be done")]
 
 use std::collections::BTreeMap;
@@ -18,29 +18,20 @@ const MISSING_PATH: &str = "/nonexistent/leak";
 #[derive(Debug)]
 pub struct Leak(fn());
 
-/// The host's wall clock.
 pub const WALL_CLOCK: Leak = Leak(|| _ = std::time::SystemTime::now());
-/// A thread.
 pub const THREAD: Leak = Leak(|| drop(std::thread::spawn(|| {})));
-/// A process, as std usually starts one.
+/// Spawns a process by std's default method.
 pub const PROCESS: Leak = Leak(|| drop(Command::new(MISSING_PATH).spawn()));
-/// A process of another user, for which std forks.
+/// Spawns a process with a uid set, which makes std fork.
 pub const FORK: Leak = Leak(|| drop(Command::new(MISSING_PATH).uid(0).spawn()));
-/// A socket of the host.
 pub const SOCKET: Leak = Leak(|| drop(std::net::UdpSocket::bind("127.0.0.1:0")));
-/// A query of the host's name service.
+/// A host name lookup.
 pub const DNS_LOOKUP: Leak = Leak(|| drop(("localhost", 1).to_socket_addrs()));
-/// A file of the host.
 pub const FILE: Leak = Leak(|| drop(fs::read(MISSING_PATH)));
-/// Metadata of a file of the host.
 pub const METADATA: Leak = Leak(|| drop(fs::metadata(MISSING_PATH)));
-/// Renaming a file of the host.
 pub const RENAME: Leak = Leak(|| drop(fs::rename(MISSING_PATH, "/nonexistent/other")));
-/// Removing a file of the host.
 pub const REMOVAL: Leak = Leak(|| drop(fs::remove_file(MISSING_PATH)));
-/// Creating a directory on the host.
 pub const DIRECTORY: Leak = Leak(|| drop(fs::create_dir(MISSING_PATH)));
-/// Listing a directory of the host.
 pub const LISTING: Leak = Leak(|| drop(fs::read_dir(MISSING_PATH)));
 
 impl Software for Leak {

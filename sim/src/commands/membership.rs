@@ -1,4 +1,4 @@
-//! `membership`: runs the membership of thousands of nodes.
+//! `membership`: simulates the membership protocol with thousands of nodes.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,9 +13,8 @@ use tokio::time::Instant;
 
 use crate::commands::{Output, lines, print_result};
 
-/// Most false deaths that are listed one by one.
+/// Maximum number of false deaths listed individually.
 const FALSE_DEATHS_LISTED: usize = 10;
-/// Default number of nodes that die.
 const DEFAULT_DEATHS: usize = 10;
 
 /// Runs the membership of many nodes alone.
@@ -53,11 +52,11 @@ struct Summary {
     nodes: usize,
     seconds: u64,
     seed: u64,
-    /// Time from a death until a survivor knew of it, over all survivors.
+    /// Time from a death until a survivor detected it, over all survivors.
     detection_p50_ms: u64,
     detection_p99_ms: u64,
     detection_max_ms: u64,
-    /// Pairs of a survivor and a death that it did not know of at the end.
+    /// (survivor, death) pairs still undetected at the end.
     unaware: usize,
     /// Nodes declared dead that had neither crashed nor been paused for more than two seconds.
     false_deaths: usize,
@@ -94,10 +93,6 @@ impl RunMembership {
         })
     }
 
-    /// Runs it and prints the result.
-    ///
-    /// # Errors
-    /// When the numbers are out of bounds.
     pub fn execute(&self) -> anyhow::Result<ExitCode> {
         let plan = self.plan()?;
         let setup_bar = bar(self.nodes as u64, "nodes know each other");
@@ -146,7 +141,6 @@ fn bar(length: u64, what: &str) -> ProgressBar {
     ProgressBar::new(length).with_style(style).with_message(what.to_owned())
 }
 
-/// The result as text.
 fn report_text(summary: &Summary, outcome: &Outcome) -> String {
     let mut told = vec![format!("{} nodes, {} s, seed {}", summary.nodes, summary.seconds, summary.seed)];
     if !outcome.detections.is_empty() {

@@ -1,4 +1,4 @@
-//! The commands, and their shared settings of a run.
+//! The simulator's commands and their shared run settings.
 
 use std::fmt::{self, Write as _};
 use std::io::{self, BufWriter, Write as _};
@@ -34,12 +34,12 @@ pub mod scenario;
 pub mod shrink;
 pub mod swarm;
 
-/// Length of the calm at the end.
+/// Length of the fault-free (calm) phase at the end of a run.
 const CALM: Duration = Duration::from_secs(15);
-/// Nodes and seconds from which on a long swarm must reach every situation.
+/// With at least this many nodes and seconds, a long swarm must reach full coverage.
 const COVERAGE_NODES_MIN: u64 = 5;
 const COVERAGE_SECONDS_MIN: u64 = 60;
-/// Length of the time without faults at the start.
+/// Length of the fault-free phase at the start.
 const WARMUP: Duration = Duration::from_secs(3);
 
 /// What of a run is not its seed. Together with the seed it is the whole run.
@@ -65,11 +65,7 @@ pub struct Settings {
     pub skip: Option<Skip>,
 }
 
-/// Writes a result to standard output. A closed pipe is fine, since the reader may have seen enough. Any other failure
-/// is an error.
-///
-/// # Errors
-/// When it cannot be written.
+/// Writes a result to standard output. A closed pipe is not an error.
 pub fn print_result(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -83,15 +79,12 @@ pub fn print_note(text: impl fmt::Display) {
     let _ignored = writeln!(io::stderr(), "{text}");
 }
 
-/// This program as it was called, for commands that can be pasted.
+/// This binary's name as invoked, for commands that can be pasted.
 pub fn binary_name() -> String {
     std::env::args().next().unwrap_or_else(|| "smartnode-sim".to_owned())
 }
 
-/// The file for every record of a run, if there is a path.
-///
-/// # Errors
-/// When the file cannot be created.
+/// Creates a sink that writes every record of a run to `path`, if given.
 pub fn trace_file(path: Option<&Path>) -> anyhow::Result<Option<Box<dyn TraceSink>>> {
     let Some(path) = path else { return Ok(None) };
     #[expect(clippy::disallowed_methods, reason = "the trace is a file of the real host")]
@@ -99,7 +92,7 @@ pub fn trace_file(path: Option<&Path>) -> anyhow::Result<Option<Box<dyn TraceSin
     Ok(Some(Box::new(Lines(BufWriter::new(file)))))
 }
 
-/// Joins lines, each with a line end.
+/// Joins lines, terminating each with a newline.
 pub fn lines<T: fmt::Display>(lines: impl IntoIterator<Item = T>) -> String {
     lines.into_iter().map(|line| format!("{line}\n")).collect()
 }
@@ -152,7 +145,7 @@ pub enum SoftwareKind {
     LeakListing,
 }
 
-/// In one of so many seeds all hosts begin with an earlier version of the program, and are upgraded one by one.
+/// For one seed in this many, all hosts start on an earlier version and are upgraded one by one.
 const UPGRADE_SEED_PERIOD: u64 = 3;
 
 impl Settings {
@@ -201,9 +194,6 @@ impl Settings {
     }
 
     /// Checks that such a run is possible. Comes first, since all later steps rely on these limits.
-    ///
-    /// # Errors
-    /// When a number is out of bounds.
     pub fn check(&self) -> Result<(), RunError> {
         self.config(0).check()
     }
@@ -211,7 +201,7 @@ impl Settings {
     /// Runs a seed in this process, and also sends its records to `sink`.
     ///
     /// # Errors
-    /// When the run cannot start, or the trace cannot be written: this error has the command that repeats the run.
+    /// The run cannot start, or the trace cannot be written. The latter error includes the command to repeat the run.
     pub fn run(&self, seed: u64, sink: Option<Box<dyn TraceSink>>) -> anyhow::Result<Report> {
         let world = World::new(self.config(seed), self.software(seed)?, Trace::new(sink))?;
         let logged = LoggedSituations::default();
@@ -229,15 +219,15 @@ impl Settings {
         })
     }
 
-    /// Whether a long swarm with these settings must reach every situation: not with few hosts, short runs, or parts
-    /// left out.
+    /// Whether a long swarm with these settings must reach every situation. False for few hosts, short runs or reduced
+    /// settings.
     pub fn expects_full_coverage(&self) -> bool {
         let large = self.nodes >= COVERAGE_NODES_MIN && self.seconds >= COVERAGE_SECONDS_MIN;
         let complete = self.software == SoftwareKind::Node && self.faults.is_all() && self.operations == OPERATIONS_MAX;
         large && complete && self.skip.is_none()
     }
 
-    /// The options that give the same settings.
+    /// The command-line options that reproduce these settings.
     pub fn arguments(&self) -> String {
         let software = self.software.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned());
         let Settings { seconds, nodes, faults, operations, .. } = self;

@@ -1,4 +1,4 @@
-//! `replay`: one seed as a timeline to read.
+//! `replay`: prints one seed's run as a readable timeline.
 
 use std::io::{self, BufWriter};
 use std::process::ExitCode;

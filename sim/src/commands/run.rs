@@ -35,10 +35,6 @@ pub struct Run {
 }
 
 impl Run {
-    /// Runs it and prints the result.
-    ///
-    /// # Errors
-    /// When it cannot start, or its trace cannot be written.
     pub fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         if self.with_parent {

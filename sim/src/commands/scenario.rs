@@ -1,4 +1,4 @@
-//! `scenario`: runs a script in this process, and writes a record of the results beside it.
+//! `scenario`: runs a script in this process, and writes its transcript next to it.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -39,9 +39,8 @@ pub struct RunScenario {
 /// File name extension of scripts.
 const SUFFIX: &str = "scenario";
 
-/// The record of a run: each line of the script, and before it the state of the cluster if that has changed. Later
-/// versions of the code must reproduce it, so that a changed behaviour shows even if no expectation fails. Clones share
-/// it.
+/// The transcript of a run: each script line, preceded by the cluster state if that changed. Later versions of the code
+/// must reproduce it, so a behaviour change shows up even if no expectation fails. Clones share the text.
 #[derive(Debug, Clone, Default)]
 struct Transcript(Arc<Mutex<TranscriptText>>);
 
@@ -78,7 +77,7 @@ impl TraceSink for Transcript {
     }
 }
 
-/// Sends records to one sink, and to a second one if there is any.
+/// Sends records to one sink and, optionally, a second.
 struct Tee(Box<dyn TraceSink>, Option<Box<dyn TraceSink>>);
 
 impl TraceSink for Tee {
@@ -93,7 +92,7 @@ impl TraceSink for Tee {
     }
 }
 
-/// Reads a file, at most one byte more than `most`: a device has no end.
+/// Reads at most `max + 1` bytes, since a device file may never end.
 fn read(path: &Path, max: usize) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     #[expect(clippy::disallowed_methods, reason = "script and record are files of the real host")]
@@ -108,7 +107,7 @@ fn canonical_path(path: &Path) -> Option<PathBuf> {
     path.canonicalize().ok().or_else(|| Some(directory.canonicalize().ok()?.join(path.file_name()?)))
 }
 
-/// Replaces a record atomically.
+/// Replaces a transcript atomically.
 fn save(record: &Path, text: &str) -> io::Result<()> {
     let temp = record.with_extension("out.new");
     #[expect(clippy::disallowed_methods, reason = "the record is a file of the real host")]
@@ -117,7 +116,7 @@ fn save(record: &Path, text: &str) -> io::Result<()> {
     result.inspect_err(|_| drop(std::fs::remove_file(&temp)))
 }
 
-/// The first line, from 1, in which two texts differ.
+/// The 1-based number of the first line in which two texts differ.
 fn first_difference(one: &str, other: &str) -> Option<usize> {
     let (mut one, mut other) = (one.lines(), other.lines());
     (1..).find_map(|line| match (one.next(), other.next()) {
@@ -127,10 +126,6 @@ fn first_difference(one: &str, other: &str) -> Option<usize> {
 }
 
 impl RunScenario {
-    /// Runs it.
-    ///
-    /// # Errors
-    /// When the script cannot be read, or the record cannot be written.
     pub fn execute(&self) -> anyhow::Result<ExitCode> {
         let (script, record_path) = (self.file.display(), self.file.with_extension("out"));
         let has_suffix = self.file.extension().is_some_and(|suffix| suffix == SUFFIX);

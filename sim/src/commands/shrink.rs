@@ -1,4 +1,4 @@
-//! `shrink`: a smaller run of the same seed that still fails in the same way.
+//! `shrink`: finds a smaller run of the same seed that fails with the same kind of violation.
 
 use std::process::ExitCode;
 use std::time::Duration;

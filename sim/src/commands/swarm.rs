@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::commands::child::{self, Outcome};
 use crate::commands::{Output, Settings, binary_name, lines, print_note, print_result};
 
-/// Number of seeds from which on a swarm of whole nodes under all faults must reach every situation of `coverage`.
+/// With at least this many seeds, a swarm of full nodes under all faults must reach every situation in `coverage`.
 const COVERAGE_SEEDS_MIN: u64 = 500;
 
 /// Runs many seeds, each in a process of its own.
@@ -50,7 +50,6 @@ pub struct Swarm {
     output: Output,
 }
 
-/// A seed that failed.
 #[derive(Debug, Serialize)]
 struct Failure {
     seed: u64,
@@ -59,7 +58,6 @@ struct Failure {
     replay: String,
 }
 
-/// The result of a swarm.
 #[derive(Debug, Default, Serialize)]
 struct Summary {
     from: u64,
@@ -75,7 +73,7 @@ struct Summary {
     /// Situations that should have been reached but were not.
     unreached: Vec<&'static str>,
     wall_seconds: f64,
-    /// Simulated seconds of nodes for each real second and process.
+    /// Simulated node-seconds per real second, per process.
     node_seconds_per_second: f64,
 }
 
@@ -101,7 +99,6 @@ impl Summary {
         self.clean + self.failed
     }
 
-    /// The result as text.
     fn text(&self) -> String {
         let mut told = Vec::new();
         for Failure { seed, violations, replay } in &self.failures {
@@ -130,7 +127,7 @@ impl Summary {
     }
 }
 
-/// Returns the name of the signal when this program is asked to end.
+/// Resolves to the signal's name when this process receives a termination signal.
 fn interruption() -> io::Result<impl Future<Output = &'static str>> {
     let (mut interrupt, mut terminate, mut hangup) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
@@ -152,9 +149,6 @@ fn bar(seeds: u64) -> anyhow::Result<ProgressBar> {
 
 impl Swarm {
     /// Runs all seeds and prints the result.
-    ///
-    /// # Errors
-    /// When it cannot start.
     pub fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         ensure!((1..=SEEDS_MAX).contains(&self.seeds), "--seeds is {}, allowed are 1 to {SEEDS_MAX}", self.seeds);
@@ -178,8 +172,8 @@ impl Swarm {
         Ok(if summary.failed == 0 && summary.unreached.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// Runs seeds into `summary` until all are done, an error or a violation ends the swarm, or it is interrupted. That
-    /// also ends the runs in progress.
+    /// Runs seeds into `summary` until all are done, or until an error, a violation or an interrupt stops the swarm.
+    /// Stopping kills the runs in progress.
     async fn run(&self, mut seeds: RangeInclusive<u64>, jobs: u64, summary: &mut Summary) -> anyhow::Result<()> {
         let (started, bar) = (Instant::now(), bar(self.seeds)?);
         let wall = Duration::from_secs(self.wall);

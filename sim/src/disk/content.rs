@@ -1,4 +1,4 @@
-//! One file's bytes: as reads see them, as a power cut leaves them, and the writes in between.
+//! One file's content: the cached view, the durable view, and the pending writes between them.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use rand::{Rng, RngExt};
 
 /// Sector size of torn writes, in bytes.
 const SECTOR_BYTES: u64 = 512;
-/// Number of positions tried to find a sector that is not empty: bits that flip elsewhere have no effect.
+/// Attempts to find a non-empty sector; flipping a bit elsewhere would have no effect.
 const ROT_TRIES: usize = 32;
 
 /// The effect of a power cut on unsynced writes.
@@ -25,7 +25,6 @@ pub enum Loss {
 }
 
 impl Loss {
-    /// All kinds of loss.
     pub const ALL: [Loss; 4] = [Loss::DropAll, Loss::Prefix, Loss::Subset, Loss::Torn];
 }
 
@@ -42,7 +41,7 @@ pub struct Content {
     synced: Vec<u8>,
     /// The bytes that the running host reads.
     cached: Vec<u8>,
-    /// The changes from the first to the second, in order.
+    /// The changes from `synced` to `cached`, in order.
     pending: Vec<Change>,
 }
 
@@ -60,7 +59,7 @@ impl Content {
         &self.cached
     }
 
-    /// The bytes that a power cut leaves at least.
+    /// The bytes that are guaranteed to survive a power cut.
     pub fn synced(&self) -> &[u8] {
         &self.synced
     }
@@ -131,9 +130,9 @@ impl Content {
         }
     }
 
-    /// Draws the changes that survive in sectors. Lengths are metadata: a prefix of their changes survives, in order.
-    /// Of the sectors within that length a subset survives, shuffled. Returns these, and whether a write survived only
-    /// in part.
+    /// Draws the surviving changes sector by sector. Length changes are metadata: a prefix of them survives, in order.
+    /// A shuffled subset of the sectors within that length survives. Returns these sectors, and whether any write was
+    /// torn.
     fn tear(&mut self, pending: Vec<Change>, rng: &mut StdRng) -> (Vec<Change>, bool) {
         let (lengths, writes): (Vec<_>, Vec<_>) = pending.into_iter().partition(|c| matches!(c, Change::Length(_)));
         let keep = rng.random_range(0..=lengths.len());

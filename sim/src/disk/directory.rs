@@ -1,5 +1,5 @@
-//! Names of files. A change of a name is durable once the directory is synced. A power cut leaves a prefix of the
-//! unsynced changes, as on a journalling file system.
+//! Directory entries. A change is durable once the directory is synced. A power cut keeps a prefix of the unsynced
+//! changes, as on a journalling file system.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 
 use super::content::Loss;
 
-/// A file apart from its name.
+/// Identifies a file independently of its name.
 pub type Inode = u64;
 
 #[derive(Debug, Clone)]
@@ -18,7 +18,7 @@ enum Change {
     Rename(String, String),
 }
 
-/// The names of one disk.
+/// The directory entries of one disk.
 #[derive(Debug, Default)]
 pub struct Directory {
     synced: BTreeMap<String, Inode>,
@@ -53,17 +53,16 @@ impl Directory {
         self.cached.get(name).copied()
     }
 
-    /// Gives a file this name, and replaces a file that had it.
+    /// Links a file under this name, replacing any existing entry.
     pub fn link(&mut self, name: &str, inode: Inode) {
         self.change(Change::Link(name.to_owned(), inode));
     }
 
-    /// Removes a name.
     pub fn unlink(&mut self, name: &str) {
         self.change(Change::Unlink(name.to_owned()));
     }
 
-    /// Renames a file, and replaces a file that had the new name.
+    /// Renames a file, replacing any existing entry.
     pub fn rename(&mut self, from: &str, to: &str) {
         self.change(Change::Rename(from.to_owned(), to.to_owned()));
     }

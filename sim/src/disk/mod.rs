@@ -1,12 +1,12 @@
 //! A host's disk: small files and databases whose unsynced writes a power cut may lose, tear or reorder.
 //!
-//! It belongs to the host, not to a boot: [`HostDisk`] outlives crashes, while [`SimDisk`] is the view of one boot and
-//! stops working when that boot loses power. [`fabric::seams::Disk`] promises durability per call. The steps in between
-//! (write, sync, rename, sync the directory) are steps here, too: a power cut can be armed to fall between any two of
-//! them, or into a commit of redb, which no crash between scheduler steps would hit.
+//! The disk belongs to the host, not to a boot: [`HostDisk`] outlives crashes, while [`SimDisk`] is one boot's view and
+//! stops working when that boot loses power. [`fabric::seams::Disk`] promises durability per call, but the steps within
+//! a call (write, sync, rename, directory sync) are simulated individually. A power cut can be armed to hit between any
+//! two of them, or inside a redb commit, which a crash between scheduler steps never would.
 //!
-//! Absent: time. Operations are instant. Their duration is counted, and the world then stalls the host for as long,
-//! unless the caller has already slept for the sync ([`Disk::sync_takes`]).
+//! Operations take no simulated time. Their duration is summed, and the world then stalls the host for that long,
+//! unless the caller has already slept for the sync ([`Disk::sync_latency`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,7 +36,6 @@ pub struct Counts {
     pub syncs: u64,
     /// Total duration of syncs for which no caller had slept, in microseconds.
     pub stalled_us: u64,
-    /// Power cuts.
     pub cuts: u64,
     /// Power cuts after which a write had survived only in part.
     pub torn: u64,
@@ -49,20 +48,19 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Operations that failed.
     pub fn failures(&self) -> u64 {
         self.full + self.failed_syncs + self.failed_writes
     }
 }
 
-/// The faults of a disk.
+/// The faults currently injected into a disk.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskFaults {
     /// Capacity in bytes. Writes beyond it fail with `StorageFull`.
     pub capacity_bytes: u64,
-    /// Number of further syncs that fail with an IO error.
+    /// Number of upcoming syncs that fail with an I/O error.
     pub failing_syncs: u32,
-    /// Number of further writes that do.
+    /// Number of upcoming writes that fail with an I/O error.
     pub failing_writes: u32,
     /// Duration of each sync, in microseconds.
     pub sync_us: u64,
@@ -81,13 +79,13 @@ struct Medium {
     next_inode: Inode,
     /// Databases that the current boot has open.
     open: BTreeSet<Inode>,
-    /// Files that allocate blocks ahead of their end.
+    /// Files that preallocate blocks beyond their end.
     growing: BTreeSet<Inode>,
-    /// End of the blocks that these files had allocated when the disk became full.
+    /// End of each growing file's preallocation when the disk became full.
     allocated: BTreeMap<Inode, u64>,
     switch: PowerSwitch,
     rng: StdRng,
-    /// The power is cut after so many more operations.
+    /// The power is cut after this many more operations.
     armed: Option<(u64, Loss)>,
     faults: DiskFaults,
     /// Whether a caller has already slept for the next sync.
@@ -116,7 +114,7 @@ impl Medium {
         self.growing.retain(|inode| self.files.contains_key(inode));
     }
 
-    /// Counts one step. Returns an error when the armed power cut falls here.
+    /// Counts one step. Returns an error if the armed power cut triggers here.
     fn step(&mut self) -> io::Result<()> {
         match self.armed {
             Some((0, loss)) => {
@@ -264,8 +262,8 @@ impl HostDisk {
         lock(&self.medium).cut(loss);
     }
 
-    /// Ends the daemon's process while the host stays up: all its writes stay, its locks are released, and its handles
-    /// stop working.
+    /// Simulates the daemon exiting while the host stays up: its writes are kept, its locks are released, and its
+    /// handles stop working.
     pub fn end_process(&self) {
         let mut medium = lock(&self.medium);
         medium.open.clear();
@@ -273,7 +271,7 @@ impl HostDisk {
         medium.switch.off();
     }
 
-    /// Arms a power cut after `operations` more steps, in the middle of whatever the host does then.
+    /// Arms a power cut that triggers after `operations` more steps, whatever the host is doing then.
     pub fn arm(&self, operations: u64, loss: Loss) {
         lock(&self.medium).armed = Some((operations, loss));
     }
@@ -283,13 +281,12 @@ impl HostDisk {
         lock(&self.medium).armed = None;
     }
 
-    /// Sets the faults of the disk.
     pub fn set_faults(&self, trouble: DiskFaults) {
         lock(&self.medium).faults = trouble;
     }
 
-    /// Leaves so many bytes free. With `allocates`, growing files can also use the blocks that they have allocated
-    /// ahead, as on file systems that support this.
+    /// Fills the disk until `free_bytes` remain. With `preallocated`, growing files can still use their preallocated
+    /// blocks, as on file systems that support this.
     pub fn fill(&self, free_bytes: u64, preallocated: bool) {
         let capacity_bytes = self.used_bytes() + free_bytes;
         let mut medium = lock(&self.medium);
@@ -300,22 +297,20 @@ impl HostDisk {
         medium.allocated = allocated;
     }
 
-    /// Makes each sync take so many microseconds.
     pub fn set_sync_latency(&self, sync_us: u64) {
         lock(&self.medium).faults.sync_us = sync_us;
     }
 
-    /// Makes so many further syncs fail.
+    /// Makes the next `syncs` syncs fail.
     pub fn fail_syncs(&self, syncs: u32) {
         lock(&self.medium).faults.failing_syncs = syncs;
     }
 
-    /// Makes so many further writes fail.
+    /// Makes the next `writes` writes fail.
     pub fn fail_writes(&self, writes: u32) {
         lock(&self.medium).faults.failing_writes = writes;
     }
 
-    /// Ends all faults.
     pub fn clear_faults(&self) {
         self.set_faults(DiskFaults::default());
         lock(&self.medium).allocated.clear();
@@ -334,7 +329,7 @@ impl HostDisk {
         files.get_mut(&inode)?.rot(rng).then_some(name)
     }
 
-    /// Replaces it by an empty disk.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&self) {
         let mut medium = lock(&self.medium);
         medium.files.clear();
@@ -345,18 +340,16 @@ impl HostDisk {
         medium.faults = DiskFaults::default();
     }
 
-    /// Counts of its operations and faults.
     pub fn counts(&self) -> Counts {
         lock(&self.medium).counts
     }
 
-    /// Its size, and the bytes that can still be written.
+    /// Returns (total, free) bytes.
     pub fn space(&self) -> (u64, u64) {
         let (used, capacity) = (self.used_bytes(), lock(&self.medium).faults.capacity_bytes);
         (DISK_BYTES, capacity.saturating_sub(used))
     }
 
-    /// Bytes in use.
     pub fn used_bytes(&self) -> u64 {
         lock(&self.medium).files.values().map(|file| file.bytes().len() as u64).sum()
     }

@@ -1,4 +1,4 @@
-//! The disk under power cuts: first with small files, then with redb, as on every node.
+//! Tests the disk under power cuts, with small files and with redb, which every node uses.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -151,7 +151,7 @@ fn commit(database: &Database, n: u64, rng: &mut StdRng, durability: Durability)
     Ok(tx.commit()?)
 }
 
-/// The number of the last transaction. Checks that all earlier ones are there.
+/// Returns the number of the last transaction, and checks that all earlier ones are present.
 fn last_committed(database: &Database) -> Result<u64, redb::Error> {
     let table = database.begin_read()?.open_table(TABLE)?;
     let number = |value: &[u8]| value.try_into().map_or(0, u64::from_le_bytes);
@@ -182,7 +182,7 @@ fn torture(seed: u64, durability: Durability) -> u64 {
             }
             Ok(())
         };
-        // redb may panic when its disk fails. That would end the process, as a power cut does.
+        // redb may panic when its disk fails. That would kill the process, like a power cut.
         let _ = catch_unwind(AssertUnwindSafe(&mut run));
         disk.cut(loss);
         let found = last_committed(&open(&disk).unwrap()).unwrap();
@@ -221,8 +221,8 @@ fn the_same_seed_leaves_the_same_disk() {
     assert_eq!(digests.len(), 5);
 }
 
-/// After a failed sync, Linux still shows the unwritten pages as if they were clean. Data that builds on them is lost
-/// at the next power cut, even if it was acknowledged. So a database is opened with what the disk really holds.
+/// After a failed sync, Linux still serves the unwritten pages as clean. Data that builds on them is lost at the next
+/// power cut, even if it was acknowledged. So a database must be opened with what is really on disk.
 #[test]
 fn reopen_after_failed_sync_discards_cached_pages() {
     for seed in 0..60 {

@@ -1,6 +1,6 @@
 //! I4, for tokens: a token admits no more nodes than it was created for.
 //!
-//! Counted by the answers that joining nodes got, not by the ledger's own records of its tokens.
+//! Counted from the responses that joining nodes received, not from the ledger's own token records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +19,12 @@ pub struct Admissions {
 }
 
 impl Admissions {
-    /// Notes that a token was created, for so many nodes.
+    /// Records a new token that may admit `max` nodes.
     pub fn record_token(&mut self, token: TokenId, max: usize) {
         self.tokens.insert(token, Uses { max, admitted: BTreeSet::new() });
     }
 
-    /// Notes that a node was admitted by a token. Describes the violation if that was one node too many.
+    /// Records that a token admitted a node. Returns a violation if that exceeds its limit.
     pub fn record_admission(&mut self, token: TokenId, node: NodeId) -> Option<String> {
         let Some(uses) = self.tokens.get_mut(&token) else {
             return Some(format!("I4: token {token} admitted {} and was never made", node.short()));

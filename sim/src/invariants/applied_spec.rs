@@ -1,5 +1,5 @@
-//! I9, for changes of machines: after the faults, each running machine has the options of its record, however it was
-//! changed and through whichever node.
+//! I9, for machine updates: after the faults, each running machine has the options in its record, regardless of how or
+//! through which node it was changed.
 //!
 //! Source: docs/machines.md.
 
@@ -24,7 +24,7 @@ fn host_options(spec: &MachineSpec) -> MachineSpec {
     }
 }
 
-/// Describes all machines that run with other options than those `recorded` in the ledger.
+/// Reports all machines whose running options differ from those `recorded` in the ledger.
 pub fn check(recorded: &BTreeMap<MachineId, MachineSpec>, running: &[(HostId, MachineId, MachineSpec)]) -> Vec<String> {
     let differs = |(host, id, actual): &(HostId, MachineId, MachineSpec)| {
         let (actual, wanted) = (host_options(actual), host_options(recorded.get(id)?));

@@ -1,8 +1,8 @@
 //! I4: the guarantees of a node's machines never exceed its declared capacity, and no tenant exceeds its quota.
 //!
-//! Counted from the machines' records themselves, without the ledger's own sums. A machine counts on the node that owns
-//! it and, while it moves or may return, on the other node, too. It also counts for its tenant and all tenants above. A
-//! quota could be lowered below the current use, but no operator does that in these runs.
+//! Usage is recomputed from the machine records, not taken from the ledger's totals. A machine counts on its owner and,
+//! while it moves or may move back, on the other node too. It also counts for its tenant and all ancestor tenants. A
+//! quota could be lowered below current usage, but no simulated operator does that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,7 +79,7 @@ fn over_quota(state: &State) -> Option<String> {
     })
 }
 
-/// Whether a machine without an owner fits on any node, by the records.
+/// Whether an unscheduled machine fits on any node, according to the records.
 pub fn fits_somewhere(state: &State, machine: &MachineRecord) -> bool {
     let reserved = reservations(state);
     state.nodes.values().filter(|node| !node.draining).any(|node| {

@@ -13,7 +13,7 @@ const ERROR_IN_FAULTS_MS: u64 = 60_000;
 const ERROR_MS: u64 = 5_000;
 /// Simulated wall clocks drift by up to one part in this many.
 const DRIFT_DIVISOR: u64 = 100;
-/// The time in the calm that a leader needs to poll the voters and commit a correction.
+/// Time that a leader needs in the calm phase to poll the voters and commit a correction.
 const RECOVERY_US: u64 = 10_000_000;
 /// A new leader first finishes its poll interval as a follower.
 const FIRST_POLL_US: u64 = 17_000_000;
@@ -27,7 +27,7 @@ pub struct Sample {
     pub now_us: u64,
     /// Since when this leader has been able to compare its clock with other voters.
     pub since_us: u64,
-    /// The start of the calm.
+    /// Start of the fault-free (calm) phase.
     pub calm_us: u64,
 }
 

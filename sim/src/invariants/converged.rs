@@ -14,15 +14,14 @@ use crate::ids::HostId;
 /// One host's view of the other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
-    /// Its node.
     pub node: NodeId,
-    /// Nodes that are alive by its membership.
+    /// Nodes that its membership considers alive.
     pub alive: BTreeSet<NodeId>,
-    /// Nodes whose state its gossip has.
+    /// Nodes for which it has gossip state.
     pub gossiped: BTreeSet<NodeId>,
-    /// The voters, by its ledger.
+    /// The voters according to its ledger.
     pub voters: BTreeSet<NodeId>,
-    /// The nodes of the cluster and their roles, by its ledger. `None` if it has only a part of the ledger.
+    /// The nodes and their roles according to its ledger. `None` if it holds only part of the ledger.
     pub nodes: Option<BTreeMap<NodeId, Role>>,
 }
 
@@ -42,7 +41,7 @@ pub fn check(views: &BTreeMap<HostId, View>) -> Vec<String> {
         let listed = nodes.as_ref().map(|nodes| nodes.keys().copied().collect::<BTreeSet<_>>());
         let known = [("ledger", listed.as_ref()), ("membership", Some(alive)), ("gossip", Some(gossiped))];
         for (source, known) in known.into_iter().filter_map(|(source, known)| Some((source, known?))) {
-            // Gossip may keep the last state of a removed node until it hears of the removal.
+            // Gossip may keep a removed node's last state until the removal propagates.
             let extra = if source == "gossip" { Vec::new() } else { unexpected(known) };
             let missing = missing(known);
             if !extra.is_empty() || !missing.is_empty() {

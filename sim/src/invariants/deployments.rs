@@ -1,26 +1,26 @@
-//! I9, for projects: no wish is carried out twice or after its order has ended, every order ends, and one that has ended well has
-//! left all its services in its version.
+//! I9, for projects: no service spec is applied twice or after its deployment has ended, every deployment ends, and a
+//! successful one leaves all its services at its version.
 //!
-//! Source: docs/compose.md. Only orders write to the services of the project, so the audit tells what each order has done.
+//! Source: docs/compose.md. Only deployments write to the project's services, so the audit log shows what each one did.
 
 use std::collections::BTreeSet;
 
 use fabric::model::RolloutState;
 use raft_store::state::{AuditEntry, State};
 
-/// The project, and the variable that differs between its versions.
+/// Name of the deployed project.
 pub const PROJECT: &str = "shop";
-/// See [`PROJECT`].
+/// The environment variable that differs between versions of the project.
 pub const VERSION_VAR: &str = "TURN";
 
-/// Writes that one order makes at most once for each service.
+/// Writes that a deployment performs at most once per service.
 const ONCE_ONLY_VERBS: [&str; 3] = ["create-service", "update-service", "delete-service"];
 
 fn in_project(service: &str) -> bool {
     service.rsplit('/').next().is_some_and(|name| name.starts_with(&format!("{PROJECT}-")))
 }
 
-/// The first write that an order has repeated, or that was made for no order.
+/// Reports the first write that a deployment repeated, or that belongs to no deployment.
 fn check_writes<'a>(audit: impl Iterator<Item = &'a AuditEntry>) -> Option<String> {
     let mut written = None::<BTreeSet<&str>>;
     for AuditEntry { index, verb, target: about, .. } in audit.filter(|entry| entry.result.starts_with("ok")) {
@@ -39,7 +39,7 @@ fn check_writes<'a>(audit: impl Iterator<Item = &'a AuditEntry>) -> Option<Strin
     None
 }
 
-/// Describes all violations after the calm.
+/// Returns all violations after the fault-free phase.
 pub fn check(state: &State) -> Vec<String> {
     let mut violations: Vec<String> = check_writes(state.audit.iter().map(|entry| &**entry)).into_iter().collect();
     let last = state.deployments.values().find_map(|record| record.requests.last());

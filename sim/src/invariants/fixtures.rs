@@ -4,7 +4,6 @@ use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Capacity, MachineRecord, MachineSpec, NodeRecord, Placement, Publish, Resources, Role};
 use raft_store::state::State;
 
-/// A node's id.
 pub fn node(n: u8) -> NodeId {
     NodeId([n; 32])
 }
@@ -27,7 +26,7 @@ pub fn machine(n: u8, owner: u8) -> MachineRecord {
     MachineRecord { epoch: 1, placement: Some(placement), revision: 1, ..record }
 }
 
-/// A state of these machines alone.
+/// A state that contains only these machines.
 pub fn state(machines: [MachineRecord; 2]) -> State {
     let mut state = State::default();
     state.machines = machines.map(|machine| (machine.id, machine)).into_iter().collect();

@@ -1,38 +1,37 @@
 //! I8: no decoded message, token or file can crash or wedge a node.
 //!
-//! `software/node.rs` judges a node's exit that no fault of its disk explains. This module checks that after all the
-//! garbage every node still answers every other one. Only messages are garbled here: the fabric's own tests try
+//! `software/node.rs` checks for node exits that no disk fault explains. This module checks that every node still
+//! responds to every other after all the garbage. Only messages are garbled here; the fabric's own tests cover
 //! malformed tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::HostId;
 
-/// Counts the garbage sent, and notes which hosts still answer.
+/// Counts the garbage messages sent, and tracks which hosts still respond.
 #[derive(Debug, Default)]
 pub struct Garbage {
     sent: u64,
-    /// The hosts that answered each host in its last round of questions to all.
+    /// For each host, the hosts that responded in its last probe round.
     responders: BTreeMap<HostId, BTreeSet<HostId>>,
 }
 
 impl Garbage {
-    /// Notes that garbage was sent instead of a message.
+    /// Records that garbage was sent in place of a message.
     pub fn record_sent(&mut self) {
         self.sent += 1;
     }
 
-    /// How many pieces of garbage were sent.
     pub fn count(&self) -> u64 {
         self.sent
     }
 
-    /// Notes the hosts that answered proper questions of `asking`. This replaces the answers of earlier rounds.
+    /// Records the hosts that responded to valid requests from `prober`, replacing earlier rounds.
     pub fn record_responders(&mut self, prober: HostId, hosts: BTreeSet<HostId>) {
         self.responders.insert(prober, hosts);
     }
 
-    /// Describes all hosts that did not answer another one.
+    /// Reports every host that did not respond to another.
     pub fn check(&self, up: &[HostId]) -> Vec<String> {
         let pairs = up.iter().flat_map(|prober| up.iter().map(move |peer| (*prober, *peer)));
         let responded =

@@ -1,8 +1,9 @@
-//! I12: the last good copy of a volume ends only by a command that named it, even under damage and during restores.
+//! I12: the last good copy of a volume is destroyed only by a command that targets it, even under damage and during
+//! restores.
 //!
-//! Source: docs/volumes.md. A copy is good if the ledger lists it and its content is intact, which the simulator reads from
-//! the disk. It ends when it is overwritten, deleted or no longer listed. A restore names the primary's content, and no other.
-//! Removed nodes are covered by [`super::last_copies`]. Injected damage always spares one good copy.
+//! Source: docs/volumes.md. A copy is good if the ledger lists it and its content is intact, which the simulator reads
+//! from the disk. It is destroyed when it is overwritten, deleted or no longer listed. A restore targets only the
+//! primary's content. Removed nodes are covered by [`super::last_copies`]. Injected damage always spares one good copy.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ fn restoring(volume: &VolumeRecord) -> Option<NodeId> {
 pub struct GoodCopies(BTreeSet<NodeId>);
 
 impl GoodCopies {
-    /// Records the nodes that now have a `good` copy. Describes the violation if the last one has just ended.
+    /// Records the nodes that now have a `good` copy. Returns a violation if the last one was just destroyed.
     pub fn check(
         &mut self,
         volume: &VolumeRecord,

@@ -1,8 +1,8 @@
-//! The last good content of a volume ends only by a command that names the volume. Neither a leaving node nor an
-//! incoming copy ends it.
+//! The last good content of a volume is destroyed only by a command that targets the volume, never by a leaving node or
+//! an incoming copy.
 //!
-//! Source: docs/volumes.md and docs/operating.md. The loss of a host's disk is no command, and not judged here. The
-//! upper bits of a content tell when it was created, and the lower ones how often a machine attached it.
+//! Source: docs/volumes.md and docs/operating.md. The loss of a host's disk is not a command and is not checked here. A
+//! content value's upper bits encode when it was created, and its lower bits how often a machine attached it.
 
 use fabric::ids::{NodeId, VolumeId};
 use raft_store::state::State;
@@ -12,8 +12,8 @@ fn covers(other: u64, content: u64, attach_bits: u32) -> bool {
     other >> attach_bits == content >> attach_bits && other >= content
 }
 
-/// Describes the violation when a node overwrites a content that only it was writing to. `others` are all contents of
-/// the volume on other disks, and those that this disk keeps aside.
+/// Reports a node overwriting content that only it was writing to. `others` holds the volume's contents on all other
+/// disks, and those quarantined on this one.
 pub fn check_overwrite(
     volume: VolumeId,
     (content, attach_bits): (u64, u32),
@@ -24,7 +24,7 @@ pub fn check_overwrite(
         .then(|| format!("the last content {content} of volume {volume:?} is written over, and kept nowhere"))
 }
 
-/// Describes a volume that was lost with a node that left, although no command had named the volume.
+/// Reports a volume that was lost when a node left, although no command targeted it.
 pub fn check_leave(state: &State, node: NodeId) -> Option<String> {
     let has_left = |primary: NodeId| primary == node && state.tombstones.contains_key(&node);
     let mut volumes = state.volumes.values();

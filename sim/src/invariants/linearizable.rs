@@ -1,12 +1,12 @@
-//! I2, second half: clients got answers that a single copy could have given, executing one operation after the other.
+//! I2, second half: clients receive responses that a single copy executing operations sequentially could have given.
 //!
-//! Decided by the search of Wing and Gong with Lowe's memory of tried states, one register at a time, since
-//! linearizability is local (Herlihy and Wing 1990). A write without an answer may take effect at any later time or
-//! never. A read without an answer says nothing, and the caller leaves it out.
+//! Checked with the Wing and Gong search plus Lowe's memoization of visited states, one register at a time, since
+//! linearizability is local (Herlihy and Wing 1990). A write without a response may take effect at any later time or
+//! never. A read without a response carries no information, and the caller omits it.
 //!
-//! The search is our own: `stateright` 0.31 does not remember tried states, so that a few unknown writes make it
-//! exponential, and it brings a web server; `todc-utils` has had one release. A history that cannot be decided within a
-//! bound of steps is reported as undecided, not as wrong.
+//! The search is our own: `stateright` 0.31 does not memoize states, so a few indeterminate writes make it exponential,
+//! and it pulls in a web server; `todc-utils` has had one release. A history that exceeds the step limit is reported as
+//! undecided, not as a violation.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub enum Operation {
     Write(u64),
     /// Returned this value.
     Read(u64),
-    /// Was refused: it had no effect and never will have one.
+    /// Rejected: the call had no effect and never will.
     Rejected,
 }
 
@@ -28,24 +28,21 @@ pub enum Operation {
 pub struct Call {
     /// When it was sent, in microseconds.
     pub started_us: u64,
-    /// When it was answered; `None` without an answer.
+    /// When the response arrived, if there was one.
     pub ended_us: Option<u64>,
-    /// The operation.
     pub operation: Operation,
 }
 
-/// The judgement of a history.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// A single copy could have given these answers.
+    /// A single copy could have given these responses.
     Linearizable,
-    /// It could not: the reason, in words.
+    /// Not linearizable, with the reason.
     Violation(String),
-    /// Not decided within the bound.
+    /// The search exceeded [`STEPS_MAX`].
     Undecided,
 }
 
-/// Most steps of a search.
 const STEPS_MAX: u64 = 500_000;
 
 /// Time after which other calls count as later than this one. Hosts are stepped one after another in a quantum, so
@@ -56,11 +53,11 @@ fn completed_us(call: &Call) -> u64 {
 
 struct Search<'a> {
     calls: &'a [Call],
-    /// Dead ends: completed calls, as bits, with the register's value after them.
+    /// Dead ends: a bit set of linearized calls, with the register's value after them.
     visited: BTreeSet<(Vec<u64>, u64)>,
     done: Vec<u64>,
     steps: u64,
-    /// The most answered calls that an order explained, and a call that it could not explain.
+    /// The most completed calls that any order explained, and a call that it could not explain.
     furthest: (usize, usize),
 }
 
@@ -85,8 +82,7 @@ impl Search<'_> {
             horizon = horizon.min(completed_us(call));
             candidates.push(at);
         }
-        // Answered calls first, in order of their answers. Unanswered writes come last, since most of them had no
-        // effect.
+        // Completed calls first, in order of completion. Writes without a response come last, since most had no effect.
         candidates.sort_by_key(|at| (self.calls[*at].ended_us.is_none(), self.calls[*at].ended_us));
         candidates
     }
@@ -100,7 +96,7 @@ struct Level {
     chosen: Option<usize>,
 }
 
-/// The calls that an order has to explain. A write can be left out if it got no answer and no client read its value.
+/// The calls that an order must explain. A write can be omitted if it got no response and no client read its value.
 fn relevant(calls: &[Call]) -> Vec<Call> {
     let read = |call: &Call| if let Operation::Read(value) = call.operation { Some(value) } else { None };
     let read: BTreeSet<u64> = calls.iter().filter_map(read).collect();
@@ -112,7 +108,7 @@ fn relevant(calls: &[Call]) -> Vec<Call> {
     calls.iter().filter(counts).copied().collect()
 }
 
-/// Judges the calls on one register.
+/// Checks the history of one register.
 pub fn check(calls: &[Call]) -> Verdict {
     let mut calls = relevant(calls);
     calls.sort_by_key(|call| call.started_us);

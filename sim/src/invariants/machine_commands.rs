@@ -1,8 +1,8 @@
-//! I2, for machines: a linearizable read returns the value of an order that may have been the last one before it, and
-//! no order is acknowledged after the machine's deletion was.
+//! I2, for machines: a linearizable read returns the value of a write that may have been the last one before it, and no
+//! write is acknowledged after the machine's deletion was.
 //!
-//! Values repeat here, so that a search as in `linearizable` cannot tell which order a read saw. A weaker rule still
-//! holds: an order explains a read if it began before the read ended, and no other acknowledged order lies entirely
+//! Values repeat here, so the search in `linearizable` cannot determine which write a read saw. A weaker rule still
+//! holds: a write explains a read if it started before the read ended, and no other acknowledged write lies entirely
 //! between the two.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::limits::QUANTUM_US;
 pub enum Value {
     /// The desired state. A machine that does not exist counts as deleted.
     Desired(Desired),
-    /// The value of one of its labels.
+    /// The value of a machine label.
     Label(u64),
 }
 
@@ -30,7 +30,6 @@ impl Value {
 /// The desired state of a new machine.
 const INITIAL: Value = Value::Desired(Desired::Running);
 
-/// The result of an order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// It was acknowledged.
@@ -51,36 +50,36 @@ struct WriteOp {
 }
 
 impl WriteOp {
-    /// Whether it was acknowledged before this time. Events of two hosts in one quantum have no order.
+    /// Whether the write was acknowledged before `by_us`. Events on two hosts within one quantum are unordered.
     fn acked_before(&self, by_us: u64) -> bool {
         self.ended_us.is_some_and(|ended| ended + QUANTUM_US <= by_us)
     }
 }
 
-/// An order in progress.
+/// Handle of a write in progress.
 #[derive(Debug, Clone, Copy)]
 pub struct Ticket(MachineId, usize);
 
-/// All orders, by machine.
+/// All client writes, by machine.
 #[derive(Debug, Default)]
 pub struct WriteHistory(BTreeMap<MachineId, Vec<WriteOp>>);
 
 impl WriteHistory {
-    /// Notes that a client sends an order now.
+    /// Records the start of a write.
     pub fn begin(&mut self, machine: MachineId, value: Value, now_us: u64) -> Ticket {
         let writes = self.0.entry(machine).or_default();
         writes.push(WriteOp { started_us: now_us, ended_us: None, value, refused: false });
         Ticket(machine, writes.len() - 1)
     }
 
-    /// Notes that a machine exists whose creation was never acknowledged: it may have been created at any time.
+    /// Records a machine whose creation was never acknowledged, so it may have been created at any time.
     pub fn record_existing(&mut self, machine: MachineId) {
         if !self.0.contains_key(&machine) {
             self.begin(machine, INITIAL, 0);
         }
     }
 
-    /// Notes that a machine's creation is acknowledged now. It began at `begun_us`.
+    /// Records an acknowledged creation.
     pub fn record_created(&mut self, machine: MachineId, started_us: u64, now_us: u64) {
         self.record_existing(machine);
         if let Some(first) = self.0.get_mut(&machine).and_then(|writes| writes.first_mut()) {
@@ -88,7 +87,7 @@ impl WriteHistory {
         }
     }
 
-    /// Notes the result of an order. Describes the violation, if any.
+    /// Records the result of a write. Returns the violation, if any.
     pub fn end(&mut self, Ticket(machine, index): Ticket, outcome: Outcome, now_us: u64) -> Option<String> {
         let writes = self.0.get_mut(&machine)?;
         writes[index].refused = outcome == Outcome::Refused;
@@ -103,18 +102,18 @@ impl WriteHistory {
         late.then(|| format!("I2: {value:?} of machine {machine:?} was acknowledged after its deletion"))
     }
 
-    /// Machines that any order was about.
+    /// Machines with at least one write.
     pub fn machines(&self) -> Vec<MachineId> {
         self.0.keys().copied().collect()
     }
 
-    /// Whether a client has ever ordered its deletion, acknowledged or not.
+    /// Whether a client has ever requested the deletion, acknowledged or not.
     pub fn may_be_deleted(&self, machine: MachineId) -> bool {
         let is_delete = |write: &WriteOp| write.value == Value::Desired(Desired::Deleted) && !write.refused;
         self.0.get(&machine).is_some_and(|writes| writes.iter().any(is_delete))
     }
 
-    /// Judges the value that a linearizable read returned between these times. Describes the violation, if any.
+    /// Checks the value that a linearizable read returned in this interval. Returns the violation, if any.
     pub fn check_read(&self, machine: MachineId, value: Value, (started_us, ended_us): (u64, u64)) -> Option<String> {
         let writes = self.0.get(&machine)?;
         let relevant = || writes.iter().filter(|write| !write.refused && write.value.is_same_field(value));
@@ -126,7 +125,7 @@ impl WriteHistory {
                 })
         };
         let explained = relevant().filter(|write| write.value == value).any(|write| may_be_last(&write));
-        // Before the first order the machine does not exist, and its label is 0.
+        // Before the first write the machine does not exist, and its label is 0.
         let first = matches!(value, Value::Desired(Desired::Deleted) | Value::Label(0));
         let initial = first && !relevant().any(|write| write.acked_before(started_us));
         (!explained && !initial)

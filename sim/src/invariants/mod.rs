@@ -1,5 +1,5 @@
-//! The invariants that every run must keep, one file each. Their numbers, such as I2, begin the messages about
-//! violations.
+//! The invariants that every run must satisfy, one per file. Violation messages start with the invariant's number, such
+//! as I2.
 
 pub mod acknowledged;
 pub mod addresses;

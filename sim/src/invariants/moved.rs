@@ -1,17 +1,15 @@
-//! I6: a move leaves the machine with exactly one owner and its acknowledged state, whatever fails during it.
+//! I6: after a move, a machine has exactly one owner and all its acknowledged state, whatever fails.
 //!
-//! A running machine writes all the time, and all that its disk held when it last ran counts as acknowledged. The
+//! A running machine writes continuously, and everything on its disk when it last ran counts as acknowledged. The
 //! rules:
 //!
-//! - In the next epoch it runs on that disk with all writes, unless it was taken over: that loses writes of its dead
-//!   owner.
-//! - Once it runs at its destination, it no longer runs in the epoch from which it was moved away.
-//! - A disk that its owner has confirmed to the ledger is not replaced by an empty one while that owner lives.
-//! - A copy is destroyed only when the machine is deleted, or was moved away from this very copy and has arrived. All
-//!   other copies are kept aside.
+//! - In the next epoch it runs on that disk with all writes. Only a takeover may lose the dead owner's writes.
+//! - Once it runs at its destination, it no longer runs in the source's epoch.
+//! - A disk confirmed in the ledger is not replaced by an empty one while its owner is alive.
+//! - A copy is destroyed only if the machine is deleted or has finished moving away from it. Others are quarantined.
 //!
-//! Copies in older epochs are ignored otherwise: a partition leaves them running if the machine is not exclusive. I1
-//! covers exclusive ones.
+//! Copies in older epochs are otherwise ignored: a partition leaves them running if the machine is not exclusive. I1
+//! covers exclusive machines.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +21,12 @@ use crate::ids::HostId;
 use crate::invariants::takeovers::Takeover;
 use crate::kernel::{DiskContent, RunningMachine};
 
-/// The last run of a machine.
 #[derive(Debug, Clone, Copy)]
 struct LastRun {
     host: HostId,
     epoch: u64,
     disk: DiskContent,
-    /// The epoch from which it was moved here, if it came by a move.
+    /// Source epoch, if the machine arrived by a move.
     moved_from: Option<u64>,
 }
 
@@ -42,12 +39,10 @@ pub enum DiskEvent {
     MovedAway(MachineId, u64),
 }
 
-/// A machine's copy that was destroyed for good.
+/// A machine's disk copy that was permanently destroyed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DestroyedCopy {
-    /// The host that had it.
     pub host: HostId,
-    /// The machine.
     pub machine: MachineId,
     /// The epoch in which it was last started or prepared.
     pub epoch: u64,
@@ -65,17 +60,15 @@ pub struct MoveChecker {
     written: BTreeSet<(MachineId, u64)>,
     /// Epochs that a move has ended.
     moved_away: BTreeSet<(MachineId, u64)>,
-    /// How many machines have run on a disk that a move had brought.
+    /// Number of machines that have run on a migrated disk.
     arrivals: u64,
 }
 
 impl MoveChecker {
-    /// Notes that a takeover was applied.
     pub fn record_takeover(&mut self, takeover: Takeover) {
         self.takeovers.insert((takeover.machine, takeover.epoch));
     }
 
-    /// Notes an entry of the ledger.
     pub fn record(&mut self, told: DiskEvent) {
         match told {
             DiskEvent::Confirmed(machine, epoch) => self.confirmed.insert((machine, epoch)),
@@ -88,8 +81,7 @@ impl MoveChecker {
         };
     }
 
-    /// Judges the destruction of a copy. `may_be_deleted` tells whether the machine may have been deleted. Describes
-    /// the violation, if any.
+    /// Returns the violation if the copy should not have been destroyed.
     pub fn check_destroyed(&self, copy: &DestroyedCopy, may_be_deleted: bool) -> Option<String> {
         let DestroyedCopy { host, machine, epoch } = *copy;
         let arrived = self.confirmed.range((machine, epoch + 1)..=(machine, u64::MAX)).next().is_some();
@@ -99,8 +91,7 @@ impl MoveChecker {
         })
     }
 
-    /// Describes the first violation among the machines that run now. `placement` returns a machine's placement by a
-    /// host's ledger.
+    /// Returns the first violation among the running machines. `placement` looks a machine up in a host's ledger.
     pub fn check(
         &mut self,
         running: &[(HostId, RunningMachine)],

@@ -1,7 +1,7 @@
-//! I1: at any moment of world time, an exclusive machine runs unfrozen on at most one node.
+//! I1: at any instant of world time, an exclusive machine runs unfrozen on at most one node.
 //!
-//! The caller leaves out a host whose clock stopped altogether (such as a paused virtual machine's) for as long as it
-//! may trust an expired lease: that is a documented limit of leases.
+//! The caller excludes a host whose clock stopped (such as a paused VM) for as long as it may trust an expired lease.
+//! That is a documented limit of leases.
 
 use std::collections::BTreeMap;
 

@@ -11,7 +11,6 @@ use fabric::ids::MachineId;
 use crate::ids::HostId;
 use crate::kernel::RunningMachine;
 
-/// The disk that belongs to each machine.
 #[derive(Debug, Default)]
 pub struct OwnDisks {
     /// The epoch in which each machine's first disk was created.
@@ -26,8 +25,8 @@ impl OwnDisks {
         self.abandoned.insert(machine);
     }
 
-    /// Describes the first violation among the running machines. `waits` tells whether a machine should wait for its
-    /// disk, by the ledger of its host.
+    /// Returns the first violation among the running machines. `waits` returns whether a machine should wait for its
+    /// disk according to its host's ledger.
     pub fn check(
         &mut self,
         running: &[(HostId, RunningMachine)],

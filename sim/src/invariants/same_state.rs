@@ -21,8 +21,7 @@ pub struct SameState {
 }
 
 impl SameState {
-    /// Compares an entry that a host has applied, described in words, with that of the other hosts. Describes the
-    /// difference, if any.
+    /// Compares the description of an applied entry with those from other hosts. Returns the difference, if any.
     pub fn check_entry(&mut self, host: HostId, index: u64, entry: &str) -> Option<String> {
         let (other, first) = self.entries.entry(index).or_insert_with(|| (host, entry.to_owned()));
         (first != entry).then(|| format!("I10: at index {index} {host} applied {entry}, {other} {first}"))

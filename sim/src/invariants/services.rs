@@ -6,7 +6,7 @@
 use fabric::model::{Desired, Name, RolloutState, ServiceRecord};
 use raft_store::state::State;
 
-/// A service must match its spec once none of its machines was placed for so long.
+/// A service must match its spec this long after its last machine was placed.
 const SETTLED_AFTER_MS: u64 = 6_000;
 
 /// Describes all violations by services whose machines were placed a while ago.
@@ -21,7 +21,7 @@ pub fn check(state: &State, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
 
 fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
     let members = service.members.iter().filter_map(|(id, member)| Some((member, state.machines.get(id)?)));
-    // A replaced machine may finish its requests until its time for that is over.
+    // A replaced machine may finish its requests until the drain timeout.
     let drains = |since_ms| since_ms + service.spec.update.drain_ms > state.now_ms();
     let members = members.filter(|(member, _)| !member.drain_start_ms.is_some_and(drains));
     let members: Vec<_> = members.filter(|(_, machine)| machine.desired != Desired::Deleted).collect();

@@ -1,5 +1,5 @@
-//! A sink has got every entry of the audit up to its cursor, and every record of usage that the bills count. What it gets twice
-//! is the same both times.
+//! A sink has received every audit entry up to its cursor, and every usage record that the bills include. Duplicate
+//! deliveries are identical.
 //!
 //! Source: docs/sinks.md and docs/usage.md.
 
@@ -9,16 +9,16 @@ use fabric::model::Meter;
 use raft_store::state::{PolicyRecord, State};
 use smartnode_outward::formats::Message;
 
-/// What a sink has got, by id.
+/// Messages that a sink has received, by id.
 pub type SinkMessages = BTreeMap<String, Message>;
 
-/// Notes a message. Describes the violation if another one had its id.
+/// Records a message. Returns a violation if a different message had the same id.
 pub fn record(received: &mut SinkMessages, message: &Message) -> Option<String> {
     let first = received.entry(message.id.clone()).or_insert_with(|| message.clone());
     (first.data != message.data).then(|| format!("a sink got {} as {} and as {}", message.id, first.data, message.data))
 }
 
-/// Describes what a sink lacks. `has_all_usage` says that it was there before the first record of usage.
+/// Reports messages that a sink is missing. `has_all_usage` means that the sink existed before the first usage record.
 pub fn check(state: &State, sink: &PolicyRecord, received: &SinkMessages, has_all_usage: bool) -> Option<String> {
     let indexes: Vec<u64> = received.values().filter_map(|message| message.data["index"].as_u64()).collect();
     let due = state.audit.iter().filter(|entry| (sink.revision + 1..=sink.watermark).contains(&entry.index));

@@ -8,17 +8,14 @@ use fabric::ids::MachineId;
 
 use crate::ids::HostId;
 
-/// A takeover that was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Takeover {
-    /// The machine.
     pub machine: MachineId,
-    /// The epoch that began with it.
+    /// The epoch that the takeover started.
     pub epoch: u64,
 }
 
-/// Describes the violation, if any. `held` are the epochs in which hosts have the machine up under a deadline that has
-/// not passed.
+/// Returns the violation, if any. `held` lists the epochs in which hosts have the machine up under an unexpired lease.
 pub fn check(takeover: Takeover, held: impl IntoIterator<Item = (HostId, u64)>) -> Option<String> {
     let Takeover { machine, epoch } = takeover;
     let (host, old) = held.into_iter().find(|(_, held)| *held < epoch)?;

@@ -1,8 +1,8 @@
-//! I6, for volumes: once a machine or a copy relies on a content, it is never replaced by an empty one, wherever the
-//! machine goes.
+//! I6, for volumes: once a machine or a copy relies on a volume's data, it is never replaced by an empty volume,
+//! wherever the machine runs.
 //!
-//! Source: docs/volumes.md. A content is identified by when it was created, as an empty one; copies and moves preserve
-//! that. I1 implies that only one machine writes to it, since a writer runs under its node's lease.
+//! Source: docs/volumes.md. The data is identified by its creation time, which copies and moves preserve. I1 implies
+//! that only one machine writes to it, since a writer runs under its node's lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use fabric::ids::{NodeId, VolumeId};
 use fabric::model::VolumeRecord;
 use raft_store::state::State;
 
-/// The content that belongs to each volume.
+/// The expected content id of each volume.
 #[derive(Debug, Default)]
 pub struct Contents(BTreeMap<VolumeId, u64>);
 
@@ -27,8 +27,8 @@ impl Contents {
     }
 }
 
-/// Describes a machine whose volumes have their copies on different nodes although all copies are complete: no single
-/// node could then continue the machine.
+/// Reports a machine whose fully replicated volumes have their copies on different nodes, so that no single node could
+/// take it over.
 pub fn check_colocation(state: &State, alive: impl Fn(NodeId) -> bool) -> Option<String> {
     let nodes = |volume: &VolumeRecord| volume.copies.iter().map(|copy| copy.node).collect::<BTreeSet<_>>();
     let is_replicated = |volume: &&VolumeRecord| {

@@ -10,12 +10,12 @@ use raft_store::state::State;
 use crate::ids::HostId;
 use crate::kernel::RunningMachine;
 
-/// The volumes to which each machine writes, as `tenant/volume`. Machines keep theirs for good.
+/// The volumes that each machine writes to, as `tenant/volume`. A machine's volumes never change.
 #[derive(Debug, Default)]
 pub struct Writers(BTreeMap<MachineId, Vec<String>>);
 
 impl Writers {
-    /// Notes the machines that are new in a state.
+    /// Records machines that were not seen before.
     pub fn update(&mut self, state: &State) {
         for record in state.machines.values() {
             self.0.entry(record.id).or_insert_with(|| {

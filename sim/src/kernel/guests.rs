@@ -1,7 +1,7 @@
-//! The monitor of a simulated virtual machine: it talks as the real one does, and the memory that it moves is the machine's
-//! [`Content`]. So a guest that goes on from an older memory has lost writes, which I6 notices.
+//! Simulated VM monitor. It uses the real protocol, and the memory it migrates is the machine's [`DiskContent`]. A
+//! guest that resumes from stale memory has therefore lost writes, which I6 detects.
 //!
-//! A monitor outlives the daemon, though its task does not: what it does when a connection ends is done when the task is dropped.
+//! A monitor outlives the daemon but its task does not, so the disconnect handling runs when the task is dropped.
 
 use std::io;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use tokio::time::sleep;
 
 use super::{DiskContent, FakeRuntime, Kernel, Machine, down_error};
 
-/// Time for which memory is sent while the guest runs.
+/// How long memory is sent while the guest still runs.
 const PRECOPY_DURATION: Duration = Duration::from_millis(200);
 const PIPE_BYTES: usize = 16 << 10;
 
-/// Where the guest of a machine is. The program of a container is always here.
+/// Live migration stage of a guest. Containers are always `Active`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     Active,
-    /// It stands for the rest of its memory.
+    /// Paused while the remaining memory is sent.
     Paused,
     Incoming,
-    /// It has arrived, and waits for SWITCH.
+    /// The memory has arrived, and the guest waits for SWITCH.
     Received(DiskContent),
 }
 

@@ -24,7 +24,6 @@ pub use parse::{ScenarioError, decode, parse};
 /// A group of hosts, named by number or by role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Group {
-    /// These hosts.
     Hosts(Vec<HostId>),
     /// The leader of the ledger.
     Leader,
@@ -39,57 +38,54 @@ pub enum Group {
 pub enum ScriptAction {
     /// Blocks packets from the first group to the second, or in both directions.
     Cut {
-        /// The first group.
         from: Group,
-        /// The second one.
         to: Group,
         /// Whether both directions are blocked.
         both: bool,
     },
-    /// Delays packets from the first group to the second by so many microseconds.
+    /// Delays packets from the first group to the second by the given microseconds.
     Slow(Group, Group, u64),
-    /// Puts hosts behind NAT for good.
+    /// Puts hosts behind NAT permanently.
     EnableNat(Group),
     /// Ends cuts and slow links.
     Heal,
-    /// Power cuts of so many microseconds. Unsynced writes are lost.
+    /// Cuts the power for the given microseconds. Unsynced writes are lost.
     Crash(Group, u64),
-    /// Kills the daemons, and restarts them after so many microseconds.
+    /// Kills the daemons and restarts them after the given microseconds.
     Kill(Group, u64),
-    /// Stops the daemons for so many microseconds.
+    /// Pauses the daemons for the given microseconds.
     Pause(Group, u64),
-    /// Stops the hosts with their clocks for so many microseconds.
+    /// Pauses the hosts and their clocks for the given microseconds.
     StopClock(Group, u64),
-    /// Sets wall clocks, wrong by so many microseconds.
+    /// Skews wall clocks by the given microseconds.
     SkewClock(Group, i64),
-    /// Makes each sync take so many microseconds.
+    /// Sets the sync latency, in microseconds.
     SlowDisk(Group, u64),
     /// Leaves no space on the disks.
     FillDisk(Group),
-    /// Makes so many syncs fail.
+    /// Fails the given number of syncs.
     FailSyncs(Group, u32),
-    /// Ends all disk faults.
+    /// Clears all disk faults.
     RepairDisk(Group),
-    /// Ends one machine of each host, with its supervisor.
+    /// Kills one machine and its supervisor on each host.
     KillMachine(Group),
-    /// Makes so many starts of machines fail.
+    /// Fails the given number of machine starts.
     FailStarts(Group, u32),
-    /// Makes the supervisors hang for so many microseconds.
+    /// Hangs the supervisors for the given microseconds.
     Hang(Group, u64),
-    /// Cuts the power for so many microseconds, and flips a bit of the synced data meanwhile.
+    /// Cuts the power for the given microseconds and flips a bit of synced data.
     BitRot(Group, u64),
-    /// Cuts the power for so many microseconds. The hosts come back with empty disks.
+    /// Cuts the power for the given microseconds. The hosts come back with empty disks.
     LoseDisk(Group, u64),
     /// Makes the nodes leave the cluster, and join again.
     Leave(Group),
-    /// Gives the daemons the processor only once in so many microseconds; 0 ends that.
+    /// Schedules the daemons only once per interval, in microseconds; 0 clears the fault.
     Busy(Group, u64),
     /// Kills a daemon during the next move of a machine with a volume.
     MoveKill(MoveKill),
 }
 
 impl ScriptAction {
-    /// Whether it names the leader.
     pub fn targets_leader(&self) -> bool {
         let (first, second) = match self {
             ScriptAction::Cut { from, to, .. } | ScriptAction::Slow(from, to, _) => (Some(from), Some(to)),
@@ -119,11 +115,11 @@ impl ScriptAction {
 /// A condition that must hold at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Expectation {
-    /// The ledger has a leader; with `true`, another one than the script named last.
+    /// The ledger has a leader. With `true`, it must differ from the last leader that the script targeted.
     Leader(bool),
     /// Clients of these hosts had a write acknowledged recently, or with `false` had none.
     Writes(Group, bool),
-    /// There are so many voters.
+    /// The number of voters.
     Voters(usize),
     /// The first group sees the second one as alive, or with `false` does not.
     Sees(Group, Group, bool),
@@ -135,36 +131,32 @@ pub enum Expectation {
     Term(u64),
 }
 
-/// The two kinds of steps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepKind {
-    /// Carry out an action.
     Do(ScriptAction),
-    /// Check a condition.
     Expect(Expectation),
 }
 
 /// One line of the script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// When, in microseconds.
+    /// Simulated time of the step.
     pub at_us: u64,
     /// The line as written.
     pub text: String,
-    /// Its action or condition.
     pub kind: StepKind,
 }
 
 /// A whole script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scenario {
-    /// The seed of everything that the script leaves open.
+    /// Seeds everything that the script does not specify.
     pub seed: u64,
     /// Number of hosts.
     pub nodes: u64,
     /// Simulated seconds.
     pub seconds: u64,
-    /// Kinds of faults that are drawn in addition.
+    /// Kinds of random faults to inject in addition.
     pub faults: Faults,
     /// The lines, in order of time.
     pub steps: Vec<Step>,
@@ -173,7 +165,6 @@ pub struct Scenario {
 /// The hosts and their roles at a given time.
 #[derive(Debug, Clone, Copy)]
 pub struct HostRoles<'a> {
-    /// All hosts.
     pub hosts: &'a [HostId],
     /// The leader of the ledger.
     pub leader: Option<HostId>,
@@ -200,10 +191,7 @@ impl HostRoles<'_> {
         }
     }
 
-    /// Every pair of different hosts, one of each group.
-    ///
-    /// # Errors
-    /// As [`Cast::hosts`], and when there is no such pair.
+    /// Every pair of distinct hosts, one from each group. Fails if a group cannot be resolved or there is no such pair.
     pub fn pairs(&self, from: &Group, to: &Group) -> Result<Vec<(HostId, HostId)>, String> {
         let (from, to) = (self.hosts(from, Some(to))?, self.hosts(to, Some(from))?);
         let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
@@ -215,10 +203,7 @@ impl HostRoles<'_> {
         Ok(self.hosts(group, None)?.into_iter().map(action).collect())
     }
 
-    /// The world's actions for a deed.
-    ///
-    /// # Errors
-    /// As [`Cast::hosts`].
+    /// Resolves a script action to world actions.
     pub fn actions(&self, action: &ScriptAction) -> Result<Vec<Action>, String> {
         match action {
             ScriptAction::Cut { from, to, both } => {

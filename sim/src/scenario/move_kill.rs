@@ -1,4 +1,4 @@
-//! Kills of daemons while a machine with a volume moves: of each participant, in each phase.
+//! Daemon kills during the move of a machine with a volume, for each participant and phase.
 
 use crate::coverage::SITUATIONS;
 
@@ -28,21 +28,19 @@ impl Victim {
     ];
 }
 
-/// One such kill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MoveKill {
-    /// The participant that is killed.
     pub victim: Victim,
     /// One of [`PHASES`].
     pub phase: &'static str,
     /// Time until the daemon is restarted, in microseconds.
     pub down_us: u64,
-    /// Whether a script asked for it.
+    /// Whether a script requested the kill.
     pub scripted: bool,
 }
 
 impl MoveKill {
-    /// The situation as which it is counted.
+    /// Name of the coverage counter for this kill.
     pub fn situation(&self) -> &'static str {
         let entry = Victim::ALL.into_iter().find(|(victim, _)| *victim == self.victim);
         let name = entry.map_or("", |(_, name)| name);

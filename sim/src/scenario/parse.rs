@@ -10,19 +10,17 @@ use crate::faults::Faults;
 use crate::ids::HostId;
 use crate::limits::{RUN_MAX, SCENARIO_LINES_MAX, SCENARIO_NODES_MAX, WALL_MAX};
 
-/// The error in a script.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("line {line}, column {column}: {problem}")]
 pub struct ScenarioError {
-    /// The line, from 1.
+    /// 1-based line number.
     pub line: usize,
-    /// The character in it, from 1.
+    /// 1-based column, in characters.
     pub column: usize,
-    /// The problem.
     pub problem: String,
 }
 
-/// Most characters of an error, which quotes the script.
+/// Maximum length of an error message, which may quote the script.
 const PROBLEM_CHARS_MAX: usize = 600;
 
 /// The words of one line.
@@ -264,10 +262,7 @@ pub fn decode(bytes: &[u8]) -> Result<&str, ScenarioError> {
     })
 }
 
-/// Reads a script for runs that end with a calm of this length.
-///
-/// # Errors
-/// At the first word that is wrong.
+/// Parses a script. `calm` is the length of the fault-free phase at the end of the run.
 pub fn parse(text: &str, calm: Duration) -> Result<Scenario, ScenarioError> {
     let faults = Faults::of([]);
     let mut scenario = Scenario { seed: 1, nodes: 3, seconds: 60, faults, steps: Vec::new() };

@@ -1,6 +1,6 @@
-//! An administrator at every node takes care of the nodes, through the same backend as the admin port. Administrators
-//! create tokens for reinstalled hosts and remove the former nodes of these hosts, drain and uncordon nodes, let nodes
-//! leave, and try used-up tokens.
+//! Simulates an administrator on every node, using the same backend as the admin port. Administrators create tokens for
+//! reinstalled hosts, remove those hosts' old nodes, drain and uncordon nodes, make nodes leave, and retry exhausted
+//! tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,25 +27,25 @@ use crate::actor::{Boot, HostId};
 use crate::software::budget::Budget;
 use crate::software::roster::Roster;
 
-/// Shortest and longest pause between two rounds of one administrator, in milliseconds.
+/// Delay between an administrator's iterations.
 const PAUSE_MS: std::ops::Range<u64> = 300..1_200;
-/// Probability that a round drains a node, and that it tries a used-up token.
+/// Probabilities per iteration.
 const DRAIN_CHANCE: f64 = 0.02;
 const TOKEN_REUSE_CHANCE: f64 = 0.05;
-/// Absence that a stopping daemon announces, and the time-out of the announcement. A later leader starts counting the
-/// absence anew, so it must be shorter than the calm.
+/// Downtime that a stopping daemon announces. A new leader restarts the countdown, so it must be shorter than the
+/// fault-free phase.
 const ANNOUNCED_DOWNTIME: Duration = Duration::from_secs(10);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Probability that a host joins again as a worker, and the number of other voters that this requires.
 const WORKER_CHANCE: f64 = 0.3;
 const VOTERS_MIN: usize = 3;
-/// Probability that an administrator removes a cordon that it sees, before the calm.
+/// Probability of removing a cordon before the fault-free phase.
 const UNCORDON_CHANCE: f64 = 0.2;
-/// The cluster balances its nodes itself in one of so many runs, once they have been uneven for so long.
+/// Automatic balancing is enabled in one of this many runs.
 const BALANCE_ONE_IN: u64 = 3;
 const BALANCE_AFTER_MS: u64 = 2_000;
 
-/// The administrators. Clones share their knowledge.
+/// The administrator workload. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Admins {
     roster: Roster,
@@ -53,12 +53,12 @@ pub struct Admins {
 }
 
 impl Admins {
-    /// Administrators of these hosts. Together they may start as many operations as `budget` allows.
+    /// `budget` limits the total number of operations.
     pub fn new(roster: Roster, budget: Budget) -> Self {
         Admins { roster, budget }
     }
 
-    /// Works at one node until its boot ends. Steps that other hosts need to return are also done in the calm.
+    /// Runs on one node until its daemon exits. Steps that let other hosts rejoin continue in the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backend, context) = (node.backend(), node.context());
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 2);
@@ -124,8 +124,8 @@ impl Admins {
         cordoned && !busy && !self.roster.is_leaving(boot.host)
     }
 
-    /// Makes the cluster balance its nodes itself until the calm. At its end a machine on the move would count as
-    /// missing.
+    /// Enables automatic balancing until the fault-free phase. A machine still moving at the end of the run would count
+    /// as missing.
     async fn balance(&self, boot: &Boot, context: &Context, calm: bool) {
         let ledger = &context.cluster.ledger;
         let is_on = ledger.read(|state| state.settings.extension.balance_after_ms.is_some());
@@ -176,7 +176,7 @@ impl Admins {
         }
     }
 
-    /// Makes this node leave once it is asked to. Returns when it has left, or was removed.
+    /// Makes this node leave on request. Returns once it has left or was removed.
     pub async fn leave(&self, boot: &Boot, node: &Node) {
         let (backend, context) = (node.backend(), node.context().clone());
         let poll_requests = async {
@@ -195,8 +195,7 @@ impl Admins {
         }
     }
 
-    /// Stops this node once it is asked to, with the announcement that its daemon makes. Returns for how long it stays
-    /// away.
+    /// Waits for a stop request and announces the downtime, as the daemon does. Returns the downtime in microseconds.
     pub async fn stop(&self, boot: &Boot, node: &Node) -> u64 {
         loop {
             sleep(Duration::from_millis(200)).await;
@@ -210,7 +209,7 @@ impl Admins {
         }
     }
 
-    /// Asks once, and waits for the result. If the request fails, the node stays.
+    /// Requests to leave once and waits for the result. On failure the node stays.
     async fn try_leaving(&self, boot: &Boot, backend: &NodeBackend, context: &Arc<Context>) {
         let started = backend.leave(&root_write(backend), LeaveCluster::default()).await;
         boot.recorder.event(format_args!(

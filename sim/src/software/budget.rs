@@ -1,4 +1,4 @@
-//! Limits the operations that the clients of a run start before the calm. A shrunken run gets a smaller budget.
+//! Limits the operations that clients start before the fault-free phase. A shrunken run gets a smaller budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,6 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// A budget of so many operations.
     pub fn new(limit: u64) -> Self {
         Budget { limit, spent: Arc::default() }
     }
@@ -27,7 +26,6 @@ impl Budget {
         available
     }
 
-    /// Number of operations taken.
     pub fn spent(&self) -> u64 {
         self.spent.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The fabric's transport alone: hosts that know each other's addresses call each other.
+//! Tests the transport alone: hosts with known addresses send each other RPCs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,12 +15,11 @@ use crate::software::cluster::Cluster;
 /// A kind of request that the product does not use.
 const ECHO: Kind = 60_000;
 
-/// Counts of calls, as the observer knows them.
 #[derive(Debug, Default)]
 struct CallCounts {
     calls: u64,
     succeeded: u64,
-    /// Time of the last answered call of each pair (from, to), in microseconds.
+    /// Time of the last successful call for each (from, to) pair, in microseconds.
     last_success_us: BTreeMap<(HostId, HostId), u64>,
 }
 
@@ -37,7 +36,7 @@ fn lock(counts: &Mutex<CallCounts>) -> MutexGuard<'_, CallCounts> {
 }
 
 impl Calls {
-    /// Calls between the hosts of this cluster. The calm begins at `calm_us`.
+    /// `calm_us` is the start of the fault-free phase.
     pub fn new(cluster: Cluster, calm_us: u64) -> Self {
         Calls { cluster: Arc::new(cluster), counts: Arc::default(), calm_us }
     }

@@ -25,7 +25,6 @@ pub const PORT: u16 = 7420;
 
 /// The identities of all hosts.
 pub struct Cluster {
-    /// The CA.
     pub ca: CaKey,
     /// Each host's key and certificate.
     pub credentials: BTreeMap<HostId, Credentials>,
@@ -39,10 +38,7 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// A cluster of so many hosts for the run of `seed`.
-    ///
-    /// # Errors
-    /// When its certificates cannot be created.
+    /// Generates the identities of `hosts` hosts from `seed`.
     pub fn new(seed: u64, hosts: u64) -> Result<Self, IdentityError> {
         let entropy = SeededEntropy::new(random::stream(seed, "cluster", &[]));
         let mut ambient = Ambient::new(0, random::stream(seed, "maker", &[]));
@@ -59,7 +55,6 @@ impl Cluster {
         })
     }
 
-    /// The nodes' ids.
     pub fn ids(&self) -> BTreeMap<HostId, NodeId> {
         self.credentials.iter().map(|(host, credentials)| (*host, credentials.id())).collect()
     }
@@ -69,10 +64,7 @@ impl Cluster {
         SocketAddr::new(address(host), PORT)
     }
 
-    /// Starts the transport of a boot, which knows the addresses of all nodes.
-    ///
-    /// # Errors
-    /// When the port cannot be bound.
+    /// Starts a boot's transport, preloaded with all node addresses.
     pub fn transport(&self, boot: &Boot, router: Router) -> Result<Transport, TransportError> {
         let handlers = Handlers { router, ..Handlers::default() };
         let config = TransportConfig { listen: SocketAddr::from(([0, 0, 0, 0], PORT)) };

@@ -1,5 +1,5 @@
-//! Each tenant gets a volume that is a folder of a host. Its place is a field that records have gained later, so it has to
-//! survive snapshots, restarts and nodes of earlier versions.
+//! Creates a host-path volume. Its location is an extension field, so it has to survive snapshots, restarts and nodes
+//! of earlier versions.
 
 use fabric::ids::{Digest, VolumeId};
 use fabric::model::{ExternalSource, Name};
@@ -8,13 +8,13 @@ use raft_store::state::State;
 
 /// The name of these volumes.
 const MEDIA: &str = "media";
-/// The feature level that they need.
+/// The feature level that external volumes require.
 const LEVEL: u32 = 4;
 
-/// The order for such a volume, if there is none.
+/// The command that creates a host-path volume, if none exists.
 pub fn next(state: &State) -> Option<Command> {
     let name: Name = MEDIA.parse().ok()?;
-    // Tenants come and go. With a folder for each, operators would hardly ever order a copy of a volume.
+    // Tenants come and go. With a host path for each, operators would hardly ever request a volume copy.
     if state.volumes.values().any(|volume| volume.options.outside.is_some() && !volume.deleted) {
         return None;
     }
@@ -26,7 +26,7 @@ pub fn next(state: &State) -> Option<Command> {
     Some(Command::Volume(Box::new(VolumeCommand::Mount(Box::new(command)))))
 }
 
-/// Describes such a volume that has lost its place.
+/// Reports a host-path volume that has lost its location.
 pub fn check(state: &State) -> Option<String> {
     let lost = state.volumes.values().find(|it| it.name.as_str() == MEDIA && it.options.outside.is_none())?;
     Some(format!("I2: volume {} of {} is no folder of a host any more", lost.name, lost.tenant))

@@ -6,7 +6,6 @@ use fabric::rpc::BoxFuture;
 
 use crate::actor::{Boot, HostId, Software};
 
-/// Software that fails after a restart.
 #[derive(Debug)]
 pub struct Fragile;
 

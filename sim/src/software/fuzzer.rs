@@ -1,9 +1,9 @@
-//! A gremlin at every node sends its peers messages that no correct program would send, over connections that they
-//! accept: noise, noise in frames with a valid checksum, well-formed questions about things that do not exist, also
-//! with a flipped bit under a valid checksum, datagrams of noise, and streams that end early. In the calm it asks
-//! proper questions, which the peers must answer.
+//! Protocol fuzzer. Every node sends its peers invalid messages over accepted connections: random bytes, random bytes
+//! in frames with a valid checksum, well-formed requests for nonexistent objects (also with a flipped bit under a valid
+//! checksum), random datagrams, and truncated streams. In the fault-free phase it sends valid requests, which must
+//! succeed.
 //!
-//! `invariants/garbage.rs` judges the answers.
+//! `invariants/garbage.rs` checks the responses.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,20 +28,16 @@ use crate::actor::{Boot, HostId};
 use crate::invariants::garbage::Garbage;
 use crate::software::roster::Roster;
 
-/// Pause between two pranks of one gremlin.
 const FUZZ_INTERVAL: Duration = Duration::from_millis(900);
-/// Time-out for the result of a prank.
 const FUZZ_TIMEOUT: Duration = Duration::from_millis(200);
-/// Time-out for a proper question.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most bytes of a prank.
 const NOISE_BYTES_MAX: usize = 2_000;
 /// Length of a frame's header up to its checksum.
 const HEAD_BYTES: usize = wire::HEADER_BYTES - 32;
-/// All types of messages, and one more.
+/// All message types, plus an unknown one.
 const TYPES: std::ops::Range<u16> = 0..400;
 
-/// The gremlins. Clones share their knowledge.
+/// The fuzzing workload. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Fuzzer {
     roster: Roster,
@@ -49,7 +45,6 @@ pub struct Fuzzer {
 }
 
 impl Fuzzer {
-    /// Gremlins among these hosts.
     pub fn new(roster: Roster) -> Self {
         Fuzzer { roster, garbage: Arc::default() }
     }
@@ -58,7 +53,7 @@ impl Fuzzer {
         self.garbage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Works at one node until its boot ends.
+    /// Runs on one node until its daemon exits.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let transport = &node.context().cluster.transport;
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 3);
@@ -82,19 +77,17 @@ impl Fuzzer {
         }
     }
 
-    /// Describes all violations by the hosts in `up` after the calm.
+    /// Returns all violations by the hosts in `up` at the end of the run.
     pub fn verdict(&self, up: &[HostId]) -> Vec<String> {
         self.garbage().check(up)
     }
 
-    /// Number of pranks.
     pub fn sent_count(&self) -> u64 {
         self.garbage().count()
     }
 }
 
-/// Whether a peer answers a question that every node answers, and refuses with a reason a stream that every node
-/// refuses.
+/// Whether a peer serves a valid request and rejects an invalid stream with a proper error.
 async fn is_responsive(transport: &Transport, peer: NodeId) -> bool {
     let request = wire::encode(&StatusRequestV1 { machines: Vec::new() });
     let response = transport.call(peer, STATUS, request, PROBE_TIMEOUT).await;
@@ -123,7 +116,7 @@ fn with_checksum(head: &[u8], body: &[u8]) -> Vec<u8> {
     [head, &sum, body].concat()
 }
 
-/// A nearly proper question, about things that do not exist. Half of the time a bit is flipped under a valid checksum.
+/// A well-formed request for nonexistent objects. Half of the time a bit is flipped under a valid checksum.
 fn bogus_request(rng: &mut StdRng) -> (Kind, Vec<u8>) {
     let machine = MachineId(rng.random());
     let (kind, frame) = match rng.random_range(0..6) {

@@ -1,7 +1,7 @@
-//! A tenant's client at every node writes with an API token until it is refused, while operators replace that token.
+//! On every node, a tenant's client writes with an API token until it is refused, while operators rotate that token.
 //!
-//! I4: the tenant's records stay within their limit, whatever the faults. I8: a node whose replica has the revocation of a token
-//! accepts it no more.
+//! I4: the tenant's records stay within their limit under any faults. I8: a node rejects a token once its replica has
+//! the revocation.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -25,19 +25,19 @@ use crate::software::budget::Budget;
 use crate::software::history::is_full_replica;
 use crate::software::roster::Roster;
 
-/// The tenant, and its image.
+/// Name of the tenant and its image.
 const TENANT: &str = "greedy";
-/// Its limit: room for its tokens and about five services.
+/// The tenant's limit: enough for its tokens and about five services.
 const BYTES_MAX: u64 = 24 << 10;
-/// Shortest and longest pause of one client, in milliseconds.
+/// Delay between a client's requests.
 const PAUSE_MS: std::ops::Range<u64> = 1_000..8_000;
 /// Probability that an operator replaces the token.
 const REVOKE_CHANCE: f64 = 0.15;
 
-/// A token, with an index of the ledger at which it has been revoked.
+/// Secret, id and, if revoked, the ledger index of the revocation.
 type Token = (String, TokenId, Option<u64>);
 
-/// The tokens that were made. Clones share them.
+/// The workload and the tokens it has created. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct GreedyTenant(Arc<Mutex<Vec<Token>>>);
 
@@ -45,7 +45,7 @@ fn tenant() -> Name {
     TENANT.parse().expect("a valid name")
 }
 
-/// The request for the tenant or its image, if one of them is missing.
+/// The command that creates the tenant or its image, if either is missing.
 fn setup_command(ledger: &Ledger) -> Option<Command> {
     if !ledger.read(|state| state.tenants.contains_key(&tenant())) {
         let change = TenantChange { limits: vec![(Bound::LedgerBytes, Some(BYTES_MAX))], ..TenantChange::default() };
@@ -56,7 +56,7 @@ fn setup_command(ledger: &Ledger) -> Option<Command> {
     is_missing.then_some(Command::PutImage { tenant: tenant(), name, digest, size_bytes: 1, expected_revision: None })
 }
 
-/// Describes the violation of the limit, if there is one. The records are measured here, and not by the ledger's count.
+/// Reports a violation of the limit. Measures the records directly instead of trusting the ledger's count.
 pub fn check(state: &State) -> Option<String> {
     let bytes: usize = state.services_of(&tenant()).map(|service| fabric::extension::encode(service).len()).sum();
     (bytes as u64 > BYTES_MAX)
@@ -68,7 +68,7 @@ impl GreedyTenant {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Revokes the tokens that are valid, which makes room for a new one.
+    /// Revokes all valid tokens, which frees quota, and creates a new one.
     async fn rotate_token(&self, backend: &NodeBackend, ledger: &Ledger) {
         let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
         let valid: Vec<TokenId> =
@@ -86,7 +86,7 @@ impl GreedyTenant {
         }
     }
 
-    /// Works at one node until the calm begins.
+    /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node, (budget, roster): (&Budget, &Roster)) {
         let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
         let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(29));

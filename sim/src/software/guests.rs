@@ -1,8 +1,8 @@
-//! The virtual machines among the operators' machines. They move live.
+//! Turns some of the operators' machines into VMs, which migrate live.
 
 use fabric::model::{MachineKind, MachineOptions, MachineSpec, Name};
 
-/// The options of a machine, changed if it is a virtual one. `draw` is a number that follows from its name.
+/// Adjusts the options if the machine is to be a VM. `draw` is derived from its name.
 pub fn options(mut options: MachineOptions, machine: &Name, draw: u64) -> MachineOptions {
     if let (2 | 6, Some(first)) = (draw % 16, options.volumes.first_mut()) {
         (*first, options.kind) = (format!("{machine}:/"), MachineKind::Vm);
@@ -10,7 +10,7 @@ pub fn options(mut options: MachineOptions, machine: &Name, draw: u64) -> Machin
     options
 }
 
-/// The spec of a machine, with what a virtual one needs.
+/// Adjusts a spec to meet VM requirements, if it is a VM.
 pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
     if spec.options.is_vm() {
         spec.resources.memory_bytes = 128 << 20;
@@ -19,7 +19,7 @@ pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
     spec
 }
 
-/// The phase of a move as kills name it: a guest's memory is sent where a container is stopped.
+/// Maps a move phase to the name that kills use: a VM's "memory" phase corresponds to a container's "stop".
 pub fn phase(phase: &str) -> &str {
     if phase == "memory" { "stop" } else { phase }
 }

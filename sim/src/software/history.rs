@@ -1,9 +1,8 @@
-//! The observer's knowledge: the clients' requests to the ledger with their answers, and the entries that every node
-//! applied. The invariants judge it.
+//! Records the clients' ledger requests, their results, and the entries that each node applied, for the invariants to
+//! check.
 //!
-//! A client at every node creates tenants under names that are never used twice, and writes and reads a few registers
-//! (the quotas of tenants created for this purpose). The effect of a write that timed out is unknown: it may happen
-//! now, later or never.
+//! A client on every node creates tenants with unique names, and writes and reads a few registers (the quotas of
+//! dedicated tenants). A write that timed out may take effect now, later or never.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,17 +31,17 @@ use crate::report::tally;
 use crate::software::budget::Budget;
 use crate::software::sharing;
 
-/// Entries by which replicas may differ at the end of the calm.
+/// Maximum number of entries by which replicas may differ at the end of the run.
 const IN_FLIGHT_MAX: u64 = 2;
-/// Time in the calm during which clients still write. After that, the ledger replicas converge.
+/// How long clients keep writing in the fault-free phase. After that, the ledger replicas converge.
 pub const WRITES_IN_CALM_US: u64 = 8_000_000;
 /// Age from which an acknowledgement no longer counts as recent.
 const RECENT_US: u64 = 2_000_000;
 /// Pause between two operations of one client.
 const PAUSE: Duration = Duration::from_millis(300);
-/// One operation in so many is a linearizable read of acknowledged writes.
+/// Every nth operation is a linearizable read of acknowledged writes.
 const READ_EVERY: u64 = 5;
-/// Number of the newest acknowledged writes that such a read must return.
+/// Number of recent acknowledged writes that each read-back checks.
 const READ_BACK: usize = 20;
 /// Registers that all clients share.
 const REGISTERS: u64 = 2;
@@ -64,14 +63,14 @@ struct HistoryState {
     takeover_count: u64,
     disk_events: Vec<DiskEvent>,
     reads: u64,
-    /// Writes without an answer, which will be repeated.
+    /// Writes with an unknown outcome, to be retried.
     pending: Vec<PendingWrite>,
     retried: u64,
     /// The running ledgers.
     ledgers: BTreeMap<HostId, Ledger>,
 }
 
-/// A write that may take effect now or later. Its key allows any node to repeat it.
+/// A write that may still take effect. Its idempotency key lets any node retry it.
 #[derive(Debug, Clone)]
 struct PendingWrite {
     key: IdempotencyKey,
@@ -80,7 +79,7 @@ struct PendingWrite {
     call: (u64, usize),
 }
 
-/// The observer. Clones share it.
+/// The ledger client workload and its history. Clones share state.
 #[derive(Debug, Clone)]
 pub struct History {
     inner: Arc<Mutex<HistoryState>>,
@@ -102,8 +101,8 @@ pub async fn is_up_to_date(ledger: &Ledger) -> bool {
     ledger.linearizable().await.is_ok() && is_full_replica(ledger)
 }
 
-/// Describes the first violation in a state. Our own rules come first, since the ledger's check of itself would say
-/// less.
+/// Returns the first violation in a state. The simulator's rules come first because the ledger's self-check gives less
+/// detail.
 fn check_state(state: &State) -> Option<String> {
     capacity::check(state).or_else(|| addresses::check(state)).or_else(|| state.check_invariants().err())
 }
@@ -113,7 +112,7 @@ fn value_of(ledger: &Ledger, register: &Name) -> Option<u64> {
 }
 
 impl History {
-    /// Clients that together may start as many operations before the calm as `budget` allows.
+    /// `budget` limits the total number of operations before the fault-free phase.
     pub fn new(budget: Budget) -> Self {
         History { inner: Arc::default(), budget }
     }
@@ -139,7 +138,7 @@ impl History {
         std::mem::take(&mut self.inner().takeovers)
     }
 
-    /// Events of machines' disks that were applied since the last call.
+    /// Disk events applied since the last call.
     pub fn drain_disk_events(&self) -> Vec<DiskEvent> {
         std::mem::take(&mut self.inner().disk_events)
     }
@@ -171,9 +170,9 @@ impl History {
         }
     }
 
-    /// Notes how an entry changes the owner of a machine, and of those that share volumes with it: once, except for
-    /// moves. For these every host is asked, since the state may already be newer than the entry, and differs a little
-    /// between hosts.
+    /// Records how an entry changes the owner of a machine and of those that share its volumes. Moves are recorded from
+    /// every host, since the state may already be newer than the entry and differs slightly between hosts. Other
+    /// entries are recorded once.
     fn record_owner(&self, ledger: &Ledger, verb: &str, (index, subject): (u64, &str)) {
         let is_new = self.inner().same_state.is_new(index);
         let Some(machine) = subject.parse::<MachineId>().ok() else { return };
@@ -220,7 +219,7 @@ impl History {
         differs.into_iter().for_each(|violation| boot.recorder.violation(&violation));
     }
 
-    /// Sends requests to a boot's ledger until late in the calm.
+    /// Sends requests to this node's ledger until late in the fault-free phase.
     pub async fn run(&self, boot: &Boot, ledger: &Ledger) {
         let until_us = boot.calm_us + WRITES_IN_CALM_US;
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 1);
@@ -229,7 +228,7 @@ impl History {
             if now_us > until_us {
                 return;
             }
-            // Writes in the calm show whether the cluster has recovered, so the budget does not limit them.
+            // Writes in the fault-free phase show whether the cluster has recovered, so the budget does not limit them.
             if now_us >= boot.calm_us || self.budget.take() {
                 let number = rng.random_range(0..REGISTERS);
                 match count % 4 {
@@ -246,7 +245,6 @@ impl History {
         }
     }
 
-    /// Creates a tenant with a new name.
     async fn create_tenant(&self, boot: &Boot, ledger: &Ledger, count: u64) {
         let Ok(name) = format!("t-{}-{}-{count}", boot.host, boot.number).parse::<Name>() else { return };
         let command = Command::CreateTenant { name: name.clone(), parent: None, quota: Quota::default() };
@@ -289,7 +287,7 @@ impl History {
         };
         let quota = Quota { memory_bytes: Some(value), ..Quota::default() };
         let name = register(number);
-        // The call is noted before it is sent, so that it counts as unknown if this host crashes.
+        // Record the call before sending it, so that it counts as unknown if this host crashes.
         let index = {
             let mut inner = self.inner();
             let calls = inner.calls.entry(number).or_default();
@@ -299,7 +297,7 @@ impl History {
         let command = Command::SetQuota { name: name.clone(), quota, expected_revision: None };
         let key = IdempotencyKey(random_bytes(&*boot.seams.entropy));
         let call = (number, index);
-        // Other nodes repeat this write if this host crashes meanwhile. They do not repeat those of workers.
+        // Other nodes retry this write if this host crashes. Writes from workers are not retried.
         if is_full_replica(ledger) {
             self.inner().pending.push(PendingWrite { key, command: command.clone(), call });
         }
@@ -312,7 +310,7 @@ impl History {
         }
     }
 
-    /// Notes the answer to a write of a register.
+    /// Records the result of a register write.
     fn record_result(
         &self,
         boot: &Boot,
@@ -336,7 +334,7 @@ impl History {
         inner.pending.retain(|write| write.key != key);
     }
 
-    /// Repeats a write without an answer, through this node. It must take effect only once.
+    /// Retries a pending write through this node. It must take effect only once.
     async fn retry(&self, boot: &Boot, ledger: &Ledger, rng: &mut StdRng) {
         let Some(write) = self.inner().pending.choose(rng).cloned() else { return };
         if !is_full_replica(ledger) {
@@ -388,14 +386,14 @@ impl History {
         self.inner().last_ack_us.get(&host).is_some_and(|at_us| at_us + RECENT_US > now_us)
     }
 
-    /// Describes all violations by the hosts in `up` after the calm.
+    /// Returns all violations by the hosts in `up` at the end of the run.
     pub fn verdict(&self, up: &[HostId], calm_us: u64) -> Vec<String> {
         let inner = self.inner();
         let mut violations = Vec::new();
         let with_ledger = |host: &HostId| Some((*host, inner.ledgers.get(host)?));
         let replicas: Vec<(HostId, &Ledger)> =
             up.iter().filter_map(with_ledger).filter(|(_, ledger)| is_full_replica(ledger)).collect();
-        // Otherwise no host would be judged below.
+        // Otherwise no host would be checked below.
         if replicas.is_empty() {
             violations.push("I9: nobody hears a leader at the end of the calm".to_owned());
         }
@@ -429,7 +427,8 @@ impl History {
             for (host, ledger) in rest {
                 let same = reference.read(|theirs| ledger.read(|ours| ours == theirs));
                 let (ours, theirs) = (ledger.status().applied, reference.status().applied);
-                // Nodes report usage and cursors to the end, so such an entry may be under way. Digests were compared all along.
+                // Nodes report usage and cursors until the end, so an entry may be in flight. Digests were compared
+                // throughout the run.
                 if !same && !(1..=IN_FLIGHT_MAX).contains(&ours.abs_diff(theirs)) {
                     violations.push(format!(
                         "I10: {host} (applied {ours}) and {other} (applied {theirs}) hold different states"

@@ -46,8 +46,7 @@ pub struct Ledgers {
 }
 
 impl Ledgers {
-    /// Ledgers on this cluster. The calm begins at `calm_us`, and clients may start as many operations as `budget`
-    /// allows.
+    /// `calm_us` is the start of the fault-free phase. `budget` limits the clients' operations.
     pub fn new(cluster: Cluster, calm_us: u64, budget: Budget) -> Self {
         Ledgers { cluster: Arc::new(cluster), history: History::new(budget), calm_us }
     }
@@ -116,7 +115,7 @@ impl Software for Ledgers {
                 Err(error) if !boot.has_power() => {
                     return boot.recorder.event(format_args!("died starting: {error:#}"));
                 }
-                // A failing disk ends the program, and its systemd unit would restart it.
+                // A disk failure makes the process exit, and systemd would restart it.
                 Err(error) if boot.disk.counts().failures() > failures => {
                     boot.recorder.event(format_args!("does not start: {error:#}"));
                     return boot.exit.request(ExitAction::Restart);

@@ -1,5 +1,4 @@
-//! The software that can run on the hosts: parts of the product, from the transport alone to whole nodes, and a
-//! control.
+//! Software under test and workloads, from the transport alone to whole nodes, plus a control for the simulator itself.
 
 pub mod admins;
 pub mod budget;

@@ -21,7 +21,7 @@ pub fn random_kill(rng: &mut StdRng) -> Option<MoveKill> {
     rng.random_bool(KILL_CHANCE).then_some(kill)
 }
 
-/// The node that has this part in a move.
+/// The node that has this role in a move.
 pub fn victim(ledger: &Ledger, record: &MachineRecord, to: NodeId, victim: Victim) -> Option<NodeId> {
     let source = record.placement?.node;
     match victim {

@@ -1,7 +1,7 @@
-//! Whole nodes, as `main` starts them except for the seams: founding, joining, membership, gossip, ledger, machines.
+//! Whole nodes, started as `main` does but with simulated seams: bootstrap, join, membership, gossip, ledger, machines.
 //!
-//! The first host creates the cluster and then a join token. The other hosts join through any node that answers. Every
-//! step is repeated after a crash, as an operator's start script would do.
+//! The first host creates the cluster and a join token. The others join through any reachable node. Every step is
+//! repeated after a crash, as an operator's start script would do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -65,15 +65,13 @@ use crate::software::sinks::FakeSink;
 use crate::switches::{FakeSwitches, OverlayNet};
 use crate::volumes::{FakeVolumes, VolumeStore};
 
-/// Pause between two attempts of any step.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Time after which a running node has read all that it needs from its disk.
 const DISK_VERIFIED_AFTER: Duration = Duration::from_secs(3);
 /// Entries between two snapshots of a ledger: so few that a run creates, sends and starts from several.
 const SNAPSHOT_EVERY: std::ops::Range<u64> = 100..400;
-/// Time for which a failed disk operation explains the exit of a node.
+/// How long after a disk failure a node's exit is attributed to it.
 const DISK_FAILURE_WINDOW: Duration = Duration::from_secs(2);
-/// The host that founds the cluster.
 const BOOTSTRAP_HOST: HostId = HostId(1);
 
 /// A host of fixed size that is never busy, but whose disk can become full.
@@ -135,7 +133,6 @@ pub struct Nodes {
     budget: Budget,
     greedy: GreedyTenant,
     sink: FakeSink,
-    /// The running nodes.
     running: Arc<Mutex<BTreeMap<HostId, Arc<Context>>>>,
     roster: Roster,
     admins: Admins,
@@ -157,8 +154,8 @@ impl fmt::Debug for Nodes {
 }
 
 impl Nodes {
-    /// Nodes whose calm begins at `calm_us`. Clients and operators together may start as many operations as `budget`
-    /// allows. For `upgrades` see [`Roster::version`].
+    /// `calm_us` is the start of the fault-free phase. `budget` limits the operations of all workloads. For `upgrades`
+    /// see [`Roster::version`].
     pub fn new(calm_us: u64, budget: Budget, upgrades: Option<u64>) -> Self {
         let roster = Roster::default();
         let (history, operators) = (History::new(budget.clone()), Operators::new(budget.clone()));
@@ -276,8 +273,8 @@ impl Nodes {
         })
     }
 
-    /// The database has to run only if the faults have left one node with all its volumes and with room for it.
-    /// Copies reserve no CPU, so other machines can fill that node.
+    /// The database has to run only if some node still has all its volumes and enough capacity. Copies reserve no CPU,
+    /// so other machines can fill that node.
     fn machine_violations(&self, up: &[HostId], ledger: &Ledger) -> Vec<String> {
         let must_run = ledger.read(|state| {
             let machines = || state.machines.values().filter(|machine| database::owns(&machine.tenant));
@@ -290,7 +287,7 @@ impl Nodes {
         self.operators.verdict(up, ledger, &|tenant| must_run || !database::owns(tenant))
     }
 
-    /// Creates or joins a cluster, until this host's directory is that of a member.
+    /// Bootstraps or joins a cluster, retrying until this host is a member.
     async fn ensure_member(&self, boot: &Boot) -> anyhow::Result<()> {
         let installs = self.roster.installs(boot.host);
         let name = if installs == 0 { boot.host.to_string() } else { format!("{}-{installs}", boot.host) };
@@ -358,7 +355,7 @@ impl Nodes {
         }
     }
 
-    /// Runs a node until its daemon ends. Returns how the world reacts to that.
+    /// Runs a node until its daemon exits. Returns what the simulator should do next.
     async fn run(&self, boot: &Boot) -> anyhow::Result<ExitAction> {
         self.ensure_member(boot).await?;
         let me = member_id(&*boot.seams.disk)?;
@@ -412,7 +409,7 @@ impl Nodes {
         }
     }
 
-    /// Runs clients, operators and the other software at a node until its daemon ends.
+    /// Runs all workloads on a node until its daemon exits.
     async fn run_workloads(&self, boot: &Boot, node: &Node) -> anyhow::Result<ExitAction> {
         let ledger = &node.context().cluster.ledger;
         let database = async {
@@ -459,14 +456,14 @@ impl Nodes {
         })
     }
 
-    /// Notes that a disk's content is good, once a node has run with it for a while.
+    /// Marks the disk as healthy once the node has run with it for a while.
     async fn confirm_disk(&self, boot: &Boot) {
         sleep(DISK_VERIFIED_AFTER).await;
         self.roster.mark_healthy(boot.host);
     }
 }
 
-/// Keeps in `failures` how many disk operations had failed a while ago: they no longer explain an exit. Never returns.
+/// Keeps `failures` at the count of disk failures that are too old to explain an exit. Never returns.
 async fn expire_failures<T>(boot: &Boot, failures: &AtomicU64) -> T {
     loop {
         let count = boot.disk.counts().failures();

@@ -1,8 +1,8 @@
-//! An operator at every node creates machines, exclusive ones too, changes, restarts, labels, moves, stops, starts and
-//! deletes them. Faults end their owners, which gives work to leases, takeovers and the reconciler.
+//! On every node, an operator creates, updates, restarts, labels, moves, stops, starts and deletes machines, including
+//! exclusive ones. Faults kill their owners, which exercises leases, takeovers and the reconciler.
 //!
-//! `invariants::machines_once` judges the result after the calm. The world checks in every step that no exclusive
-//! machine runs twice.
+//! `invariants::machines_once` checks the final state. The world checks at every step that no exclusive machine runs
+//! twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -46,17 +46,17 @@ use crate::software::budget::Budget;
 use crate::software::history::{is_full_replica, is_up_to_date};
 use crate::software::{database, external_volumes, guests, move_kills, service, sharing};
 
-/// Most machines in the cluster at once.
+/// Maximum machines in the cluster at once.
 const MACHINES_MAX: usize = 8;
-/// Machines that fit on a host, whose guarantees fill it. All machines fit on the smallest world of three hosts.
+/// Number of machines whose guarantees fill a host. All machines fit in the smallest world of three hosts.
 const MACHINES_PER_HOST: u64 = 3;
 /// CPU guarantee of each machine, of a host's eight cores.
 const CPU_MILLIS: u32 = 2_500;
-/// Shortest and longest pause between two operations of one operator, in milliseconds.
+/// Delay between an operator's operations.
 const PAUSE_MS: std::ops::Range<u64> = 300..2_000;
 /// Probability that an operator's next operation is a move.
 const MOVE_CHANCE: f64 = 0.3;
-/// Probability that a move's source is cut off in SWITCH, and the interval at which the operator checks for that phase.
+/// Probability that a move's source is isolated during SWITCH.
 const ISOLATE_CHANCE: f64 = 0.1;
 const ISOLATED_COUNTER: &str = "cut-off-in-switch";
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -66,9 +66,9 @@ const READ_CHANCE: f64 = 0.15;
 const SERVICE_CHANCE: f64 = 0.1;
 /// The label that operators change.
 const LABEL_KEY: &str = "turn";
-/// Delay of the cut after SWITCH has begun, so that the request, or its answer, may arrive or not.
+/// Delay from the start of SWITCH to the isolation, so that the request or response may or may not arrive.
 const ISOLATE_AFTER_MS: std::ops::Range<u64> = 0..16;
-/// Duration of the cut: a write times out after ten seconds.
+/// Duration of the isolation. A write times out after ten seconds.
 const ISOLATION_US: std::ops::Range<u64> = 1_000_000..25_000_000;
 /// Probability that a move takes a machine that was just placed, if there is one.
 const MOVE_NEW_CHANCE: f64 = 0.5;
@@ -88,15 +88,14 @@ const NETWORK_CHANCE: f64 = 0.7;
 const IMAGE: &str = "simulated";
 /// The code of a request whose outcome is unknown.
 const TIMEOUT: &str = "timeout";
-/// A tenant below the first one, whose quota covers the machines of both.
+/// A child of the default tenant. The parent's quota covers both tenants' machines.
 const CHILD_TENANT: &str = "lower";
 
 #[derive(Default)]
 struct OperatorsState {
-    /// The kernel of machines on each host that has booted.
+    /// The runtime of each host that has booted.
     kernels: BTreeMap<HostId, Arc<FakeRuntime>>,
     nodes: BTreeMap<NodeId, HostId>,
-    /// The running nodes.
     contexts: BTreeMap<HostId, Arc<Context>>,
     triggers: BTreeMap<HostId, FaultTrigger>,
     moved: MoveChecker,
@@ -105,22 +104,22 @@ struct OperatorsState {
     /// The ledger index at which each host's machines were last read.
     scanned: BTreeMap<HostId, u64>,
     writes: WriteHistory,
-    /// Machines that the service has had. It deletes them when it needs to.
+    /// All machines that the service has ever had. The service may delete them at any time.
     service_machines: BTreeSet<MachineId>,
-    /// The last label that was ordered. No label is used twice.
+    /// The last label value written. Values are never reused.
     label: u64,
     /// Names of machines whose creation was refused. None of them may ever exist.
     refused: BTreeSet<Name>,
-    /// How often each situation that depends on chance has occurred.
+    /// Hit count of each coverage situation.
     coverage: BTreeMap<String, u64>,
-    /// Kills that a script asks for, the next one first.
+    /// Queue of scripted kills.
     scripted_kills: VecDeque<MoveKill>,
     acknowledged: u64,
     /// Highest epoch of any machine.
     max_epoch: u64,
 }
 
-/// The operators. Clones share their knowledge.
+/// The operator workload. Clones share state.
 #[derive(Clone)]
 pub struct Operators {
     inner: Arc<Mutex<OperatorsState>>,
@@ -131,15 +130,14 @@ fn name(text: &str) -> Name {
     text.parse().expect("a valid name")
 }
 
-/// Harm during a move.
+/// A fault injected during a move.
 enum MoveFault {
-    /// Its source is cut off, so many milliseconds after SWITCH has begun, for so many microseconds.
+    /// Isolates the source: delay after the start of SWITCH in milliseconds, and duration in microseconds.
     Isolate(u64, u64),
     /// A daemon is killed.
     Kill(MoveKill),
 }
 
-/// A request of an operator.
 enum Request {
     /// A command that concerns no single machine.
     Ledger(Command),
@@ -151,7 +149,7 @@ enum Request {
 }
 
 impl Request {
-    /// The value to which it sets an existing machine.
+    /// The value that this request writes to an existing machine.
     fn value(&self) -> Option<(MachineId, Value)> {
         match self {
             Request::Ledger(_) | Request::Create(..) | Request::Restart(_) | Request::Change(..) => None,
@@ -161,8 +159,8 @@ impl Request {
     }
 }
 
-/// Describes a request and its answer. For a new machine the text has its name and id, so that a timeline can follow
-/// both.
+/// Describes a request and its result. Includes both name and id of a new machine, so that a timeline can follow
+/// either.
 fn describe(request: &Request, result: &Result<Option<MachineView>, Failure>) -> String {
     let action = match request {
         Request::Ledger(command) => format!("{} {}", command.verb(), command.audit_target()),
@@ -179,7 +177,6 @@ fn describe(request: &Request, result: &Result<Option<MachineView>, Failure>) ->
     format!("operator {action}: {:?}", revision.map_err(|failure| &failure.refusal.code))
 }
 
-/// The outcome of a request, by its answer.
 fn outcome<T>(result: &Result<T, Failure>) -> Outcome {
     match result {
         Ok(_) => Outcome::Done,
@@ -189,7 +186,7 @@ fn outcome<T>(result: &Result<T, Failure>) -> Outcome {
 }
 
 impl OperatorsState {
-    /// Describes all violations by the machines that a read between these times returned.
+    /// Checks the machines that a read in this interval returned.
     fn check_read(&mut self, ledger: &Ledger, read: (u64, u64)) -> Vec<String> {
         let observe = |id: MachineId| {
             let record = ledger
@@ -222,7 +219,7 @@ impl OperatorsState {
     }
 }
 
-/// Whether operators change a machine. They only move those of other workloads.
+/// Whether operators may change a machine. Machines of other workloads are only moved.
 fn is_operated(record: &MachineRecord) -> bool {
     !service::owns(record) && !database::owns(&record.tenant)
 }
@@ -231,7 +228,7 @@ fn has_volume(record: &MachineRecord) -> bool {
     !record.spec.options.volumes.is_empty()
 }
 
-/// A machine to move and its destination, if there is any. With `wanted`, the machine has a volume.
+/// Picks a machine to move and its destination.
 fn next_move(ledger: &Ledger, needs_volume: bool, rng: &mut StdRng) -> Option<(MachineRecord, NodeId)> {
     let (movable, nodes) = ledger.read(|state| {
         let placed = state.machines.values().filter(|record| record.placement.is_some());
@@ -239,7 +236,7 @@ fn next_move(ledger: &Ledger, needs_volume: bool, rng: &mut StdRng) -> Option<(M
         let movable: Vec<_> = movable.filter(|record| !needs_volume || has_volume(record)).cloned().collect();
         (movable, state.nodes.keys().copied().collect::<Vec<_>>())
     });
-    // A machine that was just placed may not have started yet: its move then takes what exists of it.
+    // A newly placed machine may not have started yet, so its move transfers whatever state exists.
     let new: Vec<_> = movable
         .iter()
         .filter(|record| record.placement.is_some_and(|at| !at.confirmed && at.moving.is_none()))
@@ -253,7 +250,7 @@ fn next_move(ledger: &Ledger, needs_volume: bool, rng: &mut StdRng) -> Option<(M
     Some((record, *others.choose(rng)?))
 }
 
-/// A port to publish, if one is chosen that few machines have.
+/// Randomly picks a port to publish, unless too many machines use it.
 fn next_port(ledger: &Ledger, rng: &mut StdRng) -> Option<Publish> {
     let host_port = rng.random_range(PORTS);
     let has = |record: &MachineRecord| record.spec.publish.iter().any(|port| port.host_port == host_port);
@@ -262,8 +259,8 @@ fn next_port(ledger: &Ledger, rng: &mut StdRng) -> Option<Publish> {
     publishes.then_some(Publish { ip: None, host_port, machine_port: 80 })
 }
 
-/// Options that an earlier version of the program does not know. They follow from the machine's name, so that a reader
-/// can check that none of them was lost.
+/// Options unknown to earlier versions. They are derived from the machine's name, so that a reader can check that none
+/// was lost.
 fn options(machine: &Name) -> MachineOptions {
     let sum = machine.as_str().bytes().map(u64::from).sum::<u64>();
     let draw = sum % 4;
@@ -275,10 +272,10 @@ fn options(machine: &Name) -> MachineOptions {
     guests::options(options, machine, sum)
 }
 
-/// Time between two rounds of copies: short enough for all copies to be complete at the end of the calm.
+/// Short enough for all copies to be complete by the end of the fault-free phase.
 const SYNC_INTERVAL_MS: u64 = 2_000;
 
-/// Orders a volume that is a folder of a host or, if there are enough, a copy of a volume that has none.
+/// Requests a host-path volume or, if there are enough, a copy of an unreplicated volume.
 fn next_volume_request(ledger: &Ledger) -> Option<Request> {
     if let Some(command) = ledger.read(external_volumes::next) {
         return Some(Request::Ledger(command));
@@ -297,7 +294,7 @@ fn next_volume_request(ledger: &Ledger) -> Option<Request> {
     Some(Request::Ledger(Command::Volume(Box::new(change))))
 }
 
-/// Gives a machine other limits, and sometimes another environment, which requires a restart.
+/// Changes a machine's limits, and sometimes its environment, which requires a restart.
 fn random_change(record: Box<MachineRecord>, rng: &mut StdRng) -> Request {
     let mut spec = record.spec.clone();
     spec.resources.memory_bytes = rng.random_range(1..5_u64) * (64 << 20);
@@ -315,7 +312,6 @@ fn waiting_reasons(state: &State) -> Vec<String> {
     state.machines.values().filter_map(reason).collect()
 }
 
-/// Whether a machine waits for its disk.
 fn waits_for_disk(record: &MachineRecord) -> bool {
     record.spec.options.on_loss == OnLoss::Wait && record.placement.is_some() && record.wait_reason.is_some()
 }
@@ -338,7 +334,7 @@ impl fmt::Debug for Operators {
 }
 
 impl Operators {
-    /// Operators that together may start as many operations as `budget` allows.
+    /// `budget` limits the total number of operations.
     pub fn new(budget: Budget) -> Self {
         Operators { inner: Arc::default(), budget }
     }
@@ -347,7 +343,7 @@ impl Operators {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Works at one node until the calm begins.
+    /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backend, context) = (node.backend(), node.context());
         let ledger = &context.cluster.ledger;
@@ -397,10 +393,10 @@ impl Operators {
         }
     }
 
-    /// Sends a request, and notes the result.
+    /// Sends a request and records the result.
     async fn request(&self, boot: &Boot, ledger: &Ledger, backend: &NodeBackend, request: Request) {
         let started_us = boot.recorder.world_us();
-        // The order is noted before it is sent, so that it counts as unknown if this host crashes.
+        // Record the write before sending it, so that it counts as unknown if this host crashes.
         let ticket = request.value().map(|(id, value)| {
             let mut inner = self.inner();
             inner.writes.record_existing(id);
@@ -457,7 +453,7 @@ impl Operators {
         }
     }
 
-    /// Reads all machines linearizably, and judges the result.
+    /// Reads all machines linearizably and checks the result.
     async fn read_and_check(&self, boot: &Boot, ledger: &Ledger) {
         let started_us = boot.recorder.world_us();
         if is_up_to_date(ledger).await {
@@ -466,7 +462,7 @@ impl Operators {
         }
     }
 
-    /// Describes all violations by the machines after the calm, when all ledger replicas are equal.
+    /// Checks the machines at the end of the run, when all ledger replicas are equal.
     pub fn check_final(&self, ledger: &Ledger) -> Vec<String> {
         self.inner().check_read(ledger, (u64::MAX, u64::MAX))
     }
@@ -550,7 +546,7 @@ impl Operators {
         self.inner().scripted_kills.push_back(kill);
     }
 
-    /// Describes a scripted kill that no move has met yet.
+    /// Describes a scripted kill that has not fired yet.
     pub fn pending_kill(&self) -> Option<String> {
         let inner = self.inner();
         inner.scripted_kills.front().map(|kill| format!("no move has met this yet: {}", kill.situation()))
@@ -696,8 +692,8 @@ impl Operators {
         }
     }
 
-    /// Describes all violations by the machines after the calm, based on the ledger of a host that is up. `must_run`
-    /// selects the tenants whose machines and services have to be running.
+    /// Returns all machine violations at the end of the run, based on a live host's ledger. `must_run` selects the
+    /// tenants whose machines and services have to be running.
     pub fn verdict(&self, up: &[HostId], ledger: &Ledger, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
         let mut inner = self.inner();
         let nodes = inner.nodes.clone();

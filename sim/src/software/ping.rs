@@ -40,7 +40,7 @@ impl quinn::TimeSource for WallClock {
     }
 }
 
-/// The observer's knowledge of a host.
+/// Per-host counters, kept outside the simulated host.
 #[derive(Debug, Default)]
 struct PingCounts {
     /// The highest count that the host's disk has confirmed.
@@ -60,9 +60,6 @@ pub struct Ping {
 
 impl Ping {
     /// Pings for the run of `seed`.
-    ///
-    /// # Errors
-    /// When the shared certificate cannot be created.
     pub fn new(seed: u64) -> Result<Self, rcgen::Error> {
         let mut ambient = Ambient::new(0, random::stream(seed, "ping", &[]));
         let (certificate, key) = within(&mut ambient, 0, || {
@@ -129,7 +126,7 @@ fn stored_count(boot: &Boot) -> io::Result<u64> {
     Ok(bytes.try_into().map_or(0, u64::from_le_bytes))
 }
 
-/// The work of one boot. It ends with an error when its disk has no power any more.
+/// Runs for one boot. Returns an error once the disk has lost power.
 async fn ping(endpoint: quinn::Endpoint, boot: Boot, this: Arc<Ping>) -> io::Result<()> {
     let mut count = stored_count(&boot)?;
     let persisted = this.stats().entry(boot.host).or_default().persisted;

@@ -1,5 +1,5 @@
-//! A client at every node brings up new versions of one project, and now and then takes it down, while the nodes that run these
-//! orders fail. `invariants::wishes` judges the result.
+//! On every node, a client deploys new versions of one project and occasionally takes it down, while the executors
+//! fail. The project invariant (I9) checks the result.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use crate::software::budget::Budget;
 use crate::software::history::is_full_replica;
 use crate::software::service;
 
-/// Shortest and longest pause of one client, in milliseconds. Some orders end by themselves, and some by the next one.
+/// Delay between a client's requests. Some deployments finish, and some are superseded by the next.
 const PAUSE_MS: std::ops::Range<u64> = 2_000..40_000;
 /// Probability that a client takes the project down.
 const DOWN_CHANCE: f64 = 0.1;
-/// How long each wait of an order may take: its end must fit into the calm.
+/// Timeout for each wait in a deployment, which must finish within the fault-free phase.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two services with the same variable, of which one waits for the other.
@@ -36,7 +36,7 @@ fn version(number: u32) -> ProjectChange {
     ProjectChange::Up(Box::new(PutProject { source, ..PutProject::default() }))
 }
 
-/// Works at one node until the calm begins.
+/// Runs on one node until the fault-free phase.
 pub async fn run(boot: &Boot, node: &Node, budget: &Budget) {
     let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
     let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(17));

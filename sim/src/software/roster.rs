@@ -1,5 +1,5 @@
-//! The records that people would keep of the hosts: the node of each host, nodes whose data is lost, hosts with an
-//! earlier version of the program, and the tokens with which hosts join.
+//! The host inventory that operators would keep: each host's node, lost nodes, hosts on an earlier version, and join
+//! tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,7 @@ struct HostRecords {
     lost: BTreeSet<NodeId>,
     /// How often each host was reinstalled.
     installs: BTreeMap<HostId, u64>,
-    /// The founder's token.
+    /// The token created by the bootstrap node.
     initial_token: Option<JoinToken>,
     /// Tokens for reinstalled hosts.
     tokens: BTreeMap<HostId, JoinToken>,
@@ -47,7 +47,7 @@ struct HostRecords {
     coverage: BTreeMap<String, u64>,
 }
 
-/// A host is upgraded at one of its first so many restarts.
+/// A host is upgraded within this many restarts.
 const UPGRADE_WITHIN: u64 = 3;
 /// The version of the first feature level.
 const FIRST_VERSION: &str = "0.1.0";
@@ -61,7 +61,7 @@ impl Roster {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a situation that depends on chance.
+    /// Increments a coverage counter.
     pub fn cover(&self, situation: &str) {
         *self.records().coverage.entry(situation.to_owned()).or_default() += 1;
     }
@@ -71,7 +71,6 @@ impl Roster {
         self.records().coverage.clone()
     }
 
-    /// Notes that a host boots.
     pub fn record_boot(&self, host: HostId) {
         let mut records = self.records();
         records.hosts.insert(host);
@@ -79,8 +78,8 @@ impl Roster {
         *records.boots.entry(host).or_default() += 1;
     }
 
-    /// The version that a host runs in this boot. With `upgrades`, all hosts begin with the first version, and each is
-    /// upgraded at one of its restarts. The number decides at which.
+    /// The version that a host runs in this boot. With `upgrades`, all hosts start on the first version, and the value
+    /// selects the restart at which each is upgraded.
     pub fn version(&self, host: HostId, upgrades: Option<u64>) -> &'static str {
         let mut records = self.records();
         let boots = records.boots.get(&host).copied().unwrap_or(0);
@@ -92,17 +91,16 @@ impl Roster {
         VERSION
     }
 
-    /// Notes that a host's program has reported that it is too old.
+    /// Upgrades a host whose binary has reported that it is too old.
     pub fn upgrade(&self, host: HostId) {
         self.records().upgraded.insert(host);
     }
 
-    /// Notes that a host's daemon should stop.
     pub fn request_stop(&self, host: HostId, down_us: u64) {
         self.records().stopping.insert(host, down_us);
     }
 
-    /// For how long a host's daemon should stop, if it should.
+    /// The requested downtime of a host's daemon, if any.
     pub fn requested_stop(&self, host: HostId) -> Option<u64> {
         self.records().stopping.get(&host).copied()
     }
@@ -112,7 +110,6 @@ impl Roster {
         self.records().installs.get(&host).copied().unwrap_or(0)
     }
 
-    /// Notes the node of a host.
     pub fn set_node(&self, host: HostId, node: NodeId) {
         self.records().nodes.insert(host, node);
     }
@@ -127,7 +124,7 @@ impl Roster {
         self.records().nodes.iter().filter(|(other, _)| **other != host).map(|(host, node)| (*host, *node)).collect()
     }
 
-    /// Notes that a host's data is lost, and with it its node.
+    /// Records that a host's data, and so its node, is lost.
     pub fn record_wipe(&self, host: HostId) {
         let mut records = self.records();
         let node = records.nodes.remove(&host);
@@ -150,7 +147,6 @@ impl Roster {
         missing || records.corrupted.iter().any(|other| *other != host)
     }
 
-    /// Notes that a host's disk is corrupted.
     pub fn mark_corrupted(&self, host: HostId) {
         self.records().corrupted.insert(host);
     }
@@ -160,12 +156,11 @@ impl Roster {
         self.records().corrupted.contains(&host)
     }
 
-    /// Notes that a host has read its disk and runs with its content.
+    /// Records that a host has read its disk successfully.
     pub fn mark_healthy(&self, host: HostId) {
         self.records().corrupted.remove(&host);
     }
 
-    /// Notes that a host should leave.
     pub fn request_leave(&self, host: HostId) {
         let mut records = self.records();
         let Some(node) = records.nodes.get(&host).copied() else { return };
@@ -178,7 +173,6 @@ impl Roster {
         self.records().leaving.contains(&host)
     }
 
-    /// Notes that a host stays after all.
     pub fn cancel_leave(&self, host: HostId) {
         self.records().leaving.remove(&host);
     }
@@ -188,7 +182,7 @@ impl Roster {
         self.records().asked_to_leave.contains(&node)
     }
 
-    /// The token with which a host joins. Without one, the host is noted as waiting.
+    /// The host's join token. If there is none, marks the host as waiting.
     pub fn token(&self, host: HostId) -> Option<JoinToken> {
         let mut records = self.records();
         let token = match records.installs.get(&host) {
@@ -201,12 +195,10 @@ impl Roster {
         token
     }
 
-    /// Whether the founder has created its token.
     pub fn has_initial_token(&self) -> bool {
         self.records().initial_token.is_some()
     }
 
-    /// Notes the founder's token, for so many nodes.
     pub fn set_initial_token(&self, token: JoinToken, uses: usize) {
         let mut records = self.records();
         records.admissions.record_token(token.id, uses);
@@ -227,7 +219,6 @@ impl Roster {
         records.hosts.iter().filter(|other| **other != host && !records.workers.contains(other)).count()
     }
 
-    /// Notes the role in which a host joins.
     pub fn set_role(&self, host: HostId, role: Role) {
         let mut records = self.records();
         records.workers.remove(&host);
@@ -237,19 +228,18 @@ impl Roster {
         }
     }
 
-    /// Notes a token for one node.
+    /// Stores a single-use token for a host.
     pub fn set_token(&self, host: HostId, token: JoinToken) {
         let mut records = self.records();
         records.admissions.record_token(token.id, 1);
         records.tokens.insert(host, token);
     }
 
-    /// Notes that a token has admitted a node. Describes the violation, if any.
+    /// Records that a token admitted a node. Returns the violation, if any.
     pub fn record_admission(&self, token: &JoinToken, node: NodeId) -> Option<String> {
         self.records().admissions.record_admission(token.id, node)
     }
 
-    /// A used-up token.
     pub fn exhausted_token(&self) -> Option<JoinToken> {
         let records = self.records();
         let used: BTreeSet<_> = records.admissions.used_up().collect();

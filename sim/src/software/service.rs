@@ -17,16 +17,14 @@ use rand::rngs::StdRng;
 /// The service's tenant, which has an image and a network of the same name.
 pub const TENANT: &str = "served";
 const SERVICE: &str = "web";
-/// Subnets of the network.
 const SUBNETS: [&str; 2] = ["172.31.0.0/24", "fd08::/64"];
 /// The port that its machines publish. No other machine has it.
 const PORT: u16 = 8_100;
-/// Most replicas of the service.
 const REPLICAS_MAX: u32 = 3;
 /// Probability that a change only scales the service, and that it is a rollback.
 const SCALE_CHANCE: f64 = 0.4;
 const ROLLBACK_CHANCE: f64 = 0.2;
-/// Probability that a request is about a VPN client or a floating address, which take addresses beside the machines.
+/// Probability of a request for a VPN client or floating address, which compete with machines for addresses.
 const POLICY_CHANCE: f64 = 0.2;
 
 fn name(text: &str) -> Name {
@@ -48,12 +46,11 @@ pub fn is_replaced(state: &State) -> bool {
     state.services.values().any(|service| service.last_good.is_some_and(|template| template > 1))
 }
 
-/// See [`TENANT`].
 pub fn tenant() -> Name {
     name(TENANT)
 }
 
-/// The request for the tenant or its image, if one of them is missing.
+/// The command that creates the tenant or its image, if either is missing.
 pub fn setup_command(ledger: &Ledger) -> Option<Command> {
     let tenant = tenant();
     if !ledger.read(|state| state.tenants.contains_key(&tenant)) {
@@ -97,7 +94,7 @@ pub fn next(ledger: &Ledger, rng: &mut StdRng) -> Command {
     Command::Service { tenant, name: service, command: Box::new(action) }
 }
 
-/// Makes or removes one of a few VPN clients and floating addresses.
+/// Creates or deletes one of a few VPN clients and floating addresses.
 fn toggle_policy(state: &State, rng: &mut StdRng) -> PolicyCommand {
     let (number, network, addresses) = (rng.random_range(1..=4_u8), tenant(), Vec::new());
     let policy = if number % 2 == 0 {
@@ -111,8 +108,8 @@ fn toggle_policy(state: &State, rng: &mut StdRng) -> PolicyCommand {
     if state.policies.contains_key(&key) { PolicyCommand::Delete(key) } else { PolicyCommand::Put { key, policy } }
 }
 
-/// A spec with minimal resources, so that the service fits beside all other machines. Since clients reach its machines,
-/// old ones stay for a moment after ports lead to others.
+/// A spec with minimal resources, so that the service fits next to all other machines. It publishes a port, so old
+/// machines drain briefly after traffic has switched to new ones.
 fn initial_spec(image: Name) -> ServiceSpec {
     let resources = Resources { cpu_millis: 1, memory_bytes: 4 << 20, ..Resources::default() };
     let networks = vec![Attachment { network: image.clone(), addresses: vec![] }];
@@ -123,7 +120,7 @@ fn initial_spec(image: Name) -> ServiceSpec {
 }
 
 fn random_change(mut spec: ServiceSpec, rng: &mut StdRng) -> ServiceSpec {
-    // The replacement must finish within the calm.
+    // The rollout must finish within the fault-free phase.
     spec.update.parallelism = rng.random_range(2..=REPLICAS_MAX);
     if rng.random_bool(SCALE_CHANCE) {
         spec.replicas = rng.random_range(0..=REPLICAS_MAX);

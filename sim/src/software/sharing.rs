@@ -1,5 +1,5 @@
-//! Machines that write to one volume. In each tenant a part of the operators' machines shares one, so that these get a
-//! host together, move together, and are taken over together.
+//! Machines that share a volume. Some of each tenant's machines mount the same one, so they are placed, moved and taken
+//! over together.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,12 @@ use raft_store::state::State;
 use crate::invariants::moved::DiskEvent;
 use crate::invariants::takeovers::Takeover;
 
-/// The name of the volume, and its place in the machines.
 const VOLUME: &str = "shared";
 const MOUNT_PATH: &str = "/srv";
-/// CPU guarantee of a machine that uses it: several of them fit on a host.
+/// Small enough for several machines to fit on one host.
 const CPU_MILLIS: u32 = 500;
 
-/// The mount by which a machine uses the shared volume, if it does. `draw` is a number that follows from its name.
+/// A machine's mount of the shared volume, if any. `draw` is derived from its name.
 pub fn mount(draw: u64) -> Option<String> {
     match draw % 16 {
         3 | 7 | 11 => Some(format!("{VOLUME}:{MOUNT_PATH}")),
@@ -25,8 +24,7 @@ pub fn mount(draw: u64) -> Option<String> {
     }
 }
 
-/// The spec of a machine, changed if it uses the shared volume: several of these must fit on a host, so they are small,
-/// and publish no ports.
+/// Shrinks a machine that uses the shared volume and removes its ports, since several must fit on one host.
 pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
     if spec.options.mounts().any(|mount| mount.path == MOUNT_PATH) {
         (spec.publish, spec.resources.cpu_millis) = (Vec::new(), CPU_MILLIS);
@@ -34,8 +32,7 @@ pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
     spec
 }
 
-/// Whether no live node can run a machine because of its volumes, or of those that come with it: the nodes that have
-/// them are gone, or full.
+/// Whether all nodes that have the volumes of a machine's placement group are down or full.
 pub fn lacks_volumes(state: &State, record: &MachineRecord, alive: &BTreeSet<NodeId>) -> bool {
     let group = state.scheduling_group(record);
     let needed = group.spec().resources.cpu_millis;
@@ -47,7 +44,7 @@ pub fn lacks_volumes(state: &State, record: &MachineRecord, alive: &BTreeSet<Nod
     !record.spec.options.volumes.is_empty() && !alive.iter().filter(has_volumes).any(fits)
 }
 
-/// The epochs that moves have ended, of all machines. A SWITCH names only one of those that it moves.
+/// The epochs ended by moves, for all machines. A SWITCH entry names only one of the machines that it moves.
 pub fn move_events(state: &State) -> Vec<DiskEvent> {
     let moves = state.machines.values().flat_map(|record| {
         let moves = record.spec.options.history.moves.iter();
@@ -56,8 +53,8 @@ pub fn move_events(state: &State) -> Vec<DiskEvent> {
     moves.collect()
 }
 
-/// The machines that a takeover has taken from their owner, by the one that it names. Those that are to run have the
-/// same new owner since the same time. Stopped ones have none.
+/// All machines taken over together with `machine`. Running ones have the same new owner and placement time. Stopped
+/// ones have no owner.
 pub fn takeovers(state: &State, machine: MachineId) -> Vec<Takeover> {
     let Some(named) = state.machines.get(&machine) else { return Vec::new() };
     let since = |record: &MachineRecord| record.placement.map(|placement| (placement.node, placement.since_ms));

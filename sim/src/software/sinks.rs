@@ -1,5 +1,5 @@
-//! A sink outside the cluster that gets the audit and the records of usage, and loses some of its confirmations.
-//! `invariants::told` judges what it has got.
+//! An external sink that receives audit entries and usage records, and loses some of its acknowledgements. The sink
+//! invariant checks what it received.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,11 +19,10 @@ use crate::actor::Boot;
 use crate::invariants::sink_delivery::{self, SinkMessages};
 use crate::software::history::is_full_replica;
 
-/// Time that the sink takes for an answer.
 const RESPONSE_LATENCY: Duration = Duration::from_millis(30);
-/// It loses the confirmation of one attempt in so many.
+/// Every nth acknowledgement is lost.
 const LOSE_ACK_EVERY: u64 = 7;
-/// Pause between two attempts to make the sink.
+/// Delay between attempts to create the sink.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
@@ -45,7 +44,7 @@ impl FakeSink {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the sink through this node, unless it is there or the calm begins.
+    /// Creates the sink through this node. Retries until it exists or the fault-free phase starts.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
         let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
@@ -68,7 +67,6 @@ impl FakeSink {
         }
     }
 
-    /// Describes all violations.
     pub fn verdict(&self, state: &State) -> Vec<String> {
         let inner = self.inner();
         let sink = state.policies_of(PolicyKind::Sink).next();
@@ -78,7 +76,7 @@ impl FakeSink {
         inner.violations.iter().cloned().chain(missing).collect()
     }
 
-    /// How often a message came again, and how many records of usage came.
+    /// Counts of redelivered messages and of usage records received.
     pub fn counts(&self) -> [(String, u64); 2] {
         let inner = self.inner();
         let records = inner.received.values().filter(|message| message.topic == "usage").count();

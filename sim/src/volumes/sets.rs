@@ -1,5 +1,5 @@
-//! Copies volume sets between simulated hosts. Which members a node commits, and by which messages, is decided by the
-//! daemon's own code. The size field of a commit carries the content.
+//! Syncs volume sets between simulated hosts. The daemon's own code decides which members a node commits and which
+//! messages it sends. A commit's size field carries the content.
 
 use fabric::ids::VolumeId;
 use fabric::rpc::Refusal;
@@ -127,7 +127,7 @@ impl FakeVolumes {
         commits.into_iter().for_each(|(volume, commit)| self.apply(volume, commit));
     }
 
-    /// An unmounted primary equals its copy after a round, so its machine may start on either node.
+    /// An unmounted primary equals its copy after a sync, so its machine may start on either node.
     fn stamp_if_idle(&self, volume: VolumeId, commit: CommitV1) {
         let (stored, is_tracked) = (self.stored(volume), self.store.lock().observer.covers(volume));
         let is_unchanged = (stored.epoch, stored.content) == (commit.stamp.epoch, commit.size_bytes);

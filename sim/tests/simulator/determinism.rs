@@ -2,7 +2,7 @@
 
 use crate::runs::start;
 
-/// Runs each seed twice, the two beside each other, and returns the results.
+/// Runs each seed twice in parallel and returns the results.
 fn run_twice(arguments: &str, seeds: std::ops::Range<u64>) -> Vec<String> {
     let run_seed = |seed| {
         let arguments = format!("--seed {seed} {arguments}");

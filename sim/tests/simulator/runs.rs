@@ -2,7 +2,6 @@
 
 use std::process::{Child, Command, Output, Stdio};
 
-/// A run that has been started.
 pub struct Run {
     arguments: String,
     child: Child,
@@ -26,19 +25,18 @@ pub fn command(arguments: &str) -> Run {
 }
 
 impl Run {
-    /// Waits for its end.
     pub fn output(self) -> Output {
         self.child.wait_with_output().expect("the simulator ends")
     }
 
-    /// Waits for its end and returns its exit code, standard output and standard error.
+    /// Waits for the process and returns its exit code, stdout and stderr.
     pub fn finish(self) -> (Option<i32>, String, String) {
         let output = self.output();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     }
 
-    /// Waits for its end, which must be a success, and returns its standard output.
+    /// Waits for the process, asserts success and returns its stdout.
     pub fn success(self) -> String {
         let arguments = self.arguments.clone();
         let output = self.output();

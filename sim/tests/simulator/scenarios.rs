@@ -1,4 +1,4 @@
-//! The shipped scenarios: the expectations of each hold, and its record is up to date.
+//! Checks that each shipped scenario passes and that its recorded output is up to date.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
-//! Overlay networks beside other ways to connect machines of two hosts. All connections are set up at once on one link,
-//! and measured in turns.
+//! The overlay network compared with other tunnels between two hosts. All are set up at once on one link and measured
+//! alternately.
 
 mod ours;
 mod peers;
@@ -42,7 +42,7 @@ fn ip(arguments: &str) -> Result<String> {
     run(Command::new("ip").args(arguments.split_whitespace()))
 }
 
-/// A command on a host.
+/// Prepares a command that runs in a host's network namespace.
 pub fn command_on(host: &str, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net=/run/netns/{host}")).args(program.split_whitespace());
@@ -87,9 +87,9 @@ pub enum DataPlane {
     },
 }
 
-/// A connection between two namespaces.
+/// A connection under test between two namespaces.
 pub struct Tunnel {
-    /// Its name in the table.
+    /// Name shown in the results.
     pub name: &'static str,
     /// Namespace of the client.
     pub client: String,
@@ -97,7 +97,6 @@ pub struct Tunnel {
     pub server: String,
     /// The address at which the client reaches the server.
     pub target: String,
-    /// The processes that carry its packets.
     pub data_plane: DataPlane,
 }
 
@@ -158,7 +157,7 @@ impl Tunnel {
         rate
     }
 
-    /// Thousands of small packets that arrive in a second.
+    /// Small packets received, in thousands per second.
     fn small_packet_rate(&self) -> Result<f64> {
         let output = self.iperf(&format!("--udp --bitrate 0 --length {SMALL_BYTES} --time {UDP_SECONDS}"))?;
         let sum = &output["end"]["sum"];
@@ -205,7 +204,7 @@ fn measure(tunnel: &Tunnel, samples: &mut Samples, log: &ProgressLog) -> Result<
     Ok(())
 }
 
-/// All connections, or the errors when they were set up.
+/// Sets up all tunnels, keeping each one's error.
 fn tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
     let mut tunnels = vec![("smartnode", ours::tunnels(underlay).map(|(tunnel, _)| tunnel))];
     tunnels.extend(peers::tunnels(underlay));
@@ -214,10 +213,10 @@ fn tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
 
 /// The samples of every connection, or the error.
 type AllSamples = Vec<(&'static str, Result<Samples>)>;
-/// One of the figures of a connection.
+/// Selects one metric from the samples.
 type Metric = fn(&Samples) -> &Vec<f64>;
 
-/// Measures all connections in turns. smartnode's comes first.
+/// Measures all tunnels alternately. smartnode's comes first.
 fn measure_all(underlay: &Underlay, log: &ProgressLog) -> AllSamples {
     let ready =
         tunnels(underlay).into_iter().map(|(name, tunnel)| (name, tunnel.map(|tunnel| (tunnel, Samples::default()))));
@@ -253,8 +252,7 @@ fn metric_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
     figures.into_iter().map(row).collect()
 }
 
-/// Rows for the aims: ratios to the best program that encrypts, and the time that an echo takes beyond that of the bare
-/// link.
+/// Rows with targets: ratios to the best encrypting peer, and the latency added to the bare link.
 fn ratio_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
     let samples = |names: &[&str]| -> Vec<&Samples> {
         others.iter().filter(|(name, _)| names.contains(name)).filter_map(|(_, it)| it.as_ref().ok()).collect()
@@ -297,9 +295,8 @@ fn ratio_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
     rows
 }
 
-/// The rate of a TCP stream while another tenant's machines send small packets between the same hosts as fast as they
-/// can. It is divided by the rate during a flood that bypasses the nodes and uses the processors as much. One half is
-/// an equal share of what is left.
+/// TCP throughput while another tenant floods small packets between the same hosts, divided by the throughput during a
+/// flood that bypasses the nodes but uses as much CPU. 0.5 means an equal share of the remaining CPU.
 fn flood_ratios(underlay: &Underlay, log: &ProgressLog) -> Result<Vec<f64>> {
     let (tunnel, other) = ours::tunnels(underlay)?;
     let [client, server] = underlay.names.clone();

@@ -26,7 +26,6 @@ use super::{ADDRESSES, DataPlane, Tunnel, Underlay};
 
 /// Port of the nodes.
 const PORT: u16 = 7420;
-/// Time-out for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// MTU inside the overlay, where that of the link is 1500: the difference is used by IPv6, UDP, QUIC and our own
 /// header.
@@ -149,7 +148,7 @@ impl Nodes {
     }
 }
 
-/// MiB a second of one QUIC stream between two hosts that sends so many MiB from memory and discards them.
+/// Throughput in MiB/s of one QUIC stream between two hosts, from memory to a discarding receiver.
 pub fn bare_stream(mebibytes: usize) -> Result<f64> {
     let underlay = Underlay::new()?;
     let nodes = Nodes::new(&underlay)?;
@@ -165,8 +164,7 @@ pub fn bare_stream(mebibytes: usize) -> Result<f64> {
     })
 }
 
-/// The connection between a tenant's machines on two nodes, and that of another tenant, which exists as long as the
-/// first one.
+/// Tunnels between two nodes for two tenants. The second is valid as long as the first is alive.
 pub fn tunnels(underlay: &Underlay) -> Result<(Tunnel, Tunnel)> {
     let mut nodes = Nodes::new(underlay)?;
     let (tunnel, other) = (nodes.network(underlay, "default", 41)?, nodes.network(underlay, "other", 42)?);
@@ -183,7 +181,7 @@ fn resident() -> Result<f64> {
     Ok(pages * 4.0)
 }
 
-/// KiB that one end of an idle connection for frames uses.
+/// Memory in KiB used by one end of an idle data connection.
 pub fn idle_memory_kib() -> Result<f64> {
     runtime()?.block_on(async {
         let (ca, host) = (CaKey::generate(&KernelEntropy, KernelClock.wall()), Netns::of_process(std::process::id())?);

@@ -12,15 +12,15 @@ use crate::peers::{Process, run, run_with};
 
 /// The bare link.
 pub const RAW: &str = "the link itself";
-/// The overlay that is closest to ours: a mesh of hosts with certificates, carried by one program on each.
+/// The overlay closest to ours: a certificate-based mesh with one daemon per host.
 pub const NEBULA: &str = "nebula 1.6.1";
-/// Overlays that encrypt in a program of their own, as smartnode does.
+/// Overlays that encrypt in user space, as smartnode does.
 pub const ENCRYPTED: [&str; 4] = [NEBULA, "wireguard-go 0.0.20220316", "boringtun 0.7.1", "tinc 1.0.36"];
 
-/// The minimal cost of a program between two network cards: it copies from one to the other.
+/// Baseline for user-space forwarding: only copies packets between two NICs.
 pub const COPIER: &str = "socat, which copies and encrypts nothing";
 
-/// All connections, or the errors when they were set up.
+/// Sets up all peer tunnels, keeping each one's error.
 pub fn tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
     let [nebula, wireguard, boringtun, tinc] = ENCRYPTED;
     let go = WireGuard { program: "wireguard-go --foreground", subnet: 45, port: 51820 };

@@ -10,10 +10,10 @@ use tempfile::TempDir;
 use super::{Process, run};
 use crate::nodes::until;
 
-/// Its name in the table.
+/// Name shown in the results.
 pub const NAME: &str = "etcd 3.4.23";
 
-/// Members. They and their hosts are removed when this is dropped.
+/// An etcd cluster. Its members and hosts are removed on drop.
 pub struct Etcd {
     members: Vec<Option<Process>>,
     /// The hosts. Clients connect to port 2379 of each.
@@ -22,7 +22,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts members, and waits until all of them answer.
+    /// Starts `count` members and waits until all are healthy.
     pub fn new(count: usize, tag: &str) -> Result<Self> {
         run(Command::new("etcd").arg("--version")).context("etcd is not installed")?;
         let directory = tempfile::Builder::new().prefix("snetcd").tempdir()?;
@@ -61,7 +61,7 @@ impl Etcd {
         self.members[at] = None;
     }
 
-    /// Waits until a member answers, which requires a leader.
+    /// Waits until a member is healthy, which requires a leader.
     pub fn wait_healthy(&self, at: usize) {
         let url = format!("http://{}:2379/health", self.lab.host(at).address);
         until("etcd serves", || {

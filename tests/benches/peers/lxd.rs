@@ -13,23 +13,23 @@ use tempfile::TempDir;
 use super::{Process, run, run_with};
 use crate::nodes::{POLL_INTERVAL, ms_since, until};
 
-/// Its name in the table.
+/// Name shown in the results.
 pub const NAME: &str = "LXD 5.0.2";
 /// liblxc's own control group, which it does not remove.
 const PIVOT: &str = "lxc.pivot";
 
-/// Time-out for the end of a daemon, after which it is killed.
+/// How long a daemon may take to exit before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The init of its containers, which ends when it is asked to.
+/// Container init script that exits on a stop signal.
 const INIT: &str = "#!/bin/sh\ntrap 'exit 0' PWR TERM\nwhile :; do sleep 1 & wait $!; done\n";
 
-/// Members. They are removed when this is dropped.
+/// An LXD cluster. Its members are removed on drop.
 pub struct Lxd {
     daemons: Vec<Process>,
     lab: Lab,
     directory: TempDir,
-    /// Such control groups that existed before.
+    /// Pivot control groups that existed before the benchmark.
     pivots: Vec<PathBuf>,
     name: String,
     created: bool,
@@ -133,7 +133,7 @@ impl Lxd {
         self.lxc(&[&["exec", &self.name, "--"][..], argv].concat()).map(drop)
     }
 
-    /// Stops, moves and starts the container, and waits for an answer from inside.
+    /// Stops, moves and starts the container, then waits until an exec succeeds.
     pub fn move_machine(&self, to: usize) -> Result<()> {
         self.lxc(&["stop", &self.name, "--force"])?;
         self.lxc(&["move", &self.name, "--target", &self.lab.host(to).name])?;
@@ -142,7 +142,7 @@ impl Lxd {
     }
 }
 
-/// Used by the clean-up, whose waits must continue after the user has interrupted the others.
+/// Used during clean-up, where `poll` would panic after the user's interrupt.
 fn poll_pause() {
     std::thread::sleep(POLL_INTERVAL);
 }

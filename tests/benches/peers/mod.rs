@@ -14,8 +14,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-/// Runs a command to its end, and returns its output. Ctrl-C does not reach it, since the benchmark cleans up with such
-/// commands.
+/// Runs a command to completion and returns its output. Ctrl-C does not reach it, since clean-up uses such commands.
 pub fn run(command: &mut Command) -> Result<String> {
     run_with(command, "")
 }
@@ -31,22 +30,19 @@ pub fn run_with(command: &mut Command, input: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// A background process that ends when this is dropped.
+/// A background process in its own process group, killed on drop.
 pub struct Process(Child);
 
 impl Process {
-    /// Starts it in a process group of its own.
     pub fn start(command: &mut Command) -> Result<Self> {
         let child = command.process_group(0).stdin(Stdio::null()).spawn();
         Ok(Process(child.with_context(|| format!("cannot run {command:?}"))?))
     }
 
-    /// Its id.
     pub fn id(&self) -> u32 {
         self.0.id()
     }
 
-    /// Whether it has ended.
     pub fn has_exited(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use super::{Process, run};
 use crate::nodes::{ms_since, until};
 
-/// Its name in the table.
+/// Name shown in the results.
 pub const NAME: &str = "podman 4.3.1";
 
 /// podman with stores of its own, which are removed when this is dropped.

@@ -1,4 +1,4 @@
-//! nginx and haproxy as HTTP proxies, and nginx as the server behind all of them.
+//! nginx and haproxy as HTTP proxies, and nginx as the origin server.
 
 use std::path::{Path, PathBuf};
 
@@ -7,11 +7,9 @@ use smartnode_tests::Cluster;
 
 use super::Process;
 
-/// nginx's name in the table.
 pub const NGINX: &str = "nginx 1.22.1";
-/// haproxy's name in the table.
 pub const HAPROXY: &str = "haproxy 2.6.12";
-/// Port of the server.
+/// Port of the origin server.
 pub const ORIGIN: u16 = 8080;
 
 /// A configuration for nginx that runs anywhere: with its files beside the configuration, and with the rights of the
@@ -33,7 +31,7 @@ fn write_config(cluster: &Cluster, name: &str, text: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// The configuration of the server, which answers every request with a few words.
+/// Writes the configuration of the origin server, which returns a short fixed body.
 pub fn origin(cluster: &Cluster) -> Result<PathBuf> {
     let http = format!("server {{ listen {ORIGIN}; location / {{ return 200 \"hello\\n\"; }} }}");
     write_config(cluster, "origin.conf", &nginx("origin", &cluster.path(""), &http))
@@ -44,7 +42,7 @@ pub fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Process> {
     Process::start(cluster.command_on(0, "nginx").args(["-e", "stderr", "-c"]).arg(configuration))
 }
 
-/// nginx as a proxy before the server on the same host.
+/// Starts nginx as a proxy in front of the origin on the same host.
 pub fn nginx_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
     let http = format!(
         "upstream origin {{ server 127.0.0.1:{ORIGIN}; keepalive 64; }}\n\
@@ -54,7 +52,7 @@ pub fn nginx_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
     start_nginx(cluster, &write_config(cluster, "nginx.conf", &nginx("nginx", &cluster.path(""), &http))?)
 }
 
-/// haproxy as a proxy before the server on the same host.
+/// Starts haproxy in front of the origin on the same host.
 pub fn haproxy(cluster: &Cluster, port: u16) -> Result<Process> {
     let text = format!(
         "global\n  maxconn 4096\ndefaults\n  mode http\n  option forwardfor\n  timeout connect 5s\n  timeout client 60s\n  \

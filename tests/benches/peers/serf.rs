@@ -12,10 +12,10 @@ use tempfile::TempDir;
 use super::{Process, run};
 use crate::nodes::until;
 
-/// Its name in the table.
+/// Name shown in the results.
 pub const NAME: &str = "serf 0.9.4";
 
-/// Agents. They and their hosts are removed when this is dropped.
+/// A serf cluster. Its agents and hosts are removed on drop.
 pub struct Serf {
     agents: Vec<Option<Process>>,
     lab: Lab,
@@ -34,7 +34,7 @@ impl Serf {
         Ok(Serf { agents: (0..count).map(|_| None).collect(), lab, directory })
     }
 
-    /// Agents that all know each other.
+    /// Starts `count` agents and waits until all see each other.
     pub fn new(count: usize, tag: &str) -> Result<Self> {
         let mut serf = Serf::hosts(count, tag)?;
         for at in 0..count {
@@ -78,7 +78,7 @@ impl Serf {
         json["members"].as_array().cloned().context("no members")
     }
 
-    /// Waits until an agent lists so many members as alive.
+    /// Waits until an agent lists `count` members as alive.
     pub fn until_count(&self, at: usize, count: usize) -> Result<()> {
         until(&format!("serf {at} lists {count}"), || {
             let alive = self.members(at).ok()?.iter().filter(|member| member["status"] == "alive").count();

@@ -112,7 +112,7 @@ fn network() -> Network {
     network
 }
 
-/// An overlay datagram with one frame, which is routed, split, and reassembled without the piece that the header names.
+/// An overlay datagram with one frame, which is routed, split, and reassembled without the chunk that the header names.
 fn frame(input: &[u8]) -> bool {
     let Some((header, packet)) = ChunkHeader::parse(&Bytes::copy_from_slice(input)) else { return false };
     let Some((_, ethernet)) = netvirt::vnet::Vnet::parse(&packet) else { return false };

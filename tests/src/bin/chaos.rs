@@ -25,7 +25,7 @@ fn in_namespaces(seed: u64, length: Duration) -> Run {
     run
 }
 
-/// Has the story that has started this program make new guests, and keep their logs.
+/// Creates fresh guests and saves their logs, using shell functions of the calling e2e script.
 fn on_new_guests(seed: u64, length: Duration) -> Run {
     let shell = |line: &str| Command::new("bash").args(["-ec", line]).status().is_ok_and(|status| status.success());
     assert!(shell("form_packaged"), "the guests form no cluster");

@@ -1,4 +1,4 @@
-//! The clients under chaos, and what they have seen.
+//! The clients of a chaos run, and their observations.
 #![expect(clippy::disallowed_methods, reason = "real clients, with sockets and clocks")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,6 @@ use super::workload::{EXCLUSIVE, JOURNALS, WEB_PORT};
 use crate::poll;
 use crate::tenants::words;
 
-/// What the clients have seen.
 #[derive(Default)]
 pub struct Observations {
     spans: Vec<Span>,
@@ -26,11 +25,11 @@ pub struct Observations {
     pub written: BTreeMap<&'static str, Vec<(u64, u64)>>,
     /// Tenants whose creation was acknowledged.
     pub tenants: Vec<String>,
-    /// Those that a later read of the leader's state lacked.
+    /// Acknowledged tenants that a later linearizable read did not find.
     pub stale: Vec<String>,
-    /// The first and the last sign of each run of each machine.
+    /// First and last heartbeat of each run of each machine.
     pub runs: BTreeMap<(String, String), (Instant, Instant)>,
-    /// Who has heard whom.
+    /// (receiver, sender) pairs of machines that exchanged a datagram.
     pub contacts: BTreeSet<(String, String)>,
     /// Moves, scalings and updates that were acknowledged.
     pub changes: usize,
@@ -67,7 +66,7 @@ impl<'a> Clients<'a> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The time since the clients began.
+    /// Time since the clients started.
     pub fn now(&self) -> Duration {
         self.started_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
@@ -76,7 +75,7 @@ impl<'a> Clients<'a> {
         self.socket.local_addr().expect("an address")
     }
 
-    /// Adds a span, or lengthens the last one of its lane.
+    /// Adds a span, or extends the last one in its lane.
     pub fn record(&self, span: Span) {
         let spans = &mut self.observed().spans;
         match spans.iter_mut().rfind(|last| last.lane == span.lane) {
@@ -89,7 +88,7 @@ impl<'a> Clients<'a> {
         self.observed().spans.clone()
     }
 
-    /// Listens to the machines, from outside of the cluster.
+    /// Receives the machines' heartbeats outside the cluster.
     pub fn monitor(&self) {
         let mut bytes = [0; 200];
         while !self.is_over.load(Ordering::Relaxed) {
@@ -105,7 +104,7 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Sends a line to a published port of a host, and returns all that comes back.
+    /// Sends a line to a host's published port and returns the whole response.
     pub fn request(&self, (at, port): (usize, u16), line: &str) -> io::Result<String> {
         let timeout = Duration::from_secs(1) * self.hosts.slowness();
         let mut stream = TcpStream::connect_timeout(&SocketAddr::new(self.hosts.address(at), port), timeout)?;
@@ -115,7 +114,6 @@ impl<'a> Clients<'a> {
         stream.read_to_string(&mut response).map(|_| response)
     }
 
-    /// Starts all clients.
     pub fn start<'s>(&'s self, scope: &'s Scope<'s, '_>, seed: u64) {
         *self.started_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         for (name, port) in JOURNALS.into_iter().chain([("web", WEB_PORT)]) {
@@ -142,7 +140,7 @@ impl<'a> Clients<'a> {
         });
     }
 
-    /// Waits until no client asks any more.
+    /// Stops the clients and waits for their pending requests.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
         poll::within("the clients rest", 3 * deadline(), || (self.busy.load(Ordering::SeqCst) == 0).then_some(()));
@@ -158,7 +156,7 @@ impl<'a> Clients<'a> {
         self.record(Span { lane: format!("client of {client}"), from, until: self.now(), label, is_bad: !is_served });
     }
 
-    /// Returns the host to ask next: another one after a failure.
+    /// Returns the host for the next request, which changes after a failure.
     fn write(&self, (name, port): (&'static str, u16), at: usize, number: u64) -> usize {
         let (from, line) = (self.now(), format!("{number}\n"));
         let is_served = self.request((at, port), &line).is_ok_and(|response| response == line);
@@ -176,7 +174,7 @@ impl<'a> Clients<'a> {
 
     fn write_to_ledger(&self, number: u64) {
         let (from, name, first) = (self.now(), format!("t{number}"), number as usize);
-        // A host that has failed refuses at once. Then the next one is asked.
+        // A failed host rejects the request at once, so try the next one.
         let served = (first..first + 2).find(|at| self.cli(*at, &format!("tenant create {name}-{at}")).code == 0);
         self.record_outcome(
             "the ledger",
@@ -205,7 +203,7 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Notes who leads, and where machines are, as one host has it.
+    /// Records the leader and the machine placements that one host reports.
     fn sample_status(&self, at: usize) {
         let from = self.now();
         let read = |path| self.hosts.get(at, path).unwrap_or_default().1;

@@ -1,5 +1,5 @@
-//! Hosts for chaos that have kernels of their own, systemd, and the Debian package: the guests of `scripts/guests`. This process
-//! is in their network and their directory, and they have formed a cluster.
+//! Chaos hosts that are VMs with their own kernel, systemd and the Debian package: the guests of `scripts/guests`. This
+//! process runs in their network and directory, and they have already formed a cluster.
 #![expect(clippy::disallowed_methods, reason = "removes a socket of ssh")]
 
 use std::net::IpAddr;
@@ -27,10 +27,10 @@ const KINDS: &[FaultKind] = &[
     FaultKind::Upgrade,
 ];
 
-/// The three of them.
 pub struct Guests;
 
-/// Runs a function of `guest.sh` for a guest. What goes on after it, as QEMU and ssh do, must not hold its output open.
+/// Runs a `guest.sh` function for a guest. Processes that outlive it, such as QEMU and ssh, must not hold its output
+/// open.
 fn call(function: &str, at: usize, arguments: &[&str]) -> CommandOutput {
     let script = r#"fail() { echo "$*" >&2; exit 1; }; . "$0"; said=$(mktemp said.XXXXXX); ("$@") > "$said" 2> "$said.2"; code=$?
         cat "$said"; cat "$said.2" >&2; rm "$said" "$said.2"; exit $code"#;
@@ -68,7 +68,8 @@ impl Hosts for Guests {
     fn get(&self, at: usize, path: &str) -> Option<(u16, serde_json::Value)> {
         let socket = PathBuf::from(format!("{}.admin", at + 1));
         let Ok(response) = http::try_request(&socket, "GET", path, &[], "") else {
-            // The way there ends with the connection of ssh, which forgets none that it has.
+            // The forward dies with the ssh connection, and ssh keeps stale forwards, so cancel it before recreating
+            // it.
             let forward = format!("./{}:/run/smartnode/admin.sock", socket.display());
             call("on", at, &["-O", "cancel", "-L", &forward]);
             let _ = std::fs::remove_file(&socket);
@@ -96,12 +97,12 @@ impl Hosts for Guests {
 
     fn heal(&self, kind: FaultKind, at: usize) {
         match kind {
-            // Its watchdog may have replaced it.
+            // The watchdog may have restarted the daemon.
             FaultKind::Pause => drop(self.shell(at, "systemctl kill --kill-whom=main --signal=CONT smartnode")),
             FaultKind::Clock => drop(self.shell(at, "date --set='1 hour ago'").ok()),
             FaultKind::PowerCut => drop(call("start", at, &[]).ok()),
             FaultKind::Panic => ["cut_power", "start"].into_iter().for_each(|step| drop(call(step, at, &[]).ok())),
-            // systemd starts it again.
+            // systemd restarts the daemon.
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! What chaos needs of its hosts, and the faults that are the same on all.
+//! The host interface for chaos runs, and the faults that work the same on all hosts.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,31 +8,30 @@ use crate::CommandOutput;
 
 /// Three hosts that form a cluster.
 pub trait Hosts: Sync {
-    /// The faults that they can have.
+    /// The supported faults.
     fn fault_kinds(&self) -> &'static [FaultKind];
-    /// How many times slower they are than real ones.
+    /// Slowdown factor compared with real hosts.
     fn slowness(&self) -> u32;
-    /// The address of one.
     fn address(&self, at: usize) -> IpAddr;
-    /// The address at which they reach the clients.
+    /// The address at which the hosts reach the clients.
     fn client_address(&self) -> IpAddr;
-    /// The interface by which one reaches the others, and the file system of its data directory.
+    /// A host's cluster interface, and the file system of its data directory.
     fn nic_and_disk(&self, at: usize) -> (&'static str, String);
-    /// Runs `smartnode` on one.
+    /// Runs `smartnode` on a host.
     fn cli(&self, at: usize, arguments: &[&str]) -> CommandOutput;
-    /// The status with which its admin port answers a `GET`, and the body; none without an answer.
+    /// Status and body of a `GET` on a host's admin port, or `None` without a response.
     fn get(&self, at: usize, path: &str) -> Option<(u16, serde_json::Value)>;
-    /// Runs a script on one.
+    /// Runs a script on a host.
     fn shell(&self, at: usize, script: &str) -> CommandOutput;
-    /// Begins a fault of a daemon or a whole host.
+    /// Injects a daemon or whole-host fault.
     fn inject(&self, kind: FaultKind, at: usize);
-    /// Ends it.
+    /// Clears an injected fault.
     fn heal(&self, kind: FaultKind, at: usize);
 }
 
 const HEAL: &str = "nft add table ip chaos && nft delete table ip chaos";
 
-/// Begins a fault. One that comes and goes takes all of its `length`.
+/// Injects a fault. An intermittent one blocks for its whole `length`.
 pub(super) fn inject(hosts: &dyn Hosts, kind: FaultKind, at: usize, length: Duration) {
     let [next, last] = [1, 2].map(|step| hosts.address((at + step) % HOSTS));
     let drop = |input: &str, output: &str| {
@@ -51,7 +50,7 @@ pub(super) fn inject(hosts: &dyn Hosts, kind: FaultKind, at: usize, length: Dura
         FaultKind::Flapping => format!("for turn in $(seq {cycles}); do {cut}; sleep 2; {HEAL}; sleep 1; done"),
         FaultKind::Loss => drop(&format!("{others} numgen random mod 3 == 0"), "accept"),
         FaultKind::Delay => format!("tc qdisc add dev {interface} root tbf rate 400kbit burst 4kb latency 400ms"),
-        // It fails when the disk is full.
+        // fallocate fails once the disk is full.
         FaultKind::FullDisk => format!("fallocate -l 1T {disk}/filling; test -s {disk}/filling"),
         FaultKind::SlowDisk => {
             format!(
@@ -63,7 +62,7 @@ pub(super) fn inject(hosts: &dyn Hosts, kind: FaultKind, at: usize, length: Dura
     hosts.shell(at, &script).ok();
 }
 
-/// Ends a fault.
+/// Clears a fault.
 pub(super) fn heal(hosts: &dyn Hosts, kind: FaultKind, at: usize) {
     let (interface, disk) = hosts.nic_and_disk(at);
     let script = match kind {

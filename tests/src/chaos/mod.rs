@@ -1,5 +1,6 @@
-//! Chaos on real processes: a seed gives a schedule of faults, while clients write, move, scale, update and read. Afterwards the
-//! cluster has to converge, and to have kept its promises. `make chaos` runs it, and docs/simulator.md describes it.
+//! Chaos testing on real processes: a seed determines a fault schedule, while clients write, move, scale, update and
+//! read. Afterwards the cluster must converge and its guarantees must have held. Run with `make chaos`; see
+//! docs/simulator.md.
 
 mod clients;
 pub mod guests;
@@ -22,7 +23,7 @@ use self::page::Span;
 use self::schedule::Fault;
 use crate::poll;
 
-/// Runs one seed on a cluster that is formed. The calling thread is in the network of its hosts.
+/// Runs one seed on a formed cluster. The calling thread must be in the hosts' network.
 pub fn run(hosts: &dyn Hosts, seed: u64, length: Duration) -> Run {
     let faults = schedule::generate(seed, length, hosts.fault_kinds(), hosts.slowness());
     let clients = Clients::new(hosts);
@@ -34,7 +35,7 @@ pub fn run(hosts: &dyn Hosts, seed: u64, length: Duration) -> Run {
             clients.start(scope, seed);
             std::thread::scope(|scope| {
                 for host in 0..hosts::HOSTS {
-                    // One after the other: a host may take long to boot.
+                    // A host's faults run sequentially, since it may take long to boot.
                     let (host_faults, clients) = (faults.iter().filter(move |fault| fault.host == host), &clients);
                     scope.spawn(move || host_faults.for_each(|fault| run_fault(hosts, clients, fault)));
                 }

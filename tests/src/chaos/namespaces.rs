@@ -1,5 +1,5 @@
-//! Hosts for chaos that are network namespaces of this kernel, each with a file system of its own. A power cut kills all their
-//! processes, and loses nothing that is in the kernel's memory.
+//! Chaos hosts that are network namespaces, each with its own file system. A power cut kills all their processes but
+//! does not lose the page cache.
 #![expect(clippy::disallowed_methods, reason = "gives hosts their disks and clocks")]
 
 use std::fs;
@@ -31,11 +31,10 @@ const KINDS: &[FaultKind] = &[
     FaultKind::Upgrade,
 ];
 
-/// Three of them.
 pub struct Namespaces(Mutex<Cluster>);
 
 impl Namespaces {
-    /// Forms their cluster.
+    /// Creates the hosts and forms a cluster.
     pub fn form() -> Self {
         let hosts = Namespaces(Mutex::new(Cluster::hosts(HOSTS, "chaos")));
         for at in 0..HOSTS {
@@ -47,15 +46,12 @@ impl Namespaces {
         hosts
     }
 
-    /// The cluster, while nothing else uses it.
+    /// Locks the cluster.
     pub fn cluster(&self) -> MutexGuard<'_, Cluster> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enters the network between the hosts, for the rest of this thread's life.
-    ///
-    /// # Panics
-    /// When that is refused.
+    /// Moves this thread permanently into the network between the hosts.
     pub fn enter(&self) {
         let network = fs::File::open(format!("/run/netns/{}", self.cluster().lab.switch())).expect("the switch");
         nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).expect("root enters it");
@@ -113,7 +109,7 @@ impl Hosts for Namespaces {
             FaultKind::Pause => cluster.lab.signal_daemon(at, Signal::SIGSTOP),
             FaultKind::PowerCut => cluster.kill_host(at),
             FaultKind::Upgrade => cluster.lab.signal_daemon(at, Signal::SIGTERM),
-            // All hosts have one clock, so a daemon is started with its own.
+            // All hosts share the system clock, so restart the daemon with a shifted one.
             FaultKind::Clock => {
                 let variables =
                     cluster.clock_ahead(3_600).map(|(name, value)| format!("{}={}", name.display(), value.display()));

@@ -1,35 +1,30 @@
-//! The report of chaos: one page with the timeline and the checks of each seed. Pure.
+//! The chaos report: one HTML page with each seed's timeline and checks. Pure.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::Duration;
 
-/// What must hold, with what was found.
+/// Title and result of a check.
 pub type Check = (&'static str, Result<String, String>);
 
-/// A stretch of a timeline.
+/// An interval on the timeline.
 #[derive(Debug, Clone)]
 pub struct Span {
-    /// Its row.
+    /// The timeline row.
     pub lane: String,
-    /// Its beginning, since the clients began.
+    /// Relative to the start of the clients.
     pub from: Duration,
-    /// Its end.
     pub until: Duration,
-    /// What was then.
     pub label: String,
-    /// It is a fault or an outage.
+    /// Whether this is a fault or an outage.
     pub is_bad: bool,
 }
 
-/// One seed.
+/// The result of one seed.
 #[derive(Debug)]
 pub struct Run {
-    /// The seed.
     pub seed: u64,
-    /// Its timeline.
     pub spans: Vec<Span>,
-    /// Its checks.
     pub checks: Vec<Check>,
 }
 
@@ -51,7 +46,7 @@ fn escape(label: &str) -> String {
     label.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
 }
 
-/// The page.
+/// Renders the report as HTML.
 pub fn render(runs: &[Run]) -> String {
     let clean = runs.iter().filter(|run| run.is_clean()).count();
     let mut page = format!(

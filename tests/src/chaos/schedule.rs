@@ -1,45 +1,42 @@
-//! The faults of a seed. Pure.
+//! Generates a seed's fault schedule. Pure.
 
 use std::time::Duration;
 
-/// Hosts of the cluster.
+/// Number of hosts in the cluster.
 pub const HOSTS: usize = 3;
 
-/// What happens to a host.
+/// A fault that affects one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultKind {
-    /// It is cut off from the others.
+    /// Isolated from all other hosts.
     Cut,
-    /// It hears nothing of the others, which hear it.
+    /// Incoming packets are dropped; outgoing ones still arrive.
     InboundCut,
-    /// It is cut off from one other host.
+    /// Isolated from one other host.
     HalfCut,
-    /// It is cut off and connected by turns.
+    /// Alternately isolated and connected.
     Flapping,
-    /// It loses a third of the others' packets.
+    /// A third of incoming packets are lost.
     Loss,
-    /// Its packets queue behind a narrow link.
+    /// Outgoing packets queue behind a slow link.
     Delay,
-    /// Its daemon gets SIGKILL.
+    /// The daemon gets SIGKILL.
     Kill,
-    /// Its daemon gets SIGSTOP.
+    /// The daemon gets SIGSTOP.
     Pause,
-    /// It is switched off.
     PowerCut,
-    /// Its kernel panics.
+    /// Kernel panic.
     Panic,
-    /// Its disk has no room.
     FullDisk,
-    /// Its disk stands for seconds at a time.
+    /// The disk stalls for seconds at a time.
     SlowDisk,
-    /// Its clock is an hour ahead.
+    /// The clock is an hour ahead.
     Clock,
-    /// Its daemon is stopped in order and started again, as by an upgrade.
+    /// The daemon is stopped gracefully and restarted, as in an upgrade.
     Upgrade,
 }
 
 impl FaultKind {
-    /// For people.
     pub fn label(self) -> &'static str {
         match self {
             FaultKind::Cut => "cut off",
@@ -60,7 +57,6 @@ impl FaultKind {
     }
 }
 
-/// A fault with its time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
     pub kind: FaultKind,
@@ -69,11 +65,11 @@ pub struct Fault {
     pub until: Duration,
 }
 
-/// Numbers from a seed (SplitMix64).
+/// A seeded SplitMix64 generator.
 pub struct SplitMix(pub u64);
 
 impl SplitMix {
-    /// The next one below `bound`.
+    /// A random number below `bound`.
     pub fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,4 +1,4 @@
-//! What must hold after chaos.
+//! The checks after a chaos run.
 #![expect(clippy::disallowed_methods, reason = "judges by real clocks")]
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use crate::tenants::words;
 
 /// How long the cluster may take to converge.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(150);
-/// A sign of a run may be on its way for this long.
+/// Maximum time that a heartbeat may be in flight.
 const HEARTBEAT_DELAY_MAX: Duration = Duration::from_millis(500);
 
 fn read(hosts: &dyn Hosts, at: usize, line: &str) -> Value {
@@ -104,7 +104,7 @@ fn converged(hosts: &dyn Hosts, clients: &Clients<'_>) -> Result<(), String> {
     }
 }
 
-/// The ages of the copies with which a volume has gone on, in milliseconds, as events tell them.
+/// Ages in milliseconds of the copies that a volume failed over to, according to events.
 fn reported_losses(events: &[Value], volume: &str) -> Vec<u64> {
     let is_failover =
         |it: &&Value| it["kind"] == "volume-from-copy" && it["subject"].as_str().is_some_and(|it| it.ends_with(volume));
@@ -112,7 +112,7 @@ fn reported_losses(events: &[Value], volume: &str) -> Vec<u64> {
     events.iter().filter(is_failover).filter_map(age).map(|seconds| 1_000 * seconds).collect()
 }
 
-/// Each gap in the journal needs a loss of its own that was told, and is no shorter.
+/// Each gap in the journal must be covered by its own reported loss of at least the same length.
 fn check_journal(written: &[(u64, u64)], journal: &str, losses: &[u64]) -> Result<String, String> {
     let lines = journal.strip_suffix("end\n").ok_or("the journal cannot be read")?.lines();
     let numbers = lines.map(|line| line.parse::<u64>().map_err(|_| format!("the journal is damaged: {line:?}")));

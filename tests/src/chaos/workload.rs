@@ -5,19 +5,19 @@ use std::net::SocketAddr;
 use super::hosts::Hosts;
 use crate::tenants::words;
 
-/// Machines that keep a journal on a volume, with their published ports. The first has no copy and waits for its host, so it loses
-/// nothing. The second goes on with a copy.
+/// Machines that keep a journal on a volume, with their published ports. The first has no copy and waits for its host,
+/// so it loses nothing. The second fails over to a copy.
 pub const JOURNALS: [(&str, u16); 2] = [("single", 7_001), ("copied", 7_002)];
 /// The published port of the service.
 pub const WEB_PORT: u16 = 7_003;
 /// Machines that never run twice.
 pub const EXCLUSIVE: [&str; 3] = ["single", "copied", "alone"];
 
-/// The program of all machines. Its arguments are its name, and the witness's address and port.
+/// The Perl script that all machines run. Arguments: the machine's name, and the monitor's address and port.
 ///
-/// It tells the witness its name and a number of its run, 20 times a second, and who has sent it a datagram. It appends what it
-/// gets at port 80 to its journal, and answers when that is on the disk; `all` gets the whole journal. A machine that is not
-/// exclusive sends its name to all addresses that the others may have.
+/// It sends the monitor its name and run id 20 times a second, and reports the sender of each datagram it receives. It
+/// appends lines from port 80 to its journal and responds once they are on disk; `all` returns the whole journal. A
+/// non-exclusive machine sends its name to all addresses that the others may have.
 const SCRIPT: &str = r#"($name, $ip, $port) = @ARGV; $run = int(rand(1e9)); $SIG{PIPE} = "IGNORE";
 sub place { pack("SnC4x8", 2, $_[1], split(/\./, $_[0])) }
 socket(U, 2, 2, 0); setsockopt(U, 1, 6, 1); bind(U, place("0.0.0.0", 9));
@@ -30,7 +30,6 @@ while (1) { accept(C, S) or next; setsockopt(C, 1, 20, pack("qq", 2, 0)); $line 
     if ($line eq "all\n") { open(A, "/data/journal"); print C <A>, "end\n" }
     elsif ($line =~ /^\d+\n$/) { print C $line if $name eq "web" || syswrite(J, $line) == length $line } close C }"#;
 
-/// Creates them.
 pub fn create(hosts: &dyn Hosts, monitor: SocketAddr) {
     let (ip, port) = (monitor.ip().to_string(), monitor.port().to_string());
     let run = |line: &str| hosts.cli(0, &words(line)).ok();

@@ -1,5 +1,4 @@
-//! The admin port with clients of several nodes: events that continue on another node, and access from other hosts by
-//! TLS.
+//! The admin port across nodes: resuming an event stream on another node, and remote access over TLS.
 #![expect(clippy::disallowed_methods, reason = "drives real processes")]
 
 use std::collections::BTreeSet;
@@ -32,7 +31,7 @@ impl Follower {
         Follower { child, events }
     }
 
-    /// Adds new events to `seen`, until the one about the tenant `last` has arrived.
+    /// Collects events until the one about tenant `last` arrives.
     fn read_until(&self, last: &str, received: &mut Vec<Value>) {
         poll::until(&format!("the event of {last}"), || {
             received.extend(self.events.try_iter());
@@ -100,7 +99,7 @@ fn event_stream_resumes_on_another_node() {
     let streamed: Vec<_> = streamed.into_iter().take_while(|(_, subject)| subject != "d0").collect();
     assert_eq!(streamed, history[..history.len() - 1], "the third node tells the same history");
 
-    // Events of one tenant alone. Then a cursor that is invalid, and one of an epoch that never existed.
+    // Filter by tenant, then try an invalid cursor and one from an unknown epoch.
     let one = cluster.cli(1, &["events", "--tenant", "b3", "-o", "json"]).ok().stdout;
     assert_eq!(one.lines().count(), 1, "{one}");
     assert_eq!(cluster.cli(1, &["events", "--since", "nonsense"]).code, 1);

@@ -1,10 +1,10 @@
-//! The cluster's messages to its operators when something is wrong.
+//! Alerts and error messages for operators.
 
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::{Cluster, poll};
 
-/// Problems that a node reports, as `machine default/db: why -> what helps`, except for low memory on the real host.
+/// A node's alerts as `machine default/db: reason -> next step`, except for low memory on the real host.
 fn alerts(cluster: &Cluster, observer: usize) -> Option<Vec<String>> {
     let status = cluster.get(observer, "/v1/status")?;
     let is_host_memory = |alert: &serde_json::Value| alert["code"] == "memory";
@@ -41,7 +41,7 @@ fn crash_loops_and_lost_quorum_are_reported() {
     });
     assert!(events.matches("machine-crashed").count() < 10, "a loop is not told crash by crash: {events}");
 
-    // Two of three voters are dead: the error of a write says the same as the status.
+    // With two of three voters dead, a write's error matches the status.
     let others: Vec<usize> = (0..3).filter(|at| *at != node).collect();
     cluster.use_stale_reads();
     others.iter().for_each(|at| cluster.kill_daemon(*at));

@@ -1,4 +1,4 @@
-//! People get in from hosts that are no nodes, with nothing but a token, and no further than it lets them.
+//! Remote users log in with only a token, and get no more access than it grants.
 
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
-/// A node whose admin port other hosts reach, with the tenants acme and other, and a second host without a daemon.
+/// A node with a remotely reachable admin port and the tenants acme and other, plus a second host without a daemon.
 fn remote_setup(tag: &str) -> Cluster {
     let mut cluster = Cluster::hosts(2, tag);
     let address = format!("{}:7421", cluster.lab.host(0).address);
@@ -27,7 +27,7 @@ fn create_args(name: &str) -> Vec<&str> {
     [&head[..], &["--", "/bin/sh", "-c", IDLE]].concat()
 }
 
-/// An API token, as the node tells whoever makes it.
+/// Creates an API token and returns the JSON response.
 fn token(cluster: &Cluster, flags: &[&str]) -> Value {
     cluster.cli(0, &[&["token", "create", "--api", "-o", "json"][..], flags].concat()).ok().json()
 }
@@ -35,8 +35,8 @@ fn token(cluster: &Cluster, flags: &[&str]) -> Value {
 /// The name under which a login is saved.
 const CONTEXT: &str = "far";
 
-/// Prepares a command on the host without a daemon. It knows only what a login there has saved. The context is named, so
-/// that no command ever reaches a node that this machine may have beside the test.
+/// Prepares a command on the host without a daemon, using only the saved login. The context is explicit, so that no
+/// command can reach a real node on the test machine.
 fn remote(cluster: &Cluster, arguments: &[&str]) -> Command {
     let mut command = cluster.command_on(1, &smartnode().display().to_string());
     command.env("XDG_CONFIG_HOME", cluster.path("home")).env("SMARTNODE_CONTEXT", CONTEXT).args(arguments);
@@ -47,7 +47,7 @@ fn run(cluster: &Cluster, arguments: &[&str]) -> CommandOutput {
     CommandOutput::from_output(&remote(cluster, arguments).stdin(Stdio::null()).output().expect("the CLI runs"))
 }
 
-/// Logs in by the command that came with the token `made`, and pastes `secret`.
+/// Runs the login command from the `created` token response, with `secret` on stdin.
 fn log_in(cluster: &Cluster, created: &Value, secret: &str) -> CommandOutput {
     let args = created["login"].as_str().expect("a command").split(' ').skip(1);
     run_with_token(remote(cluster, &args.chain(["--name", CONTEXT]).collect::<Vec<_>>()), secret)
@@ -57,7 +57,7 @@ fn log_in(cluster: &Cluster, created: &Value, secret: &str) -> CommandOutput {
 fn run_with_token(mut command: Command, secret: &str) -> CommandOutput {
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the CLI runs");
-    // One that has failed already reads nothing.
+    // A command that has already failed does not read its input.
     let _ = child.stdin.take().expect("its input").write_all(format!("{secret}\n").as_bytes());
     let reply = CommandOutput::from_output(&child.wait_with_output().expect("it ends"));
     assert!(!reply.stdout.contains(secret) && !reply.stderr.contains(secret), "a token is never printed: {reply:?}");

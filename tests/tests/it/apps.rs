@@ -17,7 +17,7 @@ use smartnode_lab::external_client::REQUEST;
 use smartnode_tests::machines::owner;
 use smartnode_tests::{Cluster, http, poll, runtimes, smartnode};
 
-/// Read time-out of clients. A front door answers earlier, even if the request has to wait.
+/// Client read timeout. The ingress responds earlier, even if the request has to wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// A process that is killed with its children when the test ends.
@@ -76,7 +76,7 @@ fn send(address: SocketAddr, request: &[u8]) -> io::Result<String> {
     Ok(text)
 }
 
-/// The answer of an app at a port of a node: head and body.
+/// Sends a request to a node's port and returns the response head and body.
 fn request_at(cluster: &Cluster, at: usize, port: u16, request: &[u8]) -> Option<(String, String)> {
     let address = SocketAddr::new(cluster.lab.host(at).address, port);
     let text = cluster.in_network(None, || send(address, request)).ok()?;
@@ -92,12 +92,12 @@ fn post(path: &str, body: &str) -> String {
     format!("POST {path} HTTP/1.1\r\nHost: app\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// The answer of the app at port 8080 of the first node.
+/// The response body from port 8080 of the first node.
 fn app_body(cluster: &Cluster) -> Option<String> {
     request_at(cluster, 0, 8080, REQUEST).map(|(_, body)| body)
 }
 
-/// The answer of the front door for a host name.
+/// The response body from the ingress for a host name.
 fn ingress_body(cluster: &Cluster, host: &str) -> Option<String> {
     let (head, body) = request_at(cluster, 0, 80, get(host, "/").as_bytes())?;
     head.starts_with("http/1.1 200").then_some(body)
@@ -105,7 +105,7 @@ fn ingress_body(cluster: &Cluster, host: &str) -> Option<String> {
 
 const IDLE_APP_PATH: &str = "/v1/tenants/default/services/quiet";
 
-/// Deploys apps that are only reachable through front doors, and stop all instances as soon as they get no requests.
+/// Deploys ingress-only apps that scale to zero as soon as they are idle.
 fn deploy_idle_apps(cluster: &Cluster, path: &str) {
     cluster.cli(0, &["app", "deploy", path, "--name", "quiet", "--domain", "quiet.example.org"]).ok();
     let patch = r#"{"spec": {"scaling": {"shrink_after_ms": 1}, "update": {"drain_ms": 1}}}"#;
@@ -159,7 +159,7 @@ fn app_deploys_and_rolls_back() {
     cluster.cli(0, &["app", "traffic", "shop", "3=100"]).ok();
     poll::until("it takes the place of the app", || responds("Goodbye, all!\n"));
 
-    // Without a network, both the command and the app's error say what helps.
+    // Without a network, both the command and the app's error suggest the fix.
     fs::write(app.join("main.js"), FETCHING_APP).unwrap();
     let output = cluster.cli(0, &["app", "deploy", path, "--name", "asking", "--port", "8085"]).ok();
     assert!(output.stderr.contains("--network default"), "{output:?}");
@@ -175,11 +175,11 @@ fn app_deploys_and_rolls_back() {
     }
 }
 
-/// An app that answers with the reason why its `fetch` has failed.
+/// An app that responds with the error from its `fetch`.
 const FETCHING_APP: &str = "export default {
   fetch: async () => new Response(await fetch('http://example.invalid/').then(() => 'well', (error) => error.message)),
 };";
-/// An app that answers with the time, which may be cached for a minute.
+/// An app that responds with the time, cacheable for a minute.
 const ORIGIN_APP: &str = "export default {
   fetch: () => new Response(`made at ${Date.now()}`, { headers: { 'cache-control': 'max-age=60' } }),
 };";
@@ -222,7 +222,7 @@ fn post_message(cluster: &Cluster, at: usize) -> u64 {
     serde_json::from_str::<Value>(&body).unwrap()["id"].as_u64().unwrap()
 }
 
-/// Checks that the proxy caches the answers of its origin, and that the reporter finds the origin alive.
+/// Checks that the proxy caches its origin's responses, and that the reporter finds the origin alive.
 fn check_proxy_and_reporter(cluster: &Cluster, at: usize) {
     let proxied = || Some(request_at(cluster, at, 8082, REQUEST)?.1).filter(|body| body.starts_with("made at"));
     poll::until("the proxy answers twice the same", || (proxied()? == proxied()?).then_some(()));

@@ -1,4 +1,4 @@
-//! A volume in use is backed up, and restored as another one. The same for the cluster itself.
+//! Backup and restore of volumes in use, and of the cluster itself.
 #![expect(clippy::disallowed_methods, reason = "makes the place of the backups")]
 
 use std::net::TcpListener;
@@ -108,7 +108,7 @@ fn pruning_a_bucket_keeps_remaining_backups_intact() {
     for _ in 0..4 {
         back_up(&[]).ok();
     }
-    // Deleted objects leave their names, which gives pages without an object.
+    // Deleted objects keep their names, which produces empty list pages.
     let mut bucket = target.server.bucket();
     for name in bucket.names() {
         (0..7).for_each(|at| drop(bucket.objects.insert(format!("{name}-{at}"), None)));
@@ -137,7 +137,7 @@ fn pruning_a_bucket_keeps_remaining_backups_intact() {
     assert!(hooked > 0 && line_count(&cluster, "reader") >= hooked);
 }
 
-/// Sends a request about a key of an app to a host's admin port.
+/// Sends a request for an app's KV key to a host's admin port.
 fn kv_request(cluster: &Cluster, at: usize, curl_args: &[&str]) -> String {
     let socket = cluster.lab.host(at).admin_socket().display().to_string();
     let url = "http://n/v1/tenants/default/kv/shop/value?key=order";
@@ -163,7 +163,7 @@ fn cluster_backup_includes_app_kv_data() {
         assert_eq!(target.verified_count(), 1, "older ones are gone");
         let contents = target.cli(&["restore", "--from", &target.url, "--check", "-o", "json"]).ok().json();
         assert_eq!(contents["stores"][0], "default/shop");
-        // The backup that is used after the host's death must be in a place that survives it.
+        // The backup for the restore must be stored where it survives the host's death.
         let directory = cluster.path("place").display().to_string();
         std::fs::create_dir(&directory).unwrap();
         target.cli(&["backup", "--to", &directory]).ok();

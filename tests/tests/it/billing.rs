@@ -1,4 +1,4 @@
-//! What machines use and print outlives them and their nodes.
+//! Usage records and logs outlive their machines and nodes.
 
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, is_running};
@@ -6,7 +6,7 @@ use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::web::WebServer;
 use smartnode_tests::{Cluster, poll};
 
-/// What a report has of a meter for a thing.
+/// The quantity of one meter for one subject in a usage report.
 fn quantity(report: &Value, name: &str, meter: &str) -> f64 {
     let mut lines = report["lines"].as_array().into_iter().flatten();
     lines

@@ -1,4 +1,4 @@
-//! Clients of published ports and front doors: programs see who they are, and they hear what a program says last.
+//! Published ports and ingress preserve the client's address, and deliver a server's last response before it closes.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -7,11 +7,10 @@ use std::time::Duration;
 use fabric::testing::{deadline, scaled};
 use smartnode_tests::{Cluster, poll};
 
-/// The address of clients outside of the cluster.
 const CLIENT_IP: &str = "10.77.0.254";
 const HOST: &str = "shop.example.org";
 
-/// Tells each client its address, by TCP and UDP at port 80 of the address in the arguments. Plain Perl, as all programs here.
+/// Perl server that returns each client's address, over TCP and UDP on port 80 of the address in its arguments.
 const ADDRESS_SERVER: &str = r#"
     $at = pack("S n C4 x8", 2, 80, @ARGV);
     socket(T, 2, 1, 0) && setsockopt(T, 1, 2, 1) && bind(T, $at) && listen(T, 99) or die $!;
@@ -31,7 +30,7 @@ const REJECTING_SERVER: &str = r#"
     }
 "#;
 
-/// Reads nothing at all, as Redis when it has too many clients.
+/// Responds without reading, like Redis with too many clients.
 const BUSY_SERVER: &str = r#"
     socket(S, 2, 1, 0) && setsockopt(S, 1, 2, 1) && bind(S, pack("S n x12", 2, 80)) && listen(S, 99) or die $!;
     while (accept(C, S)) { syswrite(C, "-ERR max number of clients reached\r\n"); close(C) }
@@ -44,10 +43,10 @@ fn create_server(cluster: &Cluster, name: &str, flags: &[&str], script: &str, ar
     cluster.cli(0, &[&head[..], flags, &rest, arguments].concat()).ok();
 }
 
-/// Sends a text to a port of a host, and returns all that comes back.
+/// Sends `text` to a host's port and returns the whole response.
 fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Result<String> {
     let address = SocketAddr::new(cluster.lab.host(host).address, port);
-    // The socket stays in the network outside.
+    // The socket stays in the external network.
     let mut stream =
         cluster.in_network(None, || TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1))))?;
     stream.set_read_timeout(Some(deadline()))?;
@@ -57,7 +56,7 @@ fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Resul
     Ok(response)
 }
 
-/// The same by a datagram.
+/// Sends a datagram to a host's port and returns the response.
 #[expect(clippy::disallowed_methods, reason = "a client")]
 fn send_udp(cluster: &Cluster, host: usize, port: u16) -> io::Result<String> {
     let client = cluster.in_network(None, || UdpSocket::bind("0.0.0.0:0"))?;
@@ -76,7 +75,7 @@ fn servers_see_client_addresses_and_early_responses_arrive() {
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
 
-    // One program listens at all addresses, the other one at 127.0.0.1 alone.
+    // One server listens on all addresses, the other only on 127.0.0.1.
     create_server(
         &cluster,
         "open",
@@ -105,7 +104,7 @@ fn servers_see_client_addresses_and_early_responses_arrive() {
     let head = format!("POST / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
     let upload = [head.as_bytes(), &vec![7u8; length]].concat();
     let (big, busy) = ((&upload[..], "big\n"), (&b"PING\r\n"[..], "-ERR max number of clients reached\r\n"));
-    // By the port on either node, and by the front door.
+    // Through the published port on either node, and through the ingress.
     for (host, port, (sent, expected)) in
         [(0, 8082, big), (1, 8082, big), (0, 80, big), (0, 8083, busy), (1, 8083, busy)]
     {

@@ -1,4 +1,4 @@
-//! Compose files: an application is started, changed and removed by its file alone.
+//! Compose projects: starting, changing and removing an application through its file.
 #![expect(clippy::disallowed_methods, reason = "writes compose files")]
 
 use std::collections::BTreeSet;
@@ -14,8 +14,7 @@ use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, CommandOutput, external_files, poll};
 
-/// Replaces the program of any public file. At each of these ports it answers with the name of its machine and the
-/// port.
+/// Stands in for every image of the public files. Responds on each port with its host name and the port.
 const SERVER: &str = r#"
     for my $port (qw(PORTS)) {
         my $door;
@@ -32,7 +31,7 @@ const SERVER: &str = r#"
     }
 "#;
 
-/// Files beside the public compose files that are not available here.
+/// Files that the public compose files reference but that are not available here.
 const STUB_FILES: [&str; 5] = [
     "flask/server.py",
     "logstash/nginx.log",
@@ -104,8 +103,8 @@ fn check_updates(cluster: &Cluster) {
     cluster.cli(0, &["secret", "delete", "shop-word", "--yes"]).ok();
 }
 
-/// An error of the cluster names the line of the file, and running machines stay as they are. Then the port is released
-/// to others.
+/// Errors name the line in the file and leave running machines unchanged. Afterwards the port is handed to other
+/// services.
 fn check_errors(cluster: &Cluster) {
     let folder = cluster.path("street");
     fs::create_dir(&folder).expect("a folder");
@@ -155,8 +154,7 @@ fn cli_in(cluster: &Cluster, at: usize, folder: &Path, args: &[&str]) -> Command
     CommandOutput::from_output(&command.output().expect("the CLI runs"))
 }
 
-/// Unchanged public files from a directory beside the project, each copied into a directory of its own, and their
-/// content.
+/// Copies each public compose file into its own directory. Returns the directories and the parsed configurations.
 fn public_files(cluster: &Cluster) -> Vec<(PathBuf, Value)> {
     let folders =
         fs::read_dir(external_files::shared_dir("compose")).expect("a folder").flatten().map(|entry| entry.path());
@@ -224,7 +222,7 @@ fn import_stand_ins(cluster: &Cluster, files: &[(PathBuf, Value)]) {
     }
 }
 
-/// Waits until a published port leads to a machine of its service, on the given node. The machine tells its host name.
+/// Waits until a node's published port reaches a machine of the service, which responds with its host name.
 fn wait_reachable(cluster: &Cluster, at: usize, (key, service): (&str, &Value), (published, port): (u16, u64)) {
     let host = service["hostname"].as_str().map_or_else(|| format!("-{key}-1"), str::to_owned);
     let address = SocketAddr::new(cluster.lab.host(at).address, published);

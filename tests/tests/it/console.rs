@@ -1,4 +1,4 @@
-//! The console in a real browser, on one node. `tests/tests/it/proofs/console.rs` has deaths and partitions.
+//! The console in a real browser, on one node. The console e2e test covers node failures and partitions.
 #![expect(clippy::disallowed_methods, reason = "writes the files of a project")]
 
 use std::fs;
@@ -7,7 +7,7 @@ use smartnode_tests::Cluster;
 use smartnode_tests::browser::Browser;
 use smartnode_tests::machines::{IDLE, IMAGE};
 
-/// A line of a log that would be markup, clear a terminal and turn the text around it.
+/// A log line with HTML markup, a terminal escape and a bidi override.
 const HOSTILE: &str = "<img src=x onerror=alert(1)>\u{1b}[2J\u{202e}end";
 const TERMINAL: &str = "document.querySelector('iframe').contentDocument";
 
@@ -30,7 +30,7 @@ fn check_folder_drop(cluster: &Cluster, browser: &Browser) {
         "services:\r\n  web:\r\n    image: {IMAGE}\r\n    command: [/bin/sh, -c, 'cat /word; echo $$TURN; {IDLE}']\r\n    \
          environment: ['TURN=${{TURN}}']\r\n    volumes: ['./word:/word']\r\n"
     );
-    // As Notepad saves it.
+    // UTF-16 with a BOM, as Notepad saves it.
     let wide = format!("\u{feff}{file}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     fs::write(folder.join("Compose.yaml"), wide).unwrap();
     fs::write(folder.join(".env"), "\u{feff}# a comment\r\nexport TURN='first turn'\r\n").unwrap();
@@ -98,7 +98,7 @@ fn check_form_survives_logout_and_conflict(cluster: &Cluster, browser: &Browser)
     cluster.cli(0, &["service", "scale", "shop-web=2", "--wait"]).ok();
     browser.click("Go on from there");
     browser.wait_text("Replace 2 machines");
-    // The service may have changed since the page has last read it: then nothing is done, and one presses again.
+    // If the service changed since the page last read it, the click does nothing and must be repeated.
     browser.until("(document.querySelector('.preview button.main:not([aria-disabled])')?.click(), /Watch it/.test(document.body.innerText))");
     browser.navigate("services/shop-web/log");
     browser.wait_text("second turn");

@@ -1,5 +1,4 @@
-//! Copies of volumes are reliable: they are on a node that has copies of all volumes of a machine, they move away from
-//! full disks, and they are replaced when a disk has truncated them.
+//! Copies of a machine's volumes share a node, move away from full disks, and are rebuilt when truncated.
 #![expect(clippy::disallowed_methods, reason = "plays disks that fail: changes files of nodes")]
 
 use std::fs;
@@ -11,14 +10,14 @@ use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, poll};
 
 const DISK_MIB: u32 = 512;
-/// Free space on such a disk that counts as none.
+/// Free space at which the disk counts as full.
 const LEFT_BYTES: u64 = 20 << 20;
 
 fn volume(cluster: &Cluster, name: &str) -> Option<Value> {
     cluster.get(0, &format!("/v1/tenants/default/volumes/{name}"))
 }
 
-/// Position of the node with the only copy of a volume; `None` while the copy is incomplete.
+/// Index of the node with a volume's only copy, or `None` while the copy is incomplete.
 fn copy_node(cluster: &Cluster, name: &str) -> Option<usize> {
     let volume = volume(cluster, name)?;
     let copies = volume["copies"].as_array()?.iter().filter(|copy| copy["complete"] == true).collect::<Vec<_>>();

@@ -11,7 +11,7 @@ use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::{IDLE, is_running, pid};
 use smartnode_tests::{Cluster, http, poll};
 
-/// Size of a disk that is large enough for a node, but full soon.
+/// Large enough for a node, but quick to fill.
 const DISK_MIB: u32 = 8;
 
 /// Creates a tenant through a node. Returns whether that was acknowledged.
@@ -49,8 +49,8 @@ fn fill_and_recover(cluster: &mut Cluster, disk: &SmallDisk, victim: usize, crea
     for _ in 0..8 {
         write(created);
     }
-    // The journal has allocated its space already. When it is idle, or full, the database takes over its entries, which
-    // needs space.
+    // The journal's space is preallocated. The disk is needed when the journal is idle or full and is flushed to the
+    // database.
     let message = || format!("n{} gives up", victim + 1);
     poll::until_every(
         Duration::from_secs(2),
@@ -100,7 +100,6 @@ fn voter_with_full_disk_exits_with_error_and_recovers() {
     fill_and_recover(&mut cluster, &disks[leader], leader, &mut created);
 }
 
-/// Positions of `text`.
 fn offsets_of(bytes: &[u8], text: &str) -> Vec<usize> {
     bytes.windows(text.len()).enumerate().filter(|(_, w)| *w == text.as_bytes()).map(|(at, _)| at).collect()
 }
@@ -133,9 +132,8 @@ fn corrupt_log_record_is_reported_and_fixed_by_rejoining() {
         let other = cluster.other_than(&[victim]);
         let data = cluster.lab.host(victim).data_dir.clone();
         let database = data.join("ledger.redb");
-        // The writes after this one bring it into the older state of the database, too. If only the newest state had
-        // it, it could be taken for an unfinished write, and undone. Each write waits until the database has taken it
-        // over from the journal.
+        // Later writes put the record into the database's older commit too. If only the newest had it, the damage could
+        // pass for an unfinished write and be rolled back. Each write waits until it is flushed from the journal.
         for name in std::iter::once(name.clone()).chain((0..4).map(|at| format!("later-{round}-{at}"))) {
             assert!(create_tenant(&cluster, 0, &name), "{name}");
             let message = format!("{name} is in the database");

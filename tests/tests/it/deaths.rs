@@ -1,4 +1,4 @@
-//! Parts that can die separately: the daemon, the supervisor, and the whole host.
+//! Failures of the daemon, the supervisor, and the whole host.
 #![expect(clippy::disallowed_methods, reason = "reads the disk of a machine that does not run")]
 
 use std::time::Duration;
@@ -10,9 +10,8 @@ use smartnode_lab::processes;
 use smartnode_tests::machines::{HEARTBEAT, IDLE, owner, pid};
 use smartnode_tests::{Cluster, poll};
 
-/// Longest pause between the beats of a machine that was not frozen, in hundredths of a second.
+/// Longest gap between heartbeats of an unfrozen machine, in hundredths of a second.
 const HEARTBEAT_GAP_MAX: u64 = 300;
-/// Time for which the daemon hangs.
 const HANG_DURATION: Duration = Duration::from_secs(20);
 
 #[test]
@@ -32,7 +31,7 @@ fn daemon_restart_does_not_affect_machines() {
     assert_eq!(cluster.expect_running_once(origin, "m"), origin);
     assert_eq!(cluster.exec(cluster.other_than(&[origin]), "m", &["/bin/sh", "-c", "exit 3"]).code, 3);
 
-    // The node announces its absence, which lasts longer than a death takes to be confirmed.
+    // The node announces its downtime, which is longer than failure detection takes.
     cluster.cli(origin, &["stop"]).ok();
     assert_eq!(cluster.wait_exit(origin), 0);
     let other = cluster.other_than(&[origin]);
@@ -82,14 +81,14 @@ fn restart_never_machine_fails_on_supervisor_loss_until_started() {
         |machine: &serde_json::Value| machine["status"]["state"] == "failed" && machine["desired"] == "running";
     cluster.wait_machine(0, "m", "has failed", failed);
     poll::stays("it stays so", Duration::from_secs(4), || cluster.inspect(0, "m").is_none_or(|m| failed(&m)));
-    // It is still desired to run, so `machine start` starts it again.
+    // The desired state is still running, so `machine start` starts it again.
     cluster.cli(0, &["machine", "start", "m", "--wait"]).ok();
     assert_eq!(cluster.expect_running_once(0, "m"), 0);
-    // A host that shuts down asks all machines to end. One of them restarts with it.
+    // A host shutdown sends SIGTERM to all machines. Only the one with a restart policy comes back.
     let always = cluster.create(0, "always", &[], IDLE);
     let machines = cluster.lab.host(0).data_dir.join("machines");
     for supervisor in processes::supervisors_of(&machines) {
-        // The log writer may have ended with its supervisor.
+        // The log writer may have exited with its supervisor.
         assert!(matches!(kill(Pid::from_raw(supervisor), Signal::SIGTERM), Ok(()) | Err(Errno::ESRCH)));
     }
     cluster.wait_machine(0, "m", "has failed", failed);
@@ -144,13 +143,13 @@ fn dead_hosts_disk_is_quarantined_even_after_later_moves() {
     assert_eq!(cluster.expect_running_once(origin, "m"), last);
 }
 
-/// The earliest beat on all hosts but one.
+/// The earliest heartbeat on any host other than `origin`.
 fn first_elsewhere(cluster: &Cluster, id: &str, origin: usize) -> u64 {
     let hosts = (0..cluster.lab.hosts().len()).filter(|at| *at != origin);
     hosts.flat_map(|at| cluster.heartbeats(at, id)).min().expect("it beats elsewhere")
 }
 
-/// Asserts that the first owner's last beat was before the first beat on any other host. Returns the last one.
+/// Asserts that the first owner's last heartbeat precedes all heartbeats elsewhere, and returns it.
 fn expect_no_overlap(cluster: &Cluster, id: &str, origin: usize) -> u64 {
     let (last, first) = (*cluster.heartbeats(origin, id).last().unwrap(), first_elsewhere(cluster, id, origin));
     assert!(last < first, "the old owner beat at {last}, the new one from {first} on (hundredths of a second)");
@@ -170,7 +169,7 @@ fn exclusive_machine_runs_once_while_its_daemon_is_dead() {
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);
     eprintln!("runs elsewhere after {took:?}");
     poll::until("it beats there", || (cluster.heartbeats(next, &id).len() > 20).then_some(()));
-    // Its supervisor is alive, and has frozen the machine by itself.
+    // The supervisor is alive and has frozen the machine by itself.
     let last = expect_no_overlap(&cluster, &id, origin);
     cluster.start(origin);
     cluster.wait_ready(origin);
@@ -187,8 +186,7 @@ fn exclusive_machine_never_runs_twice_in_a_partition() {
     cluster.pack_image(0);
     let created = cluster.create(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
-    // The control is a machine that is not exclusive. It must beat on two hosts at once, or this test could not detect
-    // that.
+    // Control: a non-exclusive machine must run on two hosts at once, which shows that the test can detect it.
     let control = cluster.create(0, "control", &[], HEARTBEAT);
     cluster.cli(0, &["machine", "move", "control", "--to", &format!("n{}", origin + 1), "--wait"]);
     cluster.wait_on(0, "control", origin);
@@ -266,7 +264,7 @@ fn exited_machine_stays_down_until_started() {
     let script = "echo ran >> /runs; while ! [ -e /go ]; do sleep 0.05; done; exit 4";
     let created = cluster.create(0, "once", &["--restart", "never"], script);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
-    // The end of the machine may also end this command.
+    // The machine's exit may also kill this command.
     cluster.exec(0, "once", &["/bin/sh", "-c", ": > /go"]);
     let has_exited = |machine: &serde_json::Value| {
         machine["status"]["state"] == "exited" && machine["status"]["exit_code"] == 4 && machine["desired"] == "stopped"
@@ -292,7 +290,7 @@ fn exited_machine_stays_down_until_started() {
     let runs = cluster.lab.host(to).data_dir.join("machines").join(&id).join("upper/runs");
     assert_eq!(std::fs::read_to_string(runs).unwrap(), "ran\n", "once, at its first place");
 
-    // Its node dies. Running machines are taken over, but not this one.
+    // The node dies. Running machines are taken over, but not this one.
     cluster.kill_host(to);
     let at = cluster.other_than(&[to]);
     cluster.wait_elsewhere(at, "other", to);
@@ -339,7 +337,7 @@ fn hung_supervisor_in_partition_causes_no_second_owner() {
     eprintln!("runs elsewhere after {took:?}");
     poll::until("it beats there", || (cluster.heartbeats(next, &id).len() > 20).then_some(()));
     let last = expect_no_overlap(&cluster, &id, origin);
-    // Only the daemon was left to end it.
+    // Only the daemon could have stopped the machine.
     let message = "its supervisor did not hold it before its lease ended";
     assert!(cluster.log(origin).contains(message), "the daemon did not fence it");
     cluster.heal();

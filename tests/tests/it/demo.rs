@@ -38,7 +38,7 @@ fn leftovers(pid: u32) -> BTreeSet<String> {
     found
 }
 
-/// Control groups of the nodes that have machines of the demo with this process id, on either version.
+/// Control groups (v1 or v2) of the nodes that run this demo's machines.
 fn cgroups(pid: u32) -> Vec<PathBuf> {
     let children = |directory: &Path| -> Vec<_> {
         std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()

@@ -1,5 +1,5 @@
-//! The cluster brings projects and apps about: for any client of the API, and whatever happens to that client or to the node
-//! that it has asked.
+//! Deployments of projects and apps run in the cluster: they work for any API client, and survive the failure of that
+//! client or of the node that received the request.
 #![expect(clippy::disallowed_methods, reason = "writes the files of projects")]
 
 use std::fs;
@@ -61,7 +61,7 @@ fn count_events(cluster: &Cluster, at: usize, kind: &str) -> usize {
     all.lines().filter(|line| serde_json::from_str::<Value>(line).is_ok_and(|event| event["kind"] == kind)).count()
 }
 
-/// A host that is no node, with an operator's token.
+/// A host outside the cluster with an operator's token.
 struct Laptop<'a> {
     cluster: &'a Cluster,
     token: String,
@@ -82,7 +82,7 @@ impl Laptop<'_> {
         serde_json::from_str(&output).unwrap_or(Value::String(output))
     }
 
-    /// Makes a request that begins an operation, and returns its end.
+    /// Starts an operation and returns its final state.
     fn run_operation(&self, method: &str, path: &str, body: &Value) -> Value {
         let accepted = self.curl(method, path, body);
         let path =
@@ -179,7 +179,7 @@ fn deploy_app_with_curl(laptop: &Laptop<'_>) {
     assert_eq!(laptop.curl("GET", "/v1/tenants/default/apps", &Value::Null)["items"], json!([]));
 }
 
-/// Its folder travels once, and the project comes up though the client is killed.
+/// The folder is uploaded once, and the project comes up although the client is killed.
 fn deploy_with_killed_client(laptop: &Laptop<'_>) {
     let (cluster, home) = (laptop.cluster, laptop.cluster.path("home"));
     fs::create_dir_all(home.join("shop/site")).expect("a folder");
@@ -219,7 +219,7 @@ fn remote_host_deploys_with_curl_and_cli() {
     deploy_with_killed_client(&laptop);
 }
 
-/// The node that was asked dies as soon as its operation has said `step`.
+/// Kills the executing node as soon as its operation reports `step`.
 fn kill_executor_at(cluster: &mut Cluster, step: &str) {
     let before = ["create-service", "create-network"].map(|kind| count_events(cluster, 0, kind));
     let operation = start_deployment(cluster, 2, &shop(gated(), gated()));

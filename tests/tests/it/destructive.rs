@@ -1,4 +1,4 @@
-//! Destructive commands name their cost and keep the last good copy.
+//! Destructive commands report what will be lost and keep the last good copy.
 
 use serde_json::Value;
 use smartnode_tests::hosts::SmallDisk;

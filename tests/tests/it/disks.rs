@@ -18,7 +18,7 @@ fn has_word(cluster: &Cluster, name: &str) -> bool {
     cluster.exec(1, name, &["/bin/cat", "/word"]).stdout == "kept\n"
 }
 
-/// Id of a machine's disk that was set aside.
+/// Id of a machine's quarantined disk.
 fn quarantined(cluster: &Cluster, machine: &str) -> Option<String> {
     let disks = cluster.get(1, "/v1/disks")?;
     let disk = disks["items"].as_array()?.iter().find(|disk| disk["machine"] == machine)?;
@@ -34,7 +34,7 @@ fn waits_for_disk(machine: &Value) -> bool {
 fn machine_disks_are_never_lost_silently() {
     let mut cluster = Cluster::new(3, "disks");
     cluster.pack_image(0);
-    // A program that does not start leaves no disk that is worth keeping, however often it is tried.
+    // A machine that fails to start leaves no disk worth keeping, however often it is retried.
     cluster.cli(0, &["machine", "create", "lame", "--image", IMAGE, "--network", "none", "--", "/no/such"]).ok();
     let tried = |machine: &Value| machine["waiting"].as_str().is_some_and(|why| why.contains("attempt 4"));
     cluster.wait_machine(0, "lame", "has been tried three times", tried);
@@ -74,7 +74,7 @@ fn machine_disks_are_never_lost_silently() {
     poll::until("it has its old disk", || has_word(&cluster, "db").then_some(()));
     assert_eq!(cluster.expect_running_once(0, "db"), victim);
     assert!(cluster.inspect(0, "db").unwrap()["left_disk"].is_null());
-    // The disk from the time in between is now set aside, until it is deleted.
+    // The interim disk is now quarantined until it is deleted.
     let interim = quarantined(&cluster, "db").expect("it is listed");
     assert_ne!(interim, old);
     cluster.cli(0, &["disk", "delete", &interim, "--yes"]).ok();

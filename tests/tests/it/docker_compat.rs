@@ -1,4 +1,4 @@
-//! What people are used to from Docker: host names, names with dots, its name server's address, and single commands.
+//! Docker compatibility: host names, dotted aliases, the resolver address, and one-off commands.
 #![expect(clippy::disallowed_methods, reason = "writes a compose file")]
 
 use std::fs;
@@ -8,7 +8,7 @@ use serde_json::json;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
-/// Asks 127.0.0.11 for the IPv4 address of a name, as nginx does with `resolver 127.0.0.11`.
+/// Queries 127.0.0.11 for a name's IPv4 address, as nginx does with `resolver 127.0.0.11`.
 const DNS_QUERY: &str = r#"
     my $server;
     socket($server, 2, 2, 0) && connect($server, pack("S n C4 x8", 2, 53, 127, 0, 0, 11)) or die $!;

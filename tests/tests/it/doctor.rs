@@ -1,4 +1,4 @@
-//! One command that finds the cause of a problem, and one file for the people who help.
+//! The `doctor` and `debug bundle` commands.
 #![expect(clippy::disallowed_methods, reason = "writes a node's log, and reads its token")]
 
 use serde_json::Value;
@@ -10,7 +10,7 @@ fn doctor(cluster: &Cluster) -> CommandOutput {
     cluster.cli(0, &["doctor", "--data-dir", &data, "-o", "json"])
 }
 
-/// The finding of one check: its result, and its whole text.
+/// The result and full text of one check.
 fn check_result(findings: &Value, check: &str) -> Option<(String, String)> {
     let finding = findings["items"].as_array()?.iter().find(|finding| finding["check"] == check)?;
     Some((finding["result"].as_str()?.to_owned(), finding.to_string()))

@@ -1,4 +1,4 @@
-//! Where the files of applications are: in volumes of their services, in folders of a project, and in those of a host.
+//! Application files in service volumes, project folders and host paths.
 #![expect(clippy::disallowed_methods, reason = "plays a user who works with files")]
 
 use std::fs::{self, Permissions};
@@ -14,7 +14,7 @@ use smartnode_tests::{Cluster, CommandOutput, poll};
 /// An image that declares the volume `/data`.
 const DATA_IMAGE: &str = "keeper";
 
-/// A project in a directory of its user.
+/// A project in a user's directory.
 struct Shop<'a> {
     cluster: &'a Cluster,
     folder: PathBuf,
@@ -33,7 +33,7 @@ impl Shop<'_> {
         fs::write(self.folder.join(name), text).expect("a file");
     }
 
-    /// `up` with a database that notes `word` at each start. Returns what the command says.
+    /// Runs `up` with a database that appends `word` at each start. Returns stderr.
     fn up(&self, word: &str, replicas: u32, flags: &[&str]) -> String {
         let service = |script: &str, volumes: &[&str]| {
             let script = format!("{script}{IDLE}");

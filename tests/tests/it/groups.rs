@@ -1,4 +1,4 @@
-//! Machines that write to one volume have one node: they are placed, moved and taken over together.
+//! Machines that write to the same volume share a node: they are placed, moved and taken over together.
 
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, owner};
@@ -67,14 +67,14 @@ fn machines_sharing_a_volume_move_and_fail_over_together() {
     let volume: Value = cluster.get(0, "/v1/tenants/default/volumes/uploads").unwrap();
     assert_eq!(volume["machines"].as_array().map(Vec::len), Some(4), "{volume}");
 
-    // Whoever cannot be with them is refused, and told why.
+    // A machine pinned to another node is rejected with the reason.
     let next = cluster.other_than(&[first]);
     let to = format!("n{}", next + 1);
     let apart =
         ["machine", "create", "apart", "--image", "base", "--node", &to, "-v", "uploads:/up", "--network", "none"];
     cluster.cli(0, &apart).expect(5, &["would share volumes", "apart is pinned to", "have to be on one node"]);
 
-    // Any of them takes all others along, even one that is stopped.
+    // Moving one moves all, even a stopped one.
     let before = counts(&cluster, 0);
     let moved = cluster.cli(0, &["machine", "move", "worker", "--to", &to, "--wait", "-o", "json"]).ok().json();
     assert_eq!(moved["moves"].as_array().map(Vec::len), Some(4), "{moved}");
@@ -82,7 +82,7 @@ fn machines_sharing_a_volume_move_and_fail_over_together() {
     assert_eq!(node_of(&cluster, 0, "cron"), Some(next));
     expect_past(&cluster, 0, before);
 
-    // After the death of their node they come up together, with all that was copied before.
+    // After their node dies they start together, with all data that was synced.
     let observer = cluster.other_than(&[next]);
     let (min, holder) = (counts(&cluster, observer), wait_copy_node(&cluster, observer));
     ["data", "uploads"].iter().for_each(|volume| drop(cluster.wait_synced(observer, volume)));

@@ -23,7 +23,7 @@ fn shell(cluster: &Cluster, line: &str) {
         .ok();
 }
 
-/// Types into a command, and reads its output until that has these bytes.
+/// Writes `input` to a command and reads its output until `expected` appears.
 fn send_and_expect(cluster: &Cluster, line: &str, input: &[u8], expected: &[u8]) {
     let mut command = cluster.client(0, &words(line));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -41,7 +41,7 @@ fn send_and_expect(cluster: &Cluster, line: &str, input: &[u8], expected: &[u8])
 fn check_screen(cluster: &Cluster) {
     let (browser, screen) = (cluster.console(0), "document.querySelector('iframe').contentDocument");
     browser.navigate("machines/web/screen");
-    // The boot loader has written in grey.
+    // The boot loader's text is grey.
     let pixels = format!("{screen}.querySelector('canvas').getContext('2d').getImageData(0, 0, 720, 400).data");
     browser.until(&format!("{screen}.querySelector('canvas').width == 720 && {pixels}.includes(168)"));
 }
@@ -84,7 +84,7 @@ fn a_virtual_machine_is_used_like_any_machine() {
     send_and_expect(&cluster, "exec -i web -- smartnode-screen", b"RFB 003.008\n\x01\x01", b"QEMU");
     check_screen(&cluster);
 
-    // In its network it has a name, finds those of others, and is behind its firewall. Its published port is not.
+    // The VM has a DNS name, resolves other machines, and is behind the firewall. Its published port is not.
     cluster.pack_tools("default");
     cluster.serve("other", "machine create");
     assert_eq!(cluster.fetch("other", "http://web/"), PAGE);
@@ -93,7 +93,7 @@ fn a_virtual_machine_is_used_like_any_machine() {
     wait_eq("", || cluster.fetch("other", "http://web/"));
     assert_eq!(cluster.fetch_on(0, "http://127.0.0.1:8080/"), PAGE);
 
-    // It is shut down for more memory, and keeps its disk.
+    // More memory requires a restart, which keeps the disk.
     let changed = cluster
         .run_ok("machine update web --memory 256MiB --set stop_timeout_ms=20000 --wait --timeout 4m -o json")
         .json();
@@ -103,7 +103,7 @@ fn a_virtual_machine_is_used_like_any_machine() {
     cluster.run_ok(&format!("machine cp web:/disk/kept {}", path("back")));
     assert_eq!(fs::read(path("back")).unwrap(), fs::read(path("key.pub")).unwrap());
 
-    // One that has no agent says so, and one that ignores its power button is switched off.
+    // A missing agent is reported, and a guest that ignores the power button is killed.
     cluster.in_guest(0, "web", "touch /disk/stubborn; (sleep 1; killall qemu-ga) > /dev/null 2>&1 &");
     poll::within("no agent answers", scaled(BOOT_TIMEOUT), || {
         cluster.exec(0, "web", &["true"]).stderr.find("lacks qemu-guest-agent")
@@ -157,14 +157,14 @@ fn disk_formats_are_detected_and_invalid_disks_rejected() {
     assert_eq!(cluster.run_ok("machine list -o json").json()["items"], Value::Array(vec![]));
 }
 
-/// The number of lines that the guest has written to its disk, after it has read them from there and found each once.
+/// Number of lines on the guest's disk, read past the cache. Asserts that each number appears once.
 fn line_count(cluster: &Cluster, at: usize) -> usize {
     let text = cluster.in_guest(at, "db", "echo 3 > /proc/sys/vm/drop_caches; cat /disk/count");
     assert!(text.lines().zip(1..).all(|(line, number)| line == number.to_string()), "{text}");
     text.lines().count()
 }
 
-/// The QEMU that waits there is killed.
+/// Kills the QEMU that waits at the destination.
 fn kill_destination(cluster: &Cluster, at: usize, line: &str) {
     let id = cluster.inspect(0, "db").unwrap()["id"].as_str().unwrap().to_owned();
     let moving = cluster.client(0, &words(line)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -177,7 +177,7 @@ fn kill_destination(cluster: &Cluster, at: usize, line: &str) {
     assert_ne!(failed.code, 0, "{failed:?}");
 }
 
-/// A file takes the place at which the waiting machine would mount its volumes.
+/// Puts a file where the incoming machine would mount its volumes.
 fn fail_after_switch(cluster: &Cluster, at: usize, line: &str) {
     let id = cluster.inspect(0, "db").unwrap()["id"].as_str().unwrap().to_owned();
     let directory = cluster.lab.host(at).data_dir.join("machines").join(id);
@@ -232,7 +232,7 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
     let before = line_count(&cluster, 0);
     poll::within("it writes at its source", scaled(BOOT_TIMEOUT), || (line_count(&cluster, 0) > before).then_some(()));
 
-    // A snapshot during a move is made or refused.
+    // A snapshot during a move either succeeds or is rejected.
     cluster.run_ok(&format!("node drain n{}", first + 1));
     let snapshot = cluster.cli(0, &words("snapshot create db-disk meanwhile"));
     assert!(snapshot.code == 0 || snapshot.stderr.contains("mov"), "{snapshot:?}");

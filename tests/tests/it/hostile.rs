@@ -59,7 +59,7 @@ fn unprivileged_local_user_is_denied() {
     };
     for arguments in [&["status"][..], &["token", "create"], &["machine", "list"], &["stop"]] {
         let reply = run_as_nobody(arguments);
-        // Denied by the port, or by the kernel when the program or the socket is opened.
+        // Denied by the admin port, or by the kernel when the binary or socket is opened.
         assert!(matches!(reply.code, 4 | 126 | 127) || reply.stderr.contains("denied"), "{reply:?}");
     }
     // The TCP port does not identify users by name.

@@ -28,7 +28,7 @@ fn cloned_node_reports_the_original_and_exits() {
         copy.expect(4, &["this node runs already at 10.77.0.2:7420", "clone", "smartnode join"]);
     }
     cluster.wait_members(3);
-    // The copy asks the peers that its disk had recorded before it was copied.
+    // The clone contacts the peers recorded on its disk.
     let warnings = [0, 2].map(|other| cluster.log(other).matches("a copy of a node was started").count());
     assert!(
         warnings.contains(&1) && warnings.iter().all(|times| *times <= 1),

@@ -15,7 +15,7 @@ use smartnode_tests::{Cluster, CommandOutput, poll};
 const PASSWORD: &str = "right-one";
 const HTPASSWD: &str = "me:$2b$04$j1VdyyCdcZs4ir3ZgJZNfuw7aS/wpkQnaZ3940w5W0bY263fDFcsu\n";
 
-/// A command of a user without settings of other tools.
+/// A CLI command with an isolated Docker configuration.
 fn user_command(cluster: &Cluster, at: usize, args: &[&str]) -> Command {
     let mut command = cluster.client(at, args);
     command.env("DOCKER_CONFIG", cluster.path("settings")).stdin(Stdio::null());
@@ -26,7 +26,7 @@ fn cli(cluster: &Cluster, at: usize, args: &[&str]) -> CommandOutput {
     CommandOutput::from_output(&user_command(cluster, at, args).output().expect("the CLI runs"))
 }
 
-/// Configures an image of an OCI layout to print these words, and pushes it as `app:1`.
+/// Configures an OCI layout's image to print `text`, and pushes it as `app:1`.
 fn push(cluster: &Cluster, registry: &Registry, layout: &str, text: &str) {
     let cmd = format!("--config.cmd=echo $WHO: {text}; {IDLE}");
     let image = format!("{layout}:1");

@@ -1,4 +1,4 @@
-//! One front door: a domain leads to its machines on any node.
+//! Ingress routes a domain to its machines on any node.
 #![expect(clippy::disallowed_methods, reason = "writes the files of a certificate")]
 
 use std::collections::BTreeSet;
@@ -11,9 +11,8 @@ use smartnode_tests::{Cluster, http, poll};
 
 const HOST: &str = "shop.example.org";
 
-/// A web server in plain Perl, without any module. It answers with its name, the length of the request's body, and the
-/// client's address, followed by as many blocks of 64 KiB as the path says. If a client asks for another protocol, it
-/// answers all further input in capitals.
+/// A web server in plain Perl. It responds with its name, the request body's length and the client's address, followed
+/// by as many 64 KiB blocks as the path specifies. After a protocol upgrade it echoes all input in upper case.
 const SERVER: &str = r#"
     $SIG{CHLD} = "IGNORE";
     socket(S, 2, 1, 0) && setsockopt(S, 1, 2, 1) && bind(S, pack("S n x12", 2, 80)) && listen(S, 99) or die $!;
@@ -57,7 +56,7 @@ fn connect(cluster: &Cluster) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// The answer of the front door; empty if there is none.
+/// Sends a request through the ingress. Returns an empty string on failure.
 fn request(cluster: &Cluster, line: &str, body: &[u8]) -> String {
     let length = body.len();
     let head = format!("{line} HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
@@ -71,13 +70,13 @@ fn request(cluster: &Cluster, line: &str, body: &[u8]) -> String {
     response.unwrap_or_default()
 }
 
-/// Name of the machine that answered.
+/// Name of the machine that responded.
 fn responder(response: &str) -> Option<String> {
     let (head, body) = response.split_once("\r\n\r\n")?;
     head.starts_with("HTTP/1.1 200").then(|| body.split(' ').next().unwrap_or_default().to_owned())
 }
 
-/// A cluster whose first node is a front door, with two machines behind one domain on the others.
+/// A cluster with ingress on the first node, and two machines behind one domain on the others.
 fn shop_cluster() -> Cluster {
     let cluster = Cluster::with_ingress(3, "door");
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();

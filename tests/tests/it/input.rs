@@ -1,4 +1,4 @@
-//! Invalid requests of users. Each is refused with the invalid value and the next step, and the node keeps running.
+//! Invalid user input. Each request is rejected with the invalid value and a hint, and the node keeps running.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -11,7 +11,7 @@ use smartnode_tests::{Cluster, http, poll};
 
 const MACHINES: &str = "/v1/tenants/default/machines";
 
-/// Sends an invalid request, and checks the answer: its status, the offending words, and a hint.
+/// Sends an invalid request and checks the response's status, its `expected` text, and that it has a hint.
 fn expect_error(socket: &Path, request: &str, body: &str, status: u16, expected: &str) {
     let (method, path) = request.split_once(' ').unwrap();
     let response = http::request(socket, method, path, &[], body);
@@ -26,7 +26,7 @@ fn expect_error(socket: &Path, request: &str, body: &str, status: u16, expected:
     );
 }
 
-/// Invalid specs, each with the words that its error must contain.
+/// Invalid specs, each with text that its error must contain.
 fn invalid_specs() -> Vec<(Value, &'static str)> {
     let many = |count: usize| (0..count).map(|at| (format!("k{at}"), json!("v"))).collect::<serde_json::Map<_, _>>();
     vec![
@@ -115,12 +115,12 @@ fn check_other_errors(socket: &Path) {
     }
 }
 
-/// The CLI accepts the habits of users of other tools, and hints at lower case for names with capitals.
+/// The CLI accepts Docker-style aliases and flags, and suggests lower case for names with capitals.
 fn check_cli_aliases(cluster: &Cluster) {
     cluster.create(0, "two", &["--memory", "64m"], IDLE);
     let output = cluster.cli(0, &["exec", "-it", "one", "/bin/sh", "-c", "exit 3"]);
     assert_eq!(output.code, 3, "{output:?}");
-    // A script has no terminal, so the shell ends with its input.
+    // A script has no terminal, so the shell exits at the end of its input.
     cluster.cli(0, &["exec", "-it", "one", "/bin/sh"]).expect(0, &["not a terminal"]);
     cluster.cli(0, &["node", "inspect", "N1"]).expect(3, &["lower case: n1"]);
     cluster.cli(0, &["token", "create", "--tenant", "default"]).expect(2, &["admits hosts"]);
@@ -155,7 +155,7 @@ fn invalid_requests_name_the_value_and_give_a_hint() {
     let long = http::request(&socket, "POST", "/v1/tenants", &[&key], r#"{"name":"k"}"#);
     assert_eq!(long.status, 422, "{long:?}");
     assert_eq!(cluster.cli(0, &["tenant", "list", "-o", "name"]).ok().stdout, "default\n", "none of it was done");
-    // A token whose answer was lost cannot be shown again.
+    // A token whose response was lost cannot be shown again.
     let create_token = || http::request(&socket, "POST", "/v1/tokens", &["Idempotency-Key: once"], "{}");
     assert_eq!(create_token().status, 201);
     let again = create_token();

@@ -1,4 +1,4 @@
-//! Forming a cluster, and errors of joins.
+//! Forming a cluster, and join errors.
 #![expect(clippy::disallowed_methods, reason = "writes into data directories of nodes")]
 
 use fabric::ids::Digest;
@@ -70,7 +70,7 @@ fn invalid_join_tokens_are_rejected() {
 
     expect(&cluster.daemon_fails(1, &["join", &peer, "--token", "sn1-nonsense"]), 2, &["smartnode token create"]);
 
-    // A token of another cluster, which this cluster's peer cannot prove to know.
+    // Another cluster's token, which this peer cannot prove that it knows.
     cluster.lab.start_daemon(3, &["init"]).unwrap();
     cluster.wait_ready(3);
     let foreign = cluster.cli(3, &["token", "create", "-o", "json"]).ok().json()["token"].as_str().unwrap().to_owned();
@@ -89,7 +89,7 @@ fn invalid_join_tokens_are_rejected() {
     cluster.cli(0, &["token", "revoke", revoked["id"].as_str().unwrap()]).ok();
     expect(&cluster.daemon_fails(1, &["join", &peer, "--token", revoked["token"].as_str().unwrap()]), 4, &["token"]);
 
-    // A token for one use, which the third host uses. The second host is too late, and joins with a token of its own.
+    // The third host consumes a single-use token, so the second needs its own.
     let once = cluster.token(1);
     cluster.join(2, &once);
     cluster.wait_ready(2);
@@ -207,7 +207,7 @@ fn a_directory_of_another_cluster_or_version_is_refused() {
     cluster.cli(1, &["stop"]).ok();
     cluster.wait_exit(1);
 
-    // Byte 4 of a frame is the protocol version of the program that wrote it.
+    // Byte 4 of a frame is the writer's protocol version.
     let file = cluster.lab.host(1).data_dir.join("cluster");
     let old = std::fs::read(&file).unwrap();
     let mut newer = old.clone();

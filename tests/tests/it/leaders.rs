@@ -1,4 +1,4 @@
-//! Leaders and majorities die, and acknowledged writes stay.
+//! Acknowledged writes survive the death of a leader or a majority.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -73,7 +73,7 @@ fn write_labels(socket: std::path::PathBuf, progress: mpsc::Sender<u64>) -> u64 
     let path = "/v1/tenants/default/machines/m";
     let mut at = 1;
     while at <= WRITES {
-        // A write without an answer is repeated with its key, since it may have been applied.
+        // A write without a response is retried with the same key, since it may have been applied.
         let key = format!("Idempotency-Key: write-{at}");
         if http::request(&socket, "PATCH", path, &[&key], &label(at)).status == 200 {
             let _ = progress.send(at);
@@ -207,7 +207,7 @@ fn kill_during_moves(victim: Victim, tag: &str) {
     }
 }
 
-/// One such move away from `from`. Returns the phase in which the node was killed, and the machine's node after it.
+/// Runs one move away from `from`. Returns the phase in which the node was killed, and the machine's final node.
 fn kill_once(cluster: &mut Cluster, victim: Victim, phase: &str, from: usize) -> (String, usize) {
     let last = *cluster.counter_values(from, "m").last().expect("it has counted");
     let word = format!("{last} {phase}\n");
@@ -235,8 +235,8 @@ fn kill_once(cluster: &mut Cluster, victim: Victim, phase: &str, from: usize) ->
     (killed_in, on)
 }
 
-/// Starts a move at `witness`, and kills `target` once the move has reached or passed `phase`. Returns the last phase
-/// seen.
+/// Starts a move through `observer`, and kills `target` once the move has reached or passed `phase`. Returns the last
+/// observed phase.
 fn kill_at(cluster: &mut Cluster, phase: &str, observer: usize, target: usize, to: usize) -> String {
     let name = format!("n{}", to + 1);
     let started = cluster.cli(observer, &["machine", "move", "m", "--to", &name, "-o", "json"]).ok().json();

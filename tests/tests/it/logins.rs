@@ -1,5 +1,5 @@
-//! People log in through a provider: at the command line, and at a domain. `tests/tests/it/proofs/provider.rs` has a real provider and a
-//! browser.
+//! Single sign-on from the CLI and on an ingress domain, with a mock provider. The `provider` e2e test uses a real
+//! provider and a browser.
 
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
@@ -75,7 +75,7 @@ fn sso_grants_group_role_and_session_survives_provider_outage() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn protected_domain_admits_members_and_forwards_their_identity() {
-    // The front door is a worker, which has no keys.
+    // The ingress node is a worker, which has no keys.
     let mut cluster = Cluster::hosts(2, "wiki");
     cluster.init();
     let token = cluster.cli(0, &words("token create --role worker -o json")).ok().json();

@@ -1,5 +1,4 @@
-//! Lost or corrupted files of a node: it reports them with a solution, repairs them if possible, and never guesses
-//! their content.
+//! A node reports lost or corrupted files with a remedy, repairs them if possible, and never guesses their content.
 #![expect(clippy::disallowed_methods, reason = "plays a bad disk: changes and removes files of nodes")]
 
 use std::fs;
@@ -58,7 +57,7 @@ fn voter_without_its_ledger_refuses_to_start() {
         refused.expect(1, &hints);
         refused.expect(1, &["missing", "promised"]);
     }
-    // The same if the recorded ledger id is lost, too.
+    // It also refuses if the recorded ledger id is lost.
     let id_file = data(&cluster, victim).join("ledger-id");
     let ledger_id = fs::read(&id_file).unwrap();
     fs::remove_file(&id_file).unwrap();
@@ -99,7 +98,7 @@ fn damaged_identity_files_are_repaired_or_reported() {
     restart(&mut cluster, victim);
     cluster.stop(victim);
 
-    // This file needs a correct clock, which only a person can check.
+    // Recreating this file needs a correct clock, which only an operator can verify.
     fs::write(data.join("boot"), "soon").unwrap();
     let boot = format!("rm {}", data.join("boot").display());
     cluster.daemon_fails(victim, &["start"]).expect(1, &["boot", "damaged", "date", &boot, "smartnode start"]);

@@ -1,4 +1,4 @@
-//! The environment that programs find in machines, and the messages about machines that do not stay up.
+//! The environment inside machines, and the errors for machines that do not stay up.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,15 +9,15 @@ use fabric::testing::scaled;
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, poll};
 
-/// A program that greets every client at the port and address in its arguments. Plain Perl, without any module.
+/// Perl server that greets every client on the port and address in its arguments.
 const GREETER: &str = "socket(S, 2, 1, 0) && bind(S, pack('S n C4 x8', 2, @ARGV)) && listen(S, 5) or die $!; \
      while (accept(C, S)) { syswrite(C, \"hello from $>\\n\"); close(C) }";
 
-/// A program that returns the first line that a client sends.
+/// Perl server that returns the first line it receives.
 const ECHO_SERVER: &str = "socket(S, 2, 1, 0) && bind(S, pack('S n x12', 2, 80)) && listen(S, 5) or die $!; \
      while (accept(C, S)) { sysread(C, $_, 99); syswrite(C, $_); close(C) }";
 
-/// The greeting at a published port of a host, for a client outside.
+/// Reads the greeting from a published port, as an external client.
 fn greeting(cluster: &Cluster, port: u16) -> Option<String> {
     let address = SocketAddr::new(cluster.lab.host(0).address, port);
     let read = || -> std::io::Result<String> {
@@ -55,7 +55,7 @@ fn create_reports_crashes_and_supports_container_options() {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success() && text.starts_with("abc\n") && text.contains("10.0.0.5 db"), "{text}");
 
-    // The program only listens at its machine's address, and has no privileges.
+    // The server is unprivileged and listens only on its machine's address.
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
     let head = ["machine", "create", "web", "--image", "perl", "--network", "lan:10.9.0.5", "--publish", "8080:80"];

@@ -1,4 +1,4 @@
-//! The life of a machine through the command line, on every node.
+//! The machine lifecycle through the CLI, on every node.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ fn a_virtual_machine_lifecycle_works_from_every_node() {
     check_lifecycle(&cluster, &created, "tiny", ("the guest is up", "/disk/kept"));
 }
 
-/// The machine `web` has logged a greeting, and keeps a file at this path.
+/// Expects a machine `web` that logs `greeting` and has persistent storage at `file`.
 fn check_lifecycle(cluster: &Cluster, created: &serde_json::Value, image: &str, (greeting, file): (&str, &str)) {
     assert_eq!(created["status"]["state"], "running", "{created}");
     poll::within("it has greeted", scaled(BOOT_TIMEOUT), || {
@@ -120,7 +120,7 @@ fn label_update_honours_revision_and_idempotency_key() {
     let cluster = SharedCluster::attach();
     cluster.pack_image(0);
     cluster.create(0, "one", &["--node", "n1"], IDLE);
-    // From then on only its users change it.
+    // Once it is confirmed, only users change the machine.
     cluster.wait_on(0, "one", 0);
     let socket = cluster.lab.host(0).admin_socket();
     let path = &format!("/v1/tenants/{}/machines/one", cluster.tenant());
@@ -133,7 +133,7 @@ fn label_update_honours_revision_and_idempotency_key() {
     assert_eq!(first.status, 200, "{first:?}");
     let second = http::request(&socket, "PATCH", path, &[&matching], r#"{"labels":{"a":"2"}}"#);
     assert_eq!(second.status, 412, "{second:?}");
-    // A repeated request, recognised by its key, is answered but not executed again.
+    // A request repeated with the same key succeeds but is not executed again.
     let key = "Idempotency-Key: one-and-the-same";
     let once = http::request(&socket, "PATCH", path, &[key], r#"{"labels":{"a":"3"}}"#);
     let again = http::request(&socket, "PATCH", path, &[key], r#"{"labels":{"a":"3"}}"#);
@@ -141,7 +141,7 @@ fn label_update_honours_revision_and_idempotency_key() {
     assert_eq!(once.json()["revision"], again.json()["revision"]);
 }
 
-/// Starts a move with an impossible limit for the outage at one node, and cancels it through another one.
+/// Starts a move with an impossible outage limit on one node, and cancels it through another.
 fn cancel_move(cluster: &Cluster, name: &str, to: &str, (origin, other): (usize, usize)) {
     let before = cluster.inspect(origin, name).unwrap();
     let limited = ["machine", "move", name, "--to", to, "--max-outage", "51ms", "-o", "json"];

@@ -1,4 +1,4 @@
-//! Automatic upkeep of machines: garbage collection, planned absences, and restarts with increasing delays.
+//! Automatic machine maintenance: garbage collection, planned downtime, and restart backoff.
 #![expect(clippy::disallowed_methods, reason = "looks at the disks and control groups of nodes")]
 
 use std::fs;
@@ -52,7 +52,7 @@ fn leftovers_of_a_crashed_machine_are_removed() {
     let old_pid = pid(&created).unwrap().to_string();
     fs::write(group.join("freezer.state"), "FROZEN").unwrap();
     cluster.kill_daemon(0);
-    // They must die together: a survivor would end the machine.
+    // Kill them together, since a survivor would stop the machine.
     processes::kill_together(&supervisors);
     // Frozen processes do not react to SIGKILL, and without this directory no record of them is left.
     fs::remove_dir_all(&directory).unwrap();
@@ -60,7 +60,7 @@ fn leftovers_of_a_crashed_machine_are_removed() {
     assert!(is_in_use(&namespace) && group.exists());
     cluster.start(0);
     cluster.wait_ready(0);
-    // The machine is still desired to run. Its next start finds and removes the frozen group of the last one.
+    // The desired state is still running. The next start finds and removes the old frozen cgroup.
     let (again, _) = cluster.wait_machine(0, "m", "runs again", |machine| {
         is_running(machine) && pid(machine).is_some_and(|pid| pid.to_string() != old_pid)
     });
@@ -134,7 +134,7 @@ fn exclusive_machine_keeps_running_during_announced_stop() {
     let gap = beats.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
     assert!(gap < 150, "it stood still for {gap} hundredths of a second");
 
-    // Now it only has its lease. When it is cut off, it is frozen as early as any other machine, long before the
+    // Now only the lease protects the machine. In a partition it freezes as early as any other, long before the
     // announced absence would have ended.
     cluster.isolate(origin);
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);

@@ -1,4 +1,4 @@
-//! One rented server, and hosts at home that can only dial out.
+//! One public server, and hosts behind NAT that can only connect outwards.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::routers::Nat;
 use smartnode_tests::{Cluster, poll};
 
-/// Waits until `status` says something of each node behind NAT.
+/// Waits until this status field of the nodes behind NAT equals `expected`.
 fn wait_nat_status(cluster: &Cluster, field: &str, expected: &Value) {
     let actual = || {
         let status = cluster.get(0, "/v1/status").unwrap_or_default();
@@ -33,11 +33,11 @@ fn hosts_behind_single_and_double_nat_work_through_relay() {
     wait_nat_status(&cluster, "relayed", &json!([{ "n3": "n1" }, { "n2": "n1" }]));
     assert!(cluster.run_ok("status").stdout.contains("n2 from 10.77.0.102:7420, anchored at n1; to n3 through n1"));
 
-    // Published ports answer on the rented server, and in the office.
+    // Published ports work on the public server and behind NAT.
     wait_eq("one 10.77.0.1", || cluster.fetch_on(0, "10.77.0.1:8080"));
     wait_eq("one 192.168.1.2", || cluster.fetch_on(2, "192.168.1.2:8080"));
 
-    // A disk travels through the relay.
+    // A disk is transferred through the relay.
     cluster.serve("three", "machine create --network lan");
     for (node, script) in [("n2", "echo kept > /note"), ("n3", "read word < /note; [ $word = kept ]")] {
         if cluster.inspect(0, "three").is_some_and(|machine| machine["placement"]["node"] != node) {

@@ -1,4 +1,4 @@
-//! Whoever takes too much of a node pays for it, and learns nothing of the others.
+//! A tenant that overuses a node bears the consequences alone, and learns nothing about other tenants.
 #![expect(clippy::disallowed_methods, reason = "writes an audit into a file")]
 
 use std::fs;
@@ -24,7 +24,8 @@ fn wait_event(tenant: &Tenant<'_>, kind: &str) {
     poll::until(kind, || tenant.cli("events").ok().stdout.contains(kind).then_some(()));
 }
 
-/// Starts the machine `db` with a script that prints a line when it has taken what it needs. Returns its process id.
+/// Starts the machine `db` with a script that prints a line once it has allocated its resources. Returns its process
+/// id.
 fn start_db(tenant: &Tenant<'_>, flags: &str, script: &str) -> Value {
     tenant.start("db", &format!("{flags} --wait"), script).ok();
     poll::until("db has what it needs", || tenant.cli("machine logs db").ok().stdout.contains('\n').then_some(()));
@@ -67,7 +68,7 @@ fn allocate_script(mebibytes: u32) -> String {
     format!("exec perl -e '$| = 1; vec($x, ({mebibytes} << 20) - 1, 8) = 1; print \"held\\n\"; sleep 999'")
 }
 
-/// The number in a file of the group above all machines of a node, or of one below it. `files` are those of both versions.
+/// Reads a number from a file in or below a node's machine cgroup. `files` are the names for cgroup v1 and v2.
 fn cgroup_value(cluster: &Cluster, at: usize, controller: &str, files: [&str; 2]) -> Option<u64> {
     let group = format!("smartnode-{}", &cluster.get(at, "/v1/status")?["node_id"].as_str()?[..10]);
     let read =
@@ -140,7 +141,7 @@ fn memory_hog_is_oom_killed_not_its_neighbour() {
     assert_eq!(b.status("db")["pid"], db);
 }
 
-/// Sets the processes that a host allows its daemon: machines may have three quarters of them. Waits until the node has noticed.
+/// Sets the daemon's process limit, of which machines may use three quarters, and waits until the node applies it.
 fn set_process_limit(cluster: &Cluster, at: usize, count: u64) {
     let daemon = cluster.lab.daemon_pid(at).expect("a daemon").to_string();
     cluster.run_on(at, "prlimit", &["--pid", &daemon, &format!("--nproc={count}:")]).ok();
@@ -218,7 +219,7 @@ fn check_stream_limit(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
     cluster.cli(0, &words("node uncordon n2")).ok();
 }
 
-/// Every operation of the API, with the names of the tenant's own things and with those of the other one.
+/// Calls every API operation with the tenant's own resource names and with the other tenant's.
 fn check_no_name_leaks(cluster: &Cluster, a: &Tenant<'_>) {
     a.start("huge", "--memory 900GiB", IDLE).ok();
     wait_event(a, "machine-waiting");

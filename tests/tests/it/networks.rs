@@ -1,4 +1,4 @@
-//! Networks: machines on several nodes reach each other at addresses of their own. No other machine does.
+//! Machines in a network reach each other across nodes, and no other machine can reach them.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -38,7 +38,7 @@ fn address(machine: &Value, interface: usize, kind: usize) -> String {
     machine["interfaces"][interface]["addresses"][kind].as_str().unwrap_or_else(|| panic!("{machine}")).to_owned()
 }
 
-/// Whether a machine gets an answer from an address.
+/// Whether a ping from a machine succeeds.
 fn can_ping(cluster: &Cluster, from: &str, to: &str) -> bool {
     cluster.exec(0, from, &["/usr/bin/ping", "-c", "1", "-W", "1", to]).code == 0
 }
@@ -75,7 +75,7 @@ fn machines_in_a_network_connect_across_nodes() {
     assert!(!can_ping(&cluster, "one", &address(&three, 0, 0)), "another network is out of reach");
     assert!(!can_ping(&cluster, "one", "10.77.0.1"), "and so is the host");
 
-    // A program that has ended is restarted, and its machine keeps its addresses.
+    // A machine keeps its addresses when its process is restarted.
     cluster.exec(0, "two", &["/bin/sh", "-c", "kill -9 -1"]);
     cluster
         .wait_machine(0, "two", "runs again", |observed| observed["status"]["restarts"] == 1 && is_running(observed));
@@ -200,7 +200,7 @@ fn machine_and_service_names_resolve_across_nodes() {
     wait_no_ping(&cluster, "one", "web", "which run");
 }
 
-/// The body that a machine gets by HTTP, if any.
+/// The body of an HTTP request from inside a machine, if it succeeds.
 fn fetch(cluster: &Cluster, from: &str, url: &str) -> Option<String> {
     let output = cluster.exec(0, from, &["/usr/bin/curl", "--silent", "--fail", "--max-time", "2", url]);
     (output.code == 0).then_some(output.stdout)
@@ -241,7 +241,7 @@ fn egress_is_masqueraded_and_cannot_reach_nodes() {
     wait_no_ping(&cluster, "one", "10.77.0.254", "rules hold for the outside, too");
 }
 
-/// Sends a request to a published port from outside. Returns the name of the machine that answered.
+/// Sends an external request to a published port. Returns the name of the machine that responded.
 fn served_by(cluster: &Cluster, host: usize) -> Option<String> {
     let target = SocketAddr::new(cluster.lab.host(host).address, 8080);
     let request = || -> std::io::Result<String> {
@@ -256,11 +256,11 @@ fn served_by(cluster: &Cluster, host: usize) -> Option<String> {
     response.split_whitespace().last().map(str::to_owned)
 }
 
-/// A program that sends datagrams back from the port and address in its arguments. Plain Perl, without any module.
+/// Perl UDP echo server on the port and address in its arguments.
 const ECHO: &str = "socket(S, 2, 2, 0) && bind(S, pack('S n C4 x8', 2, @ARGV)) or die $!; \
      while ($from = recv(S, $text, 65535, 0)) { send(S, $text, 0, $from) }";
 
-/// A client outside, connected to a host's published UDP port.
+/// An external client connected to a host's published UDP port.
 #[expect(clippy::disallowed_methods, reason = "a client")]
 fn udp_client(cluster: &Cluster, host: usize, port: u16) -> UdpSocket {
     let client = cluster.in_network(None, || UdpSocket::bind("0.0.0.0:0")).expect("a port");

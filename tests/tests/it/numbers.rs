@@ -14,8 +14,8 @@ const UPDATE_VAR: &str = "SMARTNODE_WRITE_NUMBERS";
 const BEGIN: &str = "<!-- All that follows is written by that command. -->\n";
 /// Start of each table.
 const NEXT: &str = "The next free number is ";
-/// Each of these numbers belongs to two types. All are released, so none can change. One of the two is in files or in
-/// pages of the feed, and the other one is a message between ledgers, so that no reader can confuse them.
+/// Numbers used by two types each. All are released, so none can change. One type appears in files or feed pages and
+/// the other in ledger messages, so no decoder can confuse them.
 const SHARED: [u16; 5] = [154, 155, 156, 163, 164];
 
 /// A kind of message or a type of record, with its number.
@@ -28,11 +28,11 @@ struct NumberedType {
     package: String,
 }
 
-/// All kinds of messages and all types of records, in order.
+/// All message kinds and record types in the sources, sorted.
 fn scan_sources() -> (Vec<NumberedType>, Vec<NumberedType>) {
     let (mut kinds, mut types) = (Vec::new(), Vec::new());
     for (package, files) in packages() {
-        // Messages between simulated hosts and tests reach no node.
+        // Messages of the simulator and of tests never reach a real node.
         if package == "sim" || package == "tests" {
             continue;
         }

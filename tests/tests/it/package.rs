@@ -59,7 +59,7 @@ fn package_install_upgrade_and_removal_keep_the_data() {
     let folder = tempfile::Builder::new().prefix("smartnode-test-").tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let binary = path("smartnode");
-    // Most of its size is symbols.
+    // Most of the binary's size is symbols.
     run(Command::new("strip").arg("--strip-all").arg("-o").arg(&binary).arg(smartnode_tests::smartnode()));
     let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     run(Command::new(project.join("scripts/package")).args([&binary, folder.path()]));

@@ -16,7 +16,7 @@ fn a_full_partition_heals() {
     let written = || (cluster.cli(other, &["tenant", "create", "majority", "--timeout", "5s"]).code == 0).then_some(());
     poll::until("the majority writes", written);
     cluster.wait_alive(other, 2);
-    // The old leader acknowledges no write, and does not answer a linearizable read from its outdated replica.
+    // The old leader neither acknowledges writes nor serves linearizable reads from its stale replica.
     let write = cluster.cli(leader, &["tenant", "create", "minority"]);
     assert!(matches!(write.code, 6 | 7), "{write:?}");
     let socket = cluster.lab.host(leader).admin_socket();
@@ -84,7 +84,7 @@ fn removed_node_is_locked_out_despite_partition() {
     let removed = cluster.other_than(&[leader]);
     let peer = cluster.other_than(&[leader, removed]);
     let third = cluster.other_than(&[leader, removed, peer]);
-    // The removed node hears of it only from the other nodes, not from the leader.
+    // The removed node learns of its removal only from the other nodes, not from the leader.
     cluster.lab.cut(leader, removed).expect("nft");
     cluster.lab.cut(removed, leader).expect("nft");
     let name = format!("n{}", removed + 1);

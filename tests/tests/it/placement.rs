@@ -1,4 +1,4 @@
-//! A machine finds a node as long as one has capacity for it, even if the best one turns out to be too small.
+//! A machine is scheduled as long as some node has capacity, even if the preferred node turns out to be too small.
 #![expect(clippy::disallowed_methods, reason = "makes a large file for an image")]
 
 use std::fs;
@@ -11,7 +11,7 @@ use smartnode_tests::machines::{IDLE, is_running, owner};
 /// Size of the image, and of the disk of the small node: there the image would take twice its size.
 const IMAGE_MIB: usize = 48;
 const DISK_MIB: u32 = 90;
-/// Position of the small node.
+/// Index of the small node.
 const SMALL: usize = 3;
 
 /// Four nodes. The last one has a small disk, and is alone in its zone. The cluster must be dropped before that disk,
@@ -31,7 +31,7 @@ fn cluster() -> (SmallDisk, Cluster) {
 /// Packs an image that is too large for the small node.
 fn pack(cluster: &Cluster) {
     let large = cluster.path("large");
-    // All pieces differ, since the image would be smaller otherwise.
+    // All chunks differ, since the image would be deduplicated otherwise.
     let content: Vec<u8> =
         (0..(IMAGE_MIB << 20) as u64 / 8).flat_map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15)).to_le_bytes()).collect();
     fs::write(&large, content).expect("a file");
@@ -45,7 +45,7 @@ fn scheduler_avoids_node_with_too_small_a_disk() {
     let (_disk, mut cluster) = cluster();
     pack(&cluster);
 
-    // Its zone has no machine of the service, but its disk has no space for the image.
+    // The small node's zone has no machine of the service, but its disk cannot hold the image.
     let script = ["--network", "none", "--wait", "--", "/bin/sh", "-c", IDLE];
     let args = [&["service", "create", "web", "--image", "base", "--replicas", "2"][..], &script].concat();
     cluster.cli(0, &args).ok();
@@ -54,7 +54,7 @@ fn scheduler_avoids_node_with_too_small_a_disk() {
     assert!(nodes.len() == 2 && !nodes.contains(&Some(SMALL)), "{machines}");
     cluster.cli(0, &["service", "delete", "web", "--yes"]).ok();
 
-    // The machine of n2 runs again, with its volume, after the death of n2, whichever node has the copy.
+    // After n2 dies, its machine restarts with its volume, whichever node has the copy.
     cluster.cli(0, &["volume", "create", "data", "--size", "16MiB", "--copies", "1", "--every", "1s"]).ok();
     let writes = format!("[ -f /data/word ] || echo here > /data/word; {IDLE}");
     cluster.create(0, "db", &["--volume", "data:/data", "--node", "n2"], &writes);

@@ -1,4 +1,4 @@
-//! Ordinary ends of a host: it reboots, it is powered off, or it was the last one.
+//! Orderly host shutdowns: reboot, power-off, and the last node leaving.
 #![expect(clippy::disallowed_methods, reason = "gives hosts a systemd of their own")]
 
 use std::fs::{self, Permissions};
@@ -14,7 +14,7 @@ fn script(path: &Path, text: &str) {
     fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Gives a host a `systemctl` that its daemon finds first. It prints the returned file.
+/// Puts a fake `systemctl` first on a daemon's PATH. It prints the returned file.
 fn fake_systemd(cluster: &mut Cluster, at: usize) -> PathBuf {
     let directory = cluster.path(&format!("systemd-{at}"));
     fs::create_dir(&directory).unwrap();
@@ -62,7 +62,7 @@ fn reboot_keeps_machines_and_power_off_migrates_them() {
     eprintln!("handed over within {took:?}");
     cluster.expect_count_past(next, "count", count);
     assert_eq!(cluster.wait_exit(origin), 0);
-    // Its disk is here, and it is pinned to this node: it has ended, and waits.
+    // The pinned machine has stopped and waits with its disk on this node.
     assert!(cluster.supervisor_hosts(pinned["id"].as_str().unwrap()).is_empty());
     assert_eq!(owner(&cluster.inspect(other, "bound").unwrap()), Some(origin));
     assert_eq!(node(&cluster).unwrap()["draining"], true, "nothing new is placed there");

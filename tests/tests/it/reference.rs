@@ -9,7 +9,7 @@ use std::fs;
 
 use smartnode_tests::project::{self, root};
 
-/// Maps commands of the ledger to their kinds of events.
+/// The file that maps ledger commands to event kinds.
 const EVENTS_FILE: &str = "node/backend/src/happenings.rs";
 
 type Names = BTreeSet<String>;
@@ -40,7 +40,7 @@ fn names(code: &str, before: &str, after: &str) -> Names {
     split.filter(|(name, rest)| !name.is_empty() && rest.starts_with(after)).map(|(name, _)| name.to_owned()).collect()
 }
 
-/// The same for all files whose path starts with `place`.
+/// Like `names`, for all files whose path starts with `prefix`.
 fn names_in(sources: &Sources, (prefix, before, after): (&str, &str, &str)) -> Names {
     let files = sources.iter().filter(|(path, _)| path.starts_with(prefix));
     let found: Names = files.flat_map(|(_, code)| names(code, before, after)).collect();

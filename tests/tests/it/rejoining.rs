@@ -1,4 +1,4 @@
-//! Joins that are interrupted, or made at the wrong time or in the wrong place, and joins of former members.
+//! Interrupted joins, joins with a wrong clock, port or peer, and rejoins of former members.
 #![expect(clippy::disallowed_methods, reason = "opens sockets in the way of nodes, moves directories aside")]
 
 use std::net::{TcpListener, UdpSocket};
@@ -18,7 +18,7 @@ fn uses_left(cluster: &Cluster) -> Vec<u64> {
     list["items"].as_array().unwrap().iter().map(|token| token["uses_left"].as_u64().unwrap()).collect()
 }
 
-/// Asserts that no file of a membership was written, so that the directory can be used again.
+/// Asserts that no membership file was written, so that the directory can be reused.
 fn expect_no_member(cluster: &mut Cluster, at: usize) {
     for file in ["cluster", "node.crt", "trust", "ledger.redb"] {
         assert!(!cluster.lab.host(at).data_dir.join(file).exists(), "{file} of half a membership");
@@ -32,8 +32,7 @@ fn crash_after_admission_does_not_waste_the_token() {
     let mut cluster = Cluster::hosts(3, "crash");
     cluster.init();
     let token = cluster.token(1);
-    // Handshakes succeed, but answers are dropped: packets with a short header carry data encrypted after the
-    // handshake.
+    // Handshakes succeed, but responses are dropped: short-header packets carry the data sent after the handshake.
     let drop_responses = "add table ip story; add chain ip story door { type filter hook input priority 0; }; \
          add rule ip story door udp sport 7420 @th,64,1 0 drop";
     cluster.run_on(1, "nft", &[drop_responses]).ok();
@@ -42,7 +41,7 @@ fn crash_after_admission_does_not_waste_the_token() {
     cluster.kill_daemon(1);
     expect_no_member(&mut cluster, 1);
     assert_eq!(uses_left(&cluster), [0]);
-    // Its only use belongs to n2, and no other host can use it.
+    // The token's only use belongs to n2, so no other host can use it.
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     cluster.daemon_fails(2, &["join", &peer, "--token", &token]).expect(4, &["used"]);
 
@@ -95,7 +94,7 @@ fn join_with_busy_port_or_wrong_peer_leaves_no_state() {
     expect_no_member(&mut cluster, 1);
     assert_eq!((names(&cluster).len(), uses_left(&cluster)), (1, vec![1]), "nobody was asked");
 
-    // Another program answers there, with the received packet or with noise.
+    // Another service listens there and replies with an echo or noise.
     let echo = cluster.in_network(Some(2), || UdpSocket::bind((remote, 7420))).unwrap();
     echo.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     let done = std::sync::atomic::AtomicBool::new(false);

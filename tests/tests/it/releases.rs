@@ -74,7 +74,7 @@ fn expect_preserved(old: &Value, new: &Value, path: &str) {
     }
 }
 
-/// The compose file by which the second release has made the project `club`.
+/// The compose file from which release 0.3 created the project `club`.
 const CLUB: &str = r#"{"name": "club", "volumes": {"papers": {}}, "services": {"door": {
     "image": "sh", "command": ["/bin/sh", "-c", "while :; do sleep 1; done"], "environment": {"ROOM": "1"},
     "volumes": ["papers:/papers"]}}}"#;
@@ -82,7 +82,7 @@ const CLUB: &str = r#"{"name": "club", "volumes": {"papers": {}}, "services": {"
 /// More than the lifetime of a certificate, in seconds.
 const DOWNTIME_S: i64 = 60 * 24 * 3600;
 
-/// The program with a clock that is ahead by so many seconds.
+/// Writes a wrapper that runs the binary with its clock `seconds` ahead.
 fn shifted_binary(cluster: &Cluster, seconds: i64) -> PathBuf {
     let environment =
         cluster.clock_ahead(seconds).map(|(name, value)| format!("export {}={value:?}\n", name.display()));
@@ -128,7 +128,7 @@ fn reopen(release: &str, tag: &str) -> Cluster {
     cluster
 }
 
-/// Asserts that this version returns the release's answers, too.
+/// Asserts that this version returns the responses recorded from the release.
 fn expect_responses(cluster: &Cluster, release: &str) {
     for (query, old) in recorded_responses(release).as_object().unwrap() {
         // The observed state of nodes and the cluster differs now, and tokens expire.
@@ -201,7 +201,7 @@ fn expect_workloads(cluster: &Cluster) {
     expect_written(cluster, "keeper", "/precious", "kept-for-ever");
     expect_written(cluster, "vault", "/data/precious", "kept-on-a-volume");
     assert!(!cluster.cli(0, &["app", "kv", "get", "hello", "greeting"]).ok().stdout.is_empty());
-    // The file says what it has said then, so no machine is replaced.
+    // The file is unchanged, so no machine is replaced.
     let file = cluster.path("club.yaml");
     std::fs::write(&file, CLUB).unwrap();
     let up = cluster.cli(0, &["up", "--file", file.to_str().unwrap()]).ok();
@@ -212,7 +212,6 @@ fn level(cluster: &Cluster, at: usize) -> Option<u64> {
     cluster.get(at, "/v1/status")?["feature_level"].as_u64()
 }
 
-/// The program of a release.
 fn release_binary(cluster: &Cluster, release: &str) -> PathBuf {
     let binary = cluster.path(&format!("smartnode-{release}"));
     external_files::unpack_release(release, &binary);
@@ -308,7 +307,7 @@ fn expect_tenants(cluster: &Cluster, at: usize, names: &[String]) {
     }
 }
 
-/// Upgrades a cluster of a release with feature level `then`, while a client writes. The release does not know
+/// Upgrades a cluster from feature level `old_level` while a client writes. The old release does not support
 /// `new_option`.
 fn upgrade(mut cluster: Cluster, old_level: u64, new_option: Option<&str>) {
     let (old, new) = (cluster.lab.host(0).binary.clone(), smartnode_tests::smartnode());
@@ -322,7 +321,7 @@ fn upgrade(mut cluster: Cluster, old_level: u64, new_option: Option<&str>) {
     let created = thread::scope(|scope| {
         let writer = scope.spawn(|| write_tenants(sockets, &written, &end));
         let writing = EndOnDrop(&end);
-        // The old program can be restored as long as a member may need it.
+        // Downgrading is possible as long as a member may still run the old version.
         for (at, binary) in [(0, &new), (0, &old), (0, &new), (1, &new)] {
             restart_with(&mut cluster, at, binary);
             let before = written.load(Ordering::Relaxed);

@@ -25,7 +25,7 @@ fn primary(cluster: &Cluster, volume: &str) -> Option<String> {
     Some(volume["node"].as_str()?.to_owned())
 }
 
-/// The only kept content of a volume, once a node reports it.
+/// Waits until a node lists the volume as retained for this reason, and returns the entry's id.
 fn retained(cluster: &Cluster, volume: &str, reason: &str) -> String {
     let find = || {
         let kept = cluster.get(0, "/v1/kept-volumes")?;
@@ -73,7 +73,7 @@ fn removing_a_node_never_drops_a_last_copy_silently() {
     let events = cluster.cli(0, &["events"]).ok().stdout;
     assert!(events.contains("which had the only copy of volume default/dead"), "{events}");
 
-    // The start in its old directory explains how to keep the volumes. The host then restores one under another name.
+    // Starting in the old directory explains how to keep the volumes. The host then rejoins and restores one.
     let data = cluster.lab.host(1).data_dir.clone();
     let expelled = cluster.daemon_fails(1, &["start"]);
     expelled.expect(4, &["To join anew and keep them", "volume kept adopt"]);
@@ -108,7 +108,7 @@ fn deleted_and_unsynced_volume_data_can_be_restored() {
     cluster.cli(0, &["machine", "update", "db", "--node", "none"]).ok();
     cluster.cli(0, &["volume", "copies", "data", "1", "--every", "1s"]).ok();
     let (as_of_ms, _) = cluster.wait_copy(0, "data", 0);
-    // The next copy is made at once, and then none for a long time.
+    // One more sync runs at once, and then none for a long time.
     cluster.cli(0, &["volume", "copies", "data", "1", "--every", "1h"]).ok();
     cluster.wait_copy(0, "data", as_of_ms);
     cluster.exec(0, "db", &["/bin/sh", "-c", "echo last | dd of=/data/word conv=fsync 2>/dev/null"]).ok();

@@ -1,5 +1,5 @@
-//! Applications are updated by their compose files: `up` says how an update ended, and clients get no old answer after it
-//! and no error during it.
+//! Rollouts through compose files: `up` reports the outcome, and clients get no errors during an update and no old
+//! responses after it.
 #![expect(clippy::disallowed_methods, reason = "writes compose files")]
 
 use std::fs;
@@ -14,10 +14,10 @@ use smartnode_tests::registry::Registry;
 use smartnode_tests::{Cluster, CommandOutput};
 
 const HOST: &str = "shop.example.org";
-/// Read time-out of clients. A front door answers earlier, even if the request has to wait.
+/// Client read timeout. The ingress responds earlier, even if the request has to wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A web server in plain Perl that answers with its version.
+/// Perl web server that responds with its version.
 const SERVER: &str = r#"
     $SIG{CHLD} = "IGNORE";
     $SIG{TERM} = sub { exit };
@@ -31,7 +31,7 @@ const SERVER: &str = r#"
     }
 "#;
 
-/// The service `web`, which answers with this version at port 8080 of every node. `more` has further keys.
+/// The service `web`, which serves `version` on port 8080 of every node. `extra` adds or overrides keys.
 fn web(version: &str, extra: &Value) -> Value {
     // In compose files, two dollar signs stand for one.
     let script = SERVER.replace('$', "$$");
@@ -58,7 +58,6 @@ fn up(cluster: &Cluster, service: Value, flags: &[&str]) -> CommandOutput {
     cluster.cli(0, &[&["up", "--file", &path][..], flags].concat())
 }
 
-/// The version that answers.
 fn fetch_version(address: SocketAddr) -> io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?;
     stream.set_read_timeout(Some(scaled(READ_TIMEOUT)))?;
@@ -71,7 +70,7 @@ fn fetch_version(address: SocketAddr) -> io::Result<String> {
     }
 }
 
-/// Asks all nodes in turn, forty times in all: each answer is of this version.
+/// Sends forty requests, spread over all nodes, and expects this version each time.
 fn expect_only(cluster: &Cluster, version: &str) {
     let addresses: Vec<SocketAddr> =
         cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, 8080)).collect();
@@ -96,7 +95,7 @@ fn scaling_replaces_no_machine(cluster: &Cluster) {
     assert_eq!(pid(&cluster.inspect(0, "shop-web-1").expect("it is there")), first);
 }
 
-/// The program for the check is not in the image.
+/// The health check's binary is missing from the image.
 fn failing_health_check_keeps_service_up(cluster: &Cluster) {
     let check = json!({ "healthcheck": { "test": ["CMD", "/no/such/tool"], "interval": "1s", "retries": 2 } });
     let updated = up(cluster, web("2", &check), &[]).ok();
@@ -113,7 +112,7 @@ fn crash_is_reported_with_last_output(cluster: &Cluster) {
     expect_only(cluster, "4");
 }
 
-/// An image whose name stands for another version by now: `up` takes what has been pulled.
+/// After a tag has moved, `up` uses the image that was last pulled.
 fn up_uses_the_pulled_image(cluster: &Cluster) {
     let path = |name: &str| cluster.path(name).display().to_string();
     let (archive, image) = (path("perl.tar"), format!("{}:1", path("layout")));
@@ -138,7 +137,7 @@ fn up_uses_the_pulled_image(cluster: &Cluster) {
     expect_only(cluster, "7");
 }
 
-/// The service writes to a volume, so its old machine has to end before the new one starts.
+/// The service writes to a volume, so its old machine must stop before the new one starts.
 fn ingress_waits_for_the_replacement(cluster: &Cluster) {
     let keys = json!({ "ports": [], "volumes": ["data:/data"], "x-domains": [HOST] });
     let path = write_compose(cluster, "mail", web("1", &keys));

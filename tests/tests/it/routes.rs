@@ -1,4 +1,4 @@
-//! The ways into a network that its owner asks for: routes, floating addresses, a host's LAN.
+//! Opt-in access to a network: routes, floating addresses, and a host's LAN.
 
 use smartnode_tests::Cluster;
 use smartnode_tests::connectivity::wait_eq;
@@ -80,7 +80,7 @@ fn lan_address_moves_with_its_machine() {
     cluster.cli(0, &words("machine create any --image tools --network home -- /bin/sh")).expect_failure("home:ADDRESS");
     cluster.cli(0, &["network", "firewall", "home", "deny in any"]).expect_failure("on a LAN");
     let created = cluster.serve("assistant", "machine create --network home:10.77.0.50");
-    // The third host is no node: a phone, or a printer.
+    // The third host is not a node. It stands in for a phone or a printer.
     wait_eq("assistant 10.77.0.3", || cluster.fetch_on(2, "10.77.0.50"));
     cluster.exec(0, "assistant", &words("/usr/bin/ping -c 1 -w 20 10.77.0.3")).ok();
     let other = if created["placement"]["node"] == "n1" { "n2" } else { "n1" };

@@ -1,4 +1,4 @@
-//! A service has an address of its own. Clients that resolve its name once go on, whatever happens to its machines.
+//! A service has a stable address, so clients that resolve its name once keep working when its machines change.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -7,20 +7,20 @@ use serde_json::Value;
 use smartnode_tests::machines::{HTTP_SERVER, IDLE};
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
-/// A program that sends datagrams back from port 7. Plain Perl, without any module.
+/// Perl UDP echo server on port 7.
 const ECHO: &str = "socket(S, 2, 2, 0) && bind(S, pack('S n x12', 2, 7)) or die $!; \
      while ($from = recv(S, $text, 65535, 0)) { send(S, $text, 0, $from) }";
-/// Sends a datagram to port 7 of the address in its arguments, and prints the answer that comes within two seconds.
+/// Sends a datagram to port 7 of the address in its arguments, and prints the reply if it arrives within two seconds.
 const UDP_CLIENT: &str = "socket(S, 2, 2, 0) or die $!; alarm 2; send(S, 'hello', 0, pack('S n C4 x8', 2, 7, @ARGV)); \
      recv(S, $text, 99, 0); print $text";
 
-/// Asks for a page, as a program in a machine does.
+/// Fetches a page from inside a machine.
 fn fetch(cluster: &Cluster, from: &str, address: &str) -> CommandOutput {
     let page = format!("http://{address}/");
     cluster.exec(0, from, &["/usr/bin/curl", "--silent", "--fail", "--max-time", "5", &page])
 }
 
-/// The addresses that a machine finds for a name.
+/// Resolves a name from inside a machine.
 fn resolve(cluster: &Cluster, from: &str, name: &str) -> BTreeSet<String> {
     let response = cluster.exec(0, from, &["/usr/bin/getent", "ahostsv4", name]).stdout;
     response.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
@@ -86,7 +86,7 @@ fn service_address_stays_valid_while_machines_are_replaced() {
     cluster.cli(1, &["network", "trace", "client", vip]).ok();
 
     cluster.cli(0, &["service", "scale", "web=0", "--wait"]).ok();
-    // Exit code 7 of curl: the connection was refused. It would be 28 if there were no answer.
+    // curl exits with 7 for a refused connection, and with 28 on a timeout.
     poll::until("connections are refused without machines", || {
         (fetch(&cluster, "client", vip).code == 7).then_some(())
     });

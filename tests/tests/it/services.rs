@@ -31,7 +31,7 @@ fn probe(address: SocketAddr) -> io::Result<()> {
     if text.starts_with("HTTP/1.1 200 ") { Ok(()) } else { Err(io::Error::other(format!("{text:?}"))) }
 }
 
-/// Updates the service while a client repeats requests: each must be answered.
+/// Updates the service while a client repeats requests, all of which must succeed.
 fn update(cluster: &Cluster, flags: &[&str]) -> CommandOutput {
     let args = [&["service", "update", "web", "--wait"][..], flags].concat();
     let address = SocketAddr::new(cluster.lab.host(0).address, 8080);

@@ -1,4 +1,4 @@
-//! Resources that machines of one host share: its disk, on which the node keeps its part, and its ports, which have one
+//! Resources that a host's machines share: the disk, part of which is reserved for the node, and ports, which have one
 //! owner each.
 
 use std::net::TcpListener;
@@ -79,7 +79,7 @@ fn published_port_belongs_to_one_machine() {
     cluster.cli(0, &second).ok();
     cluster.wait_on(0, "second", 0);
 
-    // A program of the host uses this port: the machine runs, and reports that it is not reachable.
+    // A host process uses this port: the machine runs, and reports that it is unreachable.
     let foreign = cluster.in_network(Some(0), || TcpListener::bind("[::]:9090")).unwrap();
     cluster.create(0, "third", &["--publish", "9090:80"], IDLE);
     let reports_conflict =

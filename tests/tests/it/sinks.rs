@@ -1,4 +1,4 @@
-//! Sinks are told what happens, by whichever node is left.
+//! Sinks receive events and alerts from whichever node survives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ fn webhook_server(cluster: &Cluster) -> WebServer {
     WebServer::start(cluster, None, |_| (200, String::new()))
 }
 
-/// The alarms of a kind with these words, each once however often it has come.
+/// Received alerts of this kind that contain `text`, deduplicated by id.
 fn alarms(web: &WebServer, kind: &str, text: &str) -> BTreeMap<String, WebRequest> {
     let matches = |it: &WebRequest| it.json()["type"] == format!("smartnode.alarm.{kind}") && it.body.contains(text);
     web.accepted().into_iter().filter(matches).map(|it| (it.headers["webhook-id"].clone(), it)).collect()
@@ -64,7 +64,7 @@ fn leader_death_and_quorum_loss_are_each_alerted() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn all_events_arrive_despite_leader_death() {
-    // More than the audit keeps for those who have no sink.
+    // More entries than the audit log retains without a sink.
     let count = if std::env::var_os("SMARTNODE_TEST_ALL").is_some() { 10_400 } else { 800 };
     let (mut cluster, capacity) = (Cluster::new(3, "sent"), Arc::new(AtomicUsize::new(0)));
     let remaining = capacity.clone();

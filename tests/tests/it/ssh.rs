@@ -9,7 +9,7 @@ use smartnode_tests::routers::shell;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
-/// A host with OpenSSH and nothing of smartnode. It has its own processes, `/run`, `/var/lib` and `/usr/local/bin`.
+/// A host with OpenSSH but without smartnode. It has its own processes, `/run`, `/var/lib` and `/usr/local/bin`.
 struct SshHost {
     process: Child,
     bin_dir: PathBuf,
@@ -34,7 +34,7 @@ impl SshHost {
         server
     }
 
-    /// Replaces apt-get by a script that notes its calls and ends with this code.
+    /// Replaces apt-get with a script that logs its calls and exits with `code`.
     fn set_apt(&self, code: u8) {
         let script =
             format!("#!/bin/sh\necho \"$*\" >> /usr/local/bin/calls\necho 'E: the mirror says {code}'\nexit {code}\n");

@@ -1,4 +1,5 @@
-//! Single sign-on against a mock that imitates the differences between providers. `proofs/provider.rs` uses a real one.
+//! Single sign-on against a mock that imitates the differences between providers. The `provider` e2e test uses a real
+//! one.
 
 use std::cell::RefCell;
 use std::io::{BufRead, BufReader};
@@ -246,7 +247,7 @@ impl Fixture {
     }
 }
 
-/// The redirect with which the mock would answer the authorization URL in `text`.
+/// The redirect that the mock would return for the authorization URL in `text`.
 fn callback(text: &str) -> String {
     format!("callback?state={}&code={}", parameter(text, "state").expect(text), parameter(text, "nonce").expect(text))
 }

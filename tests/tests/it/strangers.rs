@@ -1,4 +1,4 @@
-//! Peers at the node port that are no proper members: handshakes that never end, and a member that sends garbage.
+//! Misbehaving peers on the node port: unfinished handshakes, and a member that sends garbage.
 #![expect(clippy::disallowed_methods, reason = "runs a peer of its own beside the daemons")]
 
 use std::sync::{Arc, RwLock};
@@ -19,7 +19,7 @@ use smartnode_tests::{Cluster, poll};
 /// Number of handshakes that are never finished, in total and at once.
 const HALF_OPEN: usize = 2_000;
 const AT_ONCE: usize = 1_000;
-/// Most memory that strangers may cost, for a debug build with its logs, and with a margin.
+/// Maximum memory growth caused by unauthenticated peers, with a margin for a debug build and its logs.
 const GROWTH_KIB_MAX: u64 = 64 * 1024;
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -44,7 +44,7 @@ fn half_open_handshakes_do_not_starve_the_node() {
     let text = cluster.token(1);
     let token: JoinToken = text.parse().unwrap();
     let peer = (cluster.lab.host(0).address, 7420).into();
-    // The third host does not receive the answers of the first one.
+    // The third host does not receive the first host's responses.
     cluster.lab.cut(0, 2).unwrap();
     let before = memory_kib(&cluster, 0);
     let keys = cluster.path("stranger");
@@ -78,18 +78,17 @@ fn half_open_handshakes_do_not_starve_the_node() {
     });
     let grown = memory_kib(&cluster, 0).saturating_sub(before);
     assert!(grown < GROWTH_KIB_MAX, "{grown} KiB went to strangers");
-    // An honest host can join, with a token use that no stranger has consumed.
+    // A legitimate host can still join, since the failed attempts consumed no token use.
     cluster.join(1, &text);
     cluster.wait_ready(1);
     cluster.wait_members(2);
     assert!(!cluster.log(0).contains("panicked"));
 }
 
-/// Kinds of requests that members know, and some that do not exist.
+/// Known request kinds, and some that do not exist.
 const KINDS: [u16; 19] =
     [0, 1, 20, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 300, 301, 302, 350, 999, u16::MAX];
 
-/// Bodies that no correct program would send.
 fn invalid_bodies() -> Vec<Vec<u8>> {
     let frame = |change: fn(&mut Vec<u8>)| {
         let mut frame = vec![0; wire::HEADER_BYTES + 64];
@@ -111,8 +110,8 @@ fn invalid_bodies() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Sends every invalid body as every request, datagram and message. Returns the number of refusals, and the other
-/// answers.
+/// Sends every invalid body as every request, datagram and message. Returns the number of rejections, and all other
+/// results.
 async fn send_garbage(transport: &Transport, to: NodeId) -> (usize, Vec<String>) {
     let (mut refused, mut others) = (0, Vec::new());
     for body in invalid_bodies() {
@@ -156,8 +155,7 @@ fn garbage_from_a_member_is_rejected_harmlessly() {
         })
     });
     eprintln!("{refused} refusals; otherwise: {others:?}");
-    // Some requests need no body, and are answered whatever it is (the tombstones, a status). None may time out or end
-    // the connection.
+    // Some requests ignore their body and succeed (tombstones, status). None may time out or close the connection.
     let failures = others.iter().filter(|result| !result.contains("Ok(")).collect::<Vec<_>>();
     assert!(failures.is_empty(), "{failures:?}");
     assert!(refused > KINDS.len() * invalid_bodies().len() / 2, "{refused} refusals");

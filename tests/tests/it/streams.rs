@@ -1,5 +1,5 @@
-//! Streams that users keep open: followed logs, programs, and forwarded ports. They end with their client, and do not
-//! affect the cluster's own traffic.
+//! Long-lived streams: followed logs, exec sessions and port forwards. They end with their client and do not affect the
+//! cluster's own traffic.
 
 #![expect(clippy::disallowed_methods, reason = "looks at processes")]
 
@@ -16,7 +16,7 @@ use smartnode_tests::{Cluster, http, poll};
 /// Streams that one node serves for another at once (`fabric::limits::STREAMS_OPEN_MAX`). One tenant gets half of them.
 const STREAM_SLOTS: usize = 192;
 
-/// Requests a stream of a tenant's machine `quiet`. Returns the connection and the status of the answer.
+/// Opens a stream to a tenant's machine `quiet`. Returns the connection and the response status.
 fn open(socket: &Path, tenant: &str, verb: &str, endpoint: &str) -> (UnixStream, String) {
     let line = format!("{verb} /v1/tenants/{tenant}/machines/quiet/{endpoint} HTTP/1.1");
     let upgrade = "Connection: upgrade\r\nUpgrade: smartnode-stream";

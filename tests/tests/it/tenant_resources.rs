@@ -1,4 +1,4 @@
-//! What tenants share has an owner: ports, domains, nodes, and the networks beside them.
+//! Ownership of shared resources: ports, domains, nodes, and the networks next to them.
 #![expect(clippy::disallowed_methods, reason = "plays a name server and a web server")]
 
 use std::fs::{self, Permissions};
@@ -11,13 +11,14 @@ use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
-/// A host in the subnet of the nodes.
+/// An external host in the nodes' subnet.
 const LAN_HOST: &str = "10.77.0.254";
 
-/// A text that a server of the test gives out.
+/// Text that a mock server returns.
 type SharedText = Arc<Mutex<String>>;
 
-/// A name server beside the nodes, by which every name leads to that host and has this text, unless it is empty.
+/// Starts a mock DNS server that resolves every name to `LAN_HOST`, with the returned text as its TXT record unless
+/// that is empty.
 fn name_server(cluster: &Cluster) -> SharedText {
     let (socket, text) =
         (cluster.in_network(None, || UdpSocket::bind((LAN_HOST, 53))).expect("a port"), SharedText::default());
@@ -42,7 +43,7 @@ fn name_server(cluster: &Cluster) -> SharedText {
     text
 }
 
-/// A web server beside the nodes, whose every page is this text.
+/// Starts a mock web server that serves the returned text on every path.
 fn web_server(cluster: &Cluster) -> SharedText {
     let (listener, text) =
         (cluster.in_network(None, || TcpListener::bind((LAN_HOST, 80))).expect("a port"), SharedText::default());
@@ -58,7 +59,7 @@ fn web_server(cluster: &Cluster) -> SharedText {
     text
 }
 
-/// One node with a front door, whose daemon asks the name server of the test.
+/// One ingress node whose daemon uses the mock DNS server.
 fn cluster_with_mock_dns() -> Cluster {
     let mut cluster = Cluster::hosts(1, "owners");
     let (wrapper, resolvers) = (cluster.path("program"), cluster.path("resolv.conf"));
@@ -98,7 +99,7 @@ fn check_port_grants(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
     assert_eq!(a.status("web")["state"], "running");
 }
 
-/// The text that a refusal asks for.
+/// Extracts the domain verification challenge from an error.
 fn challenge(refused: &CommandOutput) -> String {
     refused.expect(5, &["nothing shows", "TXT record _smartnode."]);
     refused.stderr.split_whitespace().find(|word| word.starts_with("smartnode-")).expect("a text").to_owned()
@@ -157,7 +158,7 @@ fn tenants_use_only_granted_ports_domains_and_registries() {
     check_pull_egress(cluster, &a, &b);
 }
 
-/// Prints what a machine gets of its host's kernel.
+/// Prints which host kernel features a machine can access.
 const KERNEL_PROBE: &str = r#"ls /sys/block; cat /proc/diskstats; ulimit -c 0; perl -e '
     open(L, "/proc/self/limits"); /core file size +(\d+)/ && print "core $1\n" while <L>;
     socket(S, $_, 2, 0) or print "family $_: ", 0 + $!, "\n" for 2, 29, 38;
@@ -188,7 +189,7 @@ fn restricted_tenant_on_dedicated_worker_reaches_only_allowed_hosts() {
     }
     assert_eq!(a.script("exec one", KERNEL_PROBE).ok().stdout, "core 1\nfamily 29: 97\nfamily 38: 1\nterminals 64\n");
 
-    // Exit code 7 of curl: no connection. 28: not all of it in time.
+    // curl exits with 7 if it cannot connect, and with 28 on a timeout.
     let wait_exit_code = |code: i32, what: &str| {
         let fetch = || a.cli(&format!("exec one -- /usr/bin/curl -so /dev/null --max-time 2 http://{LAN_HOST}/")).code;
         poll::until(what, || (fetch() == code).then_some(()));

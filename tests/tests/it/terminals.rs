@@ -1,4 +1,4 @@
-//! Access to machines through a node other than their own: terminals, copies and logs.
+//! Access to machines through another node: terminals, file copies and logs.
 #![expect(clippy::disallowed_methods, reason = "prepares files on this host, and reads them")]
 
 use std::cell::RefCell;
@@ -24,14 +24,13 @@ const CTRL_P_CTRL_Q: &str = "\x10\x11";
 /// A script that prints how often it has been started.
 const COUNT_STARTS: &str = "n=0; [ -f /runs ] && while read line; do n=$((n+1)); done < /runs; \
      echo >> /runs; echo run $n; while :; do sleep 1; done";
-/// A script that answers at its terminal.
+/// A script that echoes its terminal input.
 const ECHO_INPUT: &str = "while read word; do echo \"heard $word\"; done";
 
-/// A person at a terminal of this host.
+/// A pseudo-terminal that plays the user.
 struct Pty {
-    /// Both the keyboard and the screen.
     master: File,
-    /// Everything that was on the screen.
+    /// All output so far.
     screen: RefCell<String>,
     terminal: OwnedFd,
 }
@@ -56,7 +55,7 @@ impl Pty {
         (&self.master).write_all(keys.as_bytes()).expect("it is typed");
     }
 
-    /// Whether the terminal reads and echoes whole lines, as it does unless a program reads every key.
+    /// Whether the terminal is in canonical mode with echo, as opposed to raw mode.
     fn is_cooked(&self) -> bool {
         tcgetattr(&self.terminal).expect("its settings").local_flags.contains(LocalFlags::ICANON | LocalFlags::ECHO)
     }
@@ -73,7 +72,7 @@ impl Pty {
         poll::until_or(|| self.find_text(text), || format!("{text:?} on the screen: {:?}", self.screen.borrow()));
     }
 
-    /// Types a line again and again until its answer appears.
+    /// Types a line repeatedly until `expected` appears.
     fn type_until(&self, line: &str, expected: &str) {
         let attempt = || {
             self.type_keys(line);
@@ -83,7 +82,7 @@ impl Pty {
         poll::until_every(Duration::from_millis(200), deadline(), attempt, message);
     }
 
-    /// Waits until a client has ended, and returns its exit code.
+    /// Waits for a client to exit, checks that it restored the terminal, and returns its exit code.
     fn wait_exit(&self, client: &mut Child) -> Option<i32> {
         let (status, _) = poll::until("the client ends", || client.try_wait().expect("a client"));
         assert!(self.is_cooked(), "the terminal is as it was before");
@@ -159,7 +158,7 @@ fn check_cp_is_confined(cluster: &Cluster, at: usize) {
     copy(&text(&site), "web:/site").ok();
     cluster.cli(at, &["machine", "start", "web", "--wait"]).ok();
     assert_eq!(cluster.exec(at, "web", &["/bin/cat", "/site/page"]).ok().stdout, "hello\n");
-    // In the machine, the link leads to a path that does not exist.
+    // Inside the machine, the link points to a path that does not exist.
     copy("web:/site/out/secret", &text(&back)).expect(1, &["No such file"]);
     copy(&text(&site.join("page")), "web:/site/out/new").expect(1, &["No such file"]);
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 1);

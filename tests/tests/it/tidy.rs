@@ -1,4 +1,4 @@
-//! Rules that a program can check: sizes, directions of imports, waiting for conditions, and a correct ARCHITECTURE.md.
+//! Automated project rules: sizes, import directions, no sleeping in tests, and an accurate ARCHITECTURE.md.
 #![expect(clippy::disallowed_methods, reason = "this test reads the sources")]
 
 use std::collections::BTreeSet;
@@ -9,9 +9,9 @@ use smartnode_tests::project::{packages, root, sources};
 
 const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 70;
-/// Most files in a circle of imports: to understand one of them, a reader has to read all.
+/// Maximum files in an import cycle: to understand one of them, a reader has to read all.
 const CYCLE_FILES_MAX: usize = 3;
-/// Packages, and further packages that only their tests may depend on.
+/// Pairs of a package and an extra dependency that only its tests may use.
 const DEV_DEPENDENCIES: [(&str, &str); 3] = [("platform", "fabric"), ("node", "api"), ("node", "member")];
 
 fn assert_no_errors(errors: Vec<String>) {
@@ -69,7 +69,7 @@ fn functions_stay_within_the_line_limit() {
     let mut errors = Vec::new();
     for (path, text) in sources() {
         for (line, name, length) in functions(&text) {
-            // One `match` over all commands: only so the compiler names a command that nothing executes.
+            // A single `match` over all commands, so that the compiler reports an unhandled one.
             let is_table = path.ends_with("raft-store/src/state/mod.rs") && name.starts_with("fn execute(");
             if length > FUNCTION_LINES_MAX && !is_table {
                 errors.push(format!("{}:{line}: {length} lines, at most {FUNCTION_LINES_MAX}: {name}", path.display()));
@@ -301,7 +301,6 @@ fn architecture_exclusions_hold() {
 /// If this variable is set, the test rewrites the section of docs/figures.md from the committed results.
 const UPDATE_VAR: &str = "SMARTNODE_WRITE_FIGURES";
 
-/// The figures are exactly those of the committed results.
 #[test]
 fn figures_page_matches_committed_results() {
     let page = fs::read_to_string(root().join("docs/figures.md")).unwrap();

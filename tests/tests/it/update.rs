@@ -12,7 +12,7 @@ use smartnode_tests::{Cluster, poll};
 /// A script that records each run on its disk.
 const RECORD_RUNS: &str = "echo run $COLOUR >> /runs; while :; do sleep 1; done";
 
-/// The value of a machine's control file, by its name in version 2, the hierarchy in version 1, and its name there.
+/// Reads a machine's cgroup file, given its v2 name, v1 hierarchy and v1 name.
 fn cgroup_value(id: &str, [name, hierarchy, v1_name]: [&str; 3]) -> Option<String> {
     let roots = [(PathBuf::from("/sys/fs/cgroup"), name), (PathBuf::from("/sys/fs/cgroup").join(hierarchy), v1_name)];
     let files = roots.into_iter().flat_map(|(root, name)| {

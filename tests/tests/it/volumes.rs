@@ -16,7 +16,7 @@ fn db_lines(cluster: &Cluster, at: usize) -> u64 {
     line_count(cluster, at, "db")
 }
 
-/// The same for the volume of any machine.
+/// Like `db_lines`, for any machine.
 fn line_count(cluster: &Cluster, at: usize, machine: &str) -> u64 {
     let text = cluster.exec(at, machine, &["/bin/cat", "/data/count"]).ok().stdout;
     let numbers: Vec<u64> = text.lines().map(|line| line.parse().expect("a number a line")).collect();
@@ -26,7 +26,7 @@ fn line_count(cluster: &Cluster, at: usize, machine: &str) -> u64 {
 
 /// Creates a snapshot of the volume, reads it, and restores it.
 fn check_snapshot(cluster: &Cluster) {
-    // The volume may change as soon as the command has ended.
+    // The volume may change as soon as the command returns.
     cluster.cli(0, &["snapshot", "create", "data", "then"]).ok();
     let after = db_lines(cluster, 0);
     cluster.create(0, "reader", &["--volume", "then:/data:ro"], IDLE);
@@ -56,7 +56,7 @@ fn volume_follows_its_machine_through_moves_and_failures() {
 
     check_snapshot(&cluster);
 
-    // Moves the machine to the node without a copy. Another one that reads the volume goes along.
+    // Move the machine to the node without a copy. A machine that reads the volume moves with it.
     let next = cluster.other_than(&[first, holder]);
     let (to, before) = (format!("n{}", next + 1), db_lines(&cluster, 0));
     cluster.create(0, "reader", &["--volume", "data:/data:ro"], IDLE);
@@ -85,7 +85,7 @@ fn volume_follows_its_machine_through_moves_and_failures() {
     cluster.wait_elsewhere(observer, "own", next);
     assert_eq!(cluster.exec(observer, "own", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
 
-    // The same if a live node has lost the volume. The machine takes its own disk along.
+    // Failover also works if a live node has lost the volume. The machine keeps its own disk.
     cluster.exec(observer, "db", &["/bin/sh", "-c", "echo kept > /word"]).ok();
     let written = db_lines(&cluster, observer);
     cluster.wait_synced(observer, "data");
@@ -101,7 +101,7 @@ fn volume_follows_its_machine_through_moves_and_failures() {
         (events.matches("volume-from-copy").count() >= 3).then_some(())
     });
 
-    // The death of a node does not empty a volume that its machine got later, either.
+    // A volume added to the machine later must also become permanent, so that a node's death does not empty it.
     let both = r#"volumes=["data:/data","more:/more"]"#;
     poll::until("its move is settled, and it gets another volume", || {
         (cluster.cli(observer, &["machine", "update", "db", "--set", both]).code == 0).then_some(())

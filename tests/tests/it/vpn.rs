@@ -14,7 +14,7 @@ use smartnode_tests::{Cluster, poll};
 
 const LAPTOP: usize = 3;
 
-/// The address that a name server has for a name.
+/// Resolves a name through this DNS server, from the laptop.
 fn resolve(cluster: &Cluster, server: &str, name: &str) -> String {
     let labels = name.split('.').flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat());
     let query: Vec<u8> =
@@ -63,7 +63,7 @@ fn vpn_client_is_confined_and_survives_gateway_loss() {
     cluster.run_on(LAPTOP, "ping", &words("-c 1 -w 20 fd09::7")).ok();
     cluster.exec(0, "files", &words("/usr/bin/ping -4 -c 1 -w 20 anna-laptop")).ok();
 
-    // A changed configuration leads neither to another network nor to a host, and takes no other address.
+    // A modified client configuration cannot reach other networks or hosts, or use another address.
     let (name, key) = (&tunnel.name, setting(text, "PublicKey")[0]);
     let widen = format!(
         "wg set {name} peer {key} allowed-ips 0.0.0.0/0; ip route add 10.8.0.0/24 dev {name}; \
@@ -78,7 +78,7 @@ fn vpn_client_is_confined_and_survives_gateway_loss() {
     cluster.run_ok("machine firewall files --clear");
     wait_eq(&format!("files {client_ip}"), files);
 
-    // The gateway dies under a download. Nobody touches the laptop.
+    // The gateway dies during a download, and the client is not reconfigured.
     let mut download = cluster.command_on(LAPTOP, "timeout");
     download
         .args(words("100 iperf3 --client 10.9.0.7 --reverse --bitrate 4M --bytes 3M --forceflush"))
@@ -92,7 +92,7 @@ fn vpn_client_is_confined_and_survives_gateway_loss() {
     assert!(download.wait().expect("it ends").success(), "{rest:#?}");
     assert_eq!(cluster.run_ok("vpn list -o json").json()["items"][0]["gateways"][0]["node"], "n2");
 
-    // Its configuration names the dead gateway first, and works all the same.
+    // The configuration lists the dead gateway first and still works.
     drop(tunnel);
     let _tunnel = cluster.connect_vpn(LAPTOP, text);
     wait_eq(&format!("files {client_ip}"), files);

@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use smartnode_tests::Cluster;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 
-/// A script that ends so quickly that it never counts as running.
+/// A script that exits too quickly to count as running.
 const CRASHES: &str = "echo no such setting: colour; exit 3";
 
-/// Runs `delete a && run -p ...` with the same port and volume, so many times in a row.
+/// Deletes and recreates a machine with the same port and volume, `times` times in a row.
 fn replace_repeatedly(cluster: &Cluster, times: usize) {
     let create = |name: &str| {
         let head = ["machine", "create", name, "--image", IMAGE, "--network", "none", "--publish", "8099:80"];
@@ -32,7 +32,7 @@ fn commands_return_only_once_their_result_holds() {
     cluster.use_stale_reads();
     replace_repeatedly(&cluster, 20);
 
-    // Another program uses the port, on a host that is neither that of the machine nor the one that gets the request.
+    // Another process uses the port, on a host that neither runs the machine nor receives the request.
     let taken = cluster.in_network(Some(2), || TcpListener::bind("0.0.0.0:8096").expect("a free port"));
     let create = ["machine", "create", "web", "--image", IMAGE, "--node", "n2", "--network", "none", "--wait"];
     let public = [&create[..], &["--publish", "8096:80", "--", "/bin/sh", "-c", IDLE]].concat();

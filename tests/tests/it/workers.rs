@@ -33,7 +33,7 @@ fn worker_runs_machines_has_no_admin_rights_and_can_leave() {
     let free = cluster.create(0, "free", &["--restart", "always"], COUNTER);
     assert_eq!(cluster.exec(0, "m", &["/bin/cat", "/run/secrets/key"]).ok().stdout, "Linux\n");
 
-    // It shows the part of the cluster that it knows. For denied commands it names the nodes that may run them.
+    // A worker shows its partial view of the cluster. Errors for denied commands name the nodes that may run them.
     let has_machine = || (!cluster.cli(1, &["status"]).ok().stdout.contains("machines  0")).then_some(());
     poll::until("it is told of its machine", has_machine);
     let list = cluster.cli(1, &["node", "list", "-o", "json"]).ok();
@@ -48,7 +48,7 @@ fn worker_runs_machines_has_no_admin_rights_and_can_leave() {
     }
     assert_eq!(owner(&cluster.inspect(0, "free").unwrap()), owner(&free));
 
-    // A machine that is pinned to it prevents it from leaving. Others are moved away first.
+    // A pinned machine prevents the worker from leaving. Other machines are moved away first.
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
     if owner(&free) == Some(0) {
         cluster.cli(0, &["machine", "move", "free", "--to", "n2", "--wait"]).ok();
@@ -80,7 +80,7 @@ fn cut_feed(cluster: &mut Cluster, worker: usize, machine: &str) -> usize {
         let revision = written.json()["revision"].as_u64();
         let is_applied =
             || cluster.cli_stale(worker, &["status", "-o", "json"]).ok().json()["applied"].as_u64() >= revision;
-        // The feed delivers within a tenth of a second, and so many checks take longer.
+        // The feed delivers within 100 ms, and 30 checks take longer than that.
         if !(0..30).any(|_| is_applied()) {
             return leader;
         }
@@ -113,13 +113,12 @@ fn machine_moved_off_a_lagging_worker_runs_once() {
     let to = cut_feed(&mut cluster, WORKER, "m");
     let last = *cluster.counter_values(to, "m").last().expect("it has counted");
     cluster.cli(to, &["machine", "move", "m", "--to", &format!("n{}", to + 1), "--wait"]).ok();
-    // Longer than the worker's feed waits for a voter that does not answer, and than the interval of its reconciler.
+    // Longer than both the feed's timeout for an unresponsive voter and the worker's reconcile interval.
     poll::stays("it runs at its destination alone", Duration::from_secs(12), || cluster.supervisor_hosts(&id) == [to]);
     cluster.expect_count_past(to, "m", last + 10);
     cluster.heal();
     assert_eq!(cluster.expect_running_once(0, "m"), to);
-    // The worker's copy no longer belongs to a machine of its own. It is set aside, since the worker may not know the
-    // owner.
+    // The worker no longer owns the machine. It quarantines its copy, since it may not know the new owner.
     let is_quarantined = || cluster.has_quarantined(WORKER, &id).then_some(());
     poll::until("the worker puts its old disk aside", is_quarantined);
 }

@@ -1,16 +1,16 @@
-//! A broken rule, and the rules that fields of several kinds share.
+//! The validation error type and shared field validators.
 
 use thiserror::Error;
 
 use crate::limits::{LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX};
 use crate::model::Labels;
 
-/// Most entries of one option of a machine.
+/// Maximum entries in a list-valued machine option.
 pub const LIST_MAX: usize = 64;
-/// Bytes of one such entry.
+/// Maximum size of one list entry.
 pub const ENTRY_BYTES_MAX: usize = 4_096;
 
-/// A field of a request that breaks a rule.
+/// A request field that failed validation.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[error("{field} is {value}: {rule}")]
 pub struct Invalid {
@@ -22,15 +22,12 @@ pub struct Invalid {
     pub rule: String,
 }
 
-/// A field that breaks a rule, with the beginning of its value.
+/// Creates a validation error, truncating the value.
 pub fn invalid(field: &'static str, value: impl ToString, rule: impl Into<String>) -> Invalid {
     Invalid { field, value: value.to_string().chars().take(80).collect(), rule: rule.into() }
 }
 
-/// Refuses more than `max` of something.
-///
-/// # Errors
-/// Names the present number.
+/// Fails if `count` exceeds `max`.
 pub fn at_most(field: &'static str, count: usize, max: usize, unit: &str) -> Result<(), Invalid> {
     if count <= max {
         Ok(())
@@ -39,10 +36,7 @@ pub fn at_most(field: &'static str, count: usize, max: usize, unit: &str) -> Res
     }
 }
 
-/// Checks words of a command line.
-///
-/// # Errors
-/// When they are too many or too long, or one has a zero byte.
+/// Validates command arguments: count, total size, and no NUL bytes.
 pub fn arguments(field: &'static str, items: &[String], max: usize, bytes_max: usize) -> Result<(), Invalid> {
     at_most(field, items.len(), max, "items")?;
     at_most(field, items.iter().map(String::len).sum(), bytes_max, "bytes")?;
@@ -52,10 +46,8 @@ pub fn arguments(field: &'static str, items: &[String], max: usize, bytes_max: u
     }
 }
 
-/// Checks an option that is a list. `form` describes to people the entries that `is_good` accepts.
-///
-/// # Errors
-/// Names the first entry that is too long or not good.
+/// Validates a list option and reports the first invalid entry. `expected` describes valid entries in the error
+/// message.
 pub fn list(
     field: &'static str,
     items: &[String],
@@ -69,15 +61,12 @@ pub fn list(
     }
 }
 
-/// Whether names in files, paths and selectors may have this character.
+/// Whether the byte is allowed in names used in files, paths and selectors.
 pub fn is_name_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-_./".contains(&byte)
 }
 
 /// Checks labels: their number, length and characters.
-///
-/// # Errors
-/// Names the first label that breaks a rule.
 pub fn labels(labels: &Labels) -> Result<(), Invalid> {
     at_most("labels", labels.len(), LABELS_MAX, "labels")?;
     for (key, value) in labels {

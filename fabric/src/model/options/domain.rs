@@ -1,12 +1,10 @@
-//! Domains that front doors route to a machine: parsing, pure.
+//! Parses the domains that the ingress routes to a machine.
 
 use std::fmt;
 
-/// Longest name of a host (RFC 1035, without its last dot).
+/// Maximum hostname length without the trailing dot (RFC 1035).
 const HOST_BYTES_MAX: usize = 253;
-/// Longest label of such a name.
 const LABEL_BYTES_MAX: usize = 63;
-/// Longest path.
 const PATH_BYTES_MAX: usize = 255;
 
 /// A domain of a machine: `shop.example.org`, `shop.example.org/api`, `shop.example.org/api=8080`.
@@ -37,7 +35,6 @@ impl Domain {
         (is_host(&host) && is_path(&path)).then_some(Domain { host, path, port })
     }
 
-    /// Host and path together.
     pub fn host_path(&self) -> String {
         format!("{}{}", self.host, self.path)
     }
@@ -53,7 +50,7 @@ impl fmt::Display for Domain {
     }
 }
 
-/// Follows RFC 1123, in lower case. A last label of digits only would make it part of an address.
+/// Checks for a lower-case RFC 1123 hostname. An all-digit last label is rejected because it looks like an IP address.
 fn is_host(host: &str) -> bool {
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())

@@ -1,4 +1,4 @@
-//! Health of a machine's program: how it is checked, and the results.
+//! Machine health checks and their results.
 
 use std::time::Duration;
 
@@ -6,32 +6,32 @@ use crate::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX};
 use crate::model::check::Invalid;
 use crate::model::check::rule::{arguments, invalid};
 
-/// Longest time that a field of a health check may have.
+/// Upper limit for all health check durations.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Shortest time between two health checks.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// How a machine's health is checked. Fields without a value take that of the image.
+/// Health check configuration. Unset fields are inherited from the image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct HealthCheck {
-    /// In the form that images use: `CMD` with a program and its arguments, `CMD-SHELL` with a line for the shell,
-    /// `NONE`; or `TCP` with a port, `HTTP` with a port and a path. Empty means that of the image.
+    /// Docker's syntax (`CMD` with arguments, `CMD-SHELL` with a shell command, `NONE`), or `TCP` with a port, or
+    /// `HTTP` with a port and path. Empty uses the image's check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub test: Vec<String>,
-    /// Time between two checks, milliseconds; 0 means that of the image, or 30 s.
+    /// 0 uses the image's value, or else 30 s.
     #[serde(skip_serializing_if = "is_zero")]
     pub interval_ms: u64,
-    /// Time after which a check counts as failed, milliseconds; 0 means that of the image, or 30 s.
+    /// 0 uses the image's value, or else 30 s.
     #[serde(skip_serializing_if = "is_zero")]
     pub timeout_ms: u64,
-    /// For this long after the start, failed checks do not count, milliseconds.
+    /// Grace period after the start during which failures are ignored.
     #[serde(skip_serializing_if = "is_zero")]
     pub start_period_ms: u64,
-    /// Number of failures in a row that make the machine unhealthy; 0 means that of the image, or 3.
+    /// Consecutive failures before the machine is unhealthy; 0 uses the image's value, or else 3.
     #[serde(skip_serializing_if = "is_zero")]
     pub retries: u64,
-    /// An unhealthy program keeps running instead of being restarted.
+    /// Keeps an unhealthy machine running instead of restarting it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub report_only: bool,
 }
@@ -43,11 +43,11 @@ fn is_zero(number: &u64) -> bool {
 /// A single health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Runs a program in the machine: healthy when it ends with 0.
+    /// Runs a command in the machine; healthy on exit code 0.
     Exec(Vec<String>),
     /// Connects to a TCP port of the machine.
     Tcp(u16),
-    /// Requests a path by HTTP: healthy when the status of the answer is 200 to 399.
+    /// Sends an HTTP request; healthy on status 200 to 399.
     Http(u16, String),
 }
 
@@ -57,7 +57,6 @@ impl HealthCheck {
     /// Default number of failures in a row that make a machine unhealthy.
     const DEFAULT_RETRIES: u64 = 3;
 
-    /// Whether no field has a value.
     pub fn is_default(&self) -> bool {
         *self == HealthCheck::default()
     }
@@ -84,8 +83,7 @@ impl HealthCheck {
         }))
     }
 
-    /// This check, with missing values from the image, or else the defaults. All fields are empty when there is nothing
-    /// to check.
+    /// Fills unset fields from the image, then from the defaults. Returns an empty check if there is nothing to run.
     pub fn with_defaults(&self, image: &HealthCheck) -> HealthCheck {
         let test = if self.test.is_empty() { &image.test } else { &self.test };
         if matches!(test.first().map(String::as_str), None | Some("NONE")) {
@@ -105,10 +103,6 @@ impl HealthCheck {
         }
     }
 
-    /// Checks all fields.
-    ///
-    /// # Errors
-    /// Names the first one that breaks a rule.
     pub(in crate::model) fn check(&self) -> Result<(), Invalid> {
         arguments("health.test", &self.test, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
         self.probe().map_err(|forms| invalid("health.test", format!("{:?}", self.test), forms))?;
@@ -139,57 +133,55 @@ pub enum Health {
     Unhealthy,
 }
 
-/// A finished run of a machine's program.
+/// A finished run of a machine's main process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct PastRun {
-    /// When it began, Unix milliseconds; 0 when the program did not start.
+    /// Start time, Unix milliseconds; 0 if the process failed to start.
     pub started_ms: u64,
-    /// When it ended, Unix milliseconds.
+    /// Exit time, Unix milliseconds.
     pub ended_ms: u64,
     /// Exit code, or 128 + signal.
     pub exit_code: i32,
-    /// Why it ended, in the user's words.
+    /// User-facing exit reason.
     pub reason: String,
-    /// The last lines that the program printed.
+    /// The last lines of output.
     pub last_lines: Vec<String>,
 }
 
 impl PastRun {
-    /// Writes a list of runs as text.
+    /// Encodes runs as JSON.
     pub fn write(runs: &[PastRun]) -> Vec<u8> {
         serde_json::to_vec(runs).expect("plain fields are JSON")
     }
 
-    /// Reads a list of runs; empty when the text is damaged.
+    /// Decodes runs from JSON. Returns an empty list if the data is corrupt.
     pub fn read(text: &[u8]) -> Vec<PastRun> {
         serde_json::from_slice(text).unwrap_or_default()
     }
 }
 
-/// Details of a machine's status that were added after its first format.
+/// Extension fields of a machine status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct StatusDetails {
-    /// Whether the machine is ready to serve: it has been up for a moment, or passes its health check. None when its
-    /// node does not say so.
+    /// Whether the machine is ready to serve: it has stayed up briefly, or passes its health check. `None` if the node
+    /// does not report readiness.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
     /// Result of its health checks; none when it has no check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
-    /// Its last runs, the newest one last. Left out in lists of many machines.
+    /// Recent runs, oldest first. Omitted in machine lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub past_runs: Vec<PastRun>,
-    /// Value of the metric by which its service scales, as its program reports it, in thousandths; or why the value is
-    /// unknown.
+    /// The autoscaling metric reported by the workload, in thousandths, or the reason why it is unavailable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metric: Option<Result<u64, String>>,
-    /// Whether clients have connections to it open. Only counted for machines that are being replaced; none when it is
-    /// unknown.
+    /// Whether the machine has open client connections. Only tracked while it is being replaced; `None` if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_use: Option<bool>,
-    /// Thousandths of a core that it has used between the last two samples of its node's history.
+    /// CPU usage between the node's last two samples, in thousandths of a core.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u64>,
 }

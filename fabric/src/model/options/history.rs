@@ -4,7 +4,7 @@ use crate::ids::NodeId;
 
 /// Number of moves that are kept for each machine; older ones are dropped.
 const MOVES_MAX: usize = 5;
-/// Largest number of nodes that are remembered because a machine failed to start there.
+/// Maximum nodes remembered for failed starts.
 const FAILED_ON_MAX: usize = 32;
 
 /// A disk that a machine has left behind on a dead node.
@@ -33,34 +33,34 @@ pub struct PastMove {
     /// not be measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_ms: Option<u64>,
-    /// Part of that time in which the data written last was sent.
+    /// The part of the outage spent on the final data sync.
     #[serde(default)]
     pub sync_ms: u64,
 }
 
-/// A machine's history. No request can set it: the ledger keeps it when a machine's spec is changed, and leaves it out
-/// when another machine is made from that spec.
+/// A machine's history, which requests cannot set. The ledger preserves it across spec changes and omits it when
+/// another machine is created from the spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct MachineHistory {
     /// The last disk that the machine left behind.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub left_disk: Option<AbandonedDisk>,
-    /// Its last moves, the latest one last.
+    /// Recent moves, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<PastMove>,
-    /// The nodes where it has failed to start since its last run, the latest one last.
+    /// Nodes where the machine has failed to start since its last run, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failed_on: Vec<NodeId>,
 }
 
 impl MachineHistory {
-    /// Whether the machine continues without the disk that it had in this epoch.
+    /// Whether the machine abandoned the disk that it had in `epoch`.
     pub fn abandoned_disk_in(&self, epoch: u64) -> bool {
         self.left_disk.as_ref().is_some_and(|disk| disk.epoch == epoch)
     }
 
-    /// Notes a move and drops the oldest one if there are too many.
+    /// Records a move, dropping the oldest beyond the limit.
     pub fn record_move(&mut self, past_move: PastMove) {
         self.moves.push(past_move);
         let excess = self.moves.len().saturating_sub(MOVES_MAX);
@@ -73,7 +73,7 @@ impl MachineHistory {
         self.failed_on.iter().position(|failed| *failed == node).map_or(0, |at| at + 1)
     }
 
-    /// Notes that the machine has failed to start on a node, and forgets the earliest such node if there are too many.
+    /// Records a failed start on `node`, dropping the oldest entry beyond the limit.
     pub fn record_failure(&mut self, node: NodeId) {
         self.failed_on.retain(|failed| *failed != node);
         if self.failed_on.len() == FAILED_ON_MAX {

@@ -6,9 +6,9 @@ use crate::model::{Labels, MachineSpec};
 /// The configuration of an image (OCI image specification, `config`; the health check is Docker's).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageConfig {
-    /// Program and first arguments; a machine's command is appended.
+    /// Executable and leading arguments; the machine's command is appended.
     pub entrypoint: Vec<String>,
-    /// Further arguments, or program and arguments when there is no entry point. A machine's command replaces them.
+    /// Default arguments, or the whole command if there is no entrypoint. The machine's command overrides this.
     pub command: Vec<String>,
     /// Environment, `(name, value)`.
     pub env: Vec<(String, String)>,
@@ -16,30 +16,28 @@ pub struct ImageConfig {
     pub user: String,
     /// Working directory; empty means `/`.
     pub workdir: String,
-    /// Signal that ends its program; empty means SIGTERM.
+    /// Empty means SIGTERM.
     pub stop_signal: String,
-    /// Ports at which its program listens, such as `80/tcp`.
+    /// Ports such as `80/tcp`.
     pub exposed_ports: Vec<String>,
-    /// Directories that the image wants on volumes.
+    /// Directories that the image declares as volumes.
     pub volumes: Vec<String>,
-    /// How the program's health is checked.
     pub health: HealthCheck,
-    /// The shell for the line of a health check, with its arguments; empty means `/bin/sh -c`.
+    /// Shell and arguments for `CMD-SHELL` health checks; empty means `/bin/sh -c`.
     pub shell: Vec<String>,
-    /// Its labels.
     pub labels: Labels,
 }
 
 impl ImageConfig {
-    /// Program and arguments of a machine. The machine's command replaces the image's command and keeps its entry
-    /// point; the machine's own entry point replaces both.
+    /// The effective command line. The machine's command replaces the image's command and keeps the entrypoint; the
+    /// machine's entrypoint replaces both.
     pub fn resolve_command(&self, spec: &MachineSpec) -> Vec<String> {
         let (entrypoint, command) = match &spec.options.entrypoint {
             Some(own) => (own, &spec.command),
             None if spec.command.is_empty() => (&self.entrypoint, &self.command),
             None => (&self.entrypoint, &spec.command),
         };
-        // `ENTRYPOINT [""]` takes that of the image below away.
+        // `ENTRYPOINT [""]` clears the base image's entrypoint.
         let entrypoint = if *entrypoint == [""] { &[] } else { &entrypoint[..] };
         entrypoint.iter().chain(command).cloned().collect()
     }

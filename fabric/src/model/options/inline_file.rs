@@ -1,41 +1,35 @@
-//! Files whose contents are in a machine's spec, such as configuration and keys. They are kept in memory, never on a
-//! node's disk. Pure.
+//! Files whose contents are inlined in a machine spec, such as configuration and keys. They are kept in memory, never
+//! on a node's disk.
 
 use std::collections::BTreeMap;
 
 use super::TmpfsMount;
 use crate::model::check::Invalid;
 
-/// Most bytes of all files of a machine. Its spec goes through the ledger, whose commands have 256 KiB, and there is more
-/// in it than files.
+/// Maximum total size per machine. The whole spec must fit in a 256 KiB ledger command.
 const FILES_BYTES_MAX: usize = 160 * 1024;
-/// The same for programs that only know feature level 3 or earlier.
+/// The size limit at feature level 3 or earlier.
 const FILES_BYTES_MAX_LEVEL_3: usize = 64 * 1024;
-/// Most files of a machine.
 const FILES_MAX: usize = 64;
 /// Number of user ids in a machine.
 const UID_COUNT: u32 = 65_536;
 
-/// Path, rights and owner of a file: `/etc/app.conf` or `/run/secrets/key:ro,mode=400,uid=1000,gid=1000`. With `hex`,
-/// its content is given in hexadecimal digits.
+/// A file's path, mode and owner: `/etc/app.conf` or `/run/secrets/key:ro,mode=400,uid=1000,gid=1000`. With `hex`, the
+/// content is hex-encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InlineFile {
     /// Absolute path.
     pub path: String,
     /// The file is read-only. Otherwise changes last until the next start of the machine.
     pub read_only: bool,
-    /// Access rights.
     pub mode: u32,
-    /// Its owner.
     pub uid: u32,
-    /// Its group.
     pub gid: u32,
     /// The content is given in hexadecimal digits.
     pub hex: bool,
 }
 
 impl InlineFile {
-    /// Parses the description of a file; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (path, options) = text.split_once(':').unwrap_or((text, ""));
         // All kinds of mounts accept the same paths.
@@ -71,20 +65,16 @@ impl InlineFile {
     }
 }
 
-/// Bytes of files, with their descriptions.
+/// Total size of the files, including their paths and options.
 fn total_bytes(files: &BTreeMap<String, String>) -> usize {
     files.iter().map(|(path, text)| path.len() + text.len()).sum()
 }
 
-/// Whether these files are more than nodes accept that only know feature level 3.
 pub(super) fn exceeds_level_3_limit(files: &BTreeMap<String, String>) -> bool {
     total_bytes(files) > FILES_BYTES_MAX_LEVEL_3
 }
 
-/// Checks the files of a machine.
-///
-/// # Errors
-/// Names the first one that breaks a rule.
+/// Validates a machine's inline files and reports the first invalid one.
 pub fn check_files(files: &BTreeMap<String, String>) -> Result<(), Invalid> {
     let invalid = |value: String, rule: String| Err(Invalid { field: "files", value, rule });
     let bytes = total_bytes(files);

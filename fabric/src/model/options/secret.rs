@@ -1,4 +1,4 @@
-//! Secrets that a machine finds as files. Its spec holds only their names, never their values. Pure.
+//! Secrets mounted as files. A spec holds only their names, never their values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,22 +7,19 @@ use super::InlineFile;
 use crate::model::Name;
 use crate::model::check::Invalid;
 
-/// Most secrets of a machine: even with the largest size, that many fit into one frame.
+/// Maximum secrets per machine. This many fit in one frame even at maximum size.
 const SECRETS_MAX: usize = 48;
-/// Bytes of a secret.
 pub const SECRET_BYTES_MAX: usize = 64 * 1024;
 
-/// A secret of the machine's tenant: `db` for its present version, `db@3` for its third one.
+/// A reference to a tenant's secret: `db` for the current version, `db@3` for version 3.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecretRef {
-    /// Its name.
     pub name: Name,
-    /// Version of the value; none until the ledger has noted which version is meant.
+    /// `None` until the ledger has pinned the version.
     pub version: Option<u64>,
 }
 
 impl SecretRef {
-    /// Parses a reference to a secret; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, version) = match text.split_once('@') {
             Some((name, version)) => (name, Some(version.parse().ok()?)),
@@ -41,15 +38,12 @@ impl fmt::Display for SecretRef {
     }
 }
 
-/// Path of a secret's file when the spec names none, in the form of a [`GivenFile`].
+/// The default mount for a secret, in [`InlineFile`] syntax.
 pub fn default_secret_mount(name: &str) -> String {
     format!("/run/secrets/{name}:ro")
 }
 
-/// Checks the secrets of a machine, given by the paths of their files.
-///
-/// # Errors
-/// Names the first one that breaks a rule.
+/// Validates a machine's secrets, keyed by mount path, and reports the first invalid one.
 pub fn check_secrets(secrets: &BTreeMap<String, String>) -> Result<(), Invalid> {
     let invalid = |value: String, rule: String| Err(Invalid { field: "secrets", value, rule });
     if secrets.len() > SECRETS_MAX {

@@ -1,17 +1,17 @@
-//! Options of machines in the forms of `docker run`: parsing, pure.
+//! Parses machine options in `docker run` syntax.
 //!
-//! They are stored and sent as text, so that older programs pass on forms that only a later program can parse.
+//! Options are stored and sent as text, so that older versions can forward syntax that they cannot parse.
 
 use std::net::IpAddr;
 
-/// A resource limit of a machine's programs: `nofile=1024` or `nofile=1024:2048`, soft and hard.
+/// A process resource limit: `nofile=1024`, or `nofile=1024:2048` for soft and hard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ulimit {
     /// One of [`Ulimit::RESOURCES`].
     pub resource: &'static str,
     /// The initial limit; `u64::MAX` means no limit.
     pub soft: u64,
-    /// The limit up to which a program may raise it.
+    /// The ceiling for the soft limit.
     pub hard: u64,
 }
 
@@ -35,7 +35,6 @@ impl Ulimit {
         "stack",
     ];
 
-    /// Parses a limit; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, limits) = text.split_once('=')?;
         let resource = Self::RESOURCES.into_iter().find(|candidate| *candidate == name)?;
@@ -52,14 +51,11 @@ impl Ulimit {
 /// An entry of a machine's hosts file: `db:10.0.0.5` or `db=10.0.0.5`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostEntry {
-    /// The name.
     pub name: String,
-    /// Its address.
     pub address: IpAddr,
 }
 
 impl HostEntry {
-    /// Parses an entry; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, address) = text.split_once(['=', ':'])?;
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -70,23 +66,21 @@ impl HostEntry {
     }
 }
 
-/// A file system in memory: `/run` or `/run:size=64m,mode=1777,exec`.
+/// A tmpfs mount: `/run` or `/run:size=64m,mode=1777,exec`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TmpfsMount {
-    /// Where it is mounted, absolute.
+    /// Absolute mount point.
     pub path: String,
     /// Options of the file system: `size`, `mode`, `uid`, `gid`, `nr_inodes`.
     pub options: Vec<(String, String)>,
-    /// It can only be read.
     pub read_only: bool,
-    /// Programs on it can be executed.
+    /// Allows executing files.
     pub exec: bool,
-    /// Set-user-ID files have an effect on it.
+    /// Honors setuid bits.
     pub suid: bool,
 }
 
 impl TmpfsMount {
-    /// Parses a mount; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (path, options) = text.split_once(':').unwrap_or((text, ""));
         if !is_mount_path(path) {
@@ -131,18 +125,15 @@ fn is_mount_path(path: &str) -> bool {
 /// A device of the host for a machine: `/dev/fuse`, `/dev/fuse:/dev/other` or `/dev/fuse:/dev/fuse:rw`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
-    /// Its path on the host.
+    /// Path on the host.
     pub host: String,
-    /// Its path in the machine, below `/dev`.
+    /// Path in the machine, under `/dev`.
     pub machine: String,
-    /// It can be read.
     pub readable: bool,
-    /// It can be written.
     pub writable: bool,
 }
 
 impl Device {
-    /// Parses a device; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.split(':').collect();
         let is_access = |text: &str| !text.is_empty() && text.bytes().all(|byte| b"rwm".contains(&byte));
@@ -240,8 +231,7 @@ const CAPABILITIES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// The capabilities that a name stands for, one bit each: `NET_ADMIN`, `cap_net_admin`, `ALL`; none when there is no
-/// such name.
+/// Returns the bit mask for a name such as `NET_ADMIN`, `cap_net_admin` or `ALL`, or `None` if it is unknown.
 pub fn capability_bits(text: &str) -> Option<u64> {
     let name = text.to_ascii_uppercase();
     if name == "ALL" {
@@ -251,8 +241,7 @@ pub fn capability_bits(text: &str) -> Option<u64> {
     CAPABILITIES.iter().position(|candidate| *candidate == name).map(|at| 1 << at)
 }
 
-/// Settings of shared memory, semaphores and messages that belong to the IPC namespace, so that each machine has its
-/// own.
+/// Sysctls that belong to the IPC namespace and are therefore per machine.
 const IPC_SYSCTLS: [&str; 9] = [
     "kernel.msgmax",
     "kernel.msgmnb",
@@ -268,13 +257,11 @@ const IPC_SYSCTLS: [&str; 9] = [
 /// The namespace to which a kernel setting belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SysctlNamespace {
-    /// The machine's shared memory, semaphores and messages.
     Ipc,
-    /// The machine's network.
     Network,
 }
 
-/// The namespace of a machine to which a kernel setting belongs; none when the setting is the host's.
+/// Returns `None` if the sysctl is host-wide.
 pub fn sysctl_namespace(name: &str) -> Option<SysctlNamespace> {
     let is_valid = name.split('.').all(|part| {
         !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-')

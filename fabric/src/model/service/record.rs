@@ -11,43 +11,41 @@ use crate::ids::{Digest, MachineId, NodeId};
 use crate::model::{MachineSpec, Name};
 use crate::records;
 
-/// Number of earlier templates that are kept, so that a service can return to them.
+/// Number of previous templates kept for rollbacks.
 const HISTORY_MAX: usize = 5;
 /// Number of a job's runs that are kept.
 const RUNS_MAX: usize = 20;
 
-/// A template: the spec and image that machines of a service are, or were, made from.
+/// The spec and image from which a service's machines are created.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct TemplateV1 {
-    /// Its number, which stays the same when a service returns to it.
+    /// Stays the same when the service rolls back to this template.
     pub number: u64,
     /// The spec of each machine.
     #[rkyv(with = WithExtension)]
     pub machine: MachineSpec,
     /// Digest of its image.
     pub image: Digest,
-    /// Until when new machines were made from it, Unix milliseconds.
+    /// When this template was superseded, Unix milliseconds.
     pub until_ms: u64,
 }
-/// Current version of a template.
 pub type Template = TemplateV1;
 
 /// One machine of a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceMemberV1 {
-    /// The machine's name is that of the service with this number.
+    /// Appended to the service name to form the machine name.
     pub number: u32,
-    /// Number of the template that it was made from; 0 if it must be replaced to get a new token.
+    /// The template that the machine was created from; 0 if it must be replaced to get a new token.
     pub template: u64,
-    /// The node that it was made for, when every node has one machine.
+    /// The assigned node, for `every_node` services.
     pub node: Option<NodeId>,
-    /// The run of a job that it was made for; 0 for none.
+    /// The job run that the machine belongs to, or 0.
     pub run: u64,
-    /// Since when it is being replaced, Unix milliseconds. Ports and names lead to other machines, and it finishes its
-    /// requests.
+    /// When the machine started draining, Unix milliseconds. It finishes its requests while ports and DNS names point
+    /// to other machines.
     pub drain_start_ms: Option<u64>,
 }
-/// Current version of a machine of a service.
 pub type ServiceMember = ServiceMemberV1;
 
 /// Progress of an update.
@@ -65,20 +63,17 @@ pub enum RolloutStateV1 {
     /// All machines have the last good template again.
     RolledBack,
 }
-/// Current version of that state.
 pub type RolloutState = RolloutStateV1;
 
 /// An update of a service's machines.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolloutV1 {
-    /// Its progress.
     pub state: RolloutState,
-    /// Since when it has this state, Unix milliseconds.
+    /// Time of the last state change, Unix milliseconds.
     pub since_ms: u64,
     /// Why it failed.
     pub reason: Option<String>,
 }
-/// Current version of a replacement.
 pub type Rollout = RolloutV1;
 
 /// One run of a job.
@@ -88,69 +83,65 @@ pub struct JobRunV1 {
     pub number: u64,
     /// When it was due, Unix milliseconds.
     pub due_ms: u64,
-    /// When it began, Unix milliseconds.
+    /// Start time, Unix milliseconds.
     pub started_ms: u64,
-    /// How often it was tried.
+    /// Number of attempts.
     pub tries: u32,
     /// No retry before this time, Unix milliseconds.
     pub not_before_ms: u64,
-    /// When it ended, Unix milliseconds; none while it goes on.
+    /// End time, Unix milliseconds; `None` while running.
     pub ended_ms: Option<u64>,
     /// Why it failed or was not started; none while it runs, or when it succeeded.
     pub failure: Option<String>,
-    /// The last lines that its program printed.
+    /// The last lines of output.
     pub last_lines: Vec<String>,
 }
-/// Current version of a run.
 pub type JobRun = JobRunV1;
 
 /// A service's record in the ledger.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ServiceRecordV1 {
-    /// Its tenant.
     pub tenant: Name,
     /// Unique among the tenant's services.
     pub name: Name,
-    /// The spec that the tenant asked for.
     #[rkyv(with = WithExtension)]
     pub spec: ServiceSpec,
     /// Digest of the image, resolved when the spec was set.
     pub image: Digest,
-    /// Number of the present template, which consists of `spec.machine` and `image`.
+    /// Number of the current template, which consists of `spec.machine` and `image`.
     pub template: u64,
     /// The largest template number so far.
     pub highest_template: u64,
     /// The last template whose machines were all ready.
     pub last_good: Option<u64>,
-    /// Earlier templates, the latest one last.
+    /// Previous templates, oldest first.
     pub history: Vec<Template>,
-    /// Progress of the present update.
+    /// Progress of the current update.
     pub rollout: Rollout,
-    /// Its machines, including those that are being replaced.
+    /// All machines, including those being replaced.
     pub members: BTreeMap<MachineId, ServiceMember>,
-    /// Number of machines that the load asks for, when the service scales.
+    /// The replica count chosen by the autoscaler.
     pub scaled_replicas: u32,
-    /// When that number last changed, Unix milliseconds.
+    /// When `scaled_replicas` last changed, Unix milliseconds.
     pub scaled_ms: u64,
-    /// Runs of a job, the latest one last.
+    /// Job runs, oldest first.
     pub runs: Vec<JobRun>,
-    /// Grows with every step of the caretakers, so that each step is decided from the result of the one before.
+    /// Incremented by every rescheduler step, so that each step is based on the result of the previous one.
     pub steps: u64,
-    /// Why one of its machines cannot be made.
+    /// Why a machine cannot be created.
     pub wait_reason: Option<String>,
     /// Steps that failed in a row, for back-off.
     pub failures: u32,
     /// No new machine before this time, Unix milliseconds.
     pub not_before_ms: u64,
-    /// When it was made, Unix milliseconds.
+    /// Creation time, Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change of its spec.
     pub revision: u64,
-    /// Fields that records have gained since the first format.
+    /// Extension fields.
     #[rkyv(with = Skip)]
     pub options: ServiceOptions,
 }
-/// Current version of a service's record.
 pub type ServiceRecord = ServiceRecordV1;
 
 records!(ServiceRecordV1 = (27, 1));
@@ -194,7 +185,7 @@ impl ServiceRecordV1 {
         }
     }
 
-    /// Number of machines that the service is to have, unless every node has one.
+    /// The desired number of machines. Does not apply to `every_node` services.
     pub fn replicas(&self) -> u32 {
         match self.spec.effective_scaling() {
             Some(scaling) => self.scaled_replicas.clamp(scaling.min, scaling.max.max(scaling.min)),
@@ -216,11 +207,10 @@ impl ServiceRecordV1 {
         self.history.iter().map(|earlier| earlier.image).chain([self.image])
     }
 
-    /// Whether one more machine would exceed what the update policy allows. Machines in `gone` are being deleted.
-    /// `node` is the node that the machine would be made for, when every node has one.
+    /// Whether one more machine would violate the update policy. `node` is the target node for `every_node` services.
     ///
-    /// During an update there may be some more, so that new machines become ready before old ones go; or no more, when
-    /// the old ones have to be gone first. For `has_groups` see [`ServiceSpec::order_in`].
+    /// Start-first updates allow a surge above the desired count; stop-first updates do not, and also count the
+    /// machines in `deleting`. For `has_groups` see [`ServiceSpec::order_in`].
     pub fn is_full(&self, has_groups: bool, deleting: &BTreeSet<MachineId>, node: Option<NodeId>) -> bool {
         let stop_first = self.spec.order_in(has_groups) == UpdateOrder::StopFirst;
         let existing = |(id, member): &(&MachineId, &ServiceMember)| {
@@ -236,15 +226,15 @@ impl ServiceRecordV1 {
         existing >= desired + surge
     }
 
-    /// Leaving machines that finish their requests without holding up the next ones: as many as are replaced at the same
-    /// time. [`is_full`](Self::is_full) takes them with those in `gone`, which are being deleted.
+    /// Draining machines that do not block further replacements, up to `parallelism`. Pass them to
+    /// [`is_full`](Self::is_full) together with `deleting`.
     pub fn surplus_draining(&self, deleting: &BTreeSet<MachineId>) -> Vec<MachineId> {
         let draining =
             self.members.iter().filter(|(id, member)| member.drain_start_ms.is_some() && !deleting.contains(*id));
         draining.map(|(id, _)| *id).take(self.spec.update.parallelism as usize).collect()
     }
 
-    /// Makes this the present template. The service can return to its earlier templates.
+    /// Sets the current template and moves the previous one to the history.
     pub fn set_template(&mut self, machine: MachineSpec, image: Digest, now_ms: u64) {
         let existing = self.history.iter().position(|earlier| earlier.machine == machine && earlier.image == image);
         let number = match existing {
@@ -266,7 +256,7 @@ impl ServiceRecordV1 {
         }
     }
 
-    /// Returns to an earlier template. False when that is no longer kept.
+    /// Returns false if the template is no longer in the history.
     pub fn roll_back_to(&mut self, template: u64, now_ms: u64) -> bool {
         let Some(earlier) = self.history.iter().find(|earlier| earlier.number == template).cloned() else {
             return false;
@@ -292,7 +282,7 @@ impl ServiceRecordV1 {
         let number = self.runs.last().map_or(1, |last| last.number + 1);
         self.runs.push(JobRun { number, ..run });
         if self.runs.len() > RUNS_MAX {
-            // A run that is still going on is not forgotten.
+            // Prefer to evict a finished run.
             let oldest = self.runs.iter().position(|run| run.ended_ms.is_some());
             self.runs.remove(oldest.unwrap_or(0));
         }

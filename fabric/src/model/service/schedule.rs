@@ -1,5 +1,4 @@
-//! Schedules in cron's form: `MINUTE HOUR DAY MONTH WEEKDAY`. Pure: the caller knows time zones, and asks for one day
-//! after another.
+//! Cron schedules: `MINUTE HOUR DAY MONTH WEEKDAY`. The caller handles time zones and queries one day at a time.
 
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -9,7 +8,6 @@ use thiserror::Error;
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// Why a text is not a schedule.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 pub enum ScheduleError {
     /// Neither five fields nor one of the short forms.
@@ -23,7 +21,6 @@ pub enum ScheduleError {
     Field {
         /// Name of the field.
         what: &'static str,
-        /// Its text.
         text: String,
         /// Smallest and largest allowed number.
         range: (u8, u8),
@@ -81,7 +78,6 @@ impl CronField {
     }
 }
 
-/// A parsed schedule: minutes, hours and days at which something is to happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Schedule {
     minutes: CronField,
@@ -100,13 +96,13 @@ impl Schedule {
         self.months.contains(month) && is_day
     }
 
-    /// Its times on a day that it includes, in order: hour and minute.
+    /// The (hour, minute) pairs on a matching day, in order.
     pub fn times(&self) -> impl Iterator<Item = (i8, i8)> + '_ {
         self.hours.values().flat_map(move |hour| self.minutes.values().map(move |minute| (hour, minute)))
     }
 
-    /// Whether the schedule restricts the hour. If it does not, it follows elapsed time: when clocks are set back, the
-    /// hour that occurs twice has its times twice.
+    /// Whether the hour field is restricted. If not, the schedule follows elapsed time and also fires in the repeated
+    /// hour when clocks go back.
     pub fn restricts_hours(&self) -> bool {
         !self.hours.any
     }

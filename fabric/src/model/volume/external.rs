@@ -1,4 +1,4 @@
-//! Volumes whose content no node keeps: a folder of a host, or an export of an NFS server.
+//! External volumes, whose content is not managed by a node: host directories and NFS exports.
 
 #![expect(missing_docs, reason = "rkyv's derive makes undocumented structs of an enum's variants")]
 
@@ -12,33 +12,29 @@ use crate::ids::NodeId;
 use crate::model::check::Invalid;
 use crate::model::check::rule::invalid;
 
-/// Longest path of a folder or an export, in bytes.
 const PATH_BYTES_MAX: usize = 1_024;
-/// Longest name of a server, in bytes.
 const SERVER_BYTES_MAX: usize = 255;
 
-/// Where the content of such a volume is.
+/// The location of an external volume.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExternalSourceV1 {
-    /// In a folder of a node's host.
+    /// A directory on a node's host.
     HostPath {
-        /// The node.
         node: NodeId,
-        /// Absolute path on its host, without links.
+        /// Absolute path without symlinks.
         path: String,
     },
     /// On an NFS server: `SERVER:/PATH`.
     Nfs(String),
 }
-/// Current version of such a place.
 pub type ExternalSource = ExternalSourceV1;
 
-/// Fields that records of volumes have gained since their first format.
+/// Extension fields of a volume record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct VolumeOptions {
-    /// Where the content is, if no node keeps it.
+    /// Set for external volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outside: Option<ExternalSource>,
     /// All snapshots that were taken at the same instant as this one, including itself.
@@ -53,7 +49,7 @@ pub struct VolumeOptions {
     /// The last damage report, which may belong to an earlier epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<super::damage::VolumeDamage>,
-    /// Fields of later versions of the program.
+    /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -70,10 +66,6 @@ fn is_normalized(path: &str) -> bool {
     path.starts_with('/') && path.len() <= PATH_BYTES_MAX && !path.chars().any(char::is_control) && !has_dots
 }
 
-/// Checks the place of a volume that no node keeps.
-///
-/// # Errors
-/// When a path or the name of the server is malformed.
 pub fn check_external_source(source: &ExternalSource) -> Result<(), Invalid> {
     match source {
         ExternalSource::HostPath { path, .. } if !is_normalized(path) => {
@@ -97,19 +89,19 @@ pub fn check_external_source(source: &ExternalSource) -> Result<(), Invalid> {
     }
 }
 
-/// What the runtime mounts as a volume. Its text takes the place of the volume's name in a machine's options.
+/// The resolved source of a volume mount. Its text form replaces the volume name in the options passed to the runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MountSource {
-    /// The device of a volume that this node keeps.
+    /// The block device of a volume stored on this node.
     Device(String),
     /// A folder of this host.
     Folder(String),
-    /// An export of an NFS server, which is given by its address: `10.0.0.7:/media`.
+    /// An NFS export with the server's IP address: `10.0.0.7:/media`.
     Nfs(String),
 }
 
 impl MountSource {
-    /// Parses the text of a source; none for the name of a volume.
+    /// Returns `None` for a plain volume name.
     pub fn parse(source: &str) -> Option<Self> {
         let unescape = |text: &str| text.replace("%3A", ":").replace("%25", "%");
         match source.split_once('=') {
@@ -122,7 +114,7 @@ impl MountSource {
 }
 
 impl fmt::Display for MountSource {
-    /// Colons separate the parts of a mount, so others are written as in URLs.
+    /// Percent-encodes colons, since they separate the parts of a mount.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let escaped = |text: &str| text.replace('%', "%25").replace(':', "%3A");
         match self {

@@ -1,28 +1,26 @@
-//! Volumes that each machine of a service has of its own: `data-#:/data`. The number of the machine takes the place of the
-//! `#`, so that a machine that replaces another one finds the volume of that one again.
+//! Per-replica volumes such as `data-#:/data`. The machine's number replaces the `#`, so a replacement machine gets its
+//! predecessor's volume.
 
 use super::VolumeMount;
 use crate::model::{MachineOptions, Name, ServiceMember};
 
 /// Stands for the machine's number in the name of its volume.
 const PLACEHOLDER: char = '#';
-/// The longest text that takes its place: the short id of a node.
+/// A sample of the longest substitution, a short node id.
 const LONGEST_SUBSTITUTE: &str = "0123456789";
 
-/// Whether this is the name of volumes that machines have of their own.
+/// Whether `source` is a valid per-replica volume name pattern.
 pub(super) fn is_per_replica(source: &str) -> bool {
     source.matches(PLACEHOLDER).count() == 1 && source.replace(PLACEHOLDER, LONGEST_SUBSTITUTE).parse::<Name>().is_ok()
 }
 
 impl VolumeMount {
-    /// Whether each machine of a service has this volume of its own.
     pub fn is_per_replica(&self) -> bool {
         is_per_replica(&self.source)
     }
 }
 
 impl MachineOptions {
-    /// Whether each machine of a service with these options has a volume of its own.
     pub fn has_per_replica_volumes(&self) -> bool {
         self.mounts().any(|mount| mount.is_per_replica())
     }
@@ -32,13 +30,13 @@ impl MachineOptions {
         self.mounts().any(|mount| !mount.read_only && !mount.is_per_replica())
     }
 
-    /// Names the own volumes of a machine. If the service has a machine on every node, they are named after the node: a
-    /// machine with the same number may run on another one later, where these volumes are not.
+    /// Substitutes the placeholder in per-replica volume names. `every_node` services use the node id, because a
+    /// machine with the same number may later run on a node that lacks the volumes.
     pub fn resolve_replica_volumes(&mut self, member: &ServiceMember) {
         let number = member.node.map_or_else(|| member.number.to_string(), |node| node.short());
         for text in &mut self.volumes {
             if VolumeMount::parse(text).is_some_and(|mount| mount.is_per_replica()) {
-                // The name comes first. Its path may have the same character.
+                // Replace only the first `#`, since the mount path may contain one too.
                 *text = text.replacen(PLACEHOLDER, &number, 1);
             }
         }

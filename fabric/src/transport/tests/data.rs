@@ -3,7 +3,6 @@
 use super::super::data::{DataError, DataService, DatagramHandler};
 use super::*;
 
-/// Calls that a receiver of datagrams gets.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HandlerCall {
     Datagram(NodeId, Bytes),
@@ -12,7 +11,7 @@ pub(super) enum HandlerCall {
 
 pub(super) struct Service(pub(super) mpsc::UnboundedSender<HandlerCall>);
 
-/// Content of a datagram that makes the receiver ask for three more calls.
+/// A payload that makes the handler request three more `on_idle` calls.
 const REQUEST_WAKEUPS: &[u8] = b"impatient";
 
 struct RecordingHandler(NodeId, mpsc::UnboundedSender<HandlerCall>, u32);
@@ -128,7 +127,7 @@ async fn unreachable_peer_is_relayed_until_direct_path_works() {
         one.add_peer(other);
         one.transport.call(other.id(), ECHO, vec![1], deadline()).await.unwrap();
     }
-    // A socket that receives everything and answers nothing.
+    // A socket that never responds.
     let blackhole = HostUdp.bind(loopback()).unwrap();
     a.transport.set_peer_address(b.id(), blackhole.local_addr().unwrap());
     let path = a.transport.data_path(b.id(), 5 * SECOND).await.unwrap();

@@ -124,8 +124,8 @@ async fn idle_connection_closes_and_reopens_on_demand() {
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
 }
 
-/// The result of a join, and the time until then, when the peer takes `length` to answer and is perhaps cut off
-/// meanwhile.
+/// Joins through a peer that responds after `delay` and is optionally partitioned meanwhile. Returns the result and the
+/// elapsed time.
 async fn join_slow_peer(delay: Duration, partitioned: bool) -> (Result<JoinResponse, JoinError>, Duration) {
     let (cluster, net) = (Cluster::new(), Arc::<Net>::default());
     let udp: Arc<dyn Udp> = Arc::new(MemoryUdp(net.clone()));
@@ -198,7 +198,7 @@ async fn datagram_traffic_detects_a_dead_connection() {
     a.echo(&b, b"x").await.unwrap();
     let started = Instant::now();
     while a.links_to(&b) > 0 {
-        // At first the packets are answered, so the connection lives.
+        // Packets are acknowledged at first, so the connection stays open.
         net.partitioned.store(started.elapsed() >= 2 * IDLE_TIMEOUT, Ordering::Relaxed);
         a.transport.send_datagram(b.id(), Bytes::from_static(b"ping"));
         tokio::time::sleep(SECOND / 3).await;
@@ -216,7 +216,7 @@ async fn restarted_peer_resets_stale_connections_of_all_classes() {
         drop(a.transport.open(b.id(), class, PIPE, vec![], SECOND).await.unwrap());
     }
     assert_eq!(a.links_to(&b), 3);
-    // From here on `b` receives nothing, because its restarted self has its address.
+    // From here on, `b` receives nothing because the restarted instance has its address.
     let udp: Arc<dyn Udp> = Arc::new(MemoryUdp(net.clone()));
     let restarted = cluster.start_on(b.key.clone(), b.addr(), Duration::ZERO, udp);
     restarted.add_peer(&a);
@@ -281,8 +281,7 @@ async fn half_open_handshakes_do_not_block_service() {
     let (a, b) = pair_on(&net);
     let seams = Seams { udp: Arc::new(MemoryUdp(net.clone())), ..a.seams.clone() };
     let mut half_open = vec![];
-    // Forged senders never receive an answer. There are more of them than handshakes are allowed, in total and for each
-    // address.
+    // Spoofed senders never receive a response. They exceed both the total and the per-address handshake limit.
     for n in 0..8u8 {
         let address = SocketAddr::from(([127, 0, 1, n], 0));
         net.blackholed.lock().unwrap().insert(address.ip());

@@ -9,23 +9,22 @@ use fabric::model::Name;
 use super::{Archive, One, OperationView, Page, Query, Read, Result, Write};
 use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange};
 
-/// The answer to a change of a project or an app.
+/// The result of a change to a project or app.
 #[derive(Debug, Clone)]
 pub enum DeployOutcome {
-    /// It was a dry run.
+    /// The plan from a dry run.
     Planned(DeploymentPlan),
-    /// The cluster carries it out.
+    /// The operation that executes the change.
     Started(Box<OperationView>),
 }
 
-/// Projects, apps, and the chunks in which clients send their files. `patience` is for each wait of an operation.
+/// Projects, apps and the chunks in which clients upload files. `timeout` applies to each wait within an operation.
 #[async_trait]
 pub trait DeploymentBackend: Send + Sync {
     /// A tenant's projects by name.
     async fn list_projects(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Project>>;
-    /// One project.
     async fn project(&self, read: &Read, tenant: &Name, name: &str) -> Result<One<Project>>;
-    /// Plans a change of a project, or begins it.
+    /// Plans or starts a project change.
     async fn change_project(
         &self,
         write: &Write,
@@ -35,9 +34,8 @@ pub trait DeploymentBackend: Send + Sync {
     ) -> Result<DeployOutcome>;
     /// A tenant's apps by name.
     async fn list_apps(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<App>>;
-    /// One app.
     async fn app(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<App>>;
-    /// Plans a change of an app, or begins it.
+    /// Plans or starts an app change.
     async fn change_app(
         &self,
         write: &Write,
@@ -45,10 +43,10 @@ pub trait DeploymentBackend: Send + Sync {
         change: AppChange,
         timeout: Duration,
     ) -> Result<DeployOutcome>;
-    /// Those of these chunks that the tenant has not sent to this node.
+    /// The chunks that the tenant has not uploaded to this node yet.
     async fn missing_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>>;
-    /// Keeps a chunk, on this node and on another one.
+    /// Stores a chunk on this node and one other.
     async fn put_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest>;
-    /// The content of chunks, one after the other.
+    /// Streams the concatenated chunks.
     fn joined_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Archive;
 }

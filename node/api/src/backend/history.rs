@@ -7,24 +7,21 @@ use fabric::model::Name;
 use super::{Read, Result};
 use crate::types::History;
 
-/// Whose machines a history is about.
+/// Selects the machines that a usage history covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HistoryScope {
-    /// All.
     Cluster,
-    /// Those of one node.
     Node(NodeId),
-    /// Those of a tenant.
     Tenant(Name),
-    /// Those of a tenant's service.
+    /// Tenant and service name.
     Service(Name, Name),
-    /// One of a tenant.
+    /// Tenant and machine name.
     Machine(Name, Name),
 }
 
-/// What machines have used, as the admin port asks for it.
+/// Resource usage history.
 #[async_trait]
 pub trait HistoryBackend: Send + Sync {
-    /// From a moment until now, as far as nodes remember it.
+    /// The history from `from_ms` until now, as far as nodes have retained it.
     async fn history(&self, read: &Read, scope: &HistoryScope, from_ms: u64) -> Result<History>;
 }

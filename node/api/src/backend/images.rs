@@ -14,7 +14,6 @@ use crate::types::{Image, InspectedImage, PullImage, RegistryLogin};
 /// An image, and the nodes that have it.
 #[derive(Debug, Clone)]
 pub struct ImageView {
-    /// Its record in the ledger.
     pub record: ImageRecord,
     /// Names of the nodes that have a copy.
     pub nodes: Vec<String>,
@@ -25,19 +24,18 @@ pub struct ImageView {
 pub struct ImportImage {
     /// The name of the new image; none derives it from the name in the archive.
     pub name: Option<Name>,
-    /// The image to take from an archive with several: its name there.
+    /// Selects an image by name from an archive that contains several.
     pub image: Option<String>,
-    /// For which processor; none for that of the node.
+    /// `None` means the node's platform.
     pub platform: Option<String>,
 }
 
 /// An archive that a client sends.
 pub type Archive = Box<dyn AsyncRead + Send + Unpin>;
 
-/// A node's images, as its admin port uses them.
 #[async_trait]
 pub trait ImageBackend: Send + Sync {
-    /// Packs programs and files of this host with their libraries into an image.
+    /// Packs this host's binaries and files, with their libraries, into an image.
     async fn image_from_host(
         &self,
         write: &Write,
@@ -45,7 +43,7 @@ pub trait ImageBackend: Send + Sync {
         name: Name,
         paths: Vec<String>,
     ) -> Result<ImageRecord>;
-    /// A tenant's images by name; with a reference, those that have it as their name, here or in a registry.
+    /// A tenant's images by name. `reference` filters by local name or registry reference.
     async fn list_images(
         &self,
         read: &Read,
@@ -57,9 +55,9 @@ pub trait ImageBackend: Send + Sync {
     async fn image(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<InspectedImage>>;
     /// Pulls an image from its registry and gives it this name.
     async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, pull: PullImage) -> Result<OperationView>;
-    /// Asks an image's registry whether the image's name there now stands for another image.
+    /// Checks whether the image's tag now refers to a different image in its registry.
     async fn check_image(&self, read: &Read, tenant: &Name, name: &Name, login: RegistryLogin) -> Result<Image>;
-    /// Has nodes fetch an image from those that have it.
+    /// Copies an image to nodes in advance, from nodes that have it.
     async fn prefetch_image(
         &self,
         write: &Write,
@@ -67,7 +65,7 @@ pub trait ImageBackend: Send + Sync {
         name: &Name,
         nodes: Vec<String>,
     ) -> Result<OperationView>;
-    /// Makes an image of an archive.
+    /// Creates an image from an archive.
     async fn import_image(
         &self,
         write: &Write,

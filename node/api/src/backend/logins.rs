@@ -1,4 +1,4 @@
-//! The interface between the admin port and logins of people.
+//! The interface between the admin port and user logins.
 
 use async_trait::async_trait;
 use fabric::model::Name;
@@ -6,19 +6,19 @@ use fabric::model::Name;
 use super::{Read, Result, Write};
 use crate::types::{BeginLogin, FinishLogin, IngressLogin, LoginResult, PendingLogin, Sso};
 
-/// Logins through a provider, and at front doors.
+/// Single sign-on and ingress logins.
 #[async_trait]
 pub trait LoginBackend: Send + Sync {
     /// Whether there is a provider.
     fn has_sso(&self) -> bool;
-    /// The provider.
+    /// The identity provider's settings.
     async fn sso(&self, read: &Read) -> Result<Sso>;
     /// Sets the provider, or deletes it.
     async fn set_sso(&self, write: &Write, sso: Option<Sso>) -> Result<()>;
-    /// Begins a login, for anybody. The port has checked where a browser comes back.
+    /// Starts a login. Needs no authentication. The port has already validated the redirect URI.
     async fn begin_login(&self, params: BeginLogin) -> Result<PendingLogin>;
-    /// Finishes it, the same.
+    /// Completes a login. Needs no authentication.
     async fn finish_login(&self, params: FinishLogin) -> Result<LoginResult>;
-    /// Says who gets through to a host of the tenant.
+    /// Sets who may access one of the tenant's hosts.
     async fn set_ingress_login(&self, write: &Write, tenant: &Name, host: &str, login: IngressLogin) -> Result<()>;
 }

@@ -10,59 +10,52 @@ use fabric::model::{Mac, Name, NetworkRecord, Subnet};
 use super::{MachineView, One, Page, Query, Read, Result, Write};
 use crate::types::{CreateVpnClient, FloatingAddress, NetworkReach, PutFloating, VpnClient};
 
-/// A network to be made.
 #[derive(Debug, Clone)]
 pub struct NewNetwork {
-    /// Its name.
     pub name: Name,
-    /// Its subnets; an empty list stands for a free private one.
+    /// An empty list selects a free private subnet.
     pub subnets: Vec<Subnet>,
-    /// Without subnets, it gets a free one of IPv6, too.
+    /// If `subnets` is empty, also select a free IPv6 subnet.
     pub ipv6: bool,
-    /// Bytes of a packet in it, at most; none leaves it to the nodes.
+    /// `None` lets the nodes choose.
     pub mtu: Option<u16>,
     /// The firewall rules for its machines.
     pub firewall: Vec<FirewallRule>,
-    /// The interface of hosts at whose LAN it is to be.
+    /// The host interface whose LAN the network attaches to.
     pub attach: Option<String>,
 }
 
 /// A machine in a network.
 #[derive(Debug, Clone)]
 pub struct MemberView {
-    /// Its name.
     pub machine: Name,
-    /// Its hardware address there.
     pub mac: Mac,
-    /// Its addresses there.
     pub addresses: Vec<IpAddr>,
-    /// Name of its owner.
+    /// The node that runs the machine.
     pub node: Option<Name>,
 }
 
 /// A network: its record and its machines.
 #[derive(Debug, Clone)]
 pub struct NetworkView {
-    /// Its record in the ledger.
     pub record: NetworkRecord,
-    /// Its machines by name.
+    /// Sorted by name.
     pub members: Vec<MemberView>,
-    /// The state of the network on the nodes of these machines, as they report it; empty when they were not asked.
+    /// The network's status as reported by the members' nodes. Empty if they were not queried.
     pub nodes: Vec<NetworkNodeView>,
-    /// What else is in it.
+    /// LAN attachment, routes, floating addresses and VPN clients.
     pub reach: NetworkReach,
 }
 
 /// A network on one node.
 #[derive(Debug, Clone)]
 pub struct NetworkNodeView {
-    /// Its name.
     pub node: String,
     /// Numbers of dropped frames, by reason.
     pub drops: Vec<(String, u64)>,
-    /// Its paths to the other nodes.
+    /// Paths to the other nodes.
     pub paths: Vec<PathView>,
-    /// Why its machines cannot reach the outside, or possibly cannot.
+    /// Why egress does not work, or may not.
     pub problem: Option<String>,
 }
 
@@ -73,13 +66,13 @@ pub struct PathView {
     pub to: String,
     /// The node that relays; none for a direct path.
     pub via: Option<String>,
-    /// Round-trip time; none while they are not connected.
+    /// Round-trip time. `None` while the nodes are not connected.
     pub rtt: Option<Duration>,
     /// Bytes that fit one packet.
     pub mtu: u32,
-    /// Packets sent since they were connected.
+    /// Packets sent since the nodes connected.
     pub sent: u64,
-    /// Packets of these that were lost.
+    /// How many of the sent packets were lost.
     pub lost: u64,
 }
 
@@ -92,14 +85,14 @@ pub struct TraceProbe {
     pub port: Option<u16>,
 }
 
-/// One step of a packet.
+/// One hop in a packet trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HopView {
-    /// The place: a machine, a firewall, a network, or a node and the next one.
+    /// A machine, a firewall, a network, or a pair of nodes.
     pub at: String,
-    /// Its effect on the packet, for people.
+    /// Describes what happens to the packet.
     pub detail: String,
-    /// The packet goes on from there.
+    /// Whether the packet gets past this hop.
     pub passes: bool,
 }
 
@@ -108,18 +101,16 @@ pub struct HopView {
 pub struct TraceView {
     /// The packet reaches its target.
     pub reaches: bool,
-    /// Every step, up to the one at which it ends.
+    /// All hops up to the one that delivers or drops the packet.
     pub hops: Vec<HopView>,
 }
 
-/// Networks, and the rules of machines, as the admin port uses them.
+/// Networks and firewall rules.
 #[async_trait]
 pub trait NetworkBackend: Send + Sync {
-    /// Makes a network.
     async fn create_network(&self, write: &Write, tenant: &Name, network: NewNetwork) -> Result<NetworkView>;
     /// A tenant's networks by name.
     async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>>;
-    /// One network.
     async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>>;
     /// Traces a packet that a machine would send; `to` is the name of another machine, or an address.
     async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, probe: TraceProbe) -> Result<TraceView>;
@@ -143,16 +134,14 @@ pub trait NetworkBackend: Send + Sync {
     ) -> Result<MachineView>;
 }
 
-/// VPN clients, floating addresses and routes, as the admin port uses them.
+/// VPN clients, floating addresses and routes.
 #[async_trait]
 pub trait ConnectivityBackend: Send + Sync {
-    /// Makes a VPN client.
     async fn create_vpn_client(&self, write: &Write, tenant: &Name, client: CreateVpnClient) -> Result<VpnClient>;
     /// A tenant's VPN clients by name.
     async fn list_vpn_clients(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<VpnClient>>;
-    /// Deletes a VPN client.
     async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
-    /// Makes or changes a floating address.
+    /// Creates or updates a floating address.
     async fn put_floating(
         &self,
         write: &Write,
@@ -160,7 +149,6 @@ pub trait ConnectivityBackend: Send + Sync {
         name: &Name,
         floating: PutFloating,
     ) -> Result<FloatingAddress>;
-    /// Deletes a floating address.
     async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
     /// Replaces the routes of a network: other networks by tenant and name.
     async fn set_routes(

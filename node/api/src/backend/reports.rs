@@ -1,4 +1,4 @@
-//! The interface between the admin port and what a cluster reports: to sinks, about usage, and of logs.
+//! The interface between the admin port and sinks, usage reports and logs.
 
 use async_trait::async_trait;
 use fabric::model::Name;
@@ -8,27 +8,26 @@ use crate::types::{
     Alarms, LogMatches, LogRetention, MuteAlarms, Prices, PutSink, SetBudget, Sink, TimeArg, UsageReport,
 };
 
-/// Sinks and alarms. Without a tenant they are the cluster's.
+/// Sinks and alarms. A `tenant` of `None` means the cluster.
 #[async_trait]
 pub trait SinkBackend: Send + Sync {
-    /// Those of the tenant, or all.
+    /// The tenant's sinks, or all sinks.
     async fn list_sinks(&self, read: &Read, tenant: Option<&Name>, query: &Query) -> Result<Page<Sink>>;
-    /// Makes a sink, or replaces it.
+    /// Creates or replaces a sink.
     async fn put_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name, sink: PutSink) -> Result<Sink>;
-    /// Has a sink told that this is a test.
+    /// Sends a test message to a sink.
     async fn test_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<Sink>;
-    /// Deletes a sink.
     async fn delete_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<()>;
-    /// What is not well in the tenant and below it, or anywhere.
+    /// The active alarms of a tenant and its descendants, or all alarms.
     async fn alarms(&self, read: &Read, tenant: Option<&Name>) -> Result<Alarms>;
-    /// Makes a mute, or ends it.
+    /// Creates or removes a mute.
     async fn mute(&self, write: &Write, tenant: Option<&Name>, mute: MuteAlarms) -> Result<()>;
 }
 
-/// Usage, prices and budgets. A month is a number such as 202612; none is the present one.
+/// Usage, prices and budgets. A month is a number such as 202612, and `None` means the current month.
 #[async_trait]
 pub trait UsageBackend: Send + Sync {
-    /// The usage of the tenant and those below it, or of all.
+    /// The usage of a tenant and its descendants, or of all tenants.
     async fn usage(&self, read: &Read, tenant: Option<&Name>, month: Option<u32>) -> Result<UsageReport>;
     /// Sets the prices from a month on.
     async fn set_prices(&self, write: &Write, from: Option<u32>, prices: &Prices) -> Result<()>;
@@ -36,28 +35,26 @@ pub trait UsageBackend: Send + Sync {
     async fn set_budget(&self, write: &Write, tenant: &Name, budget: Option<SetBudget>) -> Result<()>;
 }
 
-/// Which lines of a tenant's logs are wanted.
+/// Selects lines from a tenant's logs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogSearch {
-    /// They contain it, in any case.
+    /// A case-insensitive substring.
     pub text: String,
-    /// Of this machine, or of the machines of this service.
+    /// A machine or service name.
     pub name: Option<Name>,
-    /// From then on.
+    /// Inclusive.
     pub since: Option<TimeArg>,
-    /// Before then.
+    /// Exclusive.
     pub until: Option<TimeArg>,
-    /// So many of the newest.
+    /// Maximum number of lines. The newest are returned.
     pub limit: u32,
 }
 
 /// Logs that outlive their machines.
 #[async_trait]
 pub trait LogBackend: Send + Sync {
-    /// Searches them on all nodes that keep any.
+    /// Searches all nodes that store logs.
     async fn search_logs(&self, read: &Read, tenant: &Name, search: LogSearch) -> Result<LogMatches>;
-    /// How much is kept.
     async fn log_retention(&self, read: &Read, tenant: &Name) -> Result<LogRetention>;
-    /// Changes that.
     async fn set_log_retention(&self, write: &Write, tenant: &Name, retention: LogRetention) -> Result<()>;
 }

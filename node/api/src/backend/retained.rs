@@ -1,4 +1,4 @@
-//! The interface between the admin port and volumes on nodes: their place, and contents that nodes keep aside.
+//! The interface between the admin port and retained volume data and volume moves.
 
 use async_trait::async_trait;
 use fabric::model::Name;
@@ -6,16 +6,15 @@ use fabric::model::Name;
 use super::{OperationView, Page, Query, Read, Result, Write};
 use crate::types::RetainedVolume;
 
-/// Contents of volumes that nodes keep aside, as the admin port uses them.
+/// Volume data that nodes retain for later restoration.
 #[async_trait]
 pub trait RetainedBackend: Send + Sync {
-    /// Kept contents that the caller has rights to, by tenant and volume; uses `after` and `limit`.
+    /// The retained data that the caller may see, by tenant and volume. Uses `after` and `limit`.
     async fn list_retained(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<RetainedVolume>>;
-    /// Gives a kept content back to its volume, or makes a volume of it.
+    /// Restores retained data to its volume or to a new one.
     async fn restore_retained(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView>;
-    /// Deletes a kept content.
     async fn delete_retained(&self, write: &Write, id: &str) -> Result<()>;
-    /// Keeps the contents of volumes from a former node's data directory on this host; returns their number.
+    /// Imports the volumes in a former node's data directory on this host as retained data. Returns their number.
     async fn adopt_volumes(&self, write: &Write, directory: &str) -> Result<u32>;
     /// Moves a volume that no machine uses to another node.
     async fn move_volume(&self, write: &Write, tenant: &Name, name: &Name, to: Option<&str>) -> Result<OperationView>;

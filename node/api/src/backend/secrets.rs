@@ -6,12 +6,11 @@ use fabric::model::Name;
 use super::{One, Page, Query, Read, Result, Write};
 use crate::types::{RotatedSecrets, Secret};
 
-/// Secrets, as the admin port uses them. Only machines read their values.
+/// Secret management. Only machines can read the values.
 #[async_trait]
 pub trait SecretBackend: Send + Sync {
     /// A tenant's secrets by name.
     async fn list_secrets(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Secret>>;
-    /// One secret.
     async fn secret(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Secret>>;
     /// Sets a secret's value; nothing changes when the secret has that value already.
     async fn set_secret(&self, write: &Write, tenant: &Name, name: &Name, value: Vec<u8>) -> Result<Secret>;

@@ -1,4 +1,4 @@
-//! The interface between the admin port and the walls between tenants.
+//! The interface between the admin port and tenant policies.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,16 +12,15 @@ use super::{Page, Query, Read, Result, Write};
 use crate::failure::Failure;
 use crate::types::{OwnedDomain, TenantPolicy};
 
-/// Changes of a tenant's walls; what is absent stays.
+/// Changes to a tenant's policy. Absent fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TenantPolicyChange {
-    /// Further limits; none is no limit.
+    /// Limits other than the quota. `None` means unlimited.
     pub limits: Vec<(Bound, Option<u64>)>,
-    /// All ports that it is given.
+    /// The complete set of granted ports.
     pub ports: Option<Vec<PortGrant>>,
-    /// All ranges that are opened for it.
+    /// The complete set of allowed egress ranges.
     pub reach: Option<Vec<Subnet>>,
-    /// Whether it is guarded.
     pub is_restricted: Option<bool>,
     /// Whether the tenant requires dedicated nodes. Only for existing tenants.
     pub require_dedicated: Option<bool>,
@@ -33,10 +32,7 @@ fn parse_all<T: std::str::FromStr<Err: ToString>>(field: &str, texts: Option<Vec
 }
 
 impl TenantPolicyChange {
-    /// Reads the fields of a request.
-    ///
-    /// # Errors
-    /// `invalid`.
+    /// Parses the fields of a request. Fails with `invalid`.
     pub fn read(
         limits: BTreeMap<String, Option<u64>>,
         [ports, reach]: [Option<Vec<String>>; 2],
@@ -57,25 +53,25 @@ impl TenantPolicyChange {
     }
 }
 
-/// Whose share the requests of a tenant's tokens use.
+/// The tenant whose rate limit a token's requests count against.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LimitScope {
-    /// The tenant at the top of its tree.
+    /// The top-level tenant.
     pub name: Name,
-    /// Its requests in a second; none is no limit.
+    /// Requests per second. `None` means unlimited.
     pub per_second: Option<u64>,
 }
 
-/// Walls of tenants, their domains, and the audit, as the admin port uses them.
+/// Tenant policies, domain ownership and the audit log.
 #[async_trait]
 pub trait TenantPolicyBackend: Send + Sync {
-    /// The walls of a tenant, as far as this node knows.
+    /// A tenant's policy, according to the local replica.
     fn tenant_policy(&self, tenant: &Name) -> TenantPolicy;
-    /// The party of a tenant.
     fn limit_scope(&self, tenant: &Name) -> LimitScope;
     /// Delays or refuses a request with a service token that exceeds the tenant's request rate.
     async fn pace_service_request(&self, tenant: &Name) -> Result<()>;
-    /// Changes a tenant's quota and walls in one entry. With `new`, which has the tenant above it, creates the tenant in that.
+    /// Changes a tenant's quota and policy in one ledger entry. If `new` is set, creates the tenant with that optional
+    /// parent.
     async fn change_tenant_policy(
         &self,
         write: &Write,
@@ -83,14 +79,13 @@ pub trait TenantPolicyBackend: Send + Sync {
         quota: Vec<Limit>,
         change: TenantPolicyChange,
     ) -> Result<TenantRecord>;
-    /// Gives a node to a tenant, or back to all. Returns warnings about the side effects.
+    /// Dedicates a node to a tenant, or makes it shared again. Returns warnings about side effects.
     async fn dedicate(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<Vec<String>>;
     /// The domains that a tenant owns, by name.
     async fn owned_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<OwnedDomain>>;
-    /// Gives a domain to a tenant: for an operator at once, for others if this node finds its proof.
+    /// Assigns a domain to a tenant. Callers other than operators need an ownership proof that this node can verify.
     async fn claim_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain>;
-    /// Takes it away.
     async fn release_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<()>;
-    /// All entries of the audit that this node has, as lines of JSON.
+    /// All audit entries on this node, as JSON lines.
     async fn audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>>;
 }

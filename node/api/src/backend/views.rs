@@ -1,5 +1,5 @@
-//! Parameters that the admin port passes to a node, and plain views that the node answers with. They are apart from the
-//! traits of a node, since the traits name JSON types and these are made from the views.
+//! Parameters that the admin port passes to a node, and the plain views that it returns. They are separate from the
+//! backend traits, because the traits use JSON types that are built from these views.
 
 use fabric::ids::{ClusterId, IdempotencyKey, NodeId, OperationId, TokenId};
 use fabric::model::{
@@ -12,17 +12,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::failure::Failure;
 use crate::types::{AlertSummary, Balancing, MachineMove, VolumeMove};
 
-/// The outcome of everything here.
 pub type Result<T> = std::result::Result<T, Failure>;
 
-/// Whose things a caller may deal with. What it may do with them follows from its role.
+/// The resources that a caller may access. Its role determines the allowed actions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rights {
     /// Everything.
     Operator,
-    /// Everything of one tenant and the tenants below it.
+    /// The resources of one tenant and its descendants.
     Tenant(Name),
-    /// Reads of the cluster, and writes about this node alone: root on a worker.
+    /// Root on a worker: may read the cluster, and write only about this node.
     Node(NodeId),
 }
 
@@ -31,60 +30,56 @@ pub enum Rights {
 pub struct Caller {
     /// For the audit trail: `root@n1`, `member acme/anna`, `token acme/0a1b2c3d4e5f6071`.
     pub subject: String,
-    /// Whose things it may deal with.
     pub rights: Rights,
-    /// What it may do with them.
     pub role: AccessRole,
-    /// The only services that it may deal with; empty when there is no such limit.
+    /// Restricts the caller to these services. Empty means no restriction.
     pub services: Vec<Name>,
-    /// The token that it has shown, if that is one of the ledger's.
+    /// The API token used, if any.
     pub token: Option<TokenId>,
-    /// The address from which it has shown that token.
+    /// The address from which the token was presented.
     pub from: Option<std::net::IpAddr>,
-    /// The session of its browser.
+    /// The browser session, if any.
     pub session: Option<SessionId>,
 }
 
-/// Names a session of a browser: the hash of its secrets.
+/// Identifies a browser session: the hash of its secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub(crate) [u8; 32]);
 
 impl Caller {
-    /// A caller who may do everything with what its rights are for.
+    /// A caller with the default role for `rights`: member in a tenant, otherwise operator.
     pub fn new(subject: impl Into<String>, rights: Rights) -> Self {
         let role = if matches!(rights, Rights::Tenant(_)) { AccessRole::Member } else { AccessRole::Operator };
         Caller { subject: subject.into(), rights, role, services: Vec::new(), token: None, from: None, session: None }
     }
 }
 
-/// Names that no answer to a tenant may have.
+/// Names that must be redacted from responses to a tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HiddenNames {
     /// Names, ids and addresses of nodes.
     pub nodes: Vec<String>,
-    /// Tenants above.
     pub ancestors: Vec<Name>,
 }
 
 /// Options of a read.
 #[derive(Debug, Clone)]
 pub struct Read {
-    /// The caller of a request.
     pub caller: Caller,
-    /// The answer reflects every write acknowledged before the request; otherwise it may be `staleness_ms` old.
+    /// Whether the response must reflect every write acknowledged before the request. Otherwise it may be
+    /// `staleness_ms` old.
     pub linearizable: bool,
 }
 
 /// Options of a write.
 #[derive(Debug, Clone)]
 pub struct Write {
-    /// The caller of a request.
     pub caller: Caller,
-    /// A request with a known key is not done again: its first outcome is the answer.
+    /// A request with a known key is not executed again. It returns the original outcome.
     pub idempotency: Option<IdempotencyKey>,
-    /// The revision that the object must have (`If-Match`), else `revision`.
+    /// The revision that the object must have (`If-Match`). A mismatch fails with `revision`.
     pub if_revision: Option<u64>,
-    /// Check everything and answer as if it were done, but change nothing.
+    /// Validate and respond as usual, but change nothing.
     pub dry_run: bool,
 }
 
@@ -118,40 +113,37 @@ impl Query {
     }
 }
 
-/// A part of a list, in the order of its keys.
+/// One page of a list, sorted by key.
 #[derive(Debug, Clone)]
 pub struct Page<T> {
-    /// The items.
     pub items: Vec<T>,
-    /// There are further ones.
+    /// Whether more pages follow.
     pub more: bool,
-    /// How old the answer may be.
+    /// Maximum age of the data.
     pub staleness_ms: u64,
-    /// Nodes that did not report what they observe.
+    /// Nodes that did not report their status.
     pub unreachable: Vec<Name>,
-    /// This node is a worker: it knows only the items that concern itself, so others may be missing.
+    /// Set on a worker, which only has the items that concern it.
     pub partial: bool,
 }
 
-/// One thing, and how old the answer may be.
+/// A single item with its freshness.
 #[derive(Debug, Clone)]
 pub struct One<T> {
-    /// The thing itself.
     pub item: T,
-    /// How old the answer may be.
+    /// Maximum age of the data.
     pub staleness_ms: u64,
-    /// Nodes that did not report what they observe.
+    /// Nodes that did not report their status.
     pub unreachable: Vec<Name>,
 }
 
-/// Whether membership believes a node alive.
+/// A node's liveness according to membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
-    /// It answers.
     Alive,
-    /// It has not answered for a while.
+    /// Has not responded for a while.
     Suspect,
-    /// It is taken for dead.
+    /// Considered dead.
     Down,
     /// Never seen since this node started.
     Unknown,
@@ -160,25 +152,22 @@ pub enum Liveness {
 /// A node, as this one sees it.
 #[derive(Debug, Clone)]
 pub struct NodeView {
-    /// Its record in the ledger.
     pub record: NodeRecord,
-    /// Its liveness, by membership.
     pub liveness: Liveness,
-    /// Since when, Unix milliseconds.
+    /// When the liveness last changed, in Unix milliseconds.
     pub liveness_since_ms: u64,
-    /// The state that it gossips.
+    /// The node's gossiped state.
     pub state: Option<NodeState>,
-    /// How much the tasks of its host wait, by gossip, too.
+    /// The host's gossiped pressure stall information.
     pub pressure: Option<Pressure>,
-    /// Facts of its host, by gossip.
+    /// The host's gossiped facts.
     pub host: fabric::model::HostFacts,
-    /// It was admitted as a witness.
     pub is_witness: bool,
-    /// Capacity that is not guaranteed to machines, by the ledger.
+    /// Capacity that the ledger has not reserved for machines.
     pub free: Capacity,
     /// Machines placed there.
     pub machines: u32,
-    /// Volumes whose only good copy it has, as `tenant/name`.
+    /// Volumes whose only good copy is on this node, as `tenant/name`.
     pub last_copies: Vec<String>,
     /// The tenant to which the node is dedicated.
     pub dedicated_to: Option<Name>,
@@ -189,7 +178,6 @@ pub struct NodeView {
 /// A machine: record, owner, observed status.
 #[derive(Debug, Clone)]
 pub struct MachineView {
-    /// Its record in the ledger.
     pub record: MachineRecord,
     /// Name of the owner.
     pub node: Option<Name>,
@@ -197,59 +185,52 @@ pub struct MachineView {
     pub pinned: Option<Name>,
     /// Name of the destination of a move under way.
     pub moving_to: Option<Name>,
-    /// Name of its image in a registry, for one that was pulled or imported.
+    /// The registry reference of a pulled or imported image.
     pub image_reference: Option<String>,
-    /// The status that the owner observes; none when the machine has no owner or the owner did not answer.
+    /// The status reported by the owner. `None` if there is no owner or it did not respond.
     pub status: Option<MachineStatus>,
 }
 
 /// A voter, as `status` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VoterView {
-    /// Its name.
     pub name: Name,
-    /// Membership believes it alive.
+    /// According to membership.
     pub alive: bool,
 }
 
 /// This node and the cluster as it sees it.
 #[derive(Debug, Clone)]
 pub struct StatusView {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// This node.
     pub node: NodeId,
-    /// Its name.
     pub name: Name,
-    /// The address at which peers reach it.
+    /// The node's advertised address.
     pub address: String,
-    /// The role that it was admitted with.
+    /// The role with which the node was admitted.
     pub role: Role,
-    /// Its part in Raft.
     pub raft: RaftRole,
-    /// The leader, as far as it knows.
+    /// The current leader, if known.
     pub leader: Option<Name>,
     /// Raft's term.
     pub term: u64,
-    /// Index that it has applied.
+    /// The last applied log index.
     pub applied: u64,
     /// Cluster epoch.
     pub epoch: u64,
     /// Voters that may be lost before writes stop, counting only live ones.
     pub tolerance: u32,
-    /// The same as a sentence for people, with advice.
+    /// Describes `tolerance`, with advice.
     pub tolerance_message: String,
-    /// The voters.
     pub voters: Vec<VoterView>,
-    /// The standbys.
     pub standbys: Vec<Name>,
-    /// Living nodes behind NAT.
+    /// Live nodes behind NAT.
     pub behind_nat: Vec<crate::types::BehindNat>,
     /// Admitted nodes by liveness: alive, suspect, down (and unknown).
     pub nodes: [u32; 3],
     /// Machines in the ledger, and those without an owner.
     pub machines: [u32; 2],
-    /// All troubles that are known now.
+    /// The active alerts.
     pub alerts: AlertSummary,
     /// Why no machine can run on this node, with advice.
     pub no_machines: Option<String>,
@@ -259,36 +240,33 @@ pub struct StatusView {
     pub feature_level: u32,
     /// When this daemon started, Unix milliseconds.
     pub started_ms: u64,
-    /// How old the answer may be.
+    /// Maximum age of the data.
     pub staleness_ms: u64,
 }
 
-/// A machine to be made.
 #[derive(Debug, Clone)]
 pub struct NewMachine {
-    /// Its name.
     pub name: Name,
-    /// Its spec; `pinned` is already resolved.
+    /// `pinned` is already resolved.
     pub spec: MachineSpec,
-    /// State to begin with.
+    /// The initial desired state.
     pub desired: Desired,
 }
 
-/// A token to be made.
+/// Parameters for a join token.
 #[derive(Debug, Clone)]
 pub struct NewToken {
-    /// The role that it admits nodes with.
+    /// The role given to admitted nodes.
     pub role: Role,
-    /// Valid this long.
     pub ttl_ms: u64,
     /// Admits this many nodes.
     pub uses: u32,
 }
 
-/// A new token: the only time its secret is seen.
+/// A newly created join token. This is the only time that its secret is available.
 #[derive(Debug, Clone)]
 pub struct IssuedJoinToken {
-    /// Its public half.
+    /// The token's metadata.
     pub view: TokenView,
     /// The whole token.
     pub token: String,
@@ -299,45 +277,38 @@ pub struct IssuedJoinToken {
 /// A token, without its secret.
 #[derive(Debug, Clone)]
 pub struct TokenView {
-    /// Its id.
     pub id: TokenId,
-    /// The role that it admits nodes with.
+    /// The role given to admitted nodes.
     pub role: Role,
-    /// When it expires, Unix milliseconds.
+    /// Unix milliseconds.
     pub expires_ms: u64,
     /// Admissions left.
     pub uses_left: u32,
-    /// When it was made, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
 }
 
-/// The state of long work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationState {
-    /// Under way.
     Running,
-    /// Done.
     Done,
-    /// Failed; `error` says why.
+    /// The operation's `error` has the reason.
     Failed,
-    /// Cancelled.
     Cancelled,
 }
 
-/// Long work that a client may follow.
+/// A long-running operation that a client can follow.
 #[derive(Debug, Clone)]
 pub struct OperationView {
-    /// Its id.
     pub id: OperationId,
     /// `move`, `drain`.
     pub kind: String,
-    /// Tenant of what it is about; none for the cluster's own.
+    /// The subject's tenant. `None` for cluster operations.
     pub tenant: Option<Name>,
-    /// Name of what it is about.
+    /// The name of the affected resource.
     pub subject: String,
-    /// Its state.
     pub state: OperationState,
-    /// Its present phase: `preflight`, `sync`, ...
+    /// The current phase, such as `preflight` or `sync`.
     pub phase: String,
     /// 0 to 1000.
     pub progress_permille: u32,
@@ -345,73 +316,70 @@ pub struct OperationView {
     pub predicted_outage_ms: Option<u64>,
     /// Measured outage of a move.
     pub outage_ms: Option<u64>,
-    /// The machines that it moves.
+    /// The machines being moved.
     pub moves: Vec<MachineMove>,
-    /// The volumes that it moves without a machine.
+    /// The volumes being moved without a machine.
     pub volumes: Vec<VolumeMove>,
-    /// What it has done and found so far, for people.
+    /// Progress messages for the user.
     pub notes: Vec<String>,
-    /// The version of a project or an app that it brings about.
+    /// The project or app version being deployed.
     pub version: Option<u64>,
-    /// When it began, Unix milliseconds.
+    /// Unix milliseconds.
     pub created_ms: u64,
-    /// When it last changed, Unix milliseconds.
+    /// Unix milliseconds.
     pub updated_ms: u64,
-    /// Why it failed.
     pub error: Option<Refusal>,
 }
 
-/// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventView {
-    /// Resume after this event with it, on any node; without spaces or line ends, at most 80 bytes.
+    /// Resumes the stream after this event, on any node. At most 80 bytes, without whitespace.
     pub cursor: String,
-    /// When, Unix milliseconds.
+    /// Unix milliseconds.
     pub at_ms: u64,
-    /// The same as a ledger stamp, which can be compared with the creation of a tenant.
+    /// The time as a ledger stamp, comparable with a tenant's creation time.
     pub stamp_ms: u64,
     /// Stable, in kebab-case: `machine-created`, `node-down`.
     pub kind: String,
-    /// Tenant of what it is about; none for the cluster's own.
+    /// The subject's tenant. `None` for cluster events.
     pub tenant: Option<Name>,
-    /// Name of what it is about.
+    /// The name of the affected resource.
     pub subject: String,
     /// The caller that caused it; none for an event that only this node observed.
     pub actor: Option<String>,
-    /// For people.
+    /// Human-readable.
     pub message: String,
 }
 
 /// A line that a machine printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
-    /// When, Unix milliseconds; 0 when unknown.
+    /// Unix milliseconds, or 0 if unknown.
     pub at_ms: u64,
-    /// It came from standard error.
     pub stderr: bool,
-    /// The line without its end.
+    /// Without the line terminator.
     pub text: String,
-    /// The line is very long, and goes on in the next one from the same output.
+    /// The line was too long and continues in the next entry from the same stream.
     pub continues: bool,
 }
 
 /// The selection of lines from a log.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LogQuery {
-    /// The last this many; none means all that is kept.
+    /// Only this many of the last lines. `None` means all retained lines.
     pub tail: Option<usize>,
-    /// Go on with new lines, also after restarts and moves, until the machine is to be down.
+    /// Keep streaming new lines, across restarts and moves, until the machine is meant to be down.
     pub follow: bool,
-    /// None from before this time, Unix milliseconds.
+    /// Inclusive, in Unix milliseconds.
     pub since_ms: Option<u64>,
-    /// None from this time on.
+    /// Exclusive, in Unix milliseconds.
     pub until_ms: Option<u64>,
 }
 
-/// A program to run inside a machine. Empty fields are taken from the machine's own program.
+/// A command to run inside a machine. Empty fields default to those of its main process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExecQuery {
-    /// Program and arguments, not empty.
+    /// The command and its arguments. Not empty.
     pub argv: Vec<String>,
     /// Standard input is sent; otherwise it is empty.
     pub stdin: bool,
@@ -419,24 +387,23 @@ pub struct ExecQuery {
     pub env: Vec<(String, String)>,
     /// `USER` or `USER:GROUP`, names or numbers.
     pub user: String,
-    /// Directory in which it starts.
     pub workdir: String,
-    /// The size of its terminal at first: lines, and characters of a line; none for no terminal.
+    /// Initial terminal size as (rows, columns). `None` for no terminal.
     pub terminal: Option<(u16, u16)>,
 }
 
 /// Files to copy, as a tar archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyQuery {
-    /// Their path in the machine, as source or destination.
+    /// The source or destination path in the machine.
     pub path: String,
-    /// Into the machine, and not out of it.
+    /// Whether to copy into the machine rather than out of it.
     pub into: bool,
-    /// Out of it: a symbolic link at `path` is followed, not copied.
+    /// When copying out: follow a symbolic link at `path` instead of copying it.
     pub follow: bool,
-    /// Into it: below `path` the archive's names are kept.
+    /// When copying in: keep the archive's names below `path`.
     pub unpack: bool,
-    /// Into it: files keep their owners.
+    /// When copying in: preserve file owners.
     pub owners: bool,
 }
 

@@ -104,9 +104,6 @@ impl std::fmt::Display for Address {
 
 impl Address {
     /// Parses an address, and returns each possible meaning: `https://HOST` may be a node at 7421 or a reverse proxy at 443.
-    ///
-    /// # Errors
-    /// When the address is invalid.
     pub fn candidates(text: &str) -> Result<Vec<Address>, AddressError> {
         let direct: Address = text.parse()?;
         Ok(match parse(text.trim(), HTTPS_PORT) {

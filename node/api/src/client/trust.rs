@@ -1,4 +1,4 @@
-//! How a client on another host knows that the right node answers.
+//! Server authentication for remote clients.
 
 use std::io;
 use std::sync::Arc;
@@ -21,11 +21,11 @@ use crate::failure::{Class, Failure};
 /// The servers that a client accepts at an https address.
 #[derive(Debug, Clone)]
 pub(super) enum Tls {
-    /// Every voter with a certificate by the cluster's CA, whatever name it was reached by.
+    /// Any voter with a certificate signed by the cluster CA. The host name is not checked.
     Cluster(Arc<ClusterCas>),
-    /// The same, for a client that knows only the fingerprint of the CA.
+    /// Like `Cluster`, for a client that has only the CA's fingerprint.
     Fingerprint(Arc<ClientConfig>),
-    /// Every server with a certificate for its host name by a CA that this host trusts.
+    /// Any server with a certificate for its host name, signed by a CA in the system trust store.
     ByName(Arc<ClientConfig>),
 }
 
@@ -50,7 +50,7 @@ impl Tls {
         Ok(Tls::ByName(Arc::new(config)))
     }
 
-    /// Whether the node proves a name.
+    /// Whether the server's host name is verified.
     pub(super) fn is_by_name(&self) -> bool {
         matches!(self, Tls::ByName(_))
     }
@@ -73,11 +73,10 @@ impl Tls {
     }
 }
 
-/// Fetches the CA of a cluster from the node that answers at an https address. Only a CA with this fingerprint is
-/// taken.
+/// Fetches the cluster CA from the node at an https address and verifies it against `fingerprint`.
 ///
 /// # Errors
-/// `denied` when another CA was shown, `unreachable` when nobody answers, `invalid` for other addresses.
+/// `denied` for a different CA, `unreachable` if the node does not respond, `invalid` for a non-https address.
 pub async fn ca_with_fingerprint(address: &Address, fingerprint: Digest) -> Result<Trust, Failure> {
     let Address::Tls(_) = address else {
         return Err(Failure::invalid("address", address, "an address that begins with https://"));

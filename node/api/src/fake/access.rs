@@ -1,18 +1,18 @@
-//! Members and tokens of the node in memory.
+//! Members and tokens of the fake node.
 
 use super::*;
 use crate::types::{ApiToken, TenantMember};
 
-/// The token of every caller whose token is called after its role, such as `viewer-token`.
+/// The id shared by all tokens that are named after a role, such as `viewer-token`.
 pub const ROLE_TOKEN_ID: TokenId = TokenId([9; 8]);
 
 #[derive(Default)]
 pub struct Access {
     pub members: BTreeMap<Name, TenantMember>,
     pub tokens: BTreeMap<String, ApiToken>,
-    /// The tokens that are called after roles are revoked, and their streams end.
+    /// Whether the role tokens are revoked, which closes their streams.
     pub revoked: bool,
-    /// When the tenants were made.
+    /// Creation time of all tenants.
     pub created_ms: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Projects and apps of the node in memory: it has none, and every change is done at once.
+//! Projects and apps of the fake node. It has none, and every change completes immediately.
 
 use std::time::Duration;
 

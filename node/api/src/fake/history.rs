@@ -1,4 +1,4 @@
-//! The history of the node in memory: three steps, of which one is unknown.
+//! Usage history of the fake node: three samples, one of them missing.
 
 use super::*;
 use crate::types::History;

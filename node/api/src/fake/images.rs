@@ -1,13 +1,13 @@
-//! Images of the node in memory: `http` is there, others come by a pull or an archive.
+//! Images of the fake node. `http` always exists; others are pulled or imported.
 
 use axum::body::Bytes;
 
 use super::*;
 use crate::types::{Image, ImageConfig, InspectedImage, PullImage, RegistryLogin};
 
-/// The digest that the fake's registries now have under every name.
+/// The digest to which the fake registry currently resolves every reference.
 pub const LATEST_DIGEST: &str = "sha256:2";
-/// The only password that its registries take.
+/// The only password that the fake registry accepts.
 pub const PASSWORD: &str = "secret";
 
 fn record(tenant: &Name, image: Name, reference: &str) -> ImageRecord {

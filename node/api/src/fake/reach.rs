@@ -1,4 +1,4 @@
-//! VPN clients, floating addresses and routes of the node in memory, which keeps none of them.
+//! VPN clients, floating addresses and routes of the fake node. Nothing is stored.
 
 use super::*;
 use crate::types::{CreateVpnClient, FloatingAddress, NetworkReach, PutFloating, VpnClient};

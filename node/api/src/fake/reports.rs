@@ -1,4 +1,4 @@
-//! Sinks, usage, logs and logins of the node in memory: one of each, which no request changes.
+//! Sinks, usage, logs and logins of the fake node. Responses are fixed.
 
 use super::*;
 use crate::types::{

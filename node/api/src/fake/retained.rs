@@ -1,4 +1,4 @@
-//! Contents that the node in memory keeps aside: one.
+//! Retained volumes of the fake node. It has exactly one.
 
 use super::*;
 use crate::types::RetainedVolume;

@@ -1,4 +1,4 @@
-//! Secrets of the node in memory.
+//! Secrets of the fake node.
 
 use super::*;
 use crate::types::RotatedSecrets;

@@ -1,4 +1,4 @@
-//! Services of the node in memory. They get no machines.
+//! Services of the fake node. They have no machines.
 
 use super::*;
 use crate::types::ServiceView;

@@ -1,4 +1,4 @@
-//! Settings of the node in memory, which keeps none.
+//! Settings of the fake node. Nothing is stored.
 
 use super::*;
 use crate::types::QuotaUsage;

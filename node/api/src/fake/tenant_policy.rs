@@ -1,4 +1,4 @@
-//! Walls of the node in memory, which keeps none.
+//! Tenant policy of the fake node. Nothing is stored.
 
 use super::*;
 use crate::types::{DomainProof, OwnedDomain, TenantPolicy};

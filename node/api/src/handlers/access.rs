@@ -1,4 +1,4 @@
-//! Members of tenants, tokens of the admin API, and what a caller may do.
+//! Tenant members, API tokens and permission checks.
 
 use axum::Json;
 use axum::extract::State;
@@ -18,7 +18,7 @@ use crate::types::{
     AccessDecision, ApiToken, CreateApiToken, List, NewApiTokenResponse, PutMember, TenantMember, WhoAmI, parse_name,
 };
 
-/// A tenant's members by name.
+/// List a tenant's members by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/members", tag = "access",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<TenantMember>))))]
 pub async fn list_members(
@@ -32,7 +32,7 @@ pub async fn list_members(
     Ok(Json(List::of(page, |member| member.name.clone())))
 }
 
-/// Add a member to a tenant, or give a member another role. Tokens of the member have the new role at once.
+/// Add a member to a tenant or change a member's role. The new role applies to the member's tokens immediately.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
     request_body = PutMember,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -48,7 +48,7 @@ pub async fn put_member(
     Ok(Tagged::ok(member.revision, member))
 }
 
-/// Remove a member. All tokens of the member end.
+/// Remove a member and revoke all of the member's tokens.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Removed"))))]
@@ -62,7 +62,7 @@ pub async fn remove_member(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Tokens of the admin API: those of a tenant, or all that the caller may see.
+/// List API tokens: those of one tenant, or all that the caller may see.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/api-tokens", tag = "access",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only tokens of this tenant")),
     responses((status = 200, body = List<ApiToken>))))]
@@ -81,8 +81,8 @@ pub async fn list_tokens(
     Ok(Json(List::of(page, |token| token.id.clone())))
 }
 
-/// Make a token of the admin API. Its secret is in this answer only: a repeated `Idempotency-Key` makes no other token and
-/// is refused.
+/// Create an API token. Its secret appears only in this response. A repeated `Idempotency-Key` is rejected and creates
+/// no second token.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = CreateApiToken,
     params(WriteParams),
     responses((status = 201, body = NewApiTokenResponse))))]
@@ -110,7 +110,7 @@ fn token_response(created: IssuedApiToken, remote: Option<&RemoteAddress>) -> Ne
     NewApiTokenResponse { token, id: view.id, expires_ms: view.expires_ms, fingerprint, login }
 }
 
-/// Revoke a token of the admin API. Streams that were opened with it end, too.
+/// Revoke an API token and close the streams opened with it.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/api-tokens/{id}", tag = "access", params(WriteParams, ("id" = String,
     Path)),
     responses((status = 204, description = "Revoked"))))]
@@ -122,13 +122,13 @@ pub async fn revoke_token(
     rights::check_any_tenant(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
     let read = Read { caller: write.caller.clone(), linearizable: false };
-    // A token that the caller may not see looks as if it did not exist.
+    // A token that the caller may not see is reported as not found.
     shared.backend.api_token(&read, id).await?;
     shared.backend.revoke_api_token(&write, id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The caller: its role, its tenant and its token.
+/// Show the caller's role, tenant and token.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access", responses((status = 200, body = WhoAmI))))]
 pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> Result<Json<WhoAmI>> {
     let token = match read.caller.token {
@@ -143,7 +143,7 @@ pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> Result<Json<W
     Ok(Json(WhoAmI { subject: read.caller.subject, role, tenant, token }))
 }
 
-/// Whether the caller may do something. Nothing is done.
+/// Check whether the caller may perform an action, without performing it.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/whoami/can", tag = "access",
     params(("verb" = String, Query, description = "Such as `see`, `update` or `exec`"),
         ("resource" = String, Query, description = "A kind of resource, such as `machine`; with a name, `machine/web`"),

@@ -1,4 +1,4 @@
-//! JavaScript apps. Their operations make requests of this API, with the rights of the caller who has begun them.
+//! JavaScript apps. App operations call this API with the permissions of the caller that started them.
 
 use axum::Json;
 use axum::extract::State;
@@ -11,7 +11,7 @@ use crate::extract::{BulkBody, JsonBody, Params, PathParams};
 use crate::extract::{DeployTimeoutParams, ListParams, ReadParams, WriteParams};
 use crate::types::*;
 
-/// A tenant's apps by name.
+/// List a tenant's apps by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps", tag = "apps",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<App>))))]
 pub async fn list(
@@ -25,7 +25,7 @@ pub async fn list(
     Ok(Json(List::of(page, |app| app.name.clone())))
 }
 
-/// One app, with its versions, previews and schedules.
+/// Get an app with its versions, previews and schedules.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<App>))))]
@@ -51,7 +51,7 @@ async fn change(
 
 /// Deploy a new version of an app.
 ///
-/// If it does not start, the operation fails with its last output, and the version from before goes on.
+/// If it does not start, the operation fails with its last output and the previous version keeps running.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = PutApp,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
@@ -65,7 +65,7 @@ pub async fn put(
     change(shared, write, params, path, AppChange::Deploy(Box::new(request))).await
 }
 
-/// Return to an earlier version of an app. Its variables and secrets stay.
+/// Roll an app back to an earlier version. Variables and secrets are unchanged.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/apps/{name}/rollback", tag = "apps",
     request_body = RollBackApp,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -80,7 +80,7 @@ pub async fn roll_back(
     change(shared, write, params, path, AppChange::RollBack(request)).await
 }
 
-/// Divide the requests at the domains of an app among its versions.
+/// Split an app's traffic between its versions.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/traffic", tag = "apps",
     request_body = AppTraffic,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -110,7 +110,7 @@ pub async fn schedules(
     change(shared, write, params, path, AppChange::Schedules(request)).await
 }
 
-/// Give a secret of an app a value. Its instances are replaced.
+/// Set an app secret. The app's instances are replaced.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
     request_body = SetSecret,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
@@ -125,7 +125,7 @@ pub async fn set_secret(
     change(shared, write, params, (tenant, name), AppChange::Secret(key, Some(request))).await
 }
 
-/// Delete a secret of an app. Its instances are replaced.
+/// Delete an app secret. The app's instances are replaced.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
@@ -138,7 +138,7 @@ pub async fn delete_secret(
     change(shared, write, params, (tenant, name), AppChange::Secret(key, None)).await
 }
 
-/// Delete an app with all its versions. Its key-value store and its database stay.
+/// Delete an app with all its versions. Its key-value store and database are not deleted.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
@@ -151,7 +151,7 @@ pub async fn delete(
     change(shared, write, params, path, AppChange::Delete).await
 }
 
-/// The output of the machines that an app has now, as lines of JSON.
+/// Stream the logs of an app's current machines as JSON lines.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}/logs", tag = "apps",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("tail" = Option<u64>, Query, description = "The last this many lines of each machine; all without it"),

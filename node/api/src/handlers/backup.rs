@@ -1,4 +1,4 @@
-//! A lost majority, and backups of the whole cluster.
+//! Recovery from quorum loss, and cluster backups.
 
 use std::convert::Infallible;
 
@@ -21,7 +21,7 @@ use crate::rights;
 use crate::types::Problem;
 use crate::types::{BackUpCluster, CreateBackup, RecoverLedger, Recovery, VolumeBackups};
 
-/// Go on with this node's copy of the ledger, when a majority of its voters is gone for good. Machines keep running.
+/// Recover from this node's copy of the ledger after a majority of voters is permanently lost. Machines keep running.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = RecoverLedger,
     params(WriteParams),
     responses((status = 200, body = Recovery), (status = 403, body = Problem), (status = 404, body = Problem),
@@ -38,8 +38,8 @@ pub async fn recover(
     Ok(Json(shared.backend.recover(&write, &request.dead).await?))
 }
 
-/// Everything that the cluster cannot be made again without, the private key of its CA included: framed records, which
-/// `docs/recovery.md` describes. The last one says that it was all.
+/// Download everything needed to restore the cluster, including the CA's private key. The body consists of framed
+/// records, described in `docs/recovery.md`. The last record marks the backup as complete.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = CreateBackup,
     responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = Problem),
         (status = 409, description = "This node has no whole copy of the ledger", body = Problem))))]
@@ -58,7 +58,7 @@ pub async fn backup(
     Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }
 
-/// Have the cluster itself backed up again and again, or no more. Operators only.
+/// Set or remove the cluster backup schedule. Operators only.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/backup", tag = "cluster", request_body = BackUpCluster,
     params(WriteParams),
     responses((status = 200, body = VolumeBackups), (status = 204, description = "There is no schedule any more"),
@@ -75,7 +75,7 @@ pub async fn schedule(
     })
 }
 
-/// How the cluster itself is backed up, and how that went last. Operators only.
+/// Get the cluster backup schedule and its latest result. Operators only.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/backup", tag = "cluster",
     operation_id = "scheduled",
     responses((status = 200, body = VolumeBackups), (status = 403, body = Problem),

@@ -1,4 +1,4 @@
-//! Chunks: large content of clients, sent once and in pieces. Projects, apps and images name it by the digests of the pieces.
+//! Chunked uploads. Clients send each chunk of large content once; projects, apps and images refer to chunks by digest.
 
 use axum::Json;
 use axum::body::Body;
@@ -16,7 +16,7 @@ use crate::limits::UPLOAD_CHUNK_BYTES_MAX;
 use crate::respond::Tagged;
 use crate::types::{Chunks, Image, parse_chunks};
 
-/// Which of these chunks this node lacks. It keeps the others for another day.
+/// List which of the given chunks this node lacks. The others are retained for another day.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks", request_body = Chunks,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Chunks))))]
 pub async fn missing(
@@ -30,7 +30,7 @@ pub async fn missing(
     Ok(Json(Chunks { chunks: missing.iter().map(ToString::to_string).collect() }))
 }
 
-/// Send a chunk of at most 2 MiB, under its blake3 digest.
+/// Upload a chunk of at most 2 MiB under its blake3 digest.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/chunks/{digest}", tag = "chunks",
     request_body(content = String, content_type = "application/octet-stream"),
     params(WriteParams, ("tenant" = String, Path), ("digest" = String, Path)),
@@ -54,7 +54,7 @@ pub async fn put(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Make an image of an archive that was sent as chunks.
+/// Create an image from an archive that was uploaded as chunks.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/import", tag = "images",
     request_body = Chunks,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 201, body = Image))))]

@@ -18,14 +18,14 @@ use crate::types::*;
 use crate::waiting::{self, Waiter};
 use crate::{metrics, rights};
 
-/// The daemon answers. Needs no token.
+/// Check that the daemon responds. Needs no token.
 #[cfg_attr(test, utoipa::path(get, path = "/healthz", tag = "health", responses((status = 200,
     description = "It answers", body = str))))]
 pub async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// The node is joined and can serve. Needs no token.
+/// Check that the node has joined and can serve requests. Needs no token.
 #[cfg_attr(test, utoipa::path(get, path = "/readyz", tag = "health", responses(
     (status = 200, description = "Ready", body = str),
     (status = 503, description = "What is missing", body = Problem))))]
@@ -43,13 +43,13 @@ pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> Result<im
     Ok(([(CONTENT_TYPE, metrics::OPENMETRICS)], text))
 }
 
-/// Which program this is.
+/// Get the version of the running binary.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster", responses((status = 200, body = Version))))]
 pub async fn version(_: Params) -> Json<Version> {
     Json(Version::current())
 }
 
-/// The node that is asked, and the cluster as it sees it.
+/// Get this node's status and its view of the cluster.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/status", tag = "cluster",
     params(ReadParams,
         ("wait_tolerance" = Option<u32>, Query, description = "Wait until this many voters may be lost"),
@@ -74,7 +74,7 @@ pub async fn status(State(shared): State<Shared>, read: Read, params: Params) ->
     }
 }
 
-/// Stop this node's daemon; its machines go on.
+/// Stop this node's daemon. Its machines keep running.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/stop", tag = "cluster", request_body = StopNode,
     params(WriteParams),
     responses((status = 202, description = "It stops"))))]
@@ -93,7 +93,7 @@ pub async fn stop(
     Ok(axum::http::StatusCode::ACCEPTED)
 }
 
-/// Take this node out of the cluster for good.
+/// Remove this node from the cluster permanently.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = LeaveCluster,
     params(WriteParams),
     responses((status = 202, body = Operation))))]
@@ -106,7 +106,7 @@ pub async fn leave(
     Ok(Accepted(shared.backend.leave(&write, leave).await?.into()))
 }
 
-/// Live join tokens.
+/// List valid join tokens.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tokens", tag = "tokens", params(ListParams, ReadParams),
     responses((status = 200, body = List<Token>))))]
 pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Token>>> {
@@ -115,7 +115,8 @@ pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query)
     Ok(Json(List::of(page, |token| token.id.to_string())))
 }
 
-/// Make a join token. Its secret is in this answer only: a repeated `Idempotency-Key` makes no other token and is refused.
+/// Create a join token. Its secret appears only in this response. A repeated `Idempotency-Key` is rejected and creates
+/// no second token.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = CreateToken,
     params(WriteParams),
     responses((status = 201, body = NewTokenResponse))))]
@@ -151,7 +152,7 @@ fn operation_id(text: &str) -> Result<OperationId> {
 
 fn check_visible(shared: &Shared, caller: &Caller, view: &OperationView) -> Result<()> {
     let is_own = |tenant| rights::check_tenant(&*shared.backend, caller, tenant).is_ok();
-    // Image pulls are the only operations that a token for single services can start.
+    // Image pulls are the only operations that a service-scoped token can start.
     let is_in_scope = caller.services.is_empty() || view.kind == "pull";
     match &caller.rights {
         Rights::Tenant(_) if is_in_scope && view.tenant.as_ref().is_some_and(is_own) => Ok(()),
@@ -160,11 +161,11 @@ fn check_visible(shared: &Shared, caller: &Caller, view: &OperationView) -> Resu
     }
 }
 
-/// Operations of the node that is asked.
+/// List this node's operations.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/operations", tag = "operations", params(ListParams),
     responses((status = 200, body = List<Operation>))))]
 pub async fn list_operations(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Operation>>> {
-    // Ask for all operations that the node remembers: the page is cut from those that the caller may see.
+    // Fetch all operations, so that pagination applies after filtering by permission.
     let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
     let mut page = shared.backend.list_operations(&all).await?;
     page.items.retain(|view| check_visible(&shared, &read.caller, view).is_ok());
@@ -173,7 +174,7 @@ pub async fn list_operations(State(shared): State<Shared>, read: Read, query: Qu
     Ok(Json(List::of(page, |view| view.id.to_string())))
 }
 
-/// One operation; with `wait=done`, once it has ended.
+/// Get an operation. With `wait=done`, wait until it has finished.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/operations/{id}", tag = "operations", params(WaitParams, ("id" = String,
     Path)),
     responses((status = 200, body = Operation))))]
@@ -201,7 +202,7 @@ pub async fn operation(
     }
 }
 
-/// Ask an operation to stop.
+/// Request cancellation of an operation.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/operations/{id}", tag = "operations", params(WriteParams,
     ("id" = String, Path)),
     responses((status = 202, body = Operation))))]

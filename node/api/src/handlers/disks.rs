@@ -1,5 +1,4 @@
-//! Disks that nodes keep aside. Their tenants are known only once the disks are found, so the backend checks the
-//! rights.
+//! Quarantined disks. A disk's tenant is unknown until the disk is found, so the backend checks permissions.
 
 use axum::Json;
 use axum::extract::State;
@@ -17,7 +16,7 @@ pub(super) use crate::rights::check_any_tenant as check;
 use crate::types::Operation;
 use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
 
-/// Disks that nodes keep aside, by tenant and machine.
+/// List quarantined disks by tenant and machine.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/disks", tag = "disks",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only disks of this tenant")),
     responses((status = 200, body = List<Disk>))))]
@@ -28,7 +27,7 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params
     Ok(Json(List::of(page, Disk::key)))
 }
 
-/// Give a machine a disk back; its present one is kept aside instead.
+/// Restore a quarantined disk to a machine. The machine's current disk is quarantined in its place.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/disks/{id}/restore", tag = "disks", request_body = RestoreDisk,
     params(WriteParams, ("id" = String, Path)),
     responses((status = 202, body = Operation))))]
@@ -43,7 +42,7 @@ pub async fn restore(
     Ok(Accepted(shared.backend.restore_disk(&write, &id, to.as_ref()).await?.into()))
 }
 
-/// Delete a disk that is kept aside.
+/// Delete a quarantined disk.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/disks/{id}", tag = "disks", params(WriteParams, ("id" = String,
     Path)),
     responses((status = 204, description = "Deleted"))))]
@@ -57,7 +56,7 @@ pub async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Have a machine that waits for its disk start without it, on another node.
+/// Abandon the disk that a machine is waiting for, and start the machine on another node.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/abandon-disk", tag = "disks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]

@@ -1,4 +1,4 @@
-//! What machines have used in the last hours and days.
+//! Resource usage history of machines.
 
 use axum::Json;
 use axum::extract::State;
@@ -15,7 +15,6 @@ use crate::extract::{Params, PathParams};
 use crate::rights;
 use crate::types::{History, TimeArg};
 
-/// How far a history reaches back unless the request says so.
 const DEFAULT_SINCE: TimeArg = TimeArg::Ago(3_600_000);
 
 #[cfg(test)]
@@ -23,7 +22,8 @@ const DEFAULT_SINCE: TimeArg = TimeArg::Ago(3_600_000);
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 struct HistoryParams {
-    /// Its beginning: a duration until now, such as `24h`, a time, or seconds since 1970. An hour without it, a week at most.
+    /// Start of the range: a duration before now such as `24h`, a time, or seconds since 1970. Default: one hour.
+    /// Maximum: one week.
     since: Option<String>,
 }
 
@@ -33,7 +33,7 @@ async fn query_history(shared: &Shared, read: &Read, params: &Params, scope: His
     Ok(Json(shared.backend.history(read, &scope, from_ms).await?))
 }
 
-/// What all machines have used.
+/// Get the usage history of all machines.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/history", tag = "cluster",
     operation_id = "of_cluster", params(ReadParams, HistoryParams),
     responses((status = 200, body = History))))]
@@ -42,7 +42,7 @@ pub async fn for_cluster(State(shared): State<Shared>, read: Read, params: Param
     query_history(&shared, &read, &params, HistoryScope::Cluster).await
 }
 
-/// What the machines on a node have used, and the requests of its front door.
+/// Get the usage history of a node's machines, and its ingress requests.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}/history", tag = "nodes",
     operation_id = "of_node",
     params(ReadParams, HistoryParams, ("node" = String, Path)), responses((status = 200, body = History))))]
@@ -57,7 +57,7 @@ pub async fn for_node(
     query_history(&shared, &read, &params, HistoryScope::Node(node)).await
 }
 
-/// What the machines of a tenant have used, without those of tenants below it.
+/// Get the usage history of a tenant's machines, excluding subtenants.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/history", tag = "tenants",
     operation_id = "of_tenant",
     params(ReadParams, HistoryParams, ("tenant" = String, Path)), responses((status = 200, body = History))))]
@@ -71,7 +71,7 @@ pub async fn for_tenant(
     query_history(&shared, &read, &params, HistoryScope::Tenant(tenant)).await
 }
 
-/// What the machines of a service have used, also those that were replaced.
+/// Get the usage history of a service's machines, including replaced ones.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/history", tag = "services",
     operation_id = "of_service",
     params(ReadParams, HistoryParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
@@ -86,7 +86,7 @@ pub async fn for_service(
     query_history(&shared, &read, &params, HistoryScope::Service(tenant, name)).await
 }
 
-/// What a machine has used, on whichever nodes it has run.
+/// Get the usage history of a machine across all nodes it has run on.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/history", tag = "machines",
     operation_id = "of_machine",
     params(ReadParams, HistoryParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,

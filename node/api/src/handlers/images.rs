@@ -1,6 +1,6 @@
-//! Images: packed from hosts, pulled from registries, in and out as archives.
+//! Images: packing from host files, pulling from registries, and archive import and export.
 //!
-//! Archives are streamed: the node that is asked never has a whole one in memory or in a file.
+//! Archives are streamed. The node never holds a whole one in memory or in a file.
 
 use std::io;
 use std::pin::pin;
@@ -34,16 +34,15 @@ use crate::types::{
     CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PrefetchImage, PullImage, parse_name,
 };
 
-/// Bytes of one archive.
 const ARCHIVE_BYTES_MAX: u64 = 256 << 30;
-/// A client that sends nothing of its archive for this long counts as gone.
+/// An upload is aborted if the client sends nothing for this long.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a refusal, the rest of the archive is read for this long: a client reads the reason only once it has sent all.
+/// How long the rest of a rejected upload is drained. Clients read the error only after sending the whole body.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pieces of an archive that wait to be read.
+/// Archive chunks buffered ahead of the reader.
 const BUFFERED_CHUNKS: usize = 16;
 
-/// A tenant's images by name.
+/// List a tenant's images by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images", tag = "images",
     params(ListParams, ReadParams, ("tenant" = String, Path),
         ("reference" = Option<String>, Query,
@@ -62,7 +61,7 @@ pub async fn list(
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
-/// Pack files of the host of the node that is asked into an image. Operators only: it reads that host's files.
+/// Pack files from this node's host into an image. Operators only, since it reads host files.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images", request_body = CreateImage,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = Image))))]
@@ -87,7 +86,7 @@ pub async fn create(
     }
 }
 
-/// Names the node in place of "this host": the client may run on another host than the one whose files are packed.
+/// Replaces "this host" with the node's name, since the client may run on a different host.
 fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
     let rewrite = |text: &str| {
         let host = format!("the host of node {node}");
@@ -98,7 +97,7 @@ fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
     failure
 }
 
-/// One image: what it says about its program, what it was made of, and which nodes have it.
+/// Get an image with its configuration, its origin and the nodes that have it.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<InspectedImage>))))]
@@ -128,8 +127,8 @@ pub async fn delete(
 
 /// Pull an image from its registry under this name.
 ///
-/// The node that is asked does it, and the others get the image from there. An image that has not changed since is not pulled
-/// again. Credentials are shown to the registry for this pull, and kept nowhere.
+/// This node pulls it, and other nodes fetch it from this one. An unchanged image is not pulled again. Credentials are
+/// used for this pull only and are not stored.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/pull", tag = "images",
     request_body = PullImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -144,7 +143,7 @@ pub async fn pull(
     Ok(Accepted(shared.backend.pull_image(&write, &tenant, &name, pull).await?.into()))
 }
 
-/// Ask an image's registry whether there is a newer one of its name: `update_available` in the answer.
+/// Check the registry for a newer version of an image. The result is in `update_available`.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/check", tag = "images",
     request_body = CheckImage,
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -190,7 +189,8 @@ pub async fn export(
     Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(while_authorized(archive, slot))).into_response())
 }
 
-/// An archive as long as its reader has the rights for it. It then ends with an error, so that it does not look whole.
+/// Streams an archive while the caller is authorized. On revocation the stream fails, so that it does not appear
+/// complete.
 fn while_authorized(
     archive: BoxStream<'static, io::Result<Bytes>>,
     StreamSlot { permit, revoked }: StreamSlot,
@@ -205,7 +205,7 @@ fn while_authorized(
     })
 }
 
-/// Make an image of an archive: an OCI layout, or what `docker save` writes, as a tar file; plain, or packed with gzip or zstd.
+/// Create an image from a tar archive in OCI layout or `docker save` format, optionally compressed with gzip or zstd.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/archives", tag = "images",
     request_body(content = String, content_type = "application/octet-stream", description = "The archive"),
     params(WriteParams, ("tenant" = String, Path),
@@ -234,7 +234,7 @@ pub async fn import(
     Ok(Tagged::created(write.dry_run, record.revision, record.into()))
 }
 
-/// Streams a request's body, of at most `bytes_max` bytes, to `take`.
+/// Streams a request body of at most `bytes_max` bytes to `consume`.
 pub(super) async fn stream_body<T, F: Future<Output = Result<T>>>(
     body: Body,
     bytes_max: u64,
@@ -256,7 +256,7 @@ pub(super) async fn stream_body<T, F: Future<Output = Result<T>>>(
     result
 }
 
-/// Sends the pieces of a request's body to `to`, up to the end or the first error.
+/// Forwards body chunks to `sender` until EOF or the first error.
 async fn forward_chunks(body: &mut BodyDataStream, bytes_max: u64, sender: mpsc::Sender<io::Result<Bytes>>) {
     let mut total_bytes = 0;
     loop {

@@ -1,4 +1,4 @@
-//! Domains of tenants, and certificates for them.
+//! Tenant domains and their certificates.
 
 use axum::Json;
 use axum::extract::State;
@@ -12,7 +12,7 @@ use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::Tagged;
 use crate::types::{Certificate, Domain, List, PutCertificate};
 
-/// Domains that lead to a tenant's machines, by name.
+/// List the domains that route to a tenant's machines, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Domain>))))]
 pub async fn list(
@@ -26,7 +26,7 @@ pub async fn list(
     Ok(Json(List::of(page, |domain| domain.domain.clone())))
 }
 
-/// A tenant's certificates by domain, without their keys.
+/// List a tenant's certificates by domain, without their keys.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Certificate>))))]
 pub async fn list_certificates(
@@ -40,7 +40,7 @@ pub async fn list_certificates(
     Ok(Json(List::of(page, |certificate| certificate.domain.clone())))
 }
 
-/// Give front doors the certificate of a domain. They order no other one for it.
+/// Upload a certificate for a domain. The ingress then orders no other certificate for it.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
     operation_id = "give_certificate",
     request_body = PutCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),

@@ -1,4 +1,4 @@
-//! Key-value stores of apps, for people and their tools. Apps have a socket of their own.
+//! Access to the key-value stores of apps, for users and tools. Apps use a separate socket.
 
 use axum::Json;
 use axum::body::Bytes;
@@ -20,7 +20,7 @@ async fn store_request(shared: &Shared, caller: &Caller, path: ResourcePath, ask
     shared.backend.kv_request(&tenant, &name, ask).await
 }
 
-/// The same for writes. A dry run only checks the request.
+/// Sends a write to the store. A dry run only validates it.
 async fn change(shared: &Shared, write: &Write, path: ResourcePath, change: KvRequestV1) -> Result<StatusCode> {
     if write.dry_run {
         shared.resource(&write.caller, "store", &path)?;
@@ -35,7 +35,7 @@ fn key(params: &Params) -> Result<String> {
     Ok(params.get("key", "a key")?.unwrap_or_default())
 }
 
-/// Keys of a key-value store, in their order.
+/// List the keys of a key-value store in order.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path, description = "Name of the store: that of its app"),
         ("prefix" = Option<String>, Query, description = "Only keys that begin so"),
@@ -60,7 +60,7 @@ pub async fn list(
     Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Vec::new(), partial: false }))
 }
 
-/// The value of a key.
+/// Get the value of a key.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key")),
     responses((status = 200, description = "`application/octet-stream`"))))]
@@ -75,7 +75,7 @@ pub async fn get(
         KvResponseV1::Value(Some(value)) => {
             Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response())
         }
-        // The usual hint suggests lower case, but keys may have capitals.
+        // The default hint suggests lower case, but keys may contain upper case.
         _ => Err(Failure::not_found("key", key).hint(list_hint)),
     }
 }
@@ -100,7 +100,7 @@ pub async fn put(
     change(&shared, &write, path, KvRequestV1::Put { key: key(&params)?, value: body.into(), metadata, expiry }).await
 }
 
-/// Delete a key, if it is there.
+/// Delete a key if it exists.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key"),
         ("dry_run" = Option<bool>, Query, description = "Check everything, but change nothing")),

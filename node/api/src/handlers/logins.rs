@@ -1,4 +1,4 @@
-//! Logins through a provider of OpenID Connect, and domains behind a login.
+//! OpenID Connect logins, and login-protected domains.
 
 use axum::Json;
 use axum::extract::State;
@@ -17,8 +17,8 @@ use crate::types::{
     BeginLogin, FinishLogin, LOOPBACK_REDIRECT, LoginMethods, LoginResult, PendingLogin, SetIngressLogin, Sso,
 };
 
-/// Allows redirects only to the CLI's loopback listener and to this port, whose gate has checked `Origin`. Tenants see the codes that
-/// come back to their own domains, and must not get API tokens for them.
+/// Allows redirects only to the CLI's loopback listener and to this port, whose gate has checked `Origin`. Tenants can
+/// read authorization codes sent to their own domains, and must not be able to exchange them for API tokens.
 fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()> {
     let Some(uri) = redirect_uri.filter(|uri| *uri != LOOPBACK_REDIRECT) else { return Ok(()) };
     let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
@@ -32,14 +32,14 @@ fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Res
     }
 }
 
-/// The ways to log in.
+/// List the available login methods.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins",
     operation_id = "ways", responses((status = 200, body = LoginMethods))))]
 pub async fn methods(State(shared): State<Shared>) -> Json<LoginMethods> {
     Json(LoginMethods { sso: shared.backend.has_sso() })
 }
 
-/// Begin a login at the provider.
+/// Start a login with the identity provider.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = BeginLogin,
     responses((status = 200, body = PendingLogin), (status = 404, description = "There is no provider",
     body = crate::types::Problem))))]
@@ -65,7 +65,7 @@ pub async fn finish(
     Ok(Json(shared.backend.finish_login(request).await?))
 }
 
-/// The provider of logins.
+/// Get the identity provider.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sso", tag = "logins", params(ReadParams),
     responses((status = 200, body = Sso), (status = 404, description = "There is none",
     body = crate::types::Problem))))]
@@ -74,7 +74,7 @@ pub async fn sso(State(shared): State<Shared>, read: Read) -> Result<Json<Sso>> 
     Ok(Json(shared.backend.sso(&read).await?))
 }
 
-/// Set the provider of logins, after asking it for its configuration. Operators only.
+/// Set the identity provider, after fetching its configuration. Operators only.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = Sso, params(WriteParams),
     responses((status = 204, description = "Set"))))]
 pub async fn set_sso(State(shared): State<Shared>, write: Write, JsonBody(sso): JsonBody<Sso>) -> Result<StatusCode> {
@@ -82,7 +82,7 @@ pub async fn set_sso(State(shared): State<Shared>, write: Write, JsonBody(sso): 
     shared.backend.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Delete the provider of logins. The tokens of past logins stay valid. Operators only.
+/// Delete the identity provider. Tokens from past logins stay valid. Operators only.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/sso", tag = "logins", params(WriteParams),
     responses((status = 204, description = "Deleted"), (status = 404, description = "There is none",
     body = crate::types::Problem))))]
@@ -91,7 +91,7 @@ pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> Result<St
     shared.backend.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Say who gets through the front doors to a domain, also before anything has it.
+/// Set who may access a domain through the ingress. The domain does not have to be in use yet.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains",
     operation_id = "set_door",
     request_body = SetIngressLogin,

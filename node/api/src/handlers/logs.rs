@@ -11,7 +11,7 @@ use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::types::{LogMatches, LogRetention};
 
-/// Lines of an answer unless the request says so, and at most.
+/// Default and maximum number of lines in a response.
 const LINE_LIMITS: [u32; 2] = [1_000, 10_000];
 /// Longest text to search for.
 const TEXT_BYTES_MAX: usize = 1_024;
@@ -52,7 +52,7 @@ pub async fn search(
     Ok(Json(shared.backend.search_logs(&read, &tenant, search).await?))
 }
 
-/// How much of a tenant's logs is kept.
+/// Get a tenant's log retention.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
     params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention))))]
 pub async fn retention(
@@ -63,7 +63,7 @@ pub async fn retention(
     Ok(Json(shared.backend.log_retention(&read, &shared.tenant(&read.caller, &tenant)?).await?))
 }
 
-/// Change how much is kept. A tenant cannot change what was set from above.
+/// Set a tenant's log retention. A tenant cannot change a value set by a parent tenant or an operator.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
     request_body = LogRetention,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention))))]

@@ -1,4 +1,4 @@
-//! Machines, but for their streams.
+//! Machine endpoints, except streams.
 
 use axum::Json;
 use axum::extract::State;
@@ -21,7 +21,7 @@ fn tagged(view: MachineView) -> Tagged<Machine> {
     Tagged::ok(view.record.revision, view.into())
 }
 
-/// A tenant's machines by name.
+/// List a tenant's machines by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines", tag = "machines",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Machine>))))]
 pub async fn list(
@@ -36,7 +36,7 @@ pub async fn list(
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
-/// Make a machine and find it a place.
+/// Create and schedule a machine.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines", tag = "machines",
     request_body = CreateMachine,
     params(WriteParams, ("tenant" = String, Path)),
@@ -59,7 +59,7 @@ pub async fn create(
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
 
-/// One machine; with `wait`, once it is so (204 when it is gone as wanted).
+/// Get a machine. With `wait`, wait until it reaches that state (204 for `gone`).
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<Machine>), (status = 204, description = "Gone, as wanted"),
@@ -102,9 +102,10 @@ pub async fn inspect(
     }
 }
 
-/// Change a machine in place.
+/// Update a machine in place.
 ///
-/// The answer says what changed at once, and for what the machine restarts. With `dry_run` it says so and nothing is changed.
+/// The response lists the changes that apply immediately and those that restart the machine. With `dry_run`, nothing is
+/// changed.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     request_body = UpdateMachine,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -150,7 +151,7 @@ pub async fn start(
     Ok(tagged(set_desired(shared, write, path, model::Desired::Running).await?))
 }
 
-/// Stop a machine; its disk stays.
+/// Stop a machine and keep its disk.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
@@ -162,7 +163,7 @@ pub async fn stop(
     Ok(tagged(set_desired(shared, write, path, model::Desired::Stopped).await?))
 }
 
-/// Stop and start a machine once.
+/// Restart a machine.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/restart", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
@@ -177,12 +178,13 @@ pub async fn restart(
 
 /// Move a machine to another node.
 ///
-/// It runs while its disk is synced, and is stopped for what it has written last. A dry run answers with what was looked at, what
-/// would be sent and for how long the machine would be down, in `moves`; a move that cannot be begun is refused with all reasons.
+/// The machine keeps running while its disk is synced, and stops only for the final sync. A dry run returns, in
+/// `moves`, the checks made, the data to transfer and the expected downtime. A move that cannot start is rejected with
+/// all reasons.
 ///
-/// A repeated `Idempotency-Key` moves nothing again, through whichever node it comes, also when the machine is where it was
-/// to go by then. It gets the operation that it began, or, where that is not known any more, one that ends as the move does.
-/// What failed before its move had begun is tried again.
+/// A repeated `Idempotency-Key` never starts a second move, on any node, even if the machine has already arrived. It
+/// returns the original operation or, if that has expired, a new one that tracks the move. A request that failed before
+/// its move started is retried.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     request_body = MoveMachine, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation))))]
@@ -198,10 +200,10 @@ pub async fn move_machine(
     Ok(Accepted(view.into()))
 }
 
-/// Call off the move of a machine, whichever node it was asked of.
+/// Cancel a machine's move, regardless of which node started it.
 ///
-/// The machine stays where it is. If it has been stopped for the move already, it is started there again. Refused once the
-/// destination owns it.
+/// The machine stays on its current node, and is restarted there if it was already stopped for the move. Fails once the
+/// destination owns the machine.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]

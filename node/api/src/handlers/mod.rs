@@ -1,4 +1,4 @@
-//! The handlers: each takes a request apart, checks rights, asks the backend and puts its answer together.
+//! HTTP handlers. Each parses a request, checks permissions, calls the backend and builds the response.
 
 pub mod access;
 pub mod apps;
@@ -48,7 +48,7 @@ use crate::limits::{API_SESSION_STREAMS_MAX, API_STREAMS_MAX, API_TOKEN_CHECK_IN
 use crate::sessions::Sessions;
 use crate::types::parse_name;
 
-/// A tenant and the name of something below it, as they stand in a path.
+/// The tenant name and resource name from a URL path.
 type ResourcePath = (String, String);
 
 #[cfg(test)]
@@ -56,23 +56,23 @@ type ResourcePath = (String, String);
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 struct TenantScope {
-    /// The tenant. Without it the caller's own, and for operators the whole cluster.
+    /// The tenant. Defaults to the caller's tenant, or to the whole cluster for operators.
     tenant: Option<String>,
 }
 
-/// Why long work was not done to its end.
+/// Error message for long-running work that is aborted because the caller lost access.
 const ACCESS_REVOKED: &str = "the token of this request is over, or has another role by now";
 
-/// A place for a long-lived stream.
+/// One of the limited slots for long-lived streams.
 struct StreamSlot {
-    /// Frees the place when it is dropped.
+    /// Releases the slot when dropped.
     permit: (Option<OwnedSemaphorePermit>, Option<Share<String>>),
-    /// Completes when the caller loses the rights with which it has opened the stream.
+    /// Completes when the caller loses the permissions it had when it opened the stream.
     revoked: BoxFuture<()>,
 }
 
 impl StreamSlot {
-    /// Does long work for the caller, unless its rights end before.
+    /// Runs `work`, aborting it if the caller loses access.
     async fn run<T>(self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let StreamSlot { permit: _permit, revoked } = self;
         tokio::select! {
@@ -83,38 +83,33 @@ impl StreamSlot {
     }
 }
 
-/// How clients on other hosts reach a port.
+/// The address at which remote clients reach the admin port.
 #[derive(Debug, Clone)]
 pub struct RemoteAddress {
-    /// A name that it has been given; none where only the node's address is known.
+    /// The configured host name, if any. Otherwise the node's address is used.
     pub name: Option<String>,
-    /// The number of the TCP port.
     pub port: u16,
 }
 
 /// State that the handlers share.
 #[derive(Clone)]
 pub struct Shared {
-    /// The node.
     pub backend: Arc<dyn Backend>,
-    /// Counters of the port.
     pub metrics: Arc<HttpMetrics>,
-    /// None for a port that serves its own host alone.
+    /// `None` if the port serves only the local host.
     pub remote: Option<RemoteAddress>,
     /// The URL of the TCP port, if there is one.
     pub address: Option<String>,
-    /// Sessions of browsers.
     pub sessions: Arc<Sessions>,
-    /// Their event streams.
+    /// Event stream slots of browser sessions.
     session_streams: Arc<Shares<String>>,
     streams: Arc<Semaphore>,
-    /// Those streams that were opened with tokens of the ledger, by tenant. They get a part of the places, so that root
-    /// always has the rest.
+    /// Streams opened with API tokens, per tenant. They may use only part of the slots, so that the rest stays
+    /// available to root.
     token_streams: Arc<Shares<String>>,
 }
 
 impl Shared {
-    /// For one port.
     pub fn new(backend: Arc<dyn Backend>, metrics: Arc<HttpMetrics>) -> Self {
         let streams = Arc::new(Semaphore::new(API_STREAMS_MAX));
         let token_streams = Shares::new(API_TOKEN_STREAMS_MAX, API_TOKEN_STREAMS_MAX);
@@ -123,17 +118,14 @@ impl Shared {
         Shared { backend, metrics, remote: None, address: None, sessions, session_streams, streams, token_streams }
     }
 
-    /// The tenant of a path, after a check of the caller's rights there.
-    ///
-    /// # Errors
-    /// `invalid` for what is no name; `denied`.
+    /// Parses a tenant name from the path and checks the caller's access to that tenant.
     pub fn tenant(&self, caller: &Caller, tenant: &str) -> Result<Name> {
         let tenant = parse_name("tenant", tenant)?;
         rights::check_tenant(&*self.backend, caller, &tenant)?;
         Ok(tenant)
     }
 
-    /// The tenant that [`Whose`] means, after the same check; none for the whole cluster.
+    /// Resolves and authorizes the `tenant` query parameter. `None` means the whole cluster.
     fn scope(&self, caller: &Caller, params: &Params) -> Result<Option<Name>> {
         match (params.get::<String>("tenant", "a name")?, &caller.rights) {
             (Some(tenant), _) => self.tenant(caller, &tenant).map(Some),
@@ -142,10 +134,7 @@ impl Shared {
         }
     }
 
-    /// The same as [`Shared::tenant`] with the name of something below the tenant, such as a machine: its `kind`.
-    ///
-    /// # Errors
-    /// As of [`Shared::tenant`].
+    /// Like [`Shared::tenant`], but also parses and authorizes the name of a resource of the given `kind`.
     pub fn resource(&self, caller: &Caller, kind: &str, path: &ResourcePath) -> Result<(Name, Name)> {
         let (tenant, name) = (parse_name("tenant", &path.0)?, parse_name(kind, &path.1)?);
         rights::check_tenant(&*self.backend, caller, &tenant)?;
@@ -153,17 +142,14 @@ impl Shared {
         Ok((tenant, name))
     }
 
-    /// Takes one of the places for long-lived streams; dropping the permit frees it.
-    ///
-    /// # Errors
-    /// `busy`.
+    /// Acquires a slot for a long-lived stream, or fails with `busy`. Dropping the permit releases it.
     pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit> {
         self.streams.clone().try_acquire_owned().map_err(|_| {
             Failure::new("busy", format!("this node serves {API_STREAMS_MAX} streams already")).hint("try another node")
         })
     }
 
-    /// The same for a stream that ends with the rights of its caller.
+    /// Acquires a slot for a stream that closes when the caller loses access.
     fn stream_slot(&self, caller: &Caller) -> Result<StreamSlot> {
         let full = || {
             Failure::new("busy", "too many streams are open with the tokens of this tenant").hint("close some of them")
@@ -173,7 +159,7 @@ impl Shared {
         Ok(StreamSlot { permit: (Some(self.stream_permit()?), share), revoked: self.on_revoked(caller) })
     }
 
-    /// The same for a stream of events.
+    /// Acquires a slot for an event stream. Browser sessions have a separate pool.
     fn event_stream_slot(&self, caller: &Caller) -> Result<StreamSlot> {
         if caller.session.is_none() {
             return self.stream_slot(caller);
@@ -184,7 +170,7 @@ impl Shared {
         Ok(StreamSlot { permit: (None, Some(share)), revoked: self.on_revoked(caller) })
     }
 
-    /// Under which name the places of a caller are counted.
+    /// The key under which a caller's slots are counted.
     fn slot_key(&self, caller: &Caller) -> String {
         match (&caller.rights, caller.token) {
             (Rights::Tenant(tenant), _) => self.backend.limit_scope(tenant).name.to_string(),
@@ -193,7 +179,8 @@ impl Shared {
         }
     }
 
-    /// Completes when a session ends, or a token of the ledger is revoked, ends or gets another role. Other credentials last.
+    /// Completes when the session ends, or the API token is revoked, expires or changes role. Never completes for other
+    /// credentials.
     fn on_revoked(&self, caller: &Caller) -> BoxFuture<()> {
         if caller.token.is_none() && caller.session.is_none() {
             return Box::pin(std::future::pending());

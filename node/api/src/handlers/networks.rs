@@ -1,4 +1,4 @@
-//! Networks of tenants, and the rules of machines.
+//! Tenant networks and firewall rules.
 
 use axum::Json;
 use axum::extract::State;
@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::respond::Tagged;
 use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network, Trace, parse_rules};
 
-/// A tenant's networks by name.
+/// List a tenant's networks by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Network>))))]
 pub async fn list(
@@ -28,7 +28,7 @@ pub async fn list(
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
-/// Make a network.
+/// Create a network.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/networks", tag = "networks",
     request_body = CreateNetwork,
     params(WriteParams, ("tenant" = String, Path)),
@@ -44,7 +44,7 @@ pub async fn create(
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
 
-/// One network, with the machines in it.
+/// Get a network and its machines.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<Network>))))]
@@ -58,7 +58,7 @@ pub async fn inspect(
     Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
-/// Where a packet of a machine would go.
+/// Trace the path that a packet from a machine would take.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/trace", tag = "networks",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("to" = String, Query, description = "Name of another machine, or an address"),
@@ -87,7 +87,7 @@ pub async fn trace(
     Ok(Json(shared.backend.trace(&read, &tenant, &name, &to, TraceProbe { protocol, port }).await?.into()))
 }
 
-/// Delete a network that no machine is in.
+/// Delete a network that has no machines.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
@@ -101,7 +101,7 @@ pub async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replace the rules of a network.
+/// Replace a network's firewall rules.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/firewall", tag = "networks",
     operation_id = "guard",
     request_body = Firewall,
@@ -118,7 +118,7 @@ pub async fn set_firewall(
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
 
-/// Replace the rules of a machine.
+/// Replace a machine's firewall rules.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/machines/{name}/firewall", tag = "networks",
     operation_id = "guard_machine",
     request_body = Firewall,

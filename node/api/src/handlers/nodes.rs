@@ -17,7 +17,7 @@ use crate::rights;
 use crate::types::Operation;
 use crate::types::{BalanceNodes, ItemResponse, List, Node, UpdateNode};
 
-/// Admitted nodes by name.
+/// List admitted nodes by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
     responses((status = 200, body = List<Node>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Node>>> {
@@ -26,7 +26,7 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Res
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
-/// One node, by name or id.
+/// Get a node by name or id.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}", tag = "nodes", params(ReadParams, ("node" = String,
     Path)),
     responses((status = 200, body = ItemResponse<Node>))))]
@@ -70,7 +70,7 @@ async fn set_cordon(shared: Shared, write: Write, node: String, cordoned: bool) 
     Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
-/// Place no new machines there.
+/// Stop scheduling new machines on a node.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/cordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
     responses((status = 200, body = ItemResponse<Node>))))]
@@ -82,7 +82,7 @@ pub async fn cordon(
     set_cordon(shared, write, node, true).await
 }
 
-/// Place machines there again; ends draining, too.
+/// Resume scheduling machines on a node. This also stops a drain.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/uncordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
     responses((status = 200, body = ItemResponse<Node>))))]
@@ -94,9 +94,9 @@ pub async fn uncordon(
     set_cordon(shared, write, node, false).await
 }
 
-/// Cordon, and move every machine away, several at a time, and the volumes that no machine takes along.
+/// Cordon a node and move all its machines away, several at a time, as well as the volumes that no machine uses.
 ///
-/// Uncordoning the node ends that. `moves` tells of each machine; in a dry run, where it would go as things are now.
+/// Uncordoning the node stops the drain. `moves` reports each machine; a dry run shows where it would currently go.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
     responses((status = 202, body = Operation))))]
@@ -109,10 +109,10 @@ pub async fn drain(
     Ok(Accepted(shared.backend.drain(&write, &node).await?.into()))
 }
 
-/// Even out what the nodes have to do: move machines from full nodes to empty ones, several at a time.
+/// Balance load by moving machines from full nodes to empty ones, several at a time.
 ///
-/// Nothing moves while the nodes are nearly even, so this may be asked for again and again. Pinned machines stay, exclusive ones
-/// move only where no other one would do. `moves` tells which; with `dry_run`, which would.
+/// Nothing moves while the load is nearly even, so this is safe to repeat. Pinned machines never move, and exclusive
+/// ones move only as a last resort. `moves` lists the moves; with `dry_run`, the planned ones.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/balance", tag = "nodes", params(WriteParams), responses((status = 202,
     body = Operation))))]
 pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accepted> {
@@ -120,9 +120,10 @@ pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accep
     Ok(Accepted(shared.backend.balance(&write).await?.into()))
 }
 
-/// Have the cluster balance its nodes itself, or no more.
+/// Enable or disable automatic balancing.
 ///
-/// It moves a few machines at a time, and none twice within an hour. `status` shows when it does, and why it does not at present.
+/// The cluster moves a few machines at a time, and none twice within an hour. `status` shows when it balances, or why
+/// it currently does not.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/balance", tag = "nodes",
     operation_id = "balance_after", request_body = BalanceNodes,
     params(WriteParams),
@@ -133,7 +134,7 @@ pub async fn set_auto_balance(
     JsonBody(request): JsonBody<BalanceNodes>,
 ) -> Result<Json<BalanceNodes>> {
     rights::require_operator(&write.caller)?;
-    // The ledger would answer a repeated idempotency key with the earlier outcome, whatever the value: check it here.
+    // Validate here: for a repeated idempotency key the ledger returns the earlier result, regardless of the value.
     if let Some(after_ms) = request.after_ms.filter(|after_ms| !BALANCE_AFTER_MS.contains(after_ms)) {
         return Err(Failure::invalid("after_ms", after_ms, "1 second to 1 day"));
     }
@@ -141,7 +142,7 @@ pub async fn set_auto_balance(
     Ok(Json(request))
 }
 
-/// Remove a node: its certificate is void everywhere.
+/// Remove a node and revoke its certificate cluster-wide.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/nodes/{node}", tag = "nodes",
     params(WriteParams, ("node" = String, Path),
         ("force" = Option<bool>, Query,

@@ -1,4 +1,4 @@
-//! Projects. Their operations make requests of this API, with the rights of the caller who has begun them.
+//! Projects. Project operations call this API with the permissions of the caller that started them.
 
 use axum::Json;
 use axum::extract::State;
@@ -12,7 +12,7 @@ use crate::extract::{DeployTimeoutParams, ListParams, ReadParams, WriteParams};
 use crate::respond::Tagged;
 use crate::types::*;
 
-/// A tenant's projects by name.
+/// List a tenant's projects by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects", tag = "projects",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Project>))))]
 pub async fn list(
@@ -26,7 +26,7 @@ pub async fn list(
     Ok(Json(List::of(page, |project| project.name.clone())))
 }
 
-/// One project, with its resolved file.
+/// Get a project with its resolved compose file.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<Project>))))]
@@ -51,10 +51,10 @@ async fn change(
     shared.backend.change_project(&write, (&tenant, &path.1), change, params.deploy_timeout()?).await
 }
 
-/// Make a project as a compose file says.
+/// Create or update a project from a compose file.
 ///
-/// The node checks what it can, then the cluster carries the operation out, also when this node dies. An operation of the project
-/// that is under way ends as cancelled.
+/// This node validates the request, then the cluster runs the operation, even if this node fails. Any running operation
+/// of the project is cancelled.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     request_body = PutProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -69,7 +69,7 @@ pub async fn put(
     change(shared, write, params, path, ProjectChange::Up(Box::new(request))).await
 }
 
-/// Return to an earlier version of a project. Volumes keep their content.
+/// Roll a project back to an earlier version. Volumes keep their content.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/rollback", tag = "projects",
     request_body = RollBackProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -84,7 +84,7 @@ pub async fn roll_back(
     change(shared, write, params, path, ProjectChange::RollBack(request)).await
 }
 
-/// End a project, and delete its volumes if asked for.
+/// Take a project down, optionally deleting its volumes.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/down", tag = "projects",
     request_body = DownProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -99,7 +99,7 @@ pub async fn down(
     change(shared, write, params, path, ProjectChange::Down(request)).await
 }
 
-/// End a project. Its volumes stay.
+/// Take a project down and keep its volumes.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
@@ -112,7 +112,7 @@ pub async fn delete(
     change(shared, write, params, path, ProjectChange::Down(DownProject::default())).await
 }
 
-/// The output of the machines that a project has now, as lines of JSON.
+/// Stream the logs of a project's current machines as JSON lines.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}/logs", tag = "projects",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("tail" = Option<u64>, Query, description = "The last this many lines of each machine; all without it"),

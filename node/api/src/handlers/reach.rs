@@ -14,7 +14,7 @@ use crate::types::{
     CreateVpnClient, FloatingAddress, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name,
 };
 
-/// A tenant's VPN clients by name.
+/// List a tenant's VPN clients by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<VpnClient>))))]
 pub async fn list_clients(
@@ -28,7 +28,7 @@ pub async fn list_clients(
     Ok(Json(List::of(page, |client| client.name.clone())))
 }
 
-/// Let a laptop or phone into a network by WireGuard.
+/// Give a laptop or phone access to a network through WireGuard.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
     request_body = CreateVpnClient,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = VpnClient))))]
@@ -43,7 +43,7 @@ pub async fn create_client(
     Ok(Json(shared.backend.create_vpn_client(&write, &tenant, client).await?))
 }
 
-/// Revoke a VPN client. The role `member` revokes only those that it has made.
+/// Revoke a VPN client. A `member` can revoke only the clients that it created.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/vpn-clients/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
     description = "Deleted"))))]
@@ -57,7 +57,7 @@ pub async fn delete_client(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Make a floating address, or change its machines. Its network lists it.
+/// Create a floating address or change its machines. It is listed with its network.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
     request_body = PutFloating,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,

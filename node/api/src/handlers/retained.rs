@@ -1,5 +1,4 @@
-//! Contents of volumes that nodes keep aside. Their tenants are known only once the contents are found, so the backend
-//! checks the rights.
+//! Retained volumes. A volume's tenant is unknown until the volume is found, so the backend checks permissions.
 
 use axum::Json;
 use axum::extract::State;
@@ -18,7 +17,7 @@ use crate::rights;
 use crate::types::Operation;
 use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetainedVolume, RetainedVolume, parse_name};
 
-/// Contents of deleted volumes and others that nodes keep aside, by tenant and volume.
+/// List retained volumes, such as deleted ones, by tenant and volume.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/kept-volumes", tag = "volumes",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only those of this tenant")),
     responses((status = 200, body = List<RetainedVolume>))))]
@@ -34,7 +33,7 @@ pub async fn list(
     Ok(Json(List::of(page, RetainedVolume::key)))
 }
 
-/// Keep the volumes in the data directory of a former node, on the host of the node that is asked. Operators only.
+/// Adopt the volumes in a former node's data directory on this host as retained volumes. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = AdoptVolumes,
     params(WriteParams),
     responses((status = 200, body = AdoptedVolumes))))]
@@ -48,7 +47,7 @@ pub async fn adopt(
     Ok(Json(AdoptedVolumes { volumes }))
 }
 
-/// Give a volume a kept content back, or make a volume of it. The content that the volume has is kept aside instead.
+/// Restore retained data to an existing or new volume. The volume's current data is retained in its place.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes/{id}/restore", tag = "volumes",
     request_body = RestoreRetainedVolume,
     params(WriteParams, ("id" = String, Path)),
@@ -64,7 +63,7 @@ pub async fn restore(
     Ok(Accepted(shared.backend.restore_retained(&write, &id, to.as_ref()).await?.into()))
 }
 
-/// Delete a kept content.
+/// Delete a retained volume.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/kept-volumes/{id}", tag = "volumes", params(WriteParams,
     ("id" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
@@ -78,7 +77,7 @@ pub async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Carry a volume that no machine uses to another node. One that a machine uses moves with that.
+/// Move an unused volume to another node. A volume in use moves with its machine.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/move", tag = "volumes",
     request_body = MoveVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),

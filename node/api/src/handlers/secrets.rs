@@ -13,7 +13,7 @@ use crate::respond::Tagged;
 use crate::rights;
 use crate::types::{ItemResponse, List, RotatedSecrets, Secret, SetSecret};
 
-/// A tenant's secrets by name, without their values.
+/// List a tenant's secrets by name, without their values.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Secret>))))]
 pub async fn list(
@@ -27,7 +27,7 @@ pub async fn list(
     Ok(Json(List::of(page, |secret| secret.name.clone())))
 }
 
-/// One secret, without its value.
+/// Get a secret without its value.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<Secret>))))]
@@ -41,9 +41,9 @@ pub async fn inspect(
     Ok(Tagged::ok(one.item.revision, ItemResponse::of(one)))
 }
 
-/// Give a secret a value, and make it if there is none.
+/// Set a secret's value, creating the secret if needed.
 ///
-/// Machines keep the value that they were made with. Name the secret in their specification anew to give them this one.
+/// Machines keep the value that they were created with. To apply the new value, set the secret in their spec again.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     request_body = SetSecret,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),

@@ -17,7 +17,7 @@ use crate::rights;
 use crate::types::*;
 use crate::waiting::Waiter;
 
-/// A tenant's services by name.
+/// List a tenant's services by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Service>))))]
 pub async fn list(
@@ -31,9 +31,9 @@ pub async fn list(
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
-/// Make a service or a job.
+/// Create a service or a job.
 ///
-/// Its machines follow: caretakers make them, and keep as many as asked for.
+/// Its machines are created in the background and kept at the requested count.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services", tag = "services",
     request_body = CreateService,
     params(WriteParams, ("tenant" = String, Path)),
@@ -53,7 +53,7 @@ pub async fn create(
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
 
-/// One service; with `wait=ready`, once all its machines are as asked for, or its job has run.
+/// Get a service. With `wait=ready`, wait until all its machines match the spec or its job has run.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<Service>),
@@ -84,10 +84,10 @@ pub async fn inspect(
     }
 }
 
-/// The reason why a service is not yet as asked for; none when it is.
+/// Why a service has not reached its desired state yet, or `None` if it has.
 ///
 /// # Errors
-/// `conflict` when it will not get there by itself.
+/// `conflict` if it will not reach that state without intervention.
 pub fn pending_reason(service: &Service) -> Result<Option<String>> {
     let Service { name, rollout, ready, wanted, waiting, .. } = service;
     let hint = format!("smartnode service inspect {name}");
@@ -123,9 +123,10 @@ pub fn pending_reason(service: &Service) -> Result<Option<String>> {
     }
 }
 
-/// Change a service.
+/// Update a service.
 ///
-/// The answer says what holds at once, and for what its machines are replaced. With `dry_run` it says so and nothing is changed.
+/// The response lists the changes that apply immediately and those that replace its machines. With `dry_run`, nothing
+/// is changed.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     request_body = UpdateService,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -141,7 +142,7 @@ pub async fn update(
     update::retry_on_conflict(&write, attempt).await
 }
 
-/// Merges the request into the present spec, and writes the result.
+/// Merges the request into the current spec and writes the result.
 async fn try_update(
     backend: &dyn Backend,
     (read, write): (Read, Write),
@@ -178,7 +179,7 @@ async fn change(shared: Shared, write: Write, path: ResourcePath, change: Servic
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
 
-/// Return to what the machines of a service were made of before.
+/// Roll a service back to an earlier machine template.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rollback", tag = "services",
     request_body = RollBackService, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Service))))]
@@ -193,8 +194,8 @@ pub async fn roll_back(
     update::retry_on_conflict(&write, attempt).await
 }
 
-/// Returns to an earlier template, if the caller may make the changes by which that differs from the present one: an operator
-/// may have taken a device away since.
+/// Rolls back to an earlier template only if the caller may make the resulting changes. For example, an operator may
+/// have removed a device since then.
 async fn try_roll_back(
     backend: &dyn Backend,
     (read, write): (Read, Write),
@@ -219,7 +220,7 @@ async fn try_roll_back(
     Ok(Tagged::ok(after.record.revision, after.into()))
 }
 
-/// Go on with an update that was paused.
+/// Resume a paused update.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/resume", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Service))))]
@@ -322,7 +323,7 @@ mod tests {
                 service.history.push(model::Template { number, machine, image: service.image, until_ms: 1 });
             }
         });
-        // The fake node refuses what the port has let through.
+        // `NotFound` means that authorization passed: the fake node rejects every rollback.
         let path = format!("{SERVICES}/web/rollback");
         for (token, to, class) in [
             (TENANT, json!({}), Class::Denied),

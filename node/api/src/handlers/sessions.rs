@@ -1,4 +1,4 @@
-//! Begins and ends sessions of browsers.
+//! Starts and ends browser sessions.
 
 use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, ORIGIN, SET_COOKIE};
@@ -13,25 +13,25 @@ use crate::limits::{SESSION_CODE_TTL, SESSION_TTL};
 use crate::sessions::Credential;
 use crate::types::{NewSession, SessionCode};
 
-/// The refusal of a worker: its root could change the page, and so act as whoever logs in there.
+/// Workers do not serve the console: root on a worker could modify the page and impersonate anyone who logs in.
 pub fn no_console_on_worker() -> Failure {
     Failure::denied("this node is a worker, and serves no console")
         .hint("open it on a node with role voter: smartnode ui")
 }
 
-/// Under which name the sessions of a caller are counted.
+/// The key under which a caller's sessions are counted.
 fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
     if shared.backend.root().rights != Rights::Operator {
         return Err(no_console_on_worker());
     }
     match caller.session {
-        // Otherwise it would never end.
+        // Otherwise a session could be extended indefinitely.
         Some(_) => Err(Failure::denied("a session cannot begin another one").hint("show a token")),
         None => Ok(shared.slot_key(caller)),
     }
 }
 
-/// Make a code by which a browser begins a session with your rights, once.
+/// Create a one-time code that starts a browser session with the caller's permissions.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions",
     operation_id = "make_code", responses((status = 200,
     body = SessionCode))))]
@@ -45,7 +45,8 @@ pub async fn create_code(
     Ok(Json(SessionCode { code, ttl_ms: SESSION_CODE_TTL.as_millis() as u64, address }))
 }
 
-/// Begin a session with the token or the code in `Authorization`. Later requests to this node need its cookie and its key.
+/// Start a session with the token or code in `Authorization`. Later requests to this node need the session's cookie and
+/// key.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/session", tag = "sessions", responses((status = 200,
     body = NewSession))))]
 pub async fn begin(
@@ -54,7 +55,7 @@ pub async fn begin(
     Extension(credential): Extension<Credential>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    // A proxy may have ended TLS.
+    // A proxy may have terminated TLS.
     let is_https = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
     let (key, cookie) = shared.sessions.begin(credential, holder(&shared, &read.caller)?, is_https);
     let session = NewSession { key, ttl_ms: SESSION_TTL.as_millis() as u64 };

@@ -13,7 +13,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::types::{Alarms, List, MuteAlarms, PutSink, Sink, parse_name};
 
-/// Sinks, without their secrets. Operators get those of all tenants, too.
+/// List sinks without their secrets. Operators also see the sinks of all tenants.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, TenantScope),
     responses((status = 200, body = List<Sink>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params: Params) -> Result<Json<List<Sink>>> {
@@ -22,7 +22,8 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params
     Ok(Json(List::of(page, |sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name))))
 }
 
-/// Make a sink, which gets what happens from now on. One that is replaced goes on where it was, with a new secret.
+/// Create a sink, which receives events from now on. A replaced sink resumes at its previous position with a new
+/// secret.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = PutSink,
     params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = Sink))))]
 pub async fn put(
@@ -36,7 +37,7 @@ pub async fn put(
     Ok(Json(shared.backend.put_sink(&write, tenant.as_ref(), &name, sink).await?))
 }
 
-/// Send a sink a test. It has arrived when `sent_to` has reached the `revision` of this answer.
+/// Send a test message to a sink. It is delivered once `sent_to` reaches the `revision` in this response.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
     params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = Sink))))]
 pub async fn test(
@@ -63,7 +64,7 @@ pub async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// What is not well now, and what is muted.
+/// List active alarms and mutes.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, TenantScope),
     responses((status = 200, body = Alarms))))]
 pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Alarms>> {
@@ -71,7 +72,7 @@ pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) ->
     Ok(Json(shared.backend.alarms(&read, tenant.as_ref()).await?))
 }
 
-/// Keep alarms from beginning for a while, or end that.
+/// Mute new alarms for a period, or unmute them.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = MuteAlarms,
     params(WriteParams, TenantScope), responses((status = 204, description = "Done"))))]
 pub async fn mute(

@@ -1,6 +1,6 @@
 //! Long-lived streams: events, logs, exec, console, copy, forward.
 //!
-//! All but the first two take over the connection by HTTP upgrade to `smartnode-stream`: bytes pass unread.
+//! All except events and logs upgrade the connection to `smartnode-stream` and forward bytes without parsing them.
 
 use std::convert::Infallible;
 use std::io::Cursor;
@@ -51,12 +51,12 @@ pub const UPGRADE_PROTOCOL: &str = "smartnode-stream";
 #[into_params(parameter_in = Header)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 struct UpgradeParams {
-    /// Needed: `smartnode-stream`, with `Connection: upgrade`.
+    /// Required: `smartnode-stream`, with `Connection: upgrade`.
     #[param(rename = "Upgrade")]
     upgrade: Option<String>,
 }
 
-/// Events, as server-sent events: those that are kept after the cursor, then new ones.
+/// Stream server-sent events: stored events after the cursor, then new ones.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/events", tag = "events",
     params(("since" = Option<String>, Query, description = "A cursor: only what came after it"),
         ("recent" = Option<u32>, Query,
@@ -112,7 +112,7 @@ pub async fn events(
     Ok(Sse::new(stream.take_until(revoked)).keep_alive(KeepAlive::default()))
 }
 
-/// An event as a caller may read it; none if it is about an earlier tenant with the same name.
+/// Redacts an event for a caller. Returns `None` if it belongs to an earlier tenant with the same name.
 fn redact_event(backend: &dyn Backend, caller: &Caller, view: EventView) -> Option<Event> {
     let redaction = Redaction::of(backend, caller);
     if !matches!(caller.rights, Rights::Tenant(_)) {
@@ -127,8 +127,8 @@ fn redact_event(backend: &dyn Backend, caller: &Caller, view: EventView) -> Opti
     redaction.filter(|_| view.stamp_ms >= created_ms).map(|redaction| redaction.event(view.into(), is_own))
 }
 
-/// Adds the node's name to an event about a node, and puts it into the message: the node that observed the event knows
-/// only ids. `subject` stays the id, as clients expect it.
+/// Adds the node's name to a node event and its message, since events are recorded with ids only. `subject` stays the
+/// id, which clients expect.
 fn with_node_name(backend: &dyn Backend, mut event: Event) -> Event {
     let node = event.subject.parse::<NodeId>().ok().and_then(|id| Some((id, backend.node_name(id)?)));
     if let Some((id, name)) = node {
@@ -138,7 +138,7 @@ fn with_node_name(backend: &dyn Backend, mut event: Event) -> Event {
     event
 }
 
-/// A machine's log: one `LogLine` in JSON per line; a `Problem` as last line when the owner is lost.
+/// Stream a machine's log, one JSON `LogLine` per line. If the machine's node is lost, the last line is a `Problem`.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/logs", tag = "machines",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("tail" = Option<u64>, Query, description = "The last this many lines; all without it"),
@@ -160,7 +160,7 @@ pub async fn logs(
     Ok(log_response(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), slot))
 }
 
-/// The logs of the present machines of a service, mixed as their lines come.
+/// Stream the logs of a service's current machines, interleaved in arrival order.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/logs", tag = "services",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("tail" = Option<u64>, Query, description = "The last this many lines of each machine; all without it"),
@@ -179,7 +179,7 @@ pub async fn service_logs(
     logs_by_label(&shared, &read, &params, &path, fabric::model::SERVICE_LABEL).await
 }
 
-/// The logs of the machines whose label `key` has the name in the path, mixed as their lines come.
+/// Streams the interleaved logs of the machines whose label `key` equals the name in the path.
 pub(super) async fn logs_by_label(
     shared: &Shared,
     read: &Read,
@@ -266,8 +266,8 @@ fn take_upgrade(request: &mut Request) -> Result<OnUpgrade> {
     }
 }
 
-/// Calls `serve` with the connection once the client has the answer 101. The connection ends with the token that the client has
-/// shown.
+/// Calls `serve` with the connection after the 101 response is sent. The connection closes when the caller loses
+/// access.
 pub(super) fn serve_upgraded<F>(
     upgrade: OnUpgrade,
     StreamSlot { permit, revoked }: StreamSlot,
@@ -277,7 +277,7 @@ pub(super) fn serve_upgraded<F>(
 {
     tokio::spawn(async move {
         let _permit = permit;
-        // On an error the client left before the answer, which is no fault.
+        // An error only means that the client disconnected before the response.
         if let Ok(upgraded) = upgrade.await {
             tokio::select! {
                 biased;
@@ -288,7 +288,7 @@ pub(super) fn serve_upgraded<F>(
     });
 }
 
-/// Answers 101, and serves the connection.
+/// Responds with 101 and serves the upgraded connection.
 fn switch_protocols<F>(
     upgrade: OnUpgrade,
     slot: StreamSlot,
@@ -304,8 +304,8 @@ where
     response
 }
 
-/// Copies both ways until either side ends. A client that has gone must not leave its program running, and clients
-/// never half-close such a stream.
+/// Copies in both directions until either side closes. A disconnected client must not leave its process running, and
+/// clients never half-close these streams.
 async fn relay_session(upgraded: Upgraded, machine: Duplex) {
     let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(upgraded));
     let (mut from_machine, mut to_machine) = tokio::io::split(machine);
@@ -317,9 +317,9 @@ async fn relay_session(upgraded: Upgraded, machine: Duplex) {
     let _ = tokio::io::AsyncWriteExt::shutdown(&mut to_client).await;
 }
 
-/// Joins a client's connection with a machine's port until both have ended, or the client has gone. In two cases only
-/// the time-outs of `proxy::join` notice that: when the connection uses TLS, and while TCP holds back a dead client's
-/// FIN behind data that the machine does not read.
+/// Relays between a client and a machine's port until both close or the client disconnects. In two cases only the
+/// timeouts of `proxy::join` detect a disconnect: with TLS, and when a dead client's FIN is queued behind data that the
+/// machine does not read.
 async fn relay_forward(upgraded: Upgraded, machine: Duplex) {
     let upgraded = match upgraded.downcast::<TokioIo<UnixStream>>() {
         Ok(parts) => return relay_until_hangup(parts.io.into_inner(), parts.read_buf, machine).await,
@@ -327,7 +327,7 @@ async fn relay_forward(upgraded: Upgraded, machine: Duplex) {
     };
     match upgraded.downcast::<TokioIo<TcpStream>>() {
         Ok(parts) => relay_until_hangup(parts.io.into_inner(), parts.read_buf, machine).await,
-        // An error is no fault: either end of a TCP connection may break it at any time.
+        // Errors are expected: either end may reset a TCP connection at any time.
         Err(upgraded) => drop(proxy::join(TokioIo::new(upgraded), machine, ProxyTimeouts::DEFAULT).await),
     }
 }
@@ -350,14 +350,14 @@ where
     }
 }
 
-/// Waits until a client has gone for good, and then as long as the machine still reads data that the client had sent:
-/// that sets `taken`. The socket is polled because a machine that reads nothing would hide the loss: then nobody reads
-/// from the client, either. A half-closed connection does not count as gone.
+/// Waits until the client has disconnected, and then for as long as the machine keeps reading the remaining data, which
+/// sets `progressed`. The socket is polled because, if the machine reads nothing, no read on the client would detect
+/// the disconnect. A half-close is not a disconnect.
 async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
     let mut ticker = tokio::time::interval(FORWARD_POLL_INTERVAL);
     loop {
         ticker.tick().await;
-        // poll(2) reports hang-ups and errors without being asked.
+        // poll(2) always reports hang-ups and errors, even with an empty event mask.
         let mut fds = [PollFd::new(client.as_fd(), PollFlags::empty())];
         if poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0) {
             break;
@@ -369,10 +369,10 @@ async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
     }
 }
 
-/// Run a program in a machine. Upgrades to `smartnode-stream`, which carries frames: one byte of kind (0 input, its
-/// end when empty; 1 output, empty as a sign of life; 2 error output; 3 exit code, four bytes; 4 why it could not run; 5 the size of
-/// the client's terminal, lines and characters of a line in two bytes each; 6 the client leaves a program with a terminal running),
-/// four bytes of length (big endian), the payload (at most 64 KiB).
+/// Run a command in a machine. Upgrades to `smartnode-stream`, which carries frames: a kind byte, a four-byte
+/// big-endian length, and a payload of at most 64 KiB. Kinds: 0 stdin (empty for EOF); 1 stdout (empty as a
+/// keep-alive); 2 stderr; 3 exit code (four bytes); 4 why the command could not run; 5 terminal size (rows and columns,
+/// two bytes each); 6 detach and leave a process with a terminal running.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
     request_body = Exec,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -391,8 +391,8 @@ pub async fn exec(
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-/// Attach to the machine's own program: its output from now on, and its input, if that is open. Upgrades to
-/// `smartnode-stream` with the frames of `exec`. The first one is of kind 7 if the program has a terminal.
+/// Attach to the machine's main process: its new output, and its input if open. Upgrades to `smartnode-stream` with the
+/// frames of `exec`. The first frame has kind 7 if the process has a terminal.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Frames follow"))))]
@@ -409,8 +409,9 @@ pub async fn console(
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-/// Copy files out of a machine or into it, whatever programs it has, also while it is down. Upgrades to `smartnode-stream` with the
-/// frames of `exec`: a tar archive is their output or input, and an exit code other than 0 comes with the reason as error output.
+/// Copy files from or to a machine. This needs no tools in the machine and works while it is stopped. Upgrades to
+/// `smartnode-stream` with the frames of `exec`: a tar archive is sent as stdout or stdin, and a non-zero exit code
+/// comes with the reason on stderr.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/copy", tag = "machines",
     request_body = CopyFiles,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -476,7 +477,7 @@ mod tests {
         }
     }
 
-    /// A forwarded connection: the client's end, the machine's end (which takes 64 bytes), and the carrying task.
+    /// A forwarded connection: the client's end, the machine's end (with a 64-byte buffer), and the relay task.
     fn forwarded() -> (UnixStream, tokio::io::DuplexStream, tokio::task::JoinHandle<()>) {
         let (client, server) = UnixStream::pair().unwrap();
         let (near, machine) = tokio::io::duplex(64);
@@ -500,7 +501,7 @@ mod tests {
     async fn slow_machine_receives_all_data_after_client_disconnects() {
         let (mut client, mut machine, task) = forwarded();
         client.write_all(&[b'x'; 1000]).await.unwrap();
-        // Both have closed: the connection looks like one whose client has gone.
+        // Both sides have closed, which is indistinguishable from a client disconnect.
         machine.shutdown().await.unwrap();
         drop(client);
         let (mut total, mut buffer) = (0, [0; 64]);

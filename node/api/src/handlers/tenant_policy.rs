@@ -1,4 +1,4 @@
-//! Domains that tenants own, nodes that they have to themselves, and the audit.
+//! Domain ownership, dedicated nodes and the audit log.
 
 use axum::Json;
 use axum::body::Body;
@@ -26,7 +26,7 @@ fn parse_host(text: &str) -> Result<String> {
         .ok_or_else(|| Failure::invalid("domain", text, "a name such as example.org, in ASCII"))
 }
 
-/// The domains that a tenant owns, by name.
+/// List the domains that a tenant owns, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/owned-domains", tag = "domains",
     operation_id = "owned",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<OwnedDomain>))))]
@@ -40,7 +40,8 @@ pub async fn list_domains(
     Ok(Json(List::of(shared.backend.owned_domains(&read, &tenant, &query).await?, |domain| domain.name.clone())))
 }
 
-/// Make a domain the tenant's. Operators give it; others are told `unproven` with the record or page that would prove it.
+/// Claim a domain for a tenant. Operators grant it directly; other callers get `unproven` with the DNS record or page
+/// that would prove ownership.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
     operation_id = "own",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
@@ -54,7 +55,7 @@ pub async fn claim(
     Ok(Json(shared.backend.claim_domain(&write, &tenant, &parse_host(&path.1)?).await?))
 }
 
-/// Give a domain up. Machines that use it go on.
+/// Release a domain. Machines that use it keep running.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 204,
     description = "Released"))))]
@@ -68,7 +69,7 @@ pub async fn release(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Give a node to one tenant, or back to all. Machines stay where they are until they are moved.
+/// Dedicate a node to one tenant, or share it again. Machines stay where they are until they are moved.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = DedicateNode,
     params(WriteParams, ("node" = String, Path)), responses((status = 200, body = Dedication))))]
 pub async fn dedicate(
@@ -83,7 +84,7 @@ pub async fn dedicate(
     Ok(Json(Dedication { tenant: request.tenant, warnings }))
 }
 
-/// The audit, oldest first, as far back as this node has it. Each line has the hash of the one before.
+/// Stream the audit log stored on this node, oldest first. Each line contains the hash of the previous one.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/audit", tag = "events",
     responses((status = 200, description = "`application/x-ndjson`, which `smartnode audit verify` checks"))))]
 pub async fn audit(State(shared): State<Shared>, read: Read) -> Result<Response> {

@@ -22,7 +22,7 @@ fn tenant_view(shared: &Shared, record: TenantRecord) -> Tenant {
     }
 }
 
-/// Tenants by name, as far as the caller has rights in them.
+/// List the tenants that the caller may access, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants", tag = "tenants", params(ListParams, ReadParams),
     responses((status = 200, body = List<Tenant>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Tenant>>> {
@@ -33,7 +33,7 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Res
     Ok(Json(list))
 }
 
-/// One tenant.
+/// Get a tenant.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}", tag = "tenants", params(ReadParams,
     ("tenant" = String, Path)),
     responses((status = 200, body = ItemResponse<Tenant>))))]
@@ -50,7 +50,7 @@ pub async fn inspect(
     Ok(Tagged::ok(response.item.revision, response))
 }
 
-/// Make a tenant.
+/// Create a tenant.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants", tag = "tenants", request_body = CreateTenant,
     params(WriteParams),
     responses((status = 201, body = Tenant))))]
@@ -83,7 +83,7 @@ pub async fn create(
     Ok(Tagged::created(write.dry_run, record.revision, tenant_view(&shared, record)))
 }
 
-/// Give a tenant other limits, ports or reach. What it has beyond them goes on.
+/// Change a tenant's limits, ports or reach. Existing resources that exceed them keep running.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = UpdateTenant,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Tenant))))]
 pub async fn update(

@@ -1,4 +1,4 @@
-//! `exec` and `console` for browsers, which can upgrade a connection to nothing but a websocket.
+//! `exec` and `console` for browsers, which can upgrade only to WebSocket.
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -25,12 +25,11 @@ use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
 use crate::redact::{self, Redaction};
 use crate::types::{Exec, Window};
 
-/// Bytes of a message: one frame with its head.
+/// A message holds one frame, including its header.
 const MESSAGE_BYTES_MAX: usize = FRAME_PAYLOAD_BYTES_MAX + 5;
-/// Bytes that are read from a browser at once.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
-/// The upgrade that a request asks for, and the `Sec-WebSocket-Accept` for its key (RFC 6455, section 4.2.2).
+/// Returns the requested upgrade and the `Sec-WebSocket-Accept` value for its key (RFC 6455, section 4.2.2).
 fn handshake(request: &mut Request) -> Result<(OnUpgrade, String)> {
     let (upgrade, headers) = (request.extensions_mut().remove::<OnUpgrade>(), request.headers());
     let is_websocket = headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
@@ -42,7 +41,7 @@ fn handshake(request: &mut Request) -> Result<(OnUpgrade, String)> {
     Ok((upgrade, STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &text))))
 }
 
-/// Carries frames both ways until either side ends.
+/// Relays frames in both directions until either side closes.
 async fn relay(upgraded: Upgraded, mut machine: Duplex) {
     let config = WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES);
     let config = config.max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
@@ -61,7 +60,7 @@ async fn relay(upgraded: Upgraded, mut machine: Duplex) {
     let input = async {
         while let Some(Ok(message)) = from_client.next().await {
             let Message::Binary(bytes) = message else { continue };
-            // A program that has ended reads no input. Its exit code follows on the other half.
+            // Writes fail once the process has exited. Its exit code still arrives on the output half.
             let _ = to_machine.write_all(&bytes).await.and(to_machine.flush().await);
         }
     };
@@ -72,7 +71,7 @@ async fn relay(upgraded: Upgraded, mut machine: Duplex) {
     }
 }
 
-/// Answers 101. A browser tells its page nothing of a refused handshake, so the machine's refusal is sent as a frame.
+/// Responds with 101. Browsers hide the reason for a failed handshake from the page, so errors are sent as a frame.
 fn switch_protocols(
     (shared, read): (&Shared, &Read),
     (upgrade, accept): (OnUpgrade, String),
@@ -98,8 +97,8 @@ fn switch_protocols(
     (StatusCode::SWITCHING_PROTOCOLS, protocols, [(SEC_WEBSOCKET_ACCEPT, accept)]).into_response()
 }
 
-/// Run a program with a terminal in a machine, over a websocket with the protocol `smartnode-stream`. Each binary message is one
-/// frame of `POST .../exec`.
+/// Run a command with a terminal in a machine, over a WebSocket with the protocol `smartnode-stream`. Each binary
+/// message is one frame of `POST .../exec`.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("program" = Option<String>, Query, description = "The program; `/bin/sh` without it"),
@@ -127,7 +126,7 @@ pub async fn exec_by_websocket(
     Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
 }
 
-/// Attach to the machine's own program, over a websocket like that of `GET .../exec`.
+/// Attach to the machine's main process over a WebSocket, as in `GET .../exec`.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Messages follow"))))]

@@ -1,7 +1,7 @@
-//! Changes of machines and services: the request is merged into the present spec.
+//! Machine and service updates, which merge the request into the current spec.
 //!
-//! The ledger takes a whole spec, and the revision that it was made from. If another change came first, the request is
-//! merged again into the spec that this one has left, so that both hold; unless the client names a revision itself.
+//! The ledger takes a whole spec and the revision it is based on. After a concurrent change, the request is merged
+//! again into the new spec so that both changes apply, unless the client specified a revision.
 
 use fabric::codes;
 use fabric::ids::{IdempotencyKey, NodeId};
@@ -15,11 +15,10 @@ use crate::types::{
     Changes, CreateMachine, Desired, Machine, MachineChange, MachineSpec, UpdateMachine, UpdatedMachine,
 };
 
-/// How often a change is merged anew.
 const RETRIES_MAX: u8 = 8;
 
-/// Calls `once`, which reads, merges and writes, until no other change comes in between. Its parameters are the options
-/// of the read and of the write.
+/// Repeats `attempt`, a read-merge-write, until it has no revision conflict. `attempt` receives the read and write
+/// options.
 pub async fn retry_on_conflict<T, F>(write: &Write, attempt: impl Fn(Read, Write) -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
@@ -29,7 +28,7 @@ where
         // The client may have seen a newer revision than this node's replica has.
         let linearizable = write.if_revision.is_some() || tries > 0;
         let read = Read { caller: write.caller.clone(), linearizable };
-        // Each try needs its own idempotency key: for a known one the ledger repeats its earlier answer.
+        // Each attempt needs its own idempotency key, or the ledger would repeat its earlier response.
         let idempotency = write.idempotency.map(|IdempotencyKey(mut key)| {
             key[0] ^= tries;
             IdempotencyKey(key)
@@ -45,7 +44,7 @@ where
     }
 }
 
-/// Merges the request into the present spec of a machine, and writes the result.
+/// Merges the request into a machine's current spec and writes the result.
 pub async fn machine(
     backend: &dyn Backend,
     (read, write): (Read, Write),
@@ -53,7 +52,7 @@ pub async fn machine(
     update: &UpdateMachine,
 ) -> Result<Tagged<UpdatedMachine>> {
     let before = backend.machine(&read, tenant, name).await?.item;
-    // A cheaper command, which nodes of all versions know.
+    // A cheaper command that all node versions support.
     if let Some(labels) = update.labels.as_ref().filter(|_| update.is_labels_only()) {
         check::labels(labels)?;
         let at_once = Vec::from_iter((*labels != before.record.spec.labels).then(|| "labels".to_owned()));

@@ -22,7 +22,7 @@ fn month(params: &Params) -> Result<Option<u32>> {
     params.get("month", RULE)?.map(parse).transpose()
 }
 
-/// What tenants have used in a month, and what it costs.
+/// Get tenants' usage and cost for a month.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/usage", tag = "usage",
     params(ReadParams, TenantScope, ("month" = Option<String>, Query,
     description = "Such as `2026-12`; the present one without it")),
@@ -48,7 +48,7 @@ pub async fn set_prices(
     Ok(Json(prices))
 }
 
-/// Give a tenant a budget. It cannot change one that was given from above.
+/// Set a tenant's budget. A tenant cannot change a budget set by a parent tenant or an operator.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage", request_body = SetBudget,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = SetBudget))))]
 pub async fn set_budget(

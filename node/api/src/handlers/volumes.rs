@@ -1,7 +1,7 @@
-//! Volumes, their snapshots, clones and backups.
+//! Volumes, snapshots, clones and backups.
 //!
-//! Backups are for operators: they give access to directories and servers that a node can reach, and the node mounts
-//! the file systems that come back from them.
+//! Backups are restricted to operators: they give access to any directory or server that a node can reach, and the node
+//! mounts restored file systems.
 
 use axum::Json;
 use axum::body::Body;
@@ -24,10 +24,10 @@ use crate::types::{
     VolumeChange, parse_name,
 };
 
-/// Bytes of a request with the content of a volume.
+/// Maximum size of uploaded volume content.
 const CONTENT_BYTES_MAX: u64 = 16 << 40;
 
-/// A tenant's volumes and snapshots by name, with the age of their copies.
+/// List a tenant's volumes and snapshots by name, with the age of their copies.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes", tag = "volumes",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Volume>))))]
 pub async fn list(
@@ -41,7 +41,7 @@ pub async fn list(
     Ok(Json(List::of(page, |volume: &Volume| volume.name.clone())))
 }
 
-/// Make a volume, a snapshot or a clone. Only operators make volumes of hosts' directories and of NFS exports.
+/// Create a volume, snapshot or clone. Only operators may create host directory and NFS volumes.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes", tag = "volumes", request_body = CreateVolume,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = Volume))))]
@@ -60,7 +60,7 @@ pub async fn create(
     Ok(Tagged::created(write.dry_run, volume.revision, volume))
 }
 
-/// One volume, with its copies.
+/// Get a volume and its copies.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = ItemResponse<Volume>))))]
@@ -74,7 +74,7 @@ pub async fn inspect(
     Ok(Tagged::ok(one.item.revision, ItemResponse::of(one)))
 }
 
-/// Let a volume grow, or have other copies.
+/// Grow a volume or change its copies.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     request_body = UpdateVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -90,7 +90,7 @@ pub async fn update(
     Ok(Tagged::ok(volume.revision, volume))
 }
 
-/// Give a volume the content of one of its snapshots, in place of its own.
+/// Replace a volume's content with one of its snapshots.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/restore", tag = "volumes",
     request_body = RestoreVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -138,7 +138,7 @@ pub async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Back a volume up now. Operators only. The node that has the volume does it, and keeps nothing of what it is sent for that.
+/// Back up a volume now. Operators only. The volume's node runs the backup and stores nothing from this request.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/backup", tag = "volumes",
     request_body = BackUpVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -154,7 +154,7 @@ pub async fn back_up(
     Ok(Accepted(shared.backend.back_up_volume(&write, &tenant, &name, request).await?.into()))
 }
 
-/// Have a volume backed up again and again, or no more. Operators only.
+/// Set or remove a volume's backup schedule. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/schedule", tag = "volumes",
     request_body = ScheduleBackups,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
@@ -171,7 +171,7 @@ pub async fn schedule(
     Ok(Tagged::ok(volume.revision, volume))
 }
 
-/// Make a volume of a content that comes out of a backup, on the node that is asked. Operators only.
+/// Create a volume on this node from backup content. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/content", tag = "volumes",
     request_body(content = String, content_type = "application/octet-stream",
         description = "What a volume's home sends to a copy; see the command `smartnode volume restore`"),

@@ -1,4 +1,4 @@
-//! What the role of a caller allows, by the table. Pure.
+//! Checks a caller's role against the permission table. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -10,7 +10,7 @@ use super::table::{RULES, Rule, SERVICE_SCOPED_OPERATIONS};
 use crate::backend::{Caller, Rights};
 use crate::failure::Failure;
 
-/// The rule of an operation, and whether tokens for single services may carry it out.
+/// The rule for an operation, and whether service-scoped tokens may use it.
 fn find_rule(method: &Method, path: &str) -> Option<(&'static Rule, bool)> {
     static BY_OPERATION: OnceLock<BTreeMap<&'static str, (&'static Rule, bool)>> = OnceLock::new();
     let rules = BY_OPERATION.get_or_init(|| {
@@ -23,7 +23,7 @@ fn find_rule(method: &Method, path: &str) -> Option<(&'static Rule, bool)> {
     rules.get(format!("{method} {path}").as_str()).copied()
 }
 
-/// The refusal of a role, with the roles that are enough.
+/// The `denied` error for a role, with a hint that lists sufficient roles.
 fn role_denied(caller: &Caller, rule: Option<&Rule>) -> Failure {
     let action = rule.map_or_else(|| "this".to_owned(), |rule| format!("`{} {}`", rule.verb, rule.kind));
     let roles = rule.into_iter().flat_map(|rule| rule.roles).filter(|role| !role.is_cluster_wide());
@@ -38,11 +38,8 @@ fn role_denied(caller: &Caller, rule: Option<&Rule>) -> Failure {
     Failure::denied(message).hint(format!("it needs a token with the role {}", sufficient.join(" or ")))
 }
 
-/// Whether the role of a caller allows an operation, given by its method and the path of its route. Root of a worker has no
-/// role in the table: the handlers check what it may do, since that depends on the node.
-///
-/// # Errors
-/// `denied`.
+/// Checks that the caller's role allows an operation, identified by method and route. Root on a worker has no role in
+/// the table; handlers check its access, which depends on the node.
 pub fn check_operation(caller: &Caller, method: &Method, path: &str) -> Result<(), Failure> {
     if caller.role == AccessRole::Operator {
         return Ok(());
@@ -54,7 +51,7 @@ pub fn check_operation(caller: &Caller, method: &Method, path: &str) -> Result<(
     if allowed { Ok(()) } else { Err(role_denied(caller, found.map(|(rule, _)| rule))) }
 }
 
-/// The verb and the kind of the table for words that mean the same, such as `list services`.
+/// Maps synonyms and plurals, such as `list services`, to the table's verb and kind.
 pub fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) {
     let verb = match verb {
         "get" | "inspect" | "list" | "read" | "view" => "see",
@@ -67,10 +64,10 @@ pub fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) {
     (verb, kind.strip_suffix('s').filter(|singular| is_known(singular)).unwrap_or(kind))
 }
 
-/// Whether a caller may do something to a kind of resource.
+/// Checks whether a caller may apply a verb to a kind of resource.
 ///
 /// # Errors
-/// `denied`, with the reason; `invalid` for unknown words.
+/// `denied` with the reason, or `invalid` for an unknown verb or kind.
 pub fn can(caller: &Caller, verb: &str, kind: &str) -> Result<(), Failure> {
     let kind_rules: Vec<&Rule> = RULES.iter().filter(|rule| rule.kind == kind).collect();
     if kind_rules.is_empty() {

@@ -1,38 +1,36 @@
-//! Which role may do what: the only place that says so.
+//! The permission table: the only definition of what each role may do.
 //!
-//! A rule has a verb, a kind of resource, the roles, and the operations that it covers. Operators may do everything, and
-//! need no mention. An operation without a rule is for operators alone, and a test asks for its rule. Whose things a
-//! caller may deal with is another question, which [`super::tenant`] answers.
+//! A rule has a verb, a resource kind, the allowed roles and the operations that it covers. Operators may do everything
+//! and are not listed. An operation without a rule is restricted to operators, and fails a test. Resource ownership is
+//! checked separately by [`super::check_tenant`].
 
 use fabric::model::AccessRoleV1::{self as AccessRole, Admin, Auditor, Deployer, Member, Viewer};
 
-/// Everybody with a token.
+/// Any token.
 const ALL: &[AccessRole] = &[Viewer, Deployer, Member, Admin, Auditor];
-/// Sees what there is. The auditor sees it for all tenants.
+/// Roles that may view resources. Auditors see those of all tenants.
 const VIEW: &[AccessRole] = ALL;
-/// Reads contents, which may hold secrets.
+/// Roles that may read contents, which can include secrets.
 const READ: &[AccessRole] = &[Viewer, Deployer, Member, Admin];
-/// Changes what there is.
+/// Roles that may update existing resources.
 const DEPLOY: &[AccessRole] = &[Deployer, Member, Admin];
-/// Does everything within the tenant.
+/// Roles with full access to the tenant's resources.
 const USE: &[AccessRole] = &[Member, Admin];
-/// Manages the tenant itself.
+/// Roles that may manage the tenant itself.
 const MANAGE: &[AccessRole] = &[Admin];
-/// Sees the cluster.
+/// Roles that may view the cluster.
 const VIEW_CLUSTER: &[AccessRole] = &[Auditor];
-/// Operators alone.
 const OPERATOR_ONLY: &[AccessRole] = &[];
 
-/// A verb for a kind of resource.
+/// The permission to apply a verb to a kind of resource.
 #[derive(Debug)]
 pub struct Rule {
     /// The verb, as in `can-i exec machine`.
     pub verb: &'static str,
-    /// The kind of resource.
     pub kind: &'static str,
-    /// The roles that may do it, beside operators.
+    /// Allowed roles, in addition to operators.
     pub roles: &'static [AccessRole],
-    /// Method and path of each operation, as in the API's description.
+    /// Method and path of each operation, as in the OpenAPI document.
     pub operations: &'static [&'static str],
 }
 
@@ -45,7 +43,6 @@ const fn rule(
     Rule { verb, kind, roles, operations }
 }
 
-/// All rules.
 pub const RULES: &[Rule] = &[
     rule("see", "machine", VIEW, &["GET /v1/tenants/{tenant}/machines", "GET /v1/tenants/{tenant}/machines/{name}"]),
     rule("logs", "machine", READ, &["GET /v1/tenants/{tenant}/machines/{name}/logs"]),
@@ -241,7 +238,7 @@ pub const RULES: &[Rule] = &[
     rule("see", "right", ALL, &["GET /v1/whoami", "GET /v1/whoami/can", "GET /v1/version"]),
 ];
 
-/// Operations of tokens that are limited to services. Their services, machines and images are checked by name.
+/// Operations available to service-scoped tokens. Services, machines and images are also checked by name.
 pub const SERVICE_SCOPED_OPERATIONS: &[&str] = &[
     "GET /v1/tenants/{tenant}/services/{name}",
     "PATCH /v1/tenants/{tenant}/services/{name}",

@@ -1,4 +1,4 @@
-//! Every role asks for every operation of the API.
+//! Checks every role against every API operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::failure::Class;
 use crate::fake::TestServer;
 use crate::gate::PUBLIC_PATHS;
 
-/// Method and path of every operation that needs a token, as the API's description has them.
+/// Method and path of every operation in the OpenAPI document that needs a token.
 fn documented_operations() -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for (path, methods) in crate::description::openapi()["paths"].as_object().unwrap() {
@@ -24,7 +24,6 @@ fn documented_operations() -> BTreeSet<String> {
     all
 }
 
-/// The operations that a role may carry out, by the table.
 fn allowed_operations(role: AccessRole) -> BTreeSet<&'static str> {
     let rules = RULES.iter().filter(|rule| rule.roles.contains(&role));
     rules.flat_map(|rule| rule.operations).copied().collect()
@@ -65,7 +64,7 @@ fn each_tenant_role_includes_the_role_below() {
     for contents in ["logs", "kv/{name}/value", "archive", "trace"] {
         assert!(!auditor.iter().any(|operation| operation.ends_with(contents)), "{contents}");
     }
-    // These reach into a machine, whatever their method looks like.
+    // These give access to the inside of a machine, regardless of their HTTP method.
     let posts = ["exec", "console", "copy", "forward"].map(|endpoint| ("POST", endpoint));
     for (method, endpoint) in posts.into_iter().chain([("GET", "exec"), ("GET", "console")]) {
         let operation = format!("{method} /v1/tenants/{{tenant}}/machines/{{name}}/{endpoint}");
@@ -73,7 +72,7 @@ fn each_tenant_role_includes_the_role_below() {
     }
 }
 
-/// Every cell of the matrix, through the port. What happens behind the role's check does not matter here.
+/// Covers every role and operation through the port. Only the role check is under test.
 #[tokio::test]
 async fn port_denies_operations_that_the_table_does_not_allow() {
     let server = TestServer::new().await;
@@ -85,7 +84,7 @@ async fn port_denies_operations_that_the_table_does_not_allow() {
             let is_allowed = role == AccessRole::Operator || allowed.contains(operation.as_str());
             let by_role = roles::check_operation(&caller(role), &method.parse().unwrap(), route);
             assert_eq!(by_role.is_ok(), is_allowed, "{role}: {operation}");
-            // An allowed one may stop the node, or never end.
+            // An allowed operation might stop the node or never return.
             if is_allowed || streams {
                 continue;
             }

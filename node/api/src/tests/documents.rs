@@ -5,7 +5,7 @@ use crate::fake::TestServer;
 use crate::router::openapi_json;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../openapi.v1.json");
-/// Set to write the file anew.
+/// Set this variable to regenerate the file.
 const REGENERATE: &str = "SMARTNODE_WRITE_OPENAPI";
 
 #[test]
@@ -29,7 +29,7 @@ fn the_document_is_openapi_3_1_and_describes_every_path_once() {
     for path in ["/v1/status", "/v1/tenants/{tenant}/machines/{name}", "/v1/operations/{id}", "/v1/events"] {
         assert!(paths.contains_key(path), "{path}");
     }
-    // Every reference leads somewhere.
+    // Every reference resolves.
     let text = openapi_json();
     let schemas = document["components"]["schemas"].as_object().unwrap();
     for reference in text.split("#/components/schemas/").skip(1) {

@@ -1,4 +1,4 @@
-//! Requests to be refused: without rights, from pages of other sites, with bodies that never end.
+//! Requests that must be rejected: unauthorized, cross-origin, oversized or slow.
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ async fn unknown_host_and_cross_origin_requests_are_rejected() {
     ] {
         let response = server.raw(&request("GET /v1/status", &(headers.to_owned() + &auth_header()), "")).await;
         let actual = response.split(' ').nth(1).unwrap_or("");
-        // hyper itself refuses a doubled Host in some versions, which is as good.
+        // Some hyper versions reject a duplicate Host header themselves, which is also fine.
         assert!(actual == status || (status == "403" && actual == "400"), "{headers:?} gave {response}");
     }
 }

@@ -1,4 +1,4 @@
-//! Images through the port: archives in either direction, logins that are not kept.
+//! Image endpoints: archive import and export, and registry logins.
 
 use axum::body::Body;
 use axum::http::Method;
@@ -15,13 +15,13 @@ use crate::types::{Image, InspectedImage, ItemResponse, List, Operation};
 const IMAGES: &str = "/v1/tenants/acme/images";
 const ARCHIVES: &str = "/v1/tenants/acme/archives";
 
-/// A streamed archive: `first`, and then so many pieces of 64 KiB.
+/// A streamed archive: `first`, followed by `chunks` chunks of 64 KiB.
 fn archive(first: &'static str, chunks: usize) -> Body {
     let rest = (0..chunks).map(|_| Ok::<_, std::io::Error>(vec![b'x'; 64 << 10]));
     Body::from_stream(stream::iter([Ok(first.as_bytes().to_vec())].into_iter().chain(rest)))
 }
 
-/// The archive of an image. It may break off before anything has come.
+/// Downloads an image's archive. The stream may fail before the first byte.
 async fn export(client: &mut Client, image: &str) -> Result<Vec<u8>, Failure> {
     let mut response = client.lines(&format!("{IMAGES}/{image}/archive"), None).await?;
     let mut content = Vec::new();

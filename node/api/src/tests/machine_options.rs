@@ -1,4 +1,4 @@
-//! Devices and capabilities, which only operators may ask for, and waiting until a program stays up.
+//! Operator-only devices and capabilities, and waiting for readiness.
 
 use axum::http::Method;
 use fabric::model::{Health, MachineState, PastRun, StatusDetails};

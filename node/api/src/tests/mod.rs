@@ -1,4 +1,4 @@
-//! The port as clients meet it: a fake node behind a real unix socket and a real TCP port.
+//! Client-level tests of the admin port: a fake node behind a real Unix socket and TCP port.
 
 mod documents;
 mod hostile;

@@ -1,4 +1,4 @@
-//! Reading: lists, parts of lists, failures of every class, waiting.
+//! Reads: lists, pagination, every failure class, and long polling.
 
 use axum::http::Method;
 use fabric::codes;

@@ -1,4 +1,4 @@
-//! Browsers: their sessions, their pages and their terminals.
+//! Browser sessions, console pages and terminals.
 
 use axum::http::Method;
 use futures_util::{SinkExt, StreamExt};
@@ -15,7 +15,7 @@ async fn send(server: &TestServer, request: &str, headers: &str) -> String {
     server.raw(&format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n")).await
 }
 
-/// The header with the cookie of a new session, and its key.
+/// Returns the Cookie header and the key of a new session.
 async fn log_in(server: &TestServer, secret: &str) -> Result<(String, String), String> {
     let response = send(server, "POST /v1/session", &format!("Authorization: Bearer {secret}\r\n")).await;
     let between = |begin: &str, end: char| Some(response.split_once(begin)?.1.split(end).next()?.to_owned());

@@ -108,13 +108,13 @@ async fn repeated_idempotency_key_does_not_repeat_the_write() {
     assert_eq!((first, second, &created["id"]), (201, 201, &same["id"]));
     let (other, _, problem) = post(&server, MACHINES, "Idempotency-Key: abd\r\n", &create("web").to_string()).await;
     assert_eq!((other, problem["code"].as_str()), (409, Some(codes::EXISTS)));
-    // The same key at another path is another key.
+    // Keys are scoped to the path.
     post(&server, &format!("{MACHINES}/web/stop"), key, "").await;
     let keys: Vec<_> = server.fake.state.lock().unwrap().writes.iter().map(|write| write.idempotency).collect();
     assert!(keys[0].is_some() && keys[0] == keys[1] && keys[0] != keys[2] && keys[0] != keys[3]);
     let long = format!("Idempotency-Key: {}\r\n", "x".repeat(300));
     assert_eq!(post(&server, MACHINES, &long, &create("x").to_string()).await.0, 422);
-    // Every write of the client has one.
+    // The client sends a key with every write.
     let _: Machine = server.root().send(Method::POST, &format!("{MACHINES}/web/start"), &json!({})).await.unwrap();
     assert!(server.fake.state.lock().unwrap().writes.last().unwrap().idempotency.is_some());
 }

@@ -1,4 +1,4 @@
-//! Members of tenants, tokens of the admin API, and what a caller may do.
+//! Tenant members, API tokens and permissions.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,22 +11,22 @@ use super::parse_name;
 use crate::backend::NewApiToken;
 use crate::failure::Failure;
 
-/// What a member or a token may do.
+/// The role of a member or token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum AccessRole {
-    /// Sees what the tenant has.
+    /// Can view the tenant's resources.
     Viewer,
-    /// Also updates, restarts and scales what there is. An update can read every secret of the tenant.
+    /// Can also update, restart and scale existing resources. An update can read every secret of the tenant.
     Deployer,
-    /// Does everything within the tenant.
+    /// Has full access to the tenant's resources.
     Member,
-    /// Also manages members, tokens and the tenants below.
+    /// Can also manage members, tokens and subtenants.
     Admin,
-    /// Does everything in the cluster.
+    /// Has full access to the cluster.
     Operator,
-    /// Sees everything in the cluster, except secrets.
+    /// Can view everything in the cluster except secrets.
     Auditor,
 }
 
@@ -62,47 +62,47 @@ impl From<AccessRole> for model::AccessRole {
 pub struct TenantMember {
     /// Unique among the tenant's members.
     pub name: String,
-    /// What the member's tokens may do.
+    /// The role of the member's tokens.
     pub role: AccessRole,
     /// When the member was added.
     pub created_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 
-/// A member to be added, or to get another role.
+/// A request to add a member or change a member's role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutMember {
-    /// What the member's tokens may do: not `operator` or `auditor`.
+    /// The role of the member's tokens. Cannot be `operator` or `auditor`.
     pub role: AccessRole,
 }
 
-/// A token of the admin API to be made. It has either a role or a member.
+/// A request to create an API token. Set either `role` or `member`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateApiToken {
-    /// The tenant that it gives access to, with those below; absent for `operator` and `auditor`.
+    /// The tenant that the token can access, including subtenants. Absent for `operator` and `auditor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// The member of that tenant who holds it: it has the member's role, and ends with the member.
+    /// The member who owns the token. The token has the member's role and is revoked when the member is removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
-    /// What it may do.
+    /// The token's role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<AccessRole>,
-    /// What to call it, for people.
+    /// Display name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The only services that it is for. With `viewer` and `deployer`.
+    /// Restricts the token to these services. Only for `viewer` and `deployer`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
-    /// The only addresses from which it is accepted, such as `203.0.113.0/24` or `203.0.113.7`.
+    /// Restricts the token to these client addresses, such as `203.0.113.0/24` or `203.0.113.7`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub from: Vec<String>,
-    /// Valid this long: 90 days unless it says otherwise.
+    /// Lifetime. Default: 90 days.
     #[serde(default = "ninety_days_ms")]
     pub ttl_ms: u64,
 }
@@ -111,7 +111,7 @@ fn ninety_days_ms() -> u64 {
     90 * 24 * 3_600_000
 }
 
-/// Reads a subnet, or a single address.
+/// Parses a subnet or a single address.
 fn parse_subnet(text: &str) -> Result<Subnet, Failure> {
     let parsed = match text.parse::<IpAddr>() {
         Ok(address) => Subnet::new(address, if address.is_ipv4() { 32 } else { 128 }),
@@ -122,9 +122,6 @@ fn parse_subnet(text: &str) -> Result<Subnet, Failure> {
 
 impl CreateApiToken {
     /// Checks everything that does not depend on the ledger.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
     pub fn check(self) -> Result<NewApiToken, Failure> {
         let max_ms = API_TOKEN_TTL_MAX.as_millis() as u64;
         if !(1_000..=max_ms).contains(&self.ttl_ms) {
@@ -152,51 +149,51 @@ impl CreateApiToken {
     }
 }
 
-/// A token of the admin API, without its secret.
+/// An API token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ApiToken {
-    /// Its id.
+    /// Token id.
     pub id: String,
-    /// The tenant that it gives access to; absent when it is for the whole cluster.
+    /// The tenant that the token can access. Absent for cluster-wide tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// The member who holds it.
+    /// The member who owns the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
-    /// What it may do now.
+    /// Current role.
     pub role: AccessRole,
-    /// What its creator calls it.
+    /// Display name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The only services that it is for.
+    /// The services that the token is restricted to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
-    /// The only addresses from which it is accepted.
+    /// The client addresses that the token is restricted to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub from: Vec<String>,
-    /// Whose credential made it.
+    /// The credential that created the token.
     pub made_by: String,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// When it ends.
+    /// Expiry time.
     pub expires_ms: u64,
 }
 
-/// A new token: the only time its secret is seen.
+/// A new token. This is the only response that contains its secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = NewApiTokenAnswer))]
 pub struct NewApiTokenResponse {
     /// The token.
     pub token: String,
-    /// Its id.
+    /// Token id.
     pub id: String,
-    /// When it ends.
+    /// Expiry time.
     pub expires_ms: u64,
-    /// Fingerprint of the cluster's CA: a client that knows it needs no other proof that a node is the cluster's.
+    /// Fingerprint of the cluster CA, which is sufficient for a client to authenticate nodes.
     pub fingerprint: String,
-    /// The command by which another host logs in; absent while the admin port serves its own host alone.
+    /// The command to log in from another host. Absent if the admin port serves only the local host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub login: Option<String>,
 }
@@ -212,27 +209,27 @@ impl fmt::Debug for NewApiTokenResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct WhoAmI {
-    /// As the audit names it.
+    /// The caller's name in the audit log.
     pub subject: String,
-    /// What it may do; absent for root of a worker, who commands that node alone.
+    /// The caller's role. Absent for root on a worker, who controls only that node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<AccessRole>,
-    /// The tenant in which it may do that, with those below; absent when it is for the whole cluster.
+    /// The tenant to which the role applies, including subtenants. Absent for cluster-wide roles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// The token that it has shown, if that is one of the cluster's.
+    /// The presented token, if it is an API token of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<ApiToken>,
 }
 
-/// Whether a caller may do something.
+/// The result of a permission check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Verdict))]
 pub struct AccessDecision {
-    /// It may.
+    /// Whether the action is allowed.
     pub allowed: bool,
-    /// Why not.
+    /// Reason for the denial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Attachment, SetSecret};
 
-/// Prefix of the environment variables of an app's machines that hold the app's own variables.
+/// Prefix of the machine environment variables that hold an app's variables.
 pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
 
 /// The code of an app.
@@ -14,7 +14,7 @@ pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppCode {
-    /// Name of the module whose default export answers requests.
+    /// Name of the module whose default export handles requests.
     pub main: String,
     /// Sources by their paths, such as `main.js` and `lib/pages.ts`. Packages must be bundled.
     pub modules: BTreeMap<String, String>,
@@ -28,15 +28,15 @@ pub struct AppCode {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppLimits {
-    /// CPU time of a request until its answer begins.
+    /// CPU time per request until the response starts.
     pub cpu_ms: u64,
-    /// Memory of the app, for all its requests together.
+    /// Memory shared by all of the app's requests.
     pub memory_bytes: u64,
-    /// Time until an answer begins.
+    /// Wall-clock time until the response starts.
     pub run_ms: u64,
-    /// Bytes of a request's body.
+    /// Maximum request body size.
     pub body_bytes: u64,
-    /// Calls of `fetch` during a request.
+    /// Maximum `fetch` calls per request.
     pub subrequests: u32,
 }
 
@@ -46,52 +46,52 @@ impl Default for AppLimits {
     }
 }
 
-/// Least and most instances of an app.
+/// The range of an app's instance count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppInstances {
-    /// The least number; 0 needs a domain.
+    /// Minimum count. 0 requires a domain.
     pub min: u32,
-    /// The largest number.
+    /// Maximum count.
     pub max: u32,
 }
 
-/// Another engine than the node's.
+/// A JavaScript engine that replaces the built-in one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppEngine {
     /// `workerd`, `deno` or `bun`.
     pub name: String,
-    /// The digests of uploaded chunks that are its program, one after the other.
+    /// Digests of the uploaded chunks of the engine binary, in order.
     pub chunks: Vec<String>,
 }
 
-/// How an app runs. An app that exists keeps what is absent, except for its limits and its engine.
+/// Runtime settings of an app. Omitted fields keep their current values, except `limits` and `engine`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppSettings {
-    /// Variables, which it finds in `env`.
+    /// Variables available in `env`.
     pub env: BTreeMap<String, String>,
-    /// The port that leads to it on every node; without a port and a domain it gets a free one.
+    /// The port published on every node. An app with neither a port nor a domain is assigned a free port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// Domains by which front doors lead to it.
+    /// Domains that the ingress routes to the app.
     pub domains: Vec<String>,
     /// Networks, which `fetch` needs.
     pub networks: Vec<Attachment>,
-    /// Its number of instances.
+    /// Instance count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instances: Option<AppInstances>,
-    /// It has a database, `env.DB`.
+    /// Whether the app has a database, `env.DB`.
     pub db: bool,
-    /// Schedules on which `scheduled` is called, as for cron.
+    /// Cron schedules on which `scheduled` is called.
     pub schedules: Vec<String>,
-    /// Its limits.
+    /// Resource limits.
     pub limits: AppLimits,
-    /// Another engine.
+    /// An alternative JavaScript engine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine: Option<AppEngine>,
 }
@@ -101,27 +101,27 @@ pub struct AppSettings {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutApp {
-    /// Its code.
+    /// Source code.
     pub code: AppCode,
-    /// How it runs.
+    /// Runtime settings.
     #[serde(default)]
     pub settings: AppSettings,
-    /// It runs beside the present version, with that one's settings, and gets none of its requests.
+    /// Run alongside the current version, with its settings but without any of its traffic.
     #[serde(default)]
     pub preview: bool,
 }
 
-/// A return to an earlier version of an app.
+/// A request to roll an app back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackApp {
-    /// The version; absent stands for the one before the present one.
+    /// The target version. Defaults to the previous one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<u32>,
 }
 
-/// The part of an app's requests that a version gets.
+/// One version's share of an app's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -129,16 +129,16 @@ pub struct RollBackApp {
 pub struct AppTrafficShare {
     /// The version.
     pub version: u32,
-    /// Its percentage.
+    /// Percentage of requests.
     pub percent: u8,
 }
 
-/// How an app's requests are divided.
+/// The traffic split of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppTraffic {
-    /// The versions that run, with 100 percent together. All others end.
+    /// The versions to run. Percentages must total 100. All other versions are stopped.
     pub parts: Vec<AppTrafficShare>,
 }
 
@@ -147,24 +147,18 @@ pub struct AppTraffic {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppSchedules {
-    /// Each as for cron, in UTC.
+    /// Cron expressions, in UTC.
     pub schedules: Vec<String>,
 }
 
-/// A change of an app.
 #[derive(Clone)]
 pub enum AppChange {
-    /// A new version.
     Deploy(Box<PutApp>),
-    /// An earlier version.
     RollBack(RollBackApp),
-    /// Other parts for its versions.
     Traffic(AppTraffic),
-    /// Other schedules.
     Schedules(AppSchedules),
-    /// A secret gets a value, or is deleted.
+    /// Sets a secret, or deletes it if `None`.
     Secret(String, Option<SetSecret>),
-    /// Its end.
     Delete,
 }
 
@@ -172,14 +166,14 @@ pub enum AppChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AppInstance {
-    /// Its name.
+    /// Machine name.
     pub name: String,
-    /// Name of its node.
+    /// Node name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Whether the machine is ready.
     pub ready: bool,
-    /// The reason why it is not.
+    /// Why the machine is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -188,21 +182,21 @@ pub struct AppInstance {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AppVersion {
-    /// Counted from 1.
+    /// Version number, starting at 1.
     pub number: u32,
     /// When it was deployed.
     pub created_ms: u64,
 }
 
-/// A version that runs beside the app's own.
+/// A version that runs alongside the current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AppPreview {
-    /// Its number.
+    /// Version number.
     pub version: u32,
-    /// The address of this version alone. Nodes leave it empty, since only a client knows by which name it reaches them.
+    /// The URL of this version. Nodes leave it empty, since only the client knows their external name.
     pub url: String,
-    /// The port that leads to this version alone, on every node.
+    /// The port of this version, on every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// Percentage of the requests at the app's domains.
@@ -213,37 +207,37 @@ pub struct AppPreview {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct App {
-    /// Its name.
+    /// App name.
     pub name: String,
-    /// Its address by its first domain. Without a domain, nodes leave it empty.
+    /// URL based on the first domain. Empty if there is no domain.
     pub url: String,
-    /// The port that leads to it on every node.
+    /// The port published on every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The version that it runs.
+    /// Current version.
     pub version: u32,
     /// Instances that are ready.
     pub ready: u32,
-    /// Instances that it is to have.
+    /// Desired instance count.
     pub wanted: u32,
     /// When it was first deployed.
     pub created_ms: u64,
     /// Why an instance cannot be created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
-    /// Its machines.
+    /// The app's machines.
     pub instances: Vec<AppInstance>,
     /// Schedules on which its function `scheduled` is called; absent in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<String>,
-    /// Other versions that are running beside it; absent in lists.
+    /// Other running versions; absent in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub previews: Vec<AppPreview>,
     /// Versions for a rollback; absent in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<AppVersion>,
-    /// Names of its variables.
+    /// Variable names.
     pub variables: Vec<String>,
-    /// Names of its secrets.
+    /// Secret names.
     pub secrets: Vec<String>,
 }

@@ -7,20 +7,19 @@ use super::{MachineMove, Problem, RaftRole, Role, VolumeMove};
 use crate::backend::views::{self, OperationView, StatusView};
 use crate::failure::Failure;
 
-/// Which program this is.
+/// Version information of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Version {
-    /// Its version.
+    /// The smartnode version.
     pub version: String,
     /// Version of this API.
     pub api: String,
-    /// Newest wire protocol that it speaks.
+    /// Newest supported wire protocol.
     pub protocol: u16,
 }
 
 impl Version {
-    /// Of this program.
     pub fn current() -> Self {
         Version { version: env!("CARGO_PKG_VERSION").into(), api: "v1".into(), protocol: fabric::wire::PROTOCOL }
     }
@@ -30,39 +29,39 @@ impl Version {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Voter {
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Membership believes it alive.
+    /// Whether gossip membership reports the node as alive.
     pub alive: bool,
 }
 
-/// How many of something, by liveness.
+/// Node counts by liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NodeCounts {
-    /// They answer.
+    /// Nodes that respond.
     pub alive: u32,
-    /// They have not answered for a while.
+    /// Nodes that have not responded for a while.
     pub suspect: u32,
-    /// They are taken for dead, or have not been seen.
+    /// Nodes that are considered dead or have not been seen.
     pub down: u32,
 }
 
-/// How many machines.
+/// Machine counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MachineCounts {
-    /// In the ledger.
+    /// Machines in the ledger.
     pub total: u32,
-    /// Without an owner.
+    /// Machines without a node.
     pub waiting: u32,
-    /// Not well: they crash, do not start, or their node is down. `troubles` names some of them.
+    /// Unhealthy machines: crashing, failing to start, or on a node that is down. `troubles` lists some of them.
     #[serde(default)]
     #[serde(rename = "unwell")]
     pub unhealthy: u32,
 }
 
-/// What a trouble is about.
+/// The kind of resource that an alert concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -82,13 +81,13 @@ pub enum AlertKind {
     Certificate,
     /// A port or a domain of a tenant.
     Tenant,
-    /// Something that only a later version of the program knows.
+    /// A kind added in a later version.
     #[serde(other)]
     Other,
 }
 
 impl AlertKind {
-    /// All that there are, the most urgent first.
+    /// All known kinds, most urgent first.
     pub const ALL: [AlertKind; 7] = [
         AlertKind::Cluster,
         AlertKind::Node,
@@ -99,7 +98,7 @@ impl AlertKind {
         AlertKind::Tenant,
     ];
 
-    /// As it is written in JSON, in events and in metrics.
+    /// The name used in JSON, events and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             AlertKind::Cluster => "cluster",
@@ -114,92 +113,92 @@ impl AlertKind {
     }
 }
 
-/// Something that is not as it should be.
+/// An active alert.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Trouble))]
 pub struct Alert {
-    /// What it is about.
+    /// The kind of the affected resource.
     pub kind: AlertKind,
-    /// Its name; what belongs to a tenant has that before it, as in `default/db`.
+    /// Resource name, prefixed with its tenant if it has one, as in `default/db`.
     pub name: String,
-    /// What is wrong, in one sentence.
+    /// The problem, in one sentence.
     pub reason: String,
-    /// What is wrong in a word that stays the same, such as `node-down`.
+    /// A stable code for the problem, such as `node-down`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub code: String,
-    /// Since when, Unix milliseconds; absent while that is not known.
+    /// Start time in Unix milliseconds, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
-    /// The next command to type, or what else helps.
+    /// A suggested command or other remedy.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub next: String,
 }
 
-/// The troubles of the whole cluster, or of one tenant.
+/// The alerts of the cluster or of one tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AlertSummary {
-    /// How many machines are not well, those of services among them.
+    /// Number of unhealthy machines, including service machines.
     pub machines: u32,
-    /// The troubles, the most urgent first, up to a bound.
+    /// The alerts, most urgent first, truncated to a limit.
     pub items: Vec<Alert>,
-    /// How many there are in all.
+    /// Total number of alerts.
     pub count: u32,
     /// Nodes that are alive, but did not report the state of their machines and volumes in time.
     pub unreachable: Vec<Name>,
 }
 
-/// When the cluster is to balance its nodes itself.
+/// A request to configure automatic balancing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BalanceNodes {
-    /// Once they have been uneven for so long, milliseconds; absent: never.
+    /// Balance after the load has been uneven for this many milliseconds. Absent disables it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after_ms: Option<u64>,
 }
 
-/// The cluster balances its nodes itself.
+/// The state of automatic balancing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Balancing {
-    /// Once they have been uneven for so long, milliseconds.
+    /// Balancing starts after the load has been uneven for this many milliseconds.
     pub after_ms: u64,
-    /// Why it does not at present.
+    /// Why balancing is paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<String>,
 }
 
-/// The node that was asked, and the cluster as it sees it.
+/// The responding node and its view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Status {
-    /// What the loss of nodes would do, and what to do about it.
+    /// The effect of losing nodes, and the recommended action.
     pub summary: String,
     /// Live voters that may be lost before writes stop.
     pub tolerance: u32,
-    /// Writes are possible now, as far as this node knows.
+    /// Whether the cluster accepts writes, according to this node.
     pub writable: bool,
-    /// The cluster.
+    /// Cluster id.
     pub cluster: String,
-    /// Id of the node that was asked.
+    /// Id of the responding node.
     pub node_id: String,
-    /// Its name.
+    /// Node name.
     pub node: String,
-    /// Version of its program.
+    /// The node's smartnode version.
     pub version: String,
-    /// Where peers reach it.
+    /// The node's peer address.
     pub address: String,
-    /// What it was admitted as.
+    /// The role with which the node joined.
     pub role: Role,
-    /// Its part in Raft.
+    /// The node's Raft role.
     pub raft: RaftRole,
-    /// Name of the leader it knows.
+    /// Name of the leader, according to this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
     /// Raft's term.
     pub term: u64,
-    /// Index of the ledger that it has applied.
+    /// Last applied ledger index.
     pub applied: u64,
     /// Cluster epoch.
     pub epoch: u64,
@@ -207,50 +206,49 @@ pub struct Status {
     pub voters: Vec<Voter>,
     /// The standbys.
     pub standbys: Vec<String>,
-    /// Living nodes behind NAT.
+    /// Live nodes behind NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub behind_nat: Vec<super::BehindNat>,
     /// Admitted nodes.
     pub nodes: NodeCounts,
     /// Machines.
     pub machines: MachineCounts,
-    /// Those of `unwell` that are about machines and nodes, for clients that know no others.
+    /// The machine and node alerts from `unwell`, for older clients.
     #[serde(default)]
     #[serde(rename = "troubles")]
     pub legacy_alerts: Vec<Alert>,
-    /// What is not as it should be, the most urgent first: at most 100.
+    /// Active alerts, most urgent first, at most 100.
     #[serde(default)]
     #[serde(rename = "unwell")]
     pub alerts: Vec<Alert>,
-    /// How much is not as it should be in all.
+    /// Total number of alerts.
     #[serde(default)]
     #[serde(rename = "unwell_count")]
     pub alert_count: u32,
     /// Why no machine can run on this node, with what to do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_machines: Option<String>,
-    /// Whether the cluster balances its nodes itself; absent: only when somebody asks for it.
+    /// Automatic balancing. Absent if it is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing: Option<Balancing>,
     /// Feature level of the cluster.
     pub feature_level: u32,
     /// When this daemon started.
     pub started_ms: u64,
-    /// How old the answer may be.
+    /// Maximum age of this data.
     pub staleness_ms: u64,
-    /// Nodes that are alive and did not say in time whether what they have is well.
+    /// Live nodes that did not report the health of their resources in time.
     pub unreachable: Vec<String>,
 }
 
 impl Status {
-    /// All troubles. Nodes of earlier versions report them only in `troubles`.
+    /// Falls back to `legacy_alerts`, the only list that older nodes send.
     pub fn all_alerts(&self) -> &[Alert] {
         if self.alerts.is_empty() { &self.legacy_alerts } else { &self.alerts }
     }
 }
 
-/// The first sentence of the status: the ledger's, on the effect of losing voters, unless there is no leader although a
-/// majority is alive.
+/// The status headline: the ledger's fault tolerance message, unless a majority is alive but has no leader.
 fn summary(tolerance: String, writable: bool, voters: &[Voter]) -> String {
     let alive = voters.iter().filter(|voter| voter.alive).count();
     if writable || alive < voters.len() / 2 + 1 { tolerance } else { "no leader: writes wait for an election".into() }
@@ -299,46 +297,46 @@ impl From<StatusView> for Status {
     }
 }
 
-/// The troubles of a few machines and a few nodes: clients of version 0.3 cannot read other kinds.
+/// A few machine and node alerts. Clients of version 0.3 cannot parse other kinds.
 fn legacy_alerts(all: &[Alert]) -> Vec<Alert> {
     const PER_KIND_MAX: usize = 5;
     let of_kind = |kind| all.iter().filter(move |alert| alert.kind == kind).take(PER_KIND_MAX);
     of_kind(AlertKind::Machine).chain(of_kind(AlertKind::Node)).cloned().collect()
 }
 
-/// Where long work is.
+/// The state of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OperationState {
-    /// Under way.
+    /// In progress.
     Running,
     /// Done.
     Done,
-    /// Failed; `error` says why.
+    /// Failed; see `error`.
     Failed,
     /// Cancelled.
     Cancelled,
 }
 
-/// Long work that a client may follow.
+/// A long-running operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Operation {
-    /// Its id.
+    /// Operation id.
     pub id: String,
     /// `move`, `drain`, `relocate`, `balance`, `leave`, `restore`, `move-volume`, `restore-volume`, `follow` (machines move to volumes that their node
     /// has lost).
     pub kind: String,
-    /// Tenant of what it is about.
+    /// Tenant of the target resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Name of what it is about.
+    /// Name of the target resource.
     pub subject: String,
-    /// Where it is.
+    /// Current state.
     pub state: OperationState,
-    /// Its present phase. A move's are `preflight`, `sync` (the machine runs), `stop`, `switch` (from then on it is the
-    /// destination's) and `start`.
+    /// Current phase. For a move: `preflight`, `sync` (the machine still runs), `stop`, `switch` (the destination takes
+    /// ownership) and `start`.
     pub phase: String,
     /// 0 to 1000.
     pub progress_permille: u32,
@@ -348,19 +346,19 @@ pub struct Operation {
     /// Measured outage of a move, once the machine runs at its destination.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_ms: Option<u64>,
-    /// The machines that it moves: those that a dry run would, otherwise those whose moves have begun.
+    /// Machine moves that have started or, in a dry run, are planned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<MachineMove>,
-    /// The volumes that it moves though no machine uses them, each once it has come or stays.
+    /// Moves of volumes that no machine uses. Each is listed once it has completed or failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeMove>,
-    /// What it has done and found so far, for people.
+    /// Human-readable progress notes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The version of a project or an app that it brings about.
+    /// The project or app version being deployed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// When it began.
+    /// Start time.
     pub created_ms: u64,
     /// When it last changed.
     pub updated_ms: u64,
@@ -398,8 +396,7 @@ impl From<OperationView> for Operation {
 }
 
 impl Operation {
-    /// The view that it was made from, for a node that passes on another node's answer; none when its id or tenant is
-    /// invalid.
+    /// Converts back to a view, for forwarding another node's response. Returns `None` if the id or tenant is invalid.
     pub fn into_view(self) -> Option<OperationView> {
         Some(OperationView {
             id: self.id.parse().ok()?,
@@ -427,12 +424,12 @@ impl Operation {
     }
 }
 
-/// The daemon is to stop.
+/// A request to stop the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct StopNode {
-    /// Announced absence: leases are extended and takeovers held back for this long.
+    /// Planned downtime. Leases are extended and failovers are delayed for this long.
     #[serde(default = "absence_ms")]
     pub absence_ms: u64,
 }
@@ -447,15 +444,15 @@ impl Default for StopNode {
     }
 }
 
-/// This node is to leave the cluster for good.
+/// A request for this node to leave the cluster permanently.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LeaveCluster {
-    /// Delete its data, too.
+    /// Also delete the node's data.
     #[serde(default)]
     pub purge: bool,
-    /// Leave also where machines or the last good copies of volumes cannot move: they end with the node.
+    /// Leave even if machines or the last good copies of volumes cannot be moved. They are lost with the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }

@@ -1,22 +1,21 @@
-//! Disks of machines: the policy for a lost node, and disks that nodes keep aside.
+//! Machine disks: the node loss policy and quarantined disks.
 
 use fabric::model;
 use serde::{Deserialize, Serialize};
 
-/// What becomes of a machine when its node dies.
+/// A machine's behaviour when its node fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnLoss {
-    /// It starts on another node, with a new disk.
+    /// Restart on another node with a new disk.
     #[default]
     Restart,
-    /// It waits for its node, which has its disk.
+    /// Wait for the node that has the disk.
     Wait,
 }
 
 impl OnLoss {
-    /// Whether it is the default.
     pub fn is_default(&self) -> bool {
         *self == OnLoss::default()
     }
@@ -40,13 +39,13 @@ impl From<model::OnLoss> for OnLoss {
     }
 }
 
-/// The disk that a machine has left on a dead node: it goes on with a new one.
+/// A disk that a machine left on a dead node when it restarted with a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct LeftDisk {
-    /// Name of that node; its short id when it had left the cluster by then.
+    /// Name of that node, or its short id if it had already left the cluster.
     pub node: String,
-    /// Since when the machine has another one.
+    /// When the machine got its new disk.
     pub since_ms: u64,
 }
 
@@ -56,49 +55,49 @@ impl From<model::AbandonedDisk> for LeftDisk {
     }
 }
 
-/// A disk that a node keeps aside: its machine went on without it, or is deleted.
+/// A quarantined disk, whose machine was deleted or restarted without it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Disk {
-    /// Names it in requests.
+    /// Disk id.
     pub id: String,
-    /// Name of its machine; the machine's id when nothing tells the name any more.
+    /// Machine name, or the machine id if the name is no longer known.
     pub machine: String,
-    /// Id of its machine.
+    /// Machine id.
     pub machine_id: String,
-    /// The machine exists still.
+    /// Whether the machine still exists.
     pub exists: bool,
-    /// Its tenant; absent when its launch record is damaged and the machine is deleted.
+    /// The tenant. Absent if the launch record is damaged and the machine is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Name of the image that it is a layer on; absent when its launch record is damaged.
+    /// Name of the base image. Absent if the launch record is damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// Name of the node that has it.
+    /// Name of the node that stores the disk.
     pub node: String,
-    /// Bytes that it takes; absent until it has been measured.
+    /// Disk usage. Absent until measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// Since when it is kept.
+    /// When the disk was quarantined.
     pub since_ms: u64,
-    /// Until when it is kept.
+    /// When the disk expires.
     pub until_ms: u64,
 }
 
 impl Disk {
-    /// Its place in lists: by tenant, machine and time.
+    /// Sort key: tenant, machine, then time.
     pub fn key(&self) -> String {
         let tenant = self.tenant.as_deref().unwrap_or_default();
         format!("{tenant}/{}/{:013}/{}", self.machine, self.since_ms, self.id)
     }
 }
 
-/// A disk to be given back to its machine.
+/// A request to restore a quarantined disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreDisk {
-    /// Name of another machine of the tenant that is to have it; absent means its own.
+    /// The target machine in the same tenant. Defaults to the disk's original machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
 }

@@ -1,8 +1,8 @@
-//! What machines have used over time.
+//! Resource usage history.
 
 use serde::{Deserialize, Serialize};
 
-/// What machines have used: an average for each step, the oldest first, or null where no node knows it.
+/// Resource usage of machines: one average per step, oldest first, or null where no data exists.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct History {
@@ -14,14 +14,14 @@ pub struct History {
     pub cpu_millis: Vec<Option<u64>>,
     /// Memory in use.
     pub memory_bytes: Vec<Option<u64>>,
-    /// Read from disks and written to them.
+    /// Disk reads and writes.
     pub disk_bytes_per_second: Vec<Option<u64>>,
-    /// Received and sent.
+    /// Network traffic in both directions.
     pub network_bytes_per_second: Vec<Option<u64>>,
-    /// Requests through front doors.
+    /// Ingress requests.
     pub requests_per_second: Vec<Option<f64>>,
-    /// Some nodes did not answer: their part is missing.
+    /// Whether data is missing because some nodes did not respond.
     pub partial: bool,
-    /// Their names, for those who may know them.
+    /// Names of the nodes that did not respond, if the caller may see them.
     pub unreachable: Vec<String>,
 }

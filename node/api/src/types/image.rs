@@ -11,22 +11,19 @@ use super::parse_name;
 use crate::backend::ImageView;
 use crate::failure::Failure;
 
-/// An image to be packed from files of the node's host.
+/// A request to pack an image from files on the node's host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateImage {
-    /// Its name, unique within the tenant.
+    /// Image name, unique within the tenant.
     pub name: String,
-    /// Absolute paths on the host of the node that is asked; shared libraries come along.
+    /// Absolute paths on the responding node's host. Required shared libraries are included.
     pub from_host: Vec<String>,
 }
 
 impl CreateImage {
     /// Checks the limits.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
     pub fn check(self) -> Result<(model::Name, Vec<String>), Failure> {
         let name = parse_name("name", &self.name)?;
         if self.from_host.is_empty() || self.from_host.len() > IMAGE_PATHS_MAX {
@@ -40,7 +37,7 @@ impl CreateImage {
     }
 }
 
-/// What a registry is shown for one request: user and password, an identity token, or nothing. No node keeps it.
+/// Registry credentials for one request: user and password, an identity token, or none. They are never stored.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -51,13 +48,12 @@ pub struct RegistryLogin {
     /// Password, or an access token in its place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
-    /// A token that the registry exchanges for others, as some logins by browser leave it.
+    /// A token that the registry exchanges for access tokens, as issued by some browser logins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity_token: Option<String>,
 }
 
 impl RegistryLogin {
-    /// Whether it has no credentials.
     pub fn is_empty(&self) -> bool {
         *self == RegistryLogin::default()
     }
@@ -70,38 +66,38 @@ impl fmt::Debug for RegistryLogin {
     }
 }
 
-/// An image to be pulled from its registry.
+/// A request to pull an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PullImage {
-    /// Its name there, as `nginx:1.27` or `ghcr.io/owner/app:2`; absent for the one by which it was pulled before.
+    /// Image reference, such as `nginx:1.27` or `ghcr.io/owner/app:2`. Defaults to the previously pulled reference.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
-    /// For another processor than that of the node that is asked: `linux/arm64`.
+    /// Target platform, such as `linux/arm64`. Defaults to that of the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<String>,
-    /// What the registry is shown.
+    /// Registry credentials.
     #[serde(default, skip_serializing_if = "RegistryLogin::is_empty")]
     pub login: RegistryLogin,
 }
 
-/// A question to an image's registry.
+/// A request to check a registry for a newer image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CheckImage {
-    /// What the registry is shown.
+    /// Registry credentials.
     #[serde(default, skip_serializing_if = "RegistryLogin::is_empty")]
     pub login: RegistryLogin,
 }
 
-/// An image to be copied to nodes.
+/// A request to copy an image to nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PrefetchImage {
-    /// Names or ids of the nodes; none means all that run machines.
+    /// Node names or ids. Empty means all nodes that run machines.
     #[serde(default)]
     pub nodes: Vec<String>,
 }
@@ -110,22 +106,22 @@ pub struct PrefetchImage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Image {
-    /// Its tenant.
+    /// Tenant name.
     pub tenant: String,
-    /// Its name.
+    /// Image name.
     pub name: String,
-    /// blake3 of its manifest.
+    /// The blake3 digest of the manifest.
     pub digest: String,
-    /// Bytes of all its chunks.
+    /// Total size of all chunks.
     pub size_bytes: u64,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
-    /// Its full name in a registry, for one that was pulled or imported.
+    /// Full registry reference of a pulled or imported image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
-    /// Whether that name stands for another image there by now. Only in the answer to that question.
+    /// Whether the reference now points to a different image. Present only in the response to a check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update_available: Option<bool>,
     /// Names of the nodes that have a copy.
@@ -155,15 +151,15 @@ impl From<model::ImageRecord> for Image {
     }
 }
 
-/// What an image says about the program in it.
+/// The runtime configuration of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ImageConfig {
-    /// The processor that it is for: `linux/amd64`.
+    /// Platform, such as `linux/amd64`.
     pub platform: String,
-    /// Program and first arguments of every machine.
+    /// Executable and initial arguments.
     pub entrypoint: Vec<String>,
-    /// Arguments behind the entry point, or the program itself, for a machine that names none.
+    /// Default arguments for the entry point, or the default command if there is no entry point.
     pub cmd: Vec<String>,
     /// Environment.
     pub env: BTreeMap<String, String>,
@@ -171,56 +167,56 @@ pub struct ImageConfig {
     pub workdir: String,
     /// User and group, names or numbers; empty means root.
     pub user: String,
-    /// Signal that stops the program; empty means SIGTERM.
+    /// Signal that stops the process; empty means SIGTERM.
     pub stop_signal: String,
-    /// Ports that it listens on: `80/tcp`.
+    /// Exposed ports, such as `80/tcp`.
     pub exposed_ports: Vec<String>,
-    /// Directories that are to outlive a machine.
+    /// Directories that should outlive a machine.
     pub volumes: Vec<String>,
-    /// Its health check, as Docker writes it: `["CMD", program, argument...]`.
+    /// Health check in Docker's format: `["CMD", program, argument...]`.
     pub health_check: Vec<String>,
     /// Labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// A layer of the image that another one was made of.
+/// A layer of the source image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct SourceLayer {
-    /// Its digest there.
+    /// Layer digest in the source.
     pub digest: String,
-    /// Its bytes there, which are packed as a rule.
+    /// Layer size in the source, usually compressed.
     pub size_bytes: u64,
 }
 
-/// The image that one was made of, by the digests that it has elsewhere.
+/// The source image, identified by its original digests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ImageOrigin {
-    /// Of what its name stood for: an index, if there was one for several platforms.
+    /// The digest that the reference resolved to: an index for a multi-platform image.
     pub named: String,
-    /// Of its manifest; empty where it had none.
+    /// Manifest digest. Empty if there was no manifest.
     pub manifest: String,
-    /// Of its configuration.
+    /// Configuration digest.
     pub config: String,
-    /// Its layers, from below.
+    /// Layers, lowest first.
     pub layers: Vec<SourceLayer>,
-    /// Device nodes and sockets of its layers, which images have not.
+    /// Number of device nodes and sockets that were skipped, since images cannot contain them.
     pub left_out: u32,
 }
 
-/// An image with all that is told of it.
+/// An image with its details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct InspectedImage {
-    /// It.
+    /// The image.
     #[serde(flatten)]
     pub image: Image,
-    /// Its files, directories and links.
+    /// Number of files, directories and links.
     pub entries: u64,
-    /// What it says about its program.
+    /// Runtime configuration.
     pub config: ImageConfig,
-    /// What it was made of; absent for one that was packed from a host.
+    /// The source image. Absent for an image packed from host files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<ImageOrigin>,
 }

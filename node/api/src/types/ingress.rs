@@ -1,41 +1,41 @@
-//! Domains, and certificates for them.
+//! Domains and their certificates.
 
 use serde::{Deserialize, Serialize};
 
-/// A domain that leads to machines.
+/// A domain that routes to machines.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Domain {
-    /// Its name, without a path.
+    /// Domain name, without a path.
     pub domain: String,
-    /// The machines that it leads to, by path and name.
+    /// The target machines, sorted by path and name.
     pub machines: Vec<DomainMachine>,
-    /// Its certificate; without one, front doors show one that nobody trusts.
+    /// The certificate. Without one, the ingress serves an untrusted certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Certificate>,
-    /// Only people with a role in the tenant get through.
+    /// Whether access is restricted to users with a role in the tenant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub login: bool,
-    /// What all front doors together have answered of late; absent when none is open.
+    /// Recent request rate across all ingress nodes. Absent if no ingress is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<f64>,
 }
 
-/// A machine that a domain leads to.
+/// A machine that a domain routes to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct DomainMachine {
-    /// What paths begin with that lead to it; empty for all that lead nowhere else.
+    /// Path prefix. Empty for the default route.
     pub path: String,
-    /// Its name.
+    /// Machine name.
     pub machine: String,
-    /// Name of its owner; absent while it has none.
+    /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Its port; absent for the one that its image exposes.
+    /// Target port. Absent for the port that the image exposes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// It gets requests: it runs, and its health check says nothing against it.
+    /// Whether the machine receives requests: it is running and not failing its health check.
     pub ready: bool,
 }
 
@@ -43,29 +43,29 @@ pub struct DomainMachine {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Certificate {
-    /// The domain, or `*.` and the domain above it.
+    /// The domain, or a wildcard such as `*.example.org`.
     pub domain: String,
-    /// It was given; otherwise front doors order it, and renew it.
+    /// Whether the certificate was uploaded. Otherwise the ingress orders and renews it.
     pub given: bool,
-    /// Valid until then; absent until there is one.
+    /// Expiry time. Absent until a certificate is issued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<u64>,
-    /// Why the last order failed.
+    /// Why the last certificate order failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
     pub error: Option<String>,
-    /// Changes with every change.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 
-/// A certificate to be given to front doors.
+/// A request to upload a certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = GiveCertificate))]
 pub struct PutCertificate {
-    /// It, and behind it those that it follows from, in PEM.
+    /// The PEM certificate chain, leaf first.
     pub chain: String,
-    /// Its private key, in PEM.
+    /// The PEM private key.
     pub key: String,
 }

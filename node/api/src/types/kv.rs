@@ -10,12 +10,12 @@ use smartnode_kv::request::KeyV1;
 pub struct StoredKey {
     /// The key.
     pub key: String,
-    /// Bytes of its value.
+    /// Size of the value.
     pub bytes: u32,
-    /// When that expires; absent for never.
+    /// Expiry time, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ms: Option<u64>,
-    /// What its writer has noted beside the value.
+    /// Metadata stored with the value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<Value>,
 }

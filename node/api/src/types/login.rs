@@ -1,4 +1,4 @@
-//! Logins through a provider of OpenID Connect, and domains behind a login.
+//! OpenID Connect logins, and login-protected domains.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ pub const LOOPBACK_ADDRESS: &str = "127.0.0.1:7423";
 /// The redirect URI of the CLI.
 pub const LOOPBACK_REDIRECT: &str = "http://127.0.0.1:7423/callback";
 
-/// The role that the people of a group have.
+/// Maps an identity provider group to a role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -18,43 +18,43 @@ pub struct Grant {
     pub group: String,
     /// The role.
     pub role: AccessRole,
-    /// Its tenant; absent for `operator` and `auditor`.
+    /// The tenant. Absent for `operator` and `auditor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// The provider of logins.
+/// The identity provider.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Sso {
-    /// Its address, with `https://`.
+    /// Issuer URL, starting with `https://`.
     pub issuer: String,
-    /// The name of the cluster there.
+    /// The cluster's client id at the provider.
     pub client_id: String,
-    /// The secret of a confidential client. Answers have `-` in its place, which keeps the present one in a request.
+    /// The secret of a confidential client. Responses show `-`; sending `-` keeps the current secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<String>,
-    /// Scopes to ask for; `openid profile email` without it.
+    /// Scopes to request. Default: `openid profile email`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scopes: Option<String>,
-    /// The claim with a person's groups; `groups` without it.
+    /// The claim that lists a user's groups. Default: `groups`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups_claim: Option<String>,
-    /// The first one that fits a person counts.
+    /// Role mappings. The first match applies.
     pub grants: Vec<Grant>,
 }
 
-/// The ways to log in.
+/// The available login methods.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = LoginWays))]
 pub struct LoginMethods {
-    /// There is a provider. Tokens work in any case.
+    /// Whether an identity provider is configured. Tokens always work.
     pub sso: bool,
 }
 
-/// The beginning of a login.
+/// A request to start a login.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -64,22 +64,22 @@ pub struct BeginLogin {
     pub redirect_uri: Option<String>,
 }
 
-/// A login under way. No node remembers it.
+/// A login in progress. Nodes store no state for it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = BegunLogin))]
 pub struct PendingLogin {
-    /// Where the person logs in.
+    /// The URL at which the user logs in.
     pub url: String,
-    /// Keep it, and show it to finish.
+    /// Must be sent to finish the login.
     pub verifier: String,
-    /// For a browser: it must come back with this `state`.
+    /// Browser flow: the `state` that the redirect must contain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// For another device: the code that the person types or compares there.
+    /// Device flow: the code that the user enters or confirms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_code: Option<String>,
-    /// For another device: the pause between two attempts to finish.
+    /// Device flow: the polling interval.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
     /// The provider rejected a trial request with the loopback redirect URI, which is probably not registered.
@@ -87,20 +87,20 @@ pub struct PendingLogin {
     pub redirect_rejected: bool,
 }
 
-/// The end of a login.
+/// A request to finish a login.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FinishLogin {
-    /// As the beginning has told it.
+    /// The verifier returned when the login started.
     pub verifier: String,
-    /// For a browser: the code with which it has come back.
+    /// Browser flow: the authorization code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// For a browser: as in the beginning.
+    /// Browser flow: the redirect URI used to start the login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redirect_uri: Option<String>,
-    /// Chooses among a person's roles.
+    /// Selects one of the user's roles by tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
@@ -110,15 +110,15 @@ pub struct FinishLogin {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = LoggedIn))]
 pub struct LoginResult {
-    /// An API token for 12 hours; absent while the person has not finished.
+    /// An API token valid for 12 hours. Absent until the user completes the login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The provider wants to be asked less often.
+    /// The provider requires a longer polling interval.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub slow_down: bool,
 }
 
-/// Who gets through the front doors to a domain.
+/// Who may access a domain through the ingress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -126,16 +126,16 @@ pub struct LoginResult {
 pub enum IngressLogin {
     /// Everybody.
     None,
-    /// People with a role in the tenant.
+    /// Users with a role in the tenant.
     Members,
 }
 
-/// A change of a domain at the front doors.
+/// A request to set a domain's login requirement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = SetDoorLogin))]
 pub struct SetIngressLogin {
-    /// Who gets through.
+    /// Who may access the domain.
     pub login: IngressLogin,
 }

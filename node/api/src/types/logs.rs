@@ -2,25 +2,25 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How much of a tenant's logs is kept.
+/// A tenant's log retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LogRetention {
-    /// On each of two nodes; 0 keeps nothing.
+    /// Size limit on each of two nodes. 0 disables retention.
     pub size_bytes: u64,
-    /// For how long.
+    /// Retention period.
     pub for_ms: u64,
 }
 
-/// A line that was found.
+/// A matching log line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = FoundLine))]
 pub struct LogMatch {
     /// When it was printed.
     pub at_ms: u64,
-    /// The name that its machine had.
+    /// The machine's name at that time.
     pub machine: String,
     /// From standard error.
     pub stderr: bool,
@@ -28,16 +28,16 @@ pub struct LogMatch {
     pub text: String,
 }
 
-/// The newest lines that fit a search.
+/// The newest lines that match a search.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = FoundLines))]
 pub struct LogMatches {
     /// Oldest first.
     pub lines: Vec<LogMatch>,
-    /// There may be further ones before this time: ask again with it as `until`.
+    /// More matches may exist before this time. Repeat the search with it as `until`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub more_before_ms: Option<u64>,
-    /// Two nodes or more have not answered, so lines may be missing.
+    /// Two or more nodes did not respond, so lines may be missing.
     pub partial: bool,
 }

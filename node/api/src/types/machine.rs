@@ -15,31 +15,31 @@ use crate::failure::Failure;
 
 pub use process::*;
 
-/// When a machine that ended is started again.
+/// The restart policy of a machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Restart {
-    /// Whatever it ended with.
+    /// Restart regardless of the exit code.
     #[default]
     Always,
-    /// Only when it failed.
+    /// Restart only after a failure.
     OnFailure,
     /// Never.
     Never,
 }
 
-/// What a published port takes.
+/// The protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Protocol {
-    /// Connections.
+    /// TCP.
     #[default]
     Tcp,
-    /// Datagrams.
+    /// UDP.
     Udp,
-    /// Connections, each of which begins with the address of its client (PROXY protocol, version 1).
+    /// TCP with a PROXY protocol version 1 header that carries the client's address.
     Proxy,
 }
 
@@ -49,7 +49,7 @@ impl Protocol {
     }
 }
 
-/// A port of every node's host that leads to a port of the machine.
+/// A host port on every node that forwards to a machine port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -61,7 +61,7 @@ pub struct Publish {
     pub host_port: u16,
     /// Port of the machine.
     pub machine_port: u16,
-    /// What it takes; absent means TCP.
+    /// Protocol. Default: TCP.
     #[serde(default, skip_serializing_if = "Protocol::is_default")]
     pub protocol: Protocol,
 }
@@ -74,7 +74,7 @@ impl Publish {
 }
 
 impl fmt::Display for Publish {
-    /// As people type it: `8080:80`, `[::1]:53:53/udp`.
+    /// The CLI syntax: `8080:80`, `[::1]:53:53/udp`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.ip {
             Some(ip) if ip.contains(':') => write!(f, "[{ip}]:")?,
@@ -90,53 +90,53 @@ impl fmt::Display for Publish {
     }
 }
 
-/// The state that the tenant wants.
+/// The desired state of a machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Desired {
-    /// Up.
+    /// Running.
     #[default]
     Running,
-    /// Down, disk kept.
+    /// Stopped, with its disk kept.
     Stopped,
-    /// Gone.
+    /// Deleted.
     Deleted,
 }
 
-/// What the owner observes.
+/// The observed state of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineState {
-    /// No owner yet.
+    /// Not scheduled yet.
     Pending,
-    /// The image is fetched or the disk prepared.
+    /// Fetching the image or preparing the disk.
     Preparing,
-    /// Its process runs.
+    /// The process is running.
     Running,
-    /// Paused by the fabric: a lease ran out, or it moves.
+    /// Paused by the cluster because a lease expired or a move is in progress.
     Frozen,
-    /// Ended, and to be started again after a back-off.
+    /// Exited, and will restart after a back-off.
     Restarting,
     /// Not running, as desired.
     Stopped,
-    /// Ended for good by its restart policy.
+    /// Exited, and the restart policy does not restart it.
     Exited,
-    /// Cannot run; the reason says why.
+    /// Cannot run; see `reason`.
     Failed,
-    /// Its owner does not answer.
+    /// The machine's node does not respond.
     Unknown,
 }
 
-/// What is asked of a machine.
+/// The specification of a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MachineSpec {
     /// Name of an image of the tenant.
     pub image: String,
-    /// Program and arguments; empty means the image's own.
+    /// Command and arguments. Empty uses the image's default.
     #[serde(default)]
     pub command: Vec<String>,
     /// Environment.
@@ -154,7 +154,7 @@ pub struct MachineSpec {
     /// Cap in bytes; none means the node's capacity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub burst_memory_bytes: Option<u64>,
-    /// Most processes and threads.
+    /// Maximum number of processes and threads.
     #[serde(default = "pids_max")]
     pub pids_max: u32,
     /// Published ports.
@@ -172,19 +172,19 @@ pub struct MachineSpec {
     /// Run on this node only: its name, or its id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Its networks.
+    /// Attached networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<Attachment>,
-    /// What it may say to whom in its networks, before their rules: each as in `allow in tcp 80 from 10.0.0.0/24`.
+    /// Firewall rules, evaluated before the network's rules, such as `allow in tcp 80 from 10.0.0.0/24`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub firewall: Vec<String>,
-    /// Directory in which its program starts; empty means the image's.
+    /// Working directory. Empty uses the image's default.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub workdir: String,
-    /// What becomes of it when its node dies.
+    /// Behaviour when the machine's node fails.
     #[serde(default, skip_serializing_if = "OnLoss::is_default")]
     pub on_loss: OnLoss,
-    /// Program and first arguments in place of the image's entry point; an empty list means none.
+    /// Overrides the image's entry point. An empty list clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
     /// `USER` or `USER:GROUP`, names or numbers; empty means the image's.
@@ -193,88 +193,89 @@ pub struct MachineSpec {
     /// Which process is pid 1.
     #[serde(default, skip_serializing_if = "Init::is_default")]
     pub init: Init,
-    /// Signal that ends its program, such as `SIGQUIT`; empty means the image's, or SIGTERM.
+    /// Signal that stops the process, such as `SIGQUIT`. Empty uses the image's default, or SIGTERM.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
-    /// How long its program may take to end before it is killed; absent means 10 s.
+    /// Grace period before the process is killed. Default: 10 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_timeout_ms: Option<u64>,
-    /// How its health is checked.
+    /// Health check.
     #[serde(default, skip_serializing_if = "HealthCheck::is_default")]
     pub health: HealthCheck,
     /// Bytes of `/dev/shm`; absent means 64 MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shm_bytes: Option<u64>,
-    /// Limits of its programs, such as `nofile=1024:2048`: soft and hard. None is above what the host allows.
+    /// Soft and hard process limits, such as `nofile=1024:2048`. They never exceed the host's limits.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ulimits: Vec<String>,
-    /// Kernel settings of its own network, shared memory, semaphores and messages, such as `net.core.somaxconn`.
+    /// Kernel settings of the machine's network and IPC namespaces, such as `net.core.somaxconn`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
-    /// Further names that it knows, such as `db:10.0.0.5`.
+    /// Extra host name entries, such as `db:10.0.0.5`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
-    /// Its programs cannot write to its disk.
+    /// Makes the machine's disk read-only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
     /// Directories in memory, such as `/run:size=64m,mode=1777`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tmpfs: Vec<String>,
-    /// Files in memory, each with its text: `/etc/app.conf`, or `/run/secrets/key:ro,mode=400,uid=1000,gid=1000`. With `hex` the
-    /// text is the file's bytes in hexadecimal digits. Together they have at most 160 KiB.
+    /// In-memory files, mapping a path to its text: `/etc/app.conf`, or
+    /// `/run/secrets/key:ro,mode=400,uid=1000,gid=1000`. With `hex` the text is hex-encoded. At most 160 KiB in total.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
-    /// Secrets of its tenant as files in memory, each by its place, such as `/run/secrets/db` or `/etc/key:mode=400,uid=1000`: `NAME`
-    /// for the present value, which is noted as `NAME@VERSION` and stays until the secret is named anew.
+    /// Tenant secrets as in-memory files, keyed by path, such as `/run/secrets/db` or `/etc/key:mode=400,uid=1000`.
+    /// `NAME` is pinned to the current value as `NAME@VERSION` until the entry is set again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, String>,
-    /// Capabilities beyond the usual ones, such as `NET_ADMIN`. Operators only.
+    /// Capabilities to add to the default set, such as `NET_ADMIN`. Operators only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cap_add: Vec<String>,
-    /// Usual capabilities that it is to lack, or `ALL`.
+    /// Default capabilities to drop, or `ALL`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cap_drop: Vec<String>,
-    /// Devices of its host, such as `/dev/fuse`. Operators only.
+    /// Host devices, such as `/dev/fuse`. Operators only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<String>,
-    /// Its programs gain no rights by set-user-ID files.
+    /// Prevents processes from gaining privileges through setuid files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_new_privileges: bool,
-    /// Its program has a terminal: see `console`.
+    /// Allocates a terminal for the main process; see `console`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tty: bool,
-    /// Its program has an open standard input, which consoles write to. One with a terminal has it anyway.
+    /// Keeps standard input open for consoles to write to. Implied by `tty`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stdin: bool,
-    /// Volumes that it uses, such as `data:/var/lib/data` or `data:/srv:ro`. One that there is not yet is made. `data:/` is its disk.
+    /// Volume mounts, such as `data:/var/lib/data` or `data:/srv:ro`. Missing volumes are created. `data:/` uses the
+    /// volume as the root disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
-    /// What leads to it through front doors: `HOST[/PATH][=PORT]`, such as `shop.example.org/api=8080`.
+    /// Ingress routes to the machine: `HOST[/PATH][=PORT]`, such as `shop.example.org/api=8080`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,
-    /// The key-value store of its tenant that its programs use, at `/run/smartnode/kv.sock`. An app's has the name of the app.
+    /// The tenant's key-value store to expose at `/run/smartnode/kv.sock`. An app's store is named after the app.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kv: String,
-    /// Its programs may read and scale their service, and nothing else, by this API at the gateway of their network. The address is
-    /// in `SMARTNODE_SERVICE`, and the token in `/run/secrets/smartnode-token`. For machines of a service.
+    /// Lets processes read and scale only their own service through this API at the network gateway. The address is in
+    /// `SMARTNODE_SERVICE` and the token in `/run/secrets/smartnode-token`. Only for service machines.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub api: bool,
-    /// Host name that its programs see, such as `mail.example.org`; empty means the machine's name.
+    /// Host name, such as `mail.example.org`. Empty uses the machine's name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// Environment variables of the image that its programs don't get.
+    /// Environment variables of the image to remove.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unset_env: Vec<String>,
-    /// Its entry point is the program `smartnode` of the node that runs it, as for JavaScript apps.
+    /// Uses the node's `smartnode` binary as the entry point, as JavaScript apps do.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine: bool,
-    /// What it is. A virtual machine needs a disk as its image, and a volume at `/`.
+    /// Container or virtual machine. A virtual machine needs a disk image and a volume at `/`.
     #[serde(default, skip_serializing_if = "MachineKind::is_default")]
     pub kind: MachineKind,
     /// A virtual machine boots by UEFI instead of a BIOS.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uefi: bool,
-    /// A virtual machine sees all features of its host's processor. It moves live only between equal ones then.
+    /// Exposes all host CPU features to a virtual machine. Live migration then requires identical CPUs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_cpu: bool,
     /// CPU model of a virtual machine: `x86-64-v2` (the default) or `x86-64-v3`.
@@ -283,10 +284,10 @@ pub struct MachineSpec {
     /// The guest is Windows, and gets Hyper-V enlightenments under KVM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub windows: bool,
-    /// A virtual machine has SATA disks and Intel cards, for systems without drivers for virtio.
+    /// Gives a virtual machine SATA disks and Intel NICs, for guests without virtio drivers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_virtio: bool,
-    /// Public keys that cloud-init lets into a virtual machine.
+    /// SSH public keys that cloud-init authorizes in a virtual machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<String>,
     /// User data for cloud-init in a virtual machine, at most 32 KiB. Every role that can see the machine can read it, except auditors.
@@ -294,7 +295,7 @@ pub struct MachineSpec {
     pub cloud_init: String,
 }
 
-/// A domain in the ledger's form. Text that is no domain is kept: the ledger's checks refuse it.
+/// Normalizes a domain. Invalid input is returned unchanged, and the ledger's checks reject it.
 fn normalize_domain(input: String) -> String {
     model::Domain::parse(&input).map_or(input, |domain| domain.to_string())
 }
@@ -309,11 +310,11 @@ fn pids_max() -> u32 {
     model::Resources::default().pids_max
 }
 
-/// Converts the fields that are options of the domain, both ways: each has the same name there.
+/// Converts the listed fields to and from the fields of the same name in `model::MachineOptions`.
 macro_rules! options {
     ($($name:ident)*) => {
         impl MachineSpec {
-            /// An image with these options, and everything else at its default.
+            /// A spec with this image and these options, and defaults for everything else.
             fn with_options(image: String, options: model::MachineOptions) -> Self {
                 MachineSpec {
                     image,
@@ -335,7 +336,7 @@ macro_rules! options {
                 }
             }
 
-            /// Takes the options out of the spec, for the domain.
+            /// Moves the options out of the spec into the model type.
             fn take_options(&mut self) -> model::MachineOptions {
                 model::MachineOptions {
                     $($name: std::mem::take(&mut self.$name).into(),)*
@@ -359,25 +360,22 @@ impl MachineSpec {
     }
 }
 
-/// A machine to be made.
+/// A request to create a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateMachine {
-    /// Its name: 1 to 63 of a-z, 0-9 and -, unique within the tenant.
+    /// Machine name: 1 to 63 characters from a-z, 0-9 and -, unique within the tenant.
     pub name: String,
-    /// What is asked of it.
+    /// The specification.
     pub spec: MachineSpec,
-    /// State to begin with.
+    /// Initial desired state.
     #[serde(default)]
     pub desired: Desired,
 }
 
 impl CreateMachine {
-    /// The domain's form with its limits checked; `spec.node` has been resolved to `pinned`.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
+    /// Validates the request and converts it to the model type. `pinned` is the resolved `spec.node`.
     pub fn into_domain(self, pinned: Option<fabric::ids::NodeId>) -> Result<NewMachine, Failure> {
         let mut spec = self.spec;
         let ports = |protocol: Protocol| {
@@ -422,7 +420,7 @@ impl CreateMachine {
     }
 }
 
-/// Refuses a cap below its guarantee, and names both. The ledger's own check does not name them.
+/// Rejects a cap below its guarantee. Unlike the ledger's check, the error includes both values.
 fn check_caps(resources: &model::Resources) -> Result<(), Failure> {
     let check = |field, cap: Option<u64>, guarantee: u64, display: fn(u64) -> String| match cap {
         Some(cap) if cap < guarantee => {
@@ -439,38 +437,38 @@ fn check_caps(resources: &model::Resources) -> Result<(), Failure> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Placement {
-    /// Name of the owner; its id while the name is unknown here.
+    /// Name of the owning node, or its id if the name is not known here.
     pub node: String,
     /// Id of the owner.
     pub node_id: String,
-    /// Grows at every change of owner.
+    /// Increases with every change of owner.
     pub epoch: u64,
-    /// When it began.
+    /// When this placement started.
     pub since_ms: u64,
-    /// The owner has said that the machine runs in this epoch.
+    /// Whether the owner has confirmed that the machine runs in this epoch.
     pub confirmed: bool,
-    /// It began from the image: the disk was its dead owner's.
+    /// Whether the machine started from its image because its disk was on a dead node.
     pub fresh: bool,
-    /// Name or id of the destination of a move under way.
+    /// Name or id of the destination of a move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<String>,
 }
 
-/// What the owner observes of a machine.
+/// A machine's status, as reported by its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MachineStatus {
-    /// What it is doing.
+    /// Observed state.
     pub state: MachineState,
     /// Process id on the owner's host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
-    /// Since when it runs.
+    /// Start time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_ms: Option<u64>,
-    /// How often its restart policy started it again.
+    /// Number of restarts by the restart policy.
     pub restarts: u32,
-    /// What it last ended with: exit code, or 128 + signal.
+    /// Last exit code, or 128 + signal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
     /// Why it is in this state.
@@ -478,20 +476,20 @@ pub struct MachineStatus {
     pub reason: Option<String>,
     /// CPU time used, microseconds.
     pub cpu_micros: u64,
-    /// Thousandths of a core that it has used in the last ten seconds; absent before that is measured.
+    /// CPU usage over the last ten seconds, in thousandths of a core. Absent until measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u64>,
     /// Memory in use.
     pub memory_bytes: u64,
     /// `guaranteed`, or `best-effort` where the host has no memory floor.
     pub memory_floor: String,
-    /// It has stayed up for a moment, or passes its health check; absent when its node does not tell.
+    /// Whether the machine has stayed up briefly or passes its health check. Absent if its node does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
-    /// What its health checks say; absent when it has none.
+    /// Health check result. Absent without a health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
-    /// Its last runs, the newest one last. Lists of machines leave them out.
+    /// Recent runs, newest last. Omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past_runs: Vec<PastRun>,
 }
@@ -500,41 +498,41 @@ pub struct MachineStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Machine {
-    /// Its id.
+    /// Machine id.
     pub id: String,
-    /// Its tenant.
+    /// Tenant name.
     pub tenant: String,
-    /// Its name.
+    /// Machine name.
     pub name: String,
-    /// What was asked for.
+    /// The specification.
     pub spec: MachineSpec,
     /// Digest of its image.
     pub image_digest: String,
-    /// Name of its image in a registry, for one that was pulled or imported.
+    /// Registry reference of the image, if it was pulled or imported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_reference: Option<String>,
-    /// Its interfaces, `eth0` first.
+    /// Network interfaces, `eth0` first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub interfaces: Vec<Interface>,
-    /// What state it should be in.
+    /// Desired state.
     pub desired: Desired,
-    /// Its owner; absent while it waits for a place.
+    /// The owning node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
-    /// What the owner observes.
+    /// Observed status.
     pub status: MachineStatus,
-    /// The disk that it has left on a dead node, and goes on without; absent while it has its own one.
+    /// The disk that the machine left on a dead node, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_disk: Option<LeftDisk>,
-    /// The last moves that it has made, the latest one last.
+    /// Recent moves, newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<PastMove>,
-    /// Why it has no place or did not start.
+    /// Why the machine is not scheduled or did not start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 
@@ -674,7 +672,7 @@ impl From<MachineView> for Machine {
             fresh: placement.fresh,
             moving_to: placement.moving.map(|moving| moving_to.unwrap_or_else(|| moving.to.to_string())),
         });
-        // A disk that was abandoned but not left yet still belongs to the machine.
+        // An abandoned disk still belongs to the machine until its next epoch.
         let left = record.spec.options.history.left_disk.clone().filter(|left| left.epoch < record.epoch);
         let left_disk = left.map(Into::into);
         let moves = record.spec.options.history.moves.iter().cloned().map(Into::into).collect();

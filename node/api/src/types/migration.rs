@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
-/// Longest outage that a client may name as its limit.
+/// Upper bound for `max_outage_ms`.
 pub const MAX_OUTAGE_MS: u64 = 3_600_000;
 
-/// A move to be begun.
+/// A request to move a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -18,17 +18,14 @@ pub struct MoveMachine {
     /// Name or id of the destination; absent means the best node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// The machine is stopped only once it is expected to be down for less than this. Until then the move goes on syncing; it
-    /// gives up after five minutes.
+    /// The machine is stopped only once the expected downtime is below this limit. Until then the move keeps syncing,
+    /// for at most five minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_outage_ms: Option<u64>,
 }
 
 impl MoveMachine {
-    /// For how long the machine may be down.
-    ///
-    /// # Errors
-    /// `invalid` for a time outside the allowed range.
+    /// The validated downtime limit.
     pub fn max_outage(&self) -> Result<Option<Duration>, Failure> {
         match self.max_outage_ms {
             Some(ms) if !(1..=MAX_OUTAGE_MS).contains(&ms) => {
@@ -39,77 +36,77 @@ impl MoveMachine {
     }
 }
 
-/// One thing that was looked at before a move.
+/// A preflight check of a move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MoveCheck {
-    /// Which: `pinned`, `node`, `version`, `disk`, `room`, `image`, `path`, `volumes`.
+    /// One of `pinned`, `node`, `version`, `disk`, `room`, `image`, `path`, `volumes`.
     pub name: String,
-    /// It does not stand in the way.
+    /// Whether the check passed.
     pub passed: bool,
-    /// How it is, for people.
+    /// Human-readable result.
     pub reason: String,
 }
 
-/// The move of one machine: planned, under way or made.
+/// A planned, running or completed machine move.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MachineMove {
     /// Tenant of the machine.
     pub tenant: String,
-    /// Its name.
+    /// Machine name.
     pub machine: String,
-    /// Name of the node that it leaves.
+    /// Source node.
     pub from: String,
-    /// Name of the node that it goes to; absent where none can take it.
+    /// Destination node. Absent if no node fits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// Bytes that are expected to cross the network: its disk and volumes, and its image where that is missing.
+    /// Expected transfer size: disk, volumes, and the image if the destination lacks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer_bytes: Option<u64>,
-    /// For how long it is expected to be down.
+    /// Expected downtime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub predicted_outage_ms: Option<u64>,
-    /// For how long it was down.
+    /// Measured downtime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_ms: Option<u64>,
-    /// Why it does not move, or has not.
+    /// Why the machine cannot or did not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What was looked at, of a dry run.
+    /// Preflight checks, in a dry run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<MoveCheck>,
 }
 
-/// The move of a volume that no machine uses: planned or made.
+/// A planned or completed move of an unused volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VolumeMove {
     /// Tenant of the volume.
     pub tenant: String,
-    /// Its name.
+    /// Volume name.
     pub volume: String,
-    /// Name of the node that it leaves.
+    /// Source node.
     pub from: String,
-    /// Name of the node that it goes to; absent where it stays.
+    /// Destination node. Absent if the volume does not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// Why it stays.
+    /// Why the volume does not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
-/// A move that a machine has made.
+/// A completed machine move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct PastMove {
-    /// Name of the node that it has left.
+    /// Source node.
     pub from: String,
-    /// Name of the node that it has come to.
+    /// Destination node.
     pub to: String,
-    /// When.
+    /// Time of the move.
     pub at_ms: u64,
-    /// For how long it was down, from its stop to its start; absent when it did not run, or nobody could measure it.
+    /// Downtime from stop to start. Absent if the machine was not running or it could not be measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_ms: Option<u64>,
 }

@@ -1,7 +1,8 @@
-//! JSON shapes of the admin API, shared by the server and the command line.
+//! JSON types of the admin API, shared by the server and the CLI.
 //!
-//! They are apart from the domain's types, so that either may change without the other; `From` and `TryFrom` join them.
-//! Input refuses unknown fields. Times are Unix milliseconds, sizes bytes, ids hexadecimal text.
+//! They are separate from the model types, so that either can change independently; `From` and `TryFrom` convert
+//! between them. Unknown input fields are rejected. Times are Unix milliseconds, sizes are bytes, and ids are
+//! hexadecimal.
 
 mod access;
 mod app;
@@ -73,26 +74,26 @@ use serde::{Deserialize, Serialize};
 
 use super::backend::views::{One, Page};
 
-/// A part of a list.
+/// One page of a list.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct List<T> {
-    /// The items, in the order of their names.
+    /// The items, sorted by name.
     pub items: Vec<T>,
-    /// Pass it as `cursor` for the next part; absent when this was the last one.
+    /// Pass as `cursor` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
-    /// How old the answer may be.
+    /// Maximum age of this data.
     pub staleness_ms: u64,
-    /// Names of nodes that did not tell what they observe.
+    /// Names of nodes that did not report their status.
     pub unreachable: Vec<String>,
-    /// The node that was asked is a worker: it knows what concerns itself, so others may be missing.
+    /// The responding node is a worker, which has only its own data, so items may be missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
 }
 
 impl<T> List<T> {
-    /// The wire form of a page; `key` gives an item's key, from which the next part goes on.
+    /// Converts a backend page. `key` returns an item's cursor.
     pub fn of<V: Into<T>>(page: Page<V>, key: impl Fn(&V) -> String) -> Self {
         let next_cursor = page.items.last().filter(|_| page.more).map(key);
         List {
@@ -105,22 +106,21 @@ impl<T> List<T> {
     }
 }
 
-/// One thing, and how old the answer may be.
+/// A single resource, with the age of its data.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Answer))]
 pub struct ItemResponse<T> {
-    /// It.
+    /// The resource.
     #[serde(flatten)]
     pub item: T,
-    /// How old the answer may be.
+    /// Maximum age of this data.
     pub staleness_ms: u64,
-    /// Names of nodes that did not tell what they observe.
+    /// Names of nodes that did not report their status.
     pub unreachable: Vec<String>,
 }
 
 impl<T> ItemResponse<T> {
-    /// The wire form.
     pub fn of<V: Into<T>>(one: One<V>) -> Self {
         ItemResponse {
             item: one.item.into(),

@@ -11,14 +11,14 @@ use super::{NetworkReach, parse_name};
 use crate::backend::{HopView, MemberView, NetworkNodeView, NetworkView, NewNetwork, PathView, TraceView};
 use crate::failure::Failure;
 
-/// A place in a network that is asked for a machine.
+/// A machine's requested network attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Attachment {
     /// Name of a network of the machine's tenant.
     pub network: String,
-    /// Addresses that it is to have, at most one of each subnet; in the other ones it is assigned one.
+    /// Static addresses, at most one per subnet. Other subnets assign one automatically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
 }
@@ -46,19 +46,19 @@ impl From<model::Attachment> for Attachment {
 pub struct Interface {
     /// Name of the network.
     pub network: String,
-    /// Its hardware address.
+    /// MAC address.
     pub mac: String,
-    /// Its addresses, one of each subnet.
+    /// IP addresses, one per subnet.
     pub addresses: Vec<String>,
 }
 
-/// A service's own addresses in a network, which lead to its machines.
+/// A service's virtual addresses in a network, which forward to its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceAddresses {
     /// Name of the network.
     pub network: String,
-    /// These addresses, one of each subnet.
+    /// IP addresses, one per subnet.
     pub addresses: Vec<String>,
 }
 
@@ -69,19 +69,16 @@ impl From<(Name, Vec<IpAddr>)> for ServiceAddresses {
     }
 }
 
-/// Rules of a firewall. The first one that something meets decides, and what meets none passes.
+/// Firewall rules. The first match decides; unmatched traffic is allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Firewall {
-    /// Each as in `allow in tcp 80,443 from 10.0.0.0/24` or `deny out any to tag role=db`.
+    /// Rules such as `allow in tcp 80,443 from 10.0.0.0/24` or `deny out any to tag role=db`.
     pub rules: Vec<String>,
 }
 
-/// The domain's form of rules, with their limits checked.
-///
-/// # Errors
-/// `invalid`, with the first text that is no rule.
+/// Parses and validates firewall rules. The error names the first invalid rule.
 pub fn parse_rules(rules: Vec<String>) -> Result<Vec<firewall::FirewallRule>, Failure> {
     let parse =
         |text: String| text.parse().map_err(|error: RuleError| Failure::invalid("firewall", &text, error.to_string()));
@@ -90,46 +87,43 @@ pub fn parse_rules(rules: Vec<String>) -> Result<Vec<firewall::FirewallRule>, Fa
     Ok(rules)
 }
 
-/// Rules in their text form.
 pub fn format_rules(rules: &[firewall::FirewallRule]) -> Vec<String> {
     rules.iter().map(ToString::to_string).collect()
 }
 
-/// A network to be made.
+/// A request to create a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
-    /// Its name, unique within the tenant.
+    /// Network name, unique within the tenant.
     pub name: String,
-    /// A subnet of IPv4, as in `10.0.0.0/24`, one of IPv6, as in `fd00::/64`, or both; absent stands for a free private one.
+    /// An IPv4 subnet such as `10.0.0.0/24`, an IPv6 subnet such as `fd00::/64`, or both. Defaults to a free private
+    /// subnet.
     #[serde(default)]
     pub subnets: Vec<String>,
-    /// Without `subnets`, it gets a free private one of IPv6, too.
+    /// If `subnets` is absent, also allocate a private IPv6 subnet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv6: bool,
-    /// Bytes of a packet in it, at most; absent leaves it to the nodes.
+    /// MTU in bytes. If absent, the nodes choose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// What its machines may say to whom, behind the rules of their own.
+    /// Firewall rules, evaluated after each machine's own rules.
     #[serde(default)]
     pub firewall: Vec<String>,
-    /// For operators: puts its machines on the LAN at this interface of their hosts. `subnets` are then those of the LAN.
+    /// Attaches machines to the LAN on this host interface. `subnets` must then be the LAN's subnets. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attach: Option<String>,
 }
 
-/// The firewall of a network whose machines reach each other alone: `internal` in a compose file.
+/// Firewall rules that let machines reach only each other: `internal` in a compose file.
 pub fn internal_firewall(subnets: &[String]) -> Vec<String> {
     let inside = subnets.iter().map(|subnet| format!("allow out any to {subnet}"));
     inside.chain(["deny out any to any".to_owned()]).collect()
 }
 
 impl CreateNetwork {
-    /// The domain's form with its limits checked.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
+    /// Validates the request and converts it to the model type.
     pub fn into_domain(self) -> Result<NewNetwork, Failure> {
         let subnet = |text: String| {
             text.parse().map_err(|error: model::SubnetError| Failure::invalid("subnets", &text, error.to_string()))
@@ -157,36 +151,36 @@ impl CreateNetwork {
 pub struct Member {
     /// Name of the machine.
     pub machine: String,
-    /// Its hardware address there.
+    /// MAC address in this network.
     pub mac: String,
-    /// Its addresses there.
+    /// IP addresses in this network.
     pub addresses: Vec<String>,
-    /// Name of its owner; absent while it waits for a place.
+    /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// A network on one node.
+/// A network's status on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NetworkNode {
-    /// Its name.
+    /// Node name.
     pub node: String,
-    /// How many frames of machines there went nowhere, by reason.
+    /// Dropped frames from machines on this node, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// Its ways to the network's other nodes.
+    /// Paths to the network's other nodes.
     pub paths: Vec<NetworkPath>,
-    /// Why machines there do not reach the outside, or may not, and what to do about it.
+    /// Why egress from this node fails or may fail, and how to fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
     pub egress_problem: Option<String>,
 }
 
-/// The way from one node to another.
+/// The path from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NetworkPath {
-    /// Name of the other one.
+    /// Name of the peer node.
     pub to: String,
     /// `direct`, `relayed`, or `unused` where nothing was sent for a while.
     #[serde(rename = "way")]
@@ -197,11 +191,11 @@ pub struct NetworkPath {
     /// Round-trip time, microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
-    /// Bytes that fit one packet between them.
+    /// Path MTU in bytes.
     pub mtu: u32,
-    /// Packets sent since they were connected.
+    /// Packets sent since the nodes connected.
     pub packets: u64,
-    /// Those of them that got lost.
+    /// Packets lost.
     pub lost: u64,
 }
 
@@ -231,25 +225,25 @@ impl From<NetworkNodeView> for NetworkNode {
     }
 }
 
-/// One step of a packet.
+/// One hop of a packet trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Hop {
-    /// Where.
+    /// Location.
     pub at: String,
-    /// What happens there.
+    /// What happens to the packet at this hop.
     pub what: String,
-    /// It goes on.
+    /// Whether the packet passes.
     pub passes: bool,
 }
 
-/// Where a packet would go.
+/// The path that a packet would take.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Trace {
-    /// It gets there.
+    /// Whether the packet reaches its destination.
     pub reaches: bool,
-    /// Every step, up to the one at which it ends.
+    /// All hops, up to delivery or drop.
     pub hops: Vec<Hop>,
 }
 
@@ -264,30 +258,30 @@ impl From<TraceView> for Trace {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Network {
-    /// Its tenant.
+    /// Tenant name.
     pub tenant: String,
-    /// Its name.
+    /// Network name.
     pub name: String,
-    /// Its number, unique in the cluster.
+    /// Network identifier, unique in the cluster.
     pub vni: u32,
-    /// Its addresses.
+    /// Subnets.
     pub subnets: Vec<String>,
-    /// Bytes of a packet in it, at most; absent when it is left to the nodes.
+    /// MTU in bytes. Absent if the nodes choose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// What its machines may say to whom, behind the rules of their own.
+    /// Firewall rules, evaluated after each machine's own rules.
     pub firewall: Vec<String>,
-    /// The machines in it.
+    /// Attached machines.
     pub members: Vec<Member>,
-    /// How it is on the nodes that have some of them; in lists it is left out.
+    /// Status on each node that has attached machines. Omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NetworkNode>,
-    /// Its routes, floating addresses and VPN clients, or its LAN; absent without any.
+    /// Routes, floating addresses, VPN clients or LAN attachment, if any.
     #[serde(default, skip_serializing_if = "NetworkReach::is_empty")]
     pub reach: NetworkReach,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 

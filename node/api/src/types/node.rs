@@ -7,45 +7,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::backend::views::{self, NodeView};
 
-/// What a node was admitted as.
+/// The role with which a node joined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// May vote, stand by and hold the CA key.
+    /// May vote, act as a standby and hold the CA key.
     #[default]
     Voter,
     /// Runs machines and never votes.
     Worker,
-    /// Runs nothing. Where there are two voters it is the third vote, and cannot read the ledger.
+    /// Runs no machines and cannot read the ledger. Provides the third vote for two voters.
     Witness,
 }
 
-/// Whether membership believes a node alive.
+/// A node's liveness according to gossip membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Liveness {
-    /// It answers.
+    /// Responding.
     Alive,
-    /// It has not answered for a while.
+    /// Has not responded for a while.
     Suspect,
-    /// It is taken for dead.
+    /// Considered dead.
     Down,
-    /// Not seen since the node that was asked started.
+    /// Not seen since the responding node started.
     Unknown,
 }
 
-/// A node's part in Raft.
+/// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RaftRole {
-    /// Leads.
+    /// The leader.
     Leader,
-    /// Votes.
+    /// A voting follower.
     Voter,
-    /// Follows without a vote.
+    /// A non-voting follower.
     Standby,
     /// Outside Raft.
     Spare,
@@ -63,48 +63,49 @@ pub struct Capacity {
     pub disk_bytes: u64,
 }
 
-/// How much the tasks of a host wait: its kernel's pressure stall information. Each field is the share of the last ten seconds in
-/// which some task could not go on, in percent.
+/// A host's pressure stall information (PSI). Each field is the percentage of the last ten seconds in which some task
+/// was stalled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Pressure {
-    /// For want of CPU time. Tasks that the cap of their own machine holds back count, too.
+    /// Stalled on CPU, including tasks throttled by their machine's cap.
     pub cpu_percent: u8,
-    /// For want of memory.
+    /// Stalled on memory.
     pub memory_percent: u8,
-    /// For a disk.
+    /// Stalled on disk I/O.
     pub io_percent: u8,
 }
 
-/// What a node last told of itself by gossip.
+/// A node's latest gossiped state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NodeGossip {
-    /// Version of its program.
+    /// The node's smartnode version.
     pub version: String,
     /// Memory that is really available.
     pub memory_available_bytes: u64,
     /// Runnable tasks, in thousandths per core.
     pub load_millis: u32,
-    /// How much the tasks of its host wait; absent when its kernel does not measure it.
+    /// Pressure stall information. Absent if the kernel does not provide it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pressure: Option<Pressure>,
     /// Machines by state: running, frozen, stopped, failed.
     pub machines_by_state: [u32; 4],
-    /// Images that it has, at most 64 of them counted.
+    /// Number of local images, capped at 64.
     pub images: u32,
-    /// Its part in Raft.
+    /// Raft role.
     pub raft: RaftRole,
-    /// Release of the kernel that its host runs; absent when it does not tell.
+    /// Kernel release, if reported.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kernel: String,
-    /// Packages of its host ask for a reboot.
+    /// Whether host package updates require a reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot_due: bool,
-    /// How it runs virtual machines, such as `KVM, QEMU 7.2, UEFI, GenuineIntel ...`; absent when it runs none.
+    /// The hypervisor, such as `KVM, QEMU 7.2, UEFI, GenuineIntel ...`. Absent if the node does not run virtual
+    /// machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hypervisor: Option<String>,
-    /// The address from which its packets come, if it is behind NAT.
+    /// Public source address, if the node is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_address: Option<String>,
 }
@@ -113,13 +114,13 @@ pub struct NodeGossip {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct BehindNat {
-    /// Its name.
+    /// Node name.
     pub node: String,
-    /// The address from which its packets come.
+    /// Public source address.
     pub public_address: String,
     /// The nodes to which it keeps connections open, and which relay for it.
     pub anchors: Vec<String>,
-    /// Up to four nodes that it does not reach directly, each with the node that relays.
+    /// Up to four peers that are not directly reachable, each mapped to its relay.
     pub relayed: BTreeMap<String, String>,
 }
 
@@ -127,23 +128,23 @@ pub struct BehindNat {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Node {
-    /// Its id.
+    /// Node id.
     pub id: String,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// What it was admitted as.
+    /// The role with which the node joined.
     pub role: Role,
-    /// Failure domain; empty when the operator named none.
+    /// Failure domain. Empty if not set.
     pub zone: String,
     /// Operator's labels.
     pub labels: BTreeMap<String, String>,
-    /// `ip:port` at which it was last known to listen.
+    /// Last known listen address, as `ip:port`.
     pub address: String,
-    /// Whether it lives.
+    /// Liveness.
     pub liveness: Liveness,
-    /// Since when.
+    /// When liveness last changed.
     pub liveness_since_ms: u64,
-    /// Why it gets no new machines and counts as suspect though it can be heard.
+    /// Why the node is suspect and gets no new machines although its gossip arrives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
     pub problem: Option<String>,
@@ -151,16 +152,16 @@ pub struct Node {
     pub cordoned: bool,
     /// Machines are being moved away.
     pub draining: bool,
-    /// Planned absence until then.
+    /// End of the planned downtime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absent_until_ms: Option<u64>,
-    /// What it offers.
+    /// Total capacity.
     pub capacity: Capacity,
-    /// What is not guaranteed to machines.
+    /// Capacity not guaranteed to machines.
     pub free: Capacity,
-    /// Machines placed there.
+    /// Number of machines on the node.
     pub machines: u32,
-    /// Volumes whose only good copy it has, as `tenant/name`: they would end with it. At most 64 are named.
+    /// Up to 64 volumes, as `tenant/name`, whose only good copy is on this node and would be lost with it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_copies: Vec<String>,
     /// The tenant to which the node is dedicated. Workers do not report this.
@@ -169,12 +170,12 @@ pub struct Node {
     /// The effect of removing the node, if it is a tenant's last dedicated node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal_warning: Option<String>,
-    /// What it last told of itself; absent when it has not been heard.
+    /// Latest gossiped state. Absent if none was received.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<NodeGossip>,
     /// When it was admitted.
     pub admitted_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 

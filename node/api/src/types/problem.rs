@@ -9,21 +9,21 @@ use crate::failure::{Class, Failure};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Problem {
-    /// `about:blank`: `code` tells problems apart.
+    /// Always `about:blank`. Use `code` to distinguish problems.
     #[serde(rename = "type", default = "blank")]
     pub kind: String,
-    /// What kind of problem it is.
+    /// Summary of the error class.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
-    /// What happened, for people.
+    /// Human-readable message.
     pub detail: String,
-    /// What happened, for programs: stable, in kebab-case.
+    /// Stable error code in kebab-case.
     pub code: String,
     /// The field of the request that is at fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
-    /// Its value, shortened.
+    /// The field's value, truncated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// What to do next.
@@ -35,7 +35,7 @@ fn blank() -> String {
     "about:blank".into()
 }
 
-/// The name of a field in JSON. The domain's checks name it without its unit.
+/// The JSON name of a field. The model's checks omit the unit suffix.
 fn json_field(field: &str) -> &str {
     match field {
         "cpu" => "cpu_millis",

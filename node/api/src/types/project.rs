@@ -1,4 +1,4 @@
-//! Projects: applications that compose files describe, and plans of their changes.
+//! Projects (applications defined by compose files) and deployment plans.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,25 @@ use super::{Operation, RegistryLogin};
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFile {
-    /// Its content.
+    /// File content.
     pub content: String,
-    /// `content` has the bytes in Base64.
+    /// Whether `content` is Base64-encoded.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub base64: bool,
-    /// It is executable.
+    /// Whether the file is executable.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub executable: bool,
 }
 
-/// A folder that services mount. Its volume begins with this content.
+/// A folder that services mount. It provides the initial content of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFolder {
-    /// The digests of uploaded chunks that are a tar archive of it, one after the other.
+    /// Digests of the uploaded chunks of the folder's tar archive, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chunks: Vec<String>,
-    /// The archive has changes alone, so it cannot fill an empty volume.
+    /// The archive contains only changes, so it cannot fill an empty volume.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
     /// Paths in the folder that `sync` deletes.
@@ -41,24 +41,24 @@ pub struct ProjectFolder {
     pub fingerprints: Option<BTreeMap<String, String>>,
 }
 
-/// A compose file with what it names.
+/// A compose file and the files that it references.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ProjectSource {
-    /// The project as `smartnode config -o json` prints it, or the text of a compose file. All its services count, whatever
-    /// profiles they have.
+    /// The project as printed by `smartnode config -o json`, or the text of a compose file. All services are included,
+    /// regardless of profiles.
     pub compose: Value,
-    /// The absolute path at which relative ones begin; absent stands for `/project`.
+    /// Absolute base directory for relative paths. Default: `/project`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub directory: String,
-    /// Files that it names, by their paths. Those in a folder that a service mounts are the content of that folder.
+    /// Referenced files by path. Files inside a mounted folder become that folder's content.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, ProjectFile>,
-    /// Folders that it names, by their paths.
+    /// Referenced folders by path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub folders: BTreeMap<String, ProjectFolder>,
-    /// Variables that it uses.
+    /// Variables for interpolation.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, String>,
 }
@@ -77,63 +77,64 @@ pub enum ImagePullPolicy {
     Never,
 }
 
-/// How a project is brought up.
+/// Options for deploying a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpOptions {
-    /// Only these services, and those that they wait for; absent stands for all.
+    /// Deploy only these services and their dependencies. Default: all.
     pub services: Vec<String>,
-    /// When images are pulled; absent leaves it to the file.
+    /// Overrides the compose file's pull policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pull: Option<ImagePullPolicy>,
-    /// Delete the services of the project that the file does not have.
+    /// Delete the project's services that are not in the file.
     pub remove_orphans: bool,
-    /// Services that the file has only with other profiles: they are no orphans.
+    /// Services that belong only to inactive profiles. They are not treated as orphans.
     pub left_out: Vec<String>,
-    /// Copy folders also into volumes that have content.
+    /// Also copy folders into non-empty volumes.
     pub sync: bool,
     /// With `sync`, delete previously copied files that a folder in `files` no longer has, except below `.git` and
     /// `node_modules`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sync_delete: bool,
-    /// The operation ends when all services are ready, and not when they are started.
+    /// Wait until all services are ready, not only started.
     pub wait: bool,
-    /// Replace machines though the plan names losses.
+    /// Replace machines even if the plan reports data loss.
     pub accept_loss: bool,
 }
 
-/// What a project is to be.
+/// The desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutProject {
-    /// Its files.
+    /// Source files.
     pub source: ProjectSource,
-    /// Names of images in the cluster by service, in place of what the file builds or pulls.
+    /// Cluster image names by service, overriding what the file builds or pulls.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<String, String>,
-    /// Logins by the names of images as the file has them. They are used for this operation, and not stored.
+    /// Registry logins, keyed by image name as written in the file. They are used only for this operation and are not
+    /// stored.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub logins: BTreeMap<String, RegistryLogin>,
-    /// How it is brought up.
+    /// Deployment options.
     #[serde(default)]
     pub options: UpOptions,
 }
 
-/// A return to an earlier version of a project.
+/// A request to roll a project back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackProject {
-    /// The version; absent stands for the last one before the present one that has worked.
+    /// The target version. Defaults to the last successful version before the current one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
-    /// How it is brought up.
+    /// Deployment options.
     pub options: UpOptions,
 }
 
-/// The end of a project.
+/// A request to take a project down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -141,48 +142,44 @@ pub struct RollBackProject {
 pub struct DownProject {
     /// Delete its volumes, too.
     pub volumes: bool,
-    /// Its files, which name its networks, volumes and secrets; absent stands for its last version.
+    /// Source files that identify the project's networks, volumes and secrets. Defaults to the last version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<ProjectSource>,
 }
 
-/// A change of a project.
 #[derive(Debug, Clone)]
 pub enum ProjectChange {
-    /// Makes it as its files say.
     Up(Box<PutProject>),
-    /// Makes it as an earlier version says.
     RollBack(RollBackProject),
-    /// Ends it.
     Down(DownProject),
 }
 
-/// What an operation would do with one thing.
+/// The planned action for one resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedAction {
-    /// It stays as it is.
+    /// Leave unchanged.
     Keep,
-    /// It is created.
+    /// Create.
     Create,
-    /// It is changed.
+    /// Update.
     Update,
-    /// It is deleted.
+    /// Delete.
     Delete,
-    /// It is pulled from its registry.
+    /// Pull from the registry.
     Pull,
 }
 
-/// One thing in a plan.
+/// One resource in a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct PlannedChange {
     /// `image`, `network`, `secret`, `service` or `volume`.
     pub kind: String,
-    /// Its name in the cluster.
+    /// Resource name in the cluster.
     pub name: String,
-    /// What happens to it.
+    /// The planned action.
     pub action: PlannedAction,
     /// The fields that change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -215,20 +212,20 @@ pub struct PlannedFolder {
     /// Fingerprints of the files that were copied, by path; absent if they are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copied: Option<BTreeMap<String, String>>,
-    /// Bytes of the volume; 0 for one without a size.
+    /// Volume size, or 0 if it has none.
     pub size_bytes: u64,
-    /// The users as whom its services run.
+    /// The users that the mounting services run as.
     pub users: Vec<String>,
 }
 
-/// What an operation on a project or an app would do: the answer to a dry run.
+/// The result of a dry run on a project or an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct DeploymentPlan {
-    /// The revision that it was made for. With this as `If-Match`, a request is refused if another one came in between.
+    /// The revision that the plan is based on. Send it as `If-Match` to fail on a concurrent change.
     pub revision: u64,
-    /// What happens to each thing.
+    /// The action for each resource.
     pub changes: Vec<PlannedChange>,
     /// The folders that services mount.
     pub folders: Vec<PlannedFolder>,
@@ -237,9 +234,9 @@ pub struct DeploymentPlan {
     pub mounts: BTreeMap<String, Vec<String>>,
     /// Data on the disks of machines that would be lost, each as `MACHINE:PATH`.
     pub losses: Vec<String>,
-    /// Remarks about the file: keys that have no effect.
+    /// Warnings about keys in the file that have no effect.
     pub remarks: Vec<String>,
-    /// Remarks about the cluster, such as changes that were made by hand.
+    /// Notes about the cluster, such as manual changes.
     pub notes: Vec<String>,
 }
 
@@ -247,11 +244,11 @@ pub struct DeploymentPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ProjectService {
-    /// Its name in the cluster.
+    /// Service name in the cluster.
     pub name: String,
     /// Machines that are ready.
     pub ready: u32,
-    /// Machines that it is to have.
+    /// Desired machine count.
     pub wanted: u32,
 }
 
@@ -259,13 +256,13 @@ pub struct ProjectService {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ProjectVersion {
-    /// Counted from 1.
+    /// Version number, starting at 1.
     pub number: u64,
-    /// The credential that asked for it.
+    /// The credential that deployed this version.
     pub made_by: String,
-    /// When.
+    /// Creation time.
     pub created_ms: u64,
-    /// An operation has brought it about.
+    /// Whether this version was deployed successfully.
     pub worked: bool,
 }
 
@@ -273,23 +270,23 @@ pub struct ProjectVersion {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Project {
-    /// Its name.
+    /// Project name.
     pub name: String,
-    /// Its services.
+    /// The project's services.
     pub services: Vec<ProjectService>,
-    /// The versions that it can return to, and the present one last. One that smartnode 0.3 has started has none.
+    /// Versions available for rollback, with the current one last. Empty for projects started by smartnode 0.3.
     pub versions: Vec<ProjectVersion>,
-    /// Its last operation.
+    /// The latest operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<Operation>,
-    /// The resolved file of its present version; absent in lists.
+    /// The resolved compose file of the current version; absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose: Option<Value>,
     /// Changes with each operation.
     pub revision: u64,
 }
 
-/// Digests of chunks: the blake3 of each, in hexadecimal digits.
+/// A list of hex-encoded blake3 chunk digests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -298,10 +295,6 @@ pub struct Chunks {
     pub chunks: Vec<String>,
 }
 
-/// Reads the digests of chunks.
-///
-/// # Errors
-/// `invalid`.
 pub fn parse_chunks(texts: &[String]) -> Result<Vec<fabric::ids::Digest>, crate::failure::Failure> {
     let invalid = |text| crate::failure::Failure::invalid("chunks", text, "a blake3 digest in 64 hexadecimal digits");
     texts.iter().map(|text| text.parse().map_err(|_| invalid(text))).collect()

@@ -1,91 +1,92 @@
-//! What else than machines is in networks: VPN clients, floating addresses, routes.
+//! VPN clients, floating addresses and routes of networks.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A VPN client to be made. Its private key stays with the caller.
+/// A request to create a VPN client. The private key stays with the caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVpnClient {
-    /// Its name, unique among the tenant's clients.
+    /// Client name, unique within the tenant.
     pub name: String,
     /// Name of its network.
     pub network: String,
-    /// Its WireGuard key, in base64.
+    /// WireGuard public key, in Base64.
     pub public_key: String,
-    /// Addresses that it is to have, at most one of each subnet; in the other ones it is assigned one.
+    /// Static addresses, at most one per subnet. Other subnets assign one automatically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// Labels, for rules of firewalls.
+    /// Labels that firewall rules can match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Names of its gateways, up to three; absent stands for voters that are not behind NAT.
+    /// Up to three gateway nodes. Defaults to voters that are not behind NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<String>,
 }
 
-/// A node at which a VPN client comes in.
+/// A node that a VPN client connects to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VpnGateway {
-    /// Its name.
+    /// Node name.
     pub node: String,
     /// `ip:port` of its WireGuard socket.
     pub endpoint: String,
-    /// Its own key, for a peer without allowed addresses. That peer keeps the way open on which it takes the client over.
+    /// The gateway's own key, for a peer without allowed addresses. That peer keeps a path open for failover to this
+    /// gateway.
     pub public_key: String,
 }
 
-/// A laptop or phone in a network, with all that its configuration needs beside its private key.
+/// A VPN client, with everything that its configuration needs except the private key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VpnClient {
-    /// Its name.
+    /// Client name.
     pub name: String,
     /// Name of its network.
     pub network: String,
-    /// Its key.
+    /// WireGuard public key.
     pub public_key: String,
-    /// Its addresses, one of each subnet.
+    /// IP addresses, one per subnet.
     pub addresses: Vec<String>,
-    /// Its labels.
+    /// Labels.
     pub labels: BTreeMap<String, String>,
-    /// Who has made it.
+    /// The credential that created the client.
     pub made_by: String,
-    /// The key of the peer that carries its packets, which all gateways share.
+    /// The key of the peer that carries traffic, shared by all gateways.
     pub peer_key: String,
-    /// Its gateways. The first one carries its packets now.
+    /// Gateways. The first one is active.
     pub gateways: Vec<VpnGateway>,
-    /// The subnets of its network, and of those behind that one's routes.
+    /// The subnets of the client's network and of the networks that it routes to.
     pub allowed: Vec<String>,
-    /// The network's name server, and the domain of its names.
+    /// The network's DNS server and search domain.
     pub dns: Vec<String>,
-    /// Bytes of a packet in its tunnel, at most.
+    /// Tunnel MTU in bytes.
     pub mtu: u16,
 }
 
-/// A floating address to be made or changed.
+/// A request to create or update a floating address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutFloating {
     /// Name of its network.
     pub network: String,
-    /// Names of up to eight machines. It leads to the first one that runs and is ready.
+    /// Up to eight machine names. The address points to the first one that is running and ready.
     pub machines: Vec<String>,
-    /// The address, at most one of each subnet; absent keeps the present one, or assigns one.
+    /// At most one address per subnet. If absent, the current address is kept or one is assigned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
 }
 
-/// An address that leads to the first of some machines that runs.
+/// An address that points to the first running machine in a list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Floating))]
 pub struct FloatingAddress {
-    /// Its name, by which machines find it.
+    /// The name by which machines resolve the address.
     pub name: String,
     /// The address in each subnet.
     pub addresses: Vec<String>,
@@ -93,12 +94,12 @@ pub struct FloatingAddress {
     pub machines: Vec<String>,
 }
 
-/// The networks with which one exchanges packets.
+/// A request to set the networks that a network routes to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetRoutes {
-    /// Each as `NETWORK`, or as `TENANT/NETWORK`: that one has to name this one, too.
+    /// Each is `NETWORK` or `TENANT/NETWORK`. Another tenant's network must list this one, too.
     pub to: Vec<String>,
 }
 
@@ -108,22 +109,22 @@ pub struct SetRoutes {
 pub struct NetworkRoute {
     /// The other network, as `TENANT/NETWORK`.
     pub to: String,
-    /// Its subnets; empty while it has not agreed.
+    /// The other network's subnets. Empty until it accepts the route.
     pub subnets: Vec<String>,
 }
 
-/// The ways into a network beside its machines' own.
+/// A network's external connectivity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct NetworkReach {
-    /// The interface of hosts at which it is, if it is on a LAN.
+    /// The host interface, if the network is attached to a LAN.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attached: Option<String>,
-    /// Its routes.
+    /// Routes to other networks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<NetworkRoute>,
-    /// Its floating addresses.
+    /// Floating addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub floating: Vec<FloatingAddress>,
     /// Names of its VPN clients.
@@ -132,7 +133,6 @@ pub struct NetworkReach {
 }
 
 impl NetworkReach {
-    /// Whether there is none of these.
     pub fn is_empty(&self) -> bool {
         *self == NetworkReach::default()
     }

@@ -1,77 +1,79 @@
-//! Contents of volumes that nodes keep aside for a while, and requests about them.
+//! Retained volumes and related requests.
 
 use serde::{Deserialize, Serialize};
 
-/// A content of a volume that a node keeps aside.
+/// Volume data that a node retains for a limited time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = KeptVolume))]
 pub struct RetainedVolume {
-    /// Names it in requests.
+    /// Id of the retained data.
     pub id: String,
-    /// Name of the volume; its id when nothing tells the name any more.
+    /// Volume name, or the volume id if the name is no longer known.
     pub volume: String,
     /// Id of the volume.
     pub volume_id: String,
-    /// The volume exists still.
+    /// Whether the volume still exists.
     pub exists: bool,
-    /// Its tenant; absent when nothing tells it any more.
+    /// The tenant, if still known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Name of the node that has it.
+    /// Name of the node that stores the data.
     pub node: String,
-    /// Why it is kept: `deleted` (the volume was), `left-behind` (the volume went on on another node, with a copy), `replaced` (the volume
-    /// was given another content), `adopted` (from the data directory of a former node), `restored` (from a backup).
+    /// Why the data is retained: `deleted` (the volume was deleted), `left-behind` (it failed over to a copy on another
+    /// node), `replaced` (its content was replaced), `adopted` (from a former node's data directory), `restored` (from
+    /// a backup).
     pub reason: String,
     /// When it was last written to.
     pub as_of_ms: u64,
-    /// Bytes of its file system.
+    /// File system size.
     pub size_bytes: u64,
-    /// Bytes that it takes on the node's disk.
+    /// Disk usage on the node.
     pub used_bytes: u64,
-    /// Since when it is kept.
+    /// When retention started.
     pub since_ms: u64,
-    /// Until when it is kept, unless the node runs short of disk space.
+    /// When retention ends, unless the node runs short of disk space earlier.
     pub until_ms: u64,
 }
 
 impl RetainedVolume {
-    /// Its place in lists: by tenant, volume and time.
+    /// Sort key: tenant, volume, then time.
     pub fn key(&self) -> String {
         let tenant = self.tenant.as_deref().unwrap_or_default();
         format!("{tenant}/{}/{:013}/{}", self.volume, self.since_ms, self.id)
     }
 }
 
-/// A kept content to be given back.
+/// A request to restore a retained volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = RestoreKeptVolume))]
 pub struct RestoreRetainedVolume {
-    /// Name of a volume to be made of it; absent means the volume whose it was, and that one's present content is kept instead.
+    /// Name of a new volume to create. If absent, the original volume is restored and its current data is retained
+    /// instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
 }
 
-/// The volumes of a former node are to be kept by this one.
+/// A request to adopt a former node's volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AdoptVolumes {
-    /// The former node's data directory, on the host of the node that is asked.
+    /// The former node's data directory, on the responding node's host.
     pub directory: String,
 }
 
-/// How many came.
+/// The result of adopting volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AdoptedVolumes {
-    /// Contents that are kept from now on.
+    /// Number of newly retained volumes.
     pub volumes: u32,
 }
 
-/// A volume that no machine uses is to be carried to another node.
+/// A request to move an unused volume to another node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

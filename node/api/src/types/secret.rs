@@ -1,4 +1,4 @@
-//! Secrets: values that machines read as files, and that no answer of the API contains.
+//! Secrets: values that machines read as files and that the API never returns.
 
 use fabric::model::{InlineFile, SECRET_BYTES_MAX};
 use serde::{Deserialize, Serialize};
@@ -9,20 +9,20 @@ use crate::failure::Failure;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Secret {
-    /// Its name, unique among the tenant's secrets.
+    /// Secret name, unique within the tenant.
     pub name: String,
-    /// Number of its present value.
+    /// Current version.
     pub version: u64,
-    /// Numbers of earlier values that are kept: something named them when the present one came.
+    /// Earlier versions, retained because they were still referenced at the last update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<u64>,
-    /// What uses it, such as `service web` or `machine db`.
+    /// Resources that use the secret, such as `service web` or `machine db`.
     pub used_by: Vec<String>,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// When it got its present value.
+    /// When the value last changed.
     pub changed_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 
@@ -33,13 +33,13 @@ pub struct Secret {
 pub struct SetSecret {
     /// The value, at most 64 KiB.
     pub value: String,
-    /// `value` has the bytes in hexadecimal digits.
+    /// Whether `value` is hex-encoded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hex: bool,
 }
 
 impl SetSecret {
-    /// The request for these bytes: as text, or in hexadecimal digits if they are no text.
+    /// Encodes the bytes as text, or as hex if they are not UTF-8.
     pub fn from_bytes(bytes: Vec<u8>) -> Self {
         match String::from_utf8(bytes) {
             Ok(value) => SetSecret { value, hex: false },
@@ -50,10 +50,7 @@ impl SetSecret {
         }
     }
 
-    /// The bytes.
-    ///
-    /// # Errors
-    /// `invalid`, which does not repeat the value.
+    /// Decodes the value. Errors never include it.
     pub fn bytes(&self) -> Result<Vec<u8>, Failure> {
         let file = InlineFile { path: String::new(), read_only: true, mode: 0, uid: 0, gid: 0, hex: self.hex };
         let invalid = |value: String, rule: &str| Failure::invalid("value", value, rule);
@@ -66,13 +63,13 @@ impl SetSecret {
     }
 }
 
-/// What became of a change of the key.
+/// The result of a key rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct RotatedSecrets {
-    /// Number of the key with which all secrets are encrypted now.
+    /// Number of the key that now encrypts all secrets.
     pub key: u64,
-    /// Values that were encrypted again.
+    /// Number of re-encrypted values.
     pub values: u64,
 }
 

@@ -18,20 +18,20 @@ use crate::failure::Failure;
 
 pub use policy::*;
 
-/// A number that programs tell of themselves in Prometheus' text format, such as the length of a queue.
+/// A metric that machines expose in Prometheus text format, such as a queue length.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Metric {
-    /// Its name there. Samples that differ in their labels are added up.
+    /// Metric name. Samples with different labels are summed.
     pub name: String,
-    /// What each machine is to have of it at most on average.
+    /// Target maximum for the average per machine.
     #[cfg_attr(test, schema(value_type = f64))]
     pub target: Number,
-    /// Where it is served.
+    /// HTTP path of the metrics endpoint.
     #[serde(default = "metrics_path")]
     pub path: String,
-    /// The port there. Absent: the one that the image exposes.
+    /// Port of the metrics endpoint. Defaults to the port that the image exposes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
 }
@@ -40,7 +40,6 @@ fn metrics_path() -> String {
     "/metrics".to_owned()
 }
 
-/// Largest target of a metric.
 const TARGET_MAX: f64 = 1e12;
 
 /// Converts thousandths to a number.
@@ -51,28 +50,28 @@ pub fn decimal(thousandths: u64) -> Number {
     }
 }
 
-/// How a service follows its load.
+/// Autoscaling settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Scaling {
-    /// Fewest machines. With 0 there are none while no front door is asked for them: only where these alone lead there, by
-    /// `domains` and without `publish`.
+    /// Minimum machine count. 0 scales to zero while the ingress receives no requests, and requires `domains` without
+    /// `publish`.
     pub min: u32,
-    /// Most machines.
+    /// Maximum machine count.
     pub max: u32,
-    /// What the machines are to use on average, in percent of the cores that they are guaranteed.
+    /// Target average CPU usage, as a percentage of the guarantee.
     pub cpu_percent: u32,
-    /// Requests a second that each machine is to get of front doors on average. Absent: they do not count.
+    /// Target average ingress requests per second per machine. Ignored if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// What their programs tell of themselves. Absent: that does not count.
+    /// A custom metric to scale by.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metric: Option<Metric>,
-    /// Calm before it grows again.
+    /// Cooldown before scaling up again.
     #[serde(default = "grow_after_ms")]
     pub grow_after_ms: u64,
-    /// It shrinks when fewer machines would have done for so long.
+    /// Scale down after fewer machines would have sufficed for this long.
     #[serde(default = "shrink_after_ms")]
     pub shrink_after_ms: u64,
 }
@@ -84,63 +83,63 @@ fn shrink_after_ms() -> u64 {
     model::Scaling::between(1, 1, 1).shrink_after_ms
 }
 
-/// A part of the requests that front doors get for a domain, in percent of all.
+/// A percentage range of a domain's ingress requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Share {
-    /// Where it begins.
+    /// Start of the range.
     pub from: u8,
-    /// Where it ends; a part that ends where it begins is none.
+    /// End of the range. If equal to `from`, the share is empty.
     pub to: u8,
 }
 
-/// A service whose machine does its work and ends.
+/// A service whose machine runs to completion.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Job {
-    /// When it runs: `MINUTE HOUR DAY MONTH WEEKDAY` as for cron, or `@daily` and the like. Absent: once, at once.
+    /// Cron schedule: `MINUTE HOUR DAY MONTH WEEKDAY`, `@daily` or similar. If absent, the job runs once, immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
     /// The time zone of its schedule, as in `Europe/Berlin`; empty means UTC.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub time_zone: String,
-    /// A run begins although the one before goes on.
+    /// Start a run even if the previous one is still running.
     pub overlap: bool,
-    /// How often a run that failed is tried again.
+    /// Number of retries for a failed run.
     pub retries: u32,
-    /// A run that takes longer, with all its tries, is ended.
+    /// Time limit of a run, including retries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_ms: Option<u64>,
 }
 
-/// What is asked of a service.
+/// The specification of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
-    /// What each of its machines is to be.
+    /// The machine template.
     pub machine: MachineSpec,
-    /// How many there are to be; with `scaling`, how many to begin with.
+    /// Desired machine count. With `scaling`, the initial count.
     #[serde(default = "one")]
     pub replicas: u32,
-    /// One on every node instead.
+    /// Run one machine on every node instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub every_node: bool,
-    /// How they are replaced.
+    /// Rolling update policy.
     #[serde(default)]
     pub update: UpdatePolicy,
-    /// Their number follows the load.
+    /// Autoscaling settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<Scaling>,
-    /// They do their work and end.
+    /// Makes the service a job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<Job>,
-    /// The part of the requests of its domains that its machines get, where machines of others have the same domains. Absent: any.
+    /// The service's share of requests for domains that other services also use. Unrestricted if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
-    /// A checksum that `smartnode up` keeps here, of what the compose file said of the service apart from its machines.
+    /// A checksum stored by `smartnode up` of the compose file's service settings, excluding the machine template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose_sum: Option<u32>,
 }
@@ -164,10 +163,7 @@ impl ServiceSpec {
         }
     }
 
-    /// The domain's form with its limits checked; `machine.node` has been resolved to `pinned`.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
+    /// Validates the spec and converts it to the model type. `pinned` is the resolved `machine.node`.
     pub fn into_domain(self, name: &Name, pinned: Option<NodeId>) -> Result<model::ServiceSpec, Failure> {
         let mut machine = self.machine;
         if self.job.is_some() {
@@ -198,7 +194,7 @@ impl ServiceSpec {
         Ok(spec)
     }
 
-    /// The API's form; `pinned` names the node of `machine.pinned`.
+    /// Converts from the model type. `pinned` is the name of the node in `machine.pinned`.
     pub fn of(spec: model::ServiceSpec, pinned: Option<String>) -> Self {
         let metric = spec.options.metric.map(Into::into);
         ServiceSpec {
@@ -214,22 +210,19 @@ impl ServiceSpec {
     }
 }
 
-/// A service to be made.
+/// A request to create a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateService {
-    /// Its name, unique among the tenant's services; its machines are called NAME-1, NAME-2 and so on.
+    /// Service name, unique within the tenant. Machines are named NAME-1, NAME-2 and so on.
     pub name: String,
-    /// What is asked of it.
+    /// The specification.
     pub spec: ServiceSpec,
 }
 
 impl CreateService {
-    /// The domain's form with its limits checked.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
+    /// Validates the request and converts it to the model type.
     pub fn into_domain(self, pinned: Option<NodeId>) -> Result<(Name, model::ServiceSpec), Failure> {
         let name = parse_name("name", &self.name)?;
         let spec = self.spec.into_domain(&name, pinned)?;
@@ -237,25 +230,22 @@ impl CreateService {
     }
 }
 
-/// Changes to a service; what is absent stays.
+/// A service update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateService {
-    /// Fields of its spec, as by RFC 7386: null brings a field back to its default, an object such as `machine` or `machine.env`
-    /// changes the entries that it names (null removes one), and a list replaces the whole list.
+    /// A JSON merge patch (RFC 7386) for the spec: null resets a field to its default, an object such as `machine` or
+    /// `machine.env` changes only the listed entries (null removes one), and a list replaces the whole list.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub spec: BTreeMap<String, Value>,
-    /// Take what the image's name means now, though the name stays.
+    /// Resolve the image name again, even if it is unchanged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pull: bool,
 }
 
 impl UpdateService {
-    /// The spec that results when the change is applied to `spec`.
-    ///
-    /// # Errors
-    /// As for a spec that is read: for unknown fields and wrong types.
+    /// Returns `spec` with the patch applied. Fails on unknown fields and wrong types.
     pub fn applied_to(&self, spec: &ServiceSpec) -> serde_json::Result<ServiceSpec> {
         let mut merged = serde_json::to_value(spec)?;
         merge(&mut merged, &Value::Object(self.spec.clone().into_iter().collect()));
@@ -263,13 +253,13 @@ impl UpdateService {
     }
 }
 
-/// What an update of a service changes, by the names of the spec's fields.
+/// The spec fields that a service update changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceChanges {
-    /// What holds at once, without another machine.
+    /// Fields that apply immediately, without replacing machines.
     pub at_once: Vec<String>,
-    /// Fields of `machine` that its machines get by being replaced, as `update` says.
+    /// Fields of `machine` that apply by replacing machines according to `update`.
     pub by_replacement: Vec<String>,
 }
 
@@ -278,7 +268,7 @@ impl ServiceChanges {
     pub fn between(old: &ServiceSpec, new: &ServiceSpec) -> Self {
         let fields = |spec: &ServiceSpec| match serde_json::to_value(spec) {
             Ok(Value::Object(mut fields)) => {
-                // It has no effect.
+                // This field does not affect the service.
                 fields.remove("compose_sum");
                 (fields.remove("machine"), fields)
             }
@@ -296,40 +286,40 @@ impl ServiceChanges {
     }
 }
 
-/// Which template to return to.
+/// A request to roll a service back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RollBackService {
-    /// Its number, as in the service's `history`; absent means the last one.
+    /// Template number from the service's `history`. Defaults to the latest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
 }
 
-/// How far the machines of a service are what they are to be.
+/// The state of a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutState {
-    /// New machines are made, and take the place of old ones.
+    /// New machines are replacing old ones.
     Running,
-    /// All are as they are to be.
+    /// All machines match the spec.
     Done,
-    /// New ones did not get ready: nothing is replaced until somebody decides.
+    /// New machines did not become ready. The rollout waits for user action.
     Paused,
-    /// New ones did not get ready: they give way to what was well before.
+    /// New machines did not become ready and are being reverted to the last healthy template.
     RollingBack,
-    /// All are again what was well before.
+    /// All machines are back on the last healthy template.
     RolledBack,
 }
 
-/// The replacement of machines by others.
+/// A rolling update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Rollout {
-    /// How far it is.
+    /// Current state.
     pub state: RolloutState,
-    /// Since when.
+    /// When this state was entered.
     pub since_ms: u64,
     /// Why it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -340,21 +330,21 @@ pub struct Rollout {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceMachine {
-    /// Its name.
+    /// Machine name.
     pub name: String,
-    /// Name of its owner; absent while it waits for a place.
+    /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// What its owner observes.
+    /// Observed state.
     pub state: MachineState,
-    /// It stays up, or passes its health check.
+    /// Whether the machine stays up or passes its health check.
     pub ready: bool,
-    /// Number of the template that it was made of; 0 if it must be replaced to get a new service token.
+    /// Number of the machine's template, or 0 if it must be replaced to get a new service token.
     pub template: u64,
-    /// It goes: ports and names lead to others, and it ends what it has begun.
+    /// Whether the machine is draining: it gets no new traffic and finishes in-flight work.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
-    /// What its health checks say; absent when it has none.
+    /// Health check result. Absent without a health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
     /// Why it is not ready.
@@ -363,10 +353,10 @@ pub struct ServiceMachine {
 }
 
 impl ServiceMachine {
-    /// Whether an update has made it, and it does not work. `template` is the present one of its service.
+    /// Whether the update created this machine and it is failing. `template` is the service's current template.
     pub fn fails_update(&self, rollout: &Rollout, template: u64) -> bool {
         use MachineState::{Exited, Failed, Restarting, Running};
-        // When an update is undone, the present template is again the one from before it.
+        // After a rollback, the current template is the one from before the update.
         let is_rollback = matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack);
         let has_failed =
             matches!(self.state, Exited | Failed | Restarting) || (self.state == Running && self.reason.is_some());
@@ -374,33 +364,33 @@ impl ServiceMachine {
     }
 }
 
-/// What the machines of a service tell of the metric by which it scales.
+/// The current value of a service's scaling metric.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceMetric {
-    /// What a machine has of it on average; absent while that is unknown of all.
+    /// Average per machine. Absent if no machine reports a value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(value_type = Option<f64>))]
     pub average: Option<Number>,
-    /// What it is to have at most.
+    /// Target maximum.
     #[cfg_attr(test, schema(value_type = f64))]
     pub target: Number,
-    /// Machines of which it is unknown, and why. The service does not shrink meanwhile.
+    /// Machines without a value, with the reason. The service does not scale down while there are any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unknown: Vec<String>,
 }
 
-/// What machines of a service were made of before.
+/// An earlier machine template of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceTemplate {
-    /// Its number.
+    /// Template number.
     pub number: u64,
     /// The spec of each machine.
     pub machine: MachineSpec,
     /// Digest of its image.
     pub image_digest: String,
-    /// Until when machines were made of it.
+    /// When the template was superseded.
     pub until_ms: u64,
 }
 
@@ -408,22 +398,22 @@ pub struct ServiceTemplate {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct JobRun {
-    /// Counts the runs of its job from 1.
+    /// Run number, starting at 1.
     pub number: u64,
-    /// When it was to begin.
+    /// Scheduled start time.
     pub due_ms: u64,
-    /// When it began.
+    /// Actual start time.
     #[serde(rename = "begun_ms")]
     pub started_ms: u64,
-    /// How often it was tried.
+    /// Number of attempts.
     pub tries: u32,
-    /// When it ended; absent while it goes on.
+    /// End time. Absent while running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// Why it failed or did not begin; absent when it went well, or goes on.
+    /// Why the run failed or did not start. Absent if it succeeded or is still running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// What its program printed last.
+    /// The last lines of output.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_lines: Vec<String>,
 }
@@ -432,75 +422,73 @@ pub struct JobRun {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Service {
-    /// Its tenant.
+    /// Tenant name.
     pub tenant: String,
-    /// Its name.
+    /// Service name.
     pub name: String,
-    /// What was asked for.
+    /// The specification.
     pub spec: ServiceSpec,
     /// Digest of its image.
     pub image_digest: String,
-    /// Name of its image in a registry, for one that was pulled or imported.
+    /// Registry reference of the image, if it was pulled or imported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_reference: Option<String>,
-    /// Number of the template that its machines are made of now.
+    /// Number of the current template.
     pub template: u64,
-    /// How far its machines are as asked for.
+    /// Rollout status.
     pub rollout: Rollout,
-    /// How many machines there are to be now.
+    /// Desired machine count.
     pub wanted: u32,
-    /// How many are ready, of those that stay.
+    /// Number of ready machines, excluding draining ones.
     pub ready: u32,
-    /// Its machines by name.
+    /// Machines, sorted by name.
     pub machines: Vec<ServiceMachine>,
-    /// Its own addresses, which stay the same as long as it exists. Its name leads there.
+    /// Virtual addresses, stable for the service's lifetime. The service name resolves to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<ServiceAddresses>,
     /// The metric by which it scales.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metric: Option<ServiceMetric>,
-    /// What they were made of before, the last one at the end.
+    /// Earlier templates, newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<ServiceTemplate>,
-    /// Runs of a job, the last one at the end.
+    /// Job runs, newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub runs: Vec<JobRun>,
-    /// Why a machine of it cannot be made.
+    /// Why a machine cannot be created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 
-/// A service that has been changed.
+/// The result of a service update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UpdatedService {
-    /// It.
+    /// The updated service.
     #[serde(flatten)]
     pub service: Service,
-    /// What has changed.
+    /// The changed fields.
     pub changes: ServiceChanges,
 }
 
 /// A service as a node sees it.
 #[derive(Debug, Clone)]
 pub struct ServiceView {
-    /// Its record in the ledger.
     pub record: model::ServiceRecord,
     /// Names of the nodes that machines are pinned to, where they are known.
     pub nodes: BTreeMap<NodeId, Name>,
-    /// How many machines there are to be now.
+    /// Desired machine count.
     pub wanted: u32,
-    /// Its machines by name.
     pub machines: Vec<ServiceMachine>,
-    /// Its own addresses by the names of networks.
+    /// Virtual addresses by network name.
     pub addresses: BTreeMap<Name, Vec<IpAddr>>,
-    /// The values that these report of the metric by which it scales.
+    /// The scaling metric, as reported by the machines.
     pub metric: Option<ServiceMetric>,
-    /// Name of its image in a registry.
+    /// Registry reference of the image.
     pub image_reference: Option<String>,
 }
 

@@ -4,25 +4,25 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::Alert;
 
-/// Something that a sink can get.
+/// A category of messages that a sink can receive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Topic {
-    /// Beginnings and ends of problems.
+    /// Alarms that fire or resolve.
     Alarms,
-    /// Events of the ledger.
+    /// Ledger events.
     Events,
-    /// Entries of the audit, with refusals. For sinks of the cluster.
+    /// Audit log entries, including rejections. Only for cluster sinks.
     Audit,
-    /// Records of usage.
+    /// Usage records.
     Usage,
-    /// Lines of machines. For the formats `otlp` and `syslog`.
+    /// Machine logs. Only for the formats `otlp` and `syslog`.
     Logs,
 }
 
 impl Topic {
-    /// All of them, each with its name.
+    /// All topics with their names.
     pub const ALL: [(&'static str, Topic); 5] = [
         ("alarms", Topic::Alarms),
         ("events", Topic::Events),
@@ -32,51 +32,51 @@ impl Topic {
     ];
 }
 
-/// A sink to be made or replaced.
+/// A request to create or replace a sink.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutSink {
     /// `https://`, `http://`, `smtp://`, `smtps://`, `syslog://`, `syslog+tls://`, `syslog+udp://`, `amqp://` or `amqps://`.
     pub address: String,
-    /// For HTTP: `cloudevents`, `slack`, `discord`, `ntfy` or `otlp`. Without it the address decides.
+    /// For HTTP: `cloudevents`, `slack`, `discord`, `ntfy` or `otlp`. Inferred from the address by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<String>,
-    /// What it gets; alarms without it.
+    /// Topics to deliver. Default: alarms.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<Topic>,
-    /// The only kinds of events, or verbs of the audit, that it gets. `machine-*` stands for all that begin so.
+    /// Deliver only these event kinds or audit verbs. `machine-*` matches by prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kinds: Vec<String>,
-    /// Take requests to this API from a queue of the broker.
+    /// Consume API requests from a broker queue.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub commands: bool,
 }
 
-/// A place outside that is told what happens.
+/// An external destination for alarms, events and other messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Sink {
-    /// Its name.
+    /// Sink name.
     pub name: String,
-    /// Its tenant; absent for a sink of the cluster.
+    /// The tenant. Absent for a cluster sink.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Its address, without what may be secret.
+    /// The address, with possible secrets removed.
     pub target: String,
-    /// The form of its messages.
+    /// Message format.
     pub format: String,
-    /// What it gets.
+    /// Delivered topics.
     pub topics: Vec<Topic>,
-    /// The only kinds that it gets.
+    /// Filter on event kinds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kinds: Vec<String>,
-    /// Requests are taken from it.
+    /// Whether API requests are consumed from the sink.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub commands: bool,
-    /// It has got everything up to this revision of the ledger.
+    /// The ledger revision up to which everything was delivered.
     pub sent_to: u64,
-    /// Why the last attempt has failed.
+    /// Why the last delivery failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
     pub error: Option<String>,
@@ -86,7 +86,7 @@ pub struct Sink {
     /// The reason why the latest test was dropped. Such a test has failed even though `sent_to` has passed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test_error: Option<String>,
-    /// The key of its signatures, in the answer that makes a webhook and in no other.
+    /// The signing key. Present only in the response that creates a webhook.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
     /// The revision of its last change or test.
@@ -105,56 +105,56 @@ pub struct SinkDrops {
     pub reason: String,
 }
 
-/// A problem, and whether sinks hear of it.
+/// An alert and its mute state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Alarm {
-    /// The problem.
+    /// The alert.
     #[serde(flatten)]
     pub alert: Alert,
-    /// It is not told before this time.
+    /// The alarm is not delivered before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muted_until_ms: Option<u64>,
 }
 
-/// Alarms that are not told for a while.
+/// A temporary suppression of alarms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Mute {
-    /// Which ones.
+    /// Selects the muted alarms.
     pub what: String,
-    /// Its tenant; absent for a mute of the cluster.
+    /// The tenant. Absent for a cluster-wide mute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Its end.
+    /// Expiry time.
     pub until_ms: u64,
-    /// Why.
+    /// The reason for the mute.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }
 
-/// What is not well now.
+/// Active alarms and mutes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Alarms {
-    /// The most urgent hundred.
+    /// The 100 most urgent alarms.
     pub items: Vec<Alarm>,
-    /// The number of all.
+    /// Total number of alarms.
     pub count: u32,
-    /// The mutes that hold.
+    /// Active mutes.
     pub mutes: Vec<Mute>,
 }
 
-/// A mute to be made or ended.
+/// A request to mute or unmute alarms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MuteAlarms {
-    /// `all`, a kind such as `volume`, one thing such as `node/n2`, or a code such as `node-down`.
+    /// `all`, a kind such as `volume`, a resource such as `node/n2`, or a code such as `node-down`.
     pub what: String,
-    /// For how long, 30 days at most; 0 ends the mute.
+    /// Duration, at most 30 days. 0 unmutes.
     pub for_ms: u64,
-    /// Why, for others.
+    /// A reason to show to other users.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }

@@ -1,4 +1,4 @@
-//! Events, logs, and what is done in a machine: exec, console and copy.
+//! Events, logs and machine sessions: exec, console and copy.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -10,28 +10,28 @@ use crate::backend::views::{self, CopyQuery, EventView, ExecQuery};
 use crate::failure::Failure;
 use crate::limits::EXEC_ENV_BYTES_MAX;
 
-/// Something that happened.
+/// A cluster event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Event {
-    /// Resume after this event with it (`Last-Event-ID`), on any node.
+    /// Send as `Last-Event-ID` to any node to resume after this event.
     pub cursor: String,
-    /// When.
+    /// Timestamp.
     pub at_ms: u64,
-    /// Stable, in kebab-case.
+    /// Stable event kind in kebab-case.
     pub kind: String,
-    /// Tenant of what it is about.
+    /// Tenant of the subject.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Name of what it is about, or the id of a node.
+    /// Name of the affected resource, or a node id.
     pub subject: String,
     /// Name of the node whose id is the subject.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Whose credential caused it; absent for what this node alone saw, such as another node's death.
+    /// The credential that caused the event. Absent for local observations, such as another node's failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actor: Option<String>,
-    /// For people.
+    /// Human-readable message.
     pub message: String,
 }
 
@@ -50,20 +50,20 @@ impl From<EventView> for Event {
     }
 }
 
-/// A line that a machine printed: one JSON object per line of the answer.
+/// A log line of a machine. The response has one JSON object per line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct LogLine {
     /// The machine, in the log of a project or an app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// When; 0 when unknown.
+    /// Timestamp, or 0 if unknown.
     pub at_ms: u64,
     /// `stdout` or `stderr`.
     pub stream: String,
-    /// The line without its end.
+    /// The line without its terminator.
     pub text: String,
-    /// It is longer than 64 KiB, and goes on in the next one of this stream.
+    /// The line exceeds 64 KiB and continues in the next entry of this stream.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub continues: bool,
 }
@@ -75,10 +75,10 @@ impl From<views::LogLine> for LogLine {
     }
 }
 
-/// A moment, as people give it: `10m` (so long ago), `2026-01-31T12:00:00Z`, or seconds since 1970.
+/// A user-supplied point in time: `10m` (ago), `2026-01-31T12:00:00Z`, or seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimeArg {
-    /// So many milliseconds before now.
+    /// Milliseconds before now.
     Ago(u64),
     /// Unix milliseconds.
     At(u64),
@@ -117,7 +117,6 @@ impl FromStr for TimeArg {
                 "d" => 86_400_000,
                 _ => return Err(()),
             };
-            // In thousandths.
             let number = parse_thousandths(number).ok_or(())?;
             ago = number.checked_mul(unit_ms).and_then(|ms| ago.checked_add(ms / 1_000)).ok_or(())?;
             rest = &unit[length..];
@@ -126,7 +125,7 @@ impl FromStr for TimeArg {
     }
 }
 
-/// A number with at most nine decimals, in thousandths.
+/// Parses a number with at most nine decimals into thousandths.
 fn parse_thousandths(text: &str) -> Option<u64> {
     let (whole, decimals) = text.split_once('.').unwrap_or((text, "0"));
     let all_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -137,7 +136,7 @@ fn parse_thousandths(text: &str) -> Option<u64> {
     whole.parse::<u64>().ok()?.checked_mul(1_000)?.checked_add(thousandths)
 }
 
-/// `2026-01-31`, with a time `T12:00:00.5` if there is one, and `Z`, `+02:00` or nothing (UTC) behind it.
+/// Parses `2026-01-31`, with an optional time `T12:00:00.5` and an optional zone `Z` or `+02:00` (default UTC).
 fn parse_date(text: &str) -> Option<u64> {
     let (day, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00:00:00"));
     let zone = time.find(['Z', 'z', '+', '-']).unwrap_or(time.len());
@@ -171,18 +170,18 @@ fn parse_date(text: &str) -> Option<u64> {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Window {
-    /// Lines.
+    /// Number of rows.
     pub rows: u16,
-    /// Characters of a line.
+    /// Number of columns.
     pub columns: u16,
 }
 
-/// A program to run inside a machine. Where it is silent, the program has what the machine's own one has.
+/// A command to run in a machine. Unset fields are inherited from the machine's main process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Exec {
-    /// Program and arguments.
+    /// Command and arguments.
     pub argv: Vec<String>,
     /// Standard input is sent; otherwise it is empty.
     #[serde(default)]
@@ -193,19 +192,16 @@ pub struct Exec {
     /// `USER` or `USER:GROUP`, names or numbers.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// Directory in which it starts.
+    /// Working directory.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub workdir: String,
-    /// It has a terminal, of this size at first.
+    /// Allocates a terminal with this initial size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terminal: Option<Window>,
 }
 
 impl Exec {
     /// Checks the limits.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
     pub fn check(self) -> Result<ExecQuery, Failure> {
         if self.argv.first().is_none_or(String::is_empty) || self.argv.len() > COMMAND_ARGS_MAX {
             let rule = format!("a program and at most {COMMAND_ARGS_MAX} arguments");
@@ -239,7 +235,6 @@ impl Exec {
     }
 }
 
-/// Checks a path in a machine.
 fn check_machine_path(field: &str, path: &str) -> Result<(), Failure> {
     if !path.starts_with('/') || path.len() > PATH_BYTES_MAX || path.contains('\0') {
         return Err(Failure::invalid(field, path, format!("an absolute path of at most {PATH_BYTES_MAX} bytes")));
@@ -254,26 +249,23 @@ fn check_machine_path(field: &str, path: &str) -> Result<(), Failure> {
 pub struct CopyFiles {
     /// Absolute path in the machine.
     pub path: String,
-    /// Into the machine: the archive is sent. Otherwise it comes from there.
+    /// True to copy into the machine, false to copy out of it.
     #[serde(default)]
     pub into: bool,
-    /// Out of the machine: what a link at `path` leads to, instead of the link.
+    /// When copying out: follow a symlink at `path`.
     #[serde(default)]
     pub follow: bool,
-    /// Into the machine: `path` is a directory, below which the archive's names are kept. Otherwise its first entry comes to lie
-    /// where `cp -r` would put it.
+    /// When copying in: extract the archive into the directory `path`. Otherwise its first entry is placed as by `cp
+    /// -r`.
     #[serde(default)]
     pub unpack: bool,
-    /// Into the machine: files keep their owners, instead of belonging to the machine's root.
+    /// When copying in: preserve file owners instead of assigning files to the machine's root.
     #[serde(default)]
     pub owners: bool,
 }
 
 impl CopyFiles {
     /// Checks the limits.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
     pub fn check(self) -> Result<CopyQuery, Failure> {
         check_machine_path("path", &self.path)?;
         let CopyFiles { path, into, follow, unpack, owners } = self;

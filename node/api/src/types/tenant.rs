@@ -1,4 +1,4 @@
-//! Tenants, and names in general.
+//! Tenants and name validation.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,7 @@ use super::TenantPolicy;
 use crate::extract::read_value;
 use crate::failure::{Failure, lowercase_hint};
 
-/// Parses a name that stands in `field`.
-///
-/// # Errors
-/// `invalid`, with the field and the rule.
+/// Parses a name. Errors refer to `field`.
 pub fn parse_name(field: &str, text: &str) -> Result<model::Name, Failure> {
     text.parse().map_err(|error: model::NameError| {
         fabric::rpc::Refusal::new("invalid", format!("{field}: {error}"))
@@ -23,11 +20,8 @@ pub fn parse_name(field: &str, text: &str) -> Result<model::Name, Failure> {
     })
 }
 
-/// Refuses a name under which a new machine could not be looked up: resolvers take numbers for addresses (inet_aton(3))
-/// and `localhost` for the host that asks.
-///
-/// # Errors
-/// `invalid`.
+/// Rejects machine names that could not be resolved: resolvers treat numbers as addresses (inet_aton(3)) and
+/// `localhost` as the local host.
 pub fn check_host_name(name: &model::Name) -> Result<(), Failure> {
     let name = name.as_str();
     let (digits, radix) = name.strip_prefix("0x").map_or((name, 10), |digits| (digits, 16));
@@ -40,7 +34,7 @@ pub fn check_host_name(name: &model::Name) -> Result<(), Failure> {
     Err(Failure::invalid("name", name, rule).hint("choose another name, such as web1"))
 }
 
-/// What a tenant may guarantee to its machines in all, and have of volumes; what is absent has no limit.
+/// Limits on a tenant's total machine guarantees and volumes. Absent fields are unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -54,13 +48,12 @@ pub struct Quota {
     /// Machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machines: Option<u32>,
-    /// Bytes of volumes and snapshots, with their copies, by their sizes.
+    /// Total provisioned size of volumes and snapshots, including copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_bytes: Option<u64>,
 }
 
 impl Quota {
-    /// All its limits.
     pub fn limits(self) -> [Limit; 4] {
         let Quota { cpu_millis, memory_bytes, machines, volume_bytes } = self;
         [
@@ -84,35 +77,35 @@ impl From<model::Quota> for Quota {
     }
 }
 
-/// What a tenant uses of its limits, together with the tenants below it.
+/// A tenant's quota usage, including subtenants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Used))]
 pub struct QuotaUsage {
-    /// Thousandths of a core that its machines are guaranteed.
+    /// Guaranteed CPU, in thousandths of a core.
     pub cpu_millis: u64,
-    /// Bytes of memory that its machines are guaranteed.
+    /// Guaranteed memory.
     pub memory_bytes: u64,
     /// Machines.
     pub machines: u32,
-    /// Bytes of volumes and snapshots, with their copies, by their sizes.
+    /// Total provisioned size of volumes and snapshots, including copies.
     pub volume_bytes: u64,
 }
 
-/// A tenant to be made.
+/// A request to create a tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateTenant {
-    /// Its name, unique in the cluster.
+    /// Tenant name, unique in the cluster.
     pub name: String,
-    /// The tenant above it.
+    /// Parent tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// Its limits.
+    /// Resource quota.
     #[serde(default)]
     pub quota: Quota,
-    /// Further limits by their names, such as `services` or `machine_disk_bytes`: null is no limit.
+    /// Additional limits by name, such as `services` or `machine_disk_bytes`. Null means unlimited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, Option<u64>>,
     /// All ports that its tokens may publish, such as `8000-8099` or `192.0.2.7:443`. Operators only.
@@ -121,20 +114,21 @@ pub struct CreateTenant {
     /// All private subnets that it may reach. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
-    /// The usual limits hold for it, and private addresses are closed to it, as for every new tenant. Operators only.
+    /// Restricts the tenant: default limits apply and private addresses are blocked, as for every new tenant. Operators
+    /// only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guarded: Option<bool>,
 }
 
-/// Changes to a tenant; what is absent stays.
+/// A tenant update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateTenant {
-    /// Fields of its quota: null takes a limit away. One below what the tenant uses stops nothing, and refuses what is new.
+    /// Quota fields; null removes a limit. A limit below current usage stops nothing, but blocks new resources.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub quota: BTreeMap<String, Value>,
-    /// Further limits by their names, such as `services` or `machine_disk_bytes`: null is no limit.
+    /// Additional limits by name, such as `services` or `machine_disk_bytes`. Null means unlimited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, Option<u64>>,
     /// All ports that its tokens may publish, such as `8000-8099` or `192.0.2.7:443`. Operators only.
@@ -143,7 +137,8 @@ pub struct UpdateTenant {
     /// All private subnets that it may reach. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
-    /// The usual limits hold for it, and private addresses are closed to it, as for every new tenant. Operators only.
+    /// Restricts the tenant: default limits apply and private addresses are blocked, as for every new tenant. Operators
+    /// only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guarded: Option<bool>,
     /// Never schedule the tenant's machines on shared nodes. Setting it also clears `isolation-ended`. Operators only.
@@ -152,10 +147,7 @@ pub struct UpdateTenant {
 }
 
 impl UpdateTenant {
-    /// The limits that change.
-    ///
-    /// # Errors
-    /// As for a quota that is read: for unknown fields and wrong types.
+    /// The limits that change. Fails on unknown fields and wrong types.
     pub fn limits(&self) -> serde_json::Result<Vec<Limit>> {
         let fields = Value::Object(self.quota.clone().into_iter().collect());
         let all = ["cpu_millis", "memory_bytes", "machines", "volume_bytes"]
@@ -169,23 +161,23 @@ impl UpdateTenant {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Tenant {
-    /// Its name.
+    /// Tenant name.
     pub name: String,
-    /// The tenant above it.
+    /// Parent tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// Its limits.
+    /// Resource quota.
     pub quota: Quota,
-    /// What it uses of them.
+    /// Quota usage.
     #[serde(default)]
     pub used: QuotaUsage,
-    /// What keeps it apart from other tenants.
+    /// Isolation policy.
     #[serde(default)]
     #[serde(rename = "walls")]
     pub policy: TenantPolicy,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 

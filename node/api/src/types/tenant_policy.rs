@@ -1,34 +1,35 @@
-//! What keeps tenants apart: their further limits, what they were given, and their domains.
+//! Tenant policy: additional limits, grants and owned domains.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// One of the further limits of a tenant.
+/// One of a tenant's additional limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct TenantLimit {
-    /// The limit for its tokens; absent when there is none.
+    /// The limit for the tenant's tokens. Absent if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub most: Option<u64>,
-    /// What it has, together with the tenants below it; absent for limits that each node keeps by itself.
+    /// Current usage, including subtenants. Absent for limits that each node enforces locally.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used: Option<u64>,
 }
 
-/// What a tenant was given, and may take.
+/// A tenant's grants and limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
 #[cfg_attr(test, schema(as = Walls))]
 pub struct TenantPolicy {
-    /// Its limits hold for operators, too, and its machines reach no private address but those of `reach`.
+    /// Whether the tenant is restricted: its limits also apply to operators, and its machines can reach only the
+    /// private addresses in `reach`.
     pub guarded: bool,
-    /// Its further limits by name.
+    /// Additional limits by name.
     pub limits: BTreeMap<String, TenantLimit>,
-    /// The ports that its tokens may publish, with those of tenants above it.
+    /// Ports that the tenant's tokens may publish, including those of parent tenants.
     pub ports: Vec<String>,
-    /// The private subnets that it reaches.
+    /// Private subnets that the tenant may reach.
     pub reach: Vec<String>,
     /// The nodes that are dedicated to it.
     pub nodes: Vec<String>,
@@ -36,16 +37,16 @@ pub struct TenantPolicy {
     pub require_dedicated: bool,
 }
 
-/// Why a domain is a tenant's.
+/// How domain ownership was established.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DomainProof {
-    /// An operator has given it, with all names below it.
+    /// Granted by an operator, including all subdomains.
     Granted,
-    /// A TXT record, which also proves the names below it.
+    /// A TXT record, which also covers subdomains.
     Dns,
-    /// A page of its web server, which proves this name alone.
+    /// A page on the domain's web server, which covers only this name.
     Http,
 }
 
@@ -53,23 +54,24 @@ pub enum DomainProof {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct OwnedDomain {
-    /// Its name.
+    /// Domain name.
     pub name: String,
-    /// Why it is the tenant's.
+    /// How ownership was established.
     pub proof: DomainProof,
-    /// Since when.
+    /// When the domain was claimed.
     pub created_ms: u64,
-    /// Since when its proof is gone.
+    /// When the proof lapsed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lapsed_ms: Option<u64>,
 }
 
-/// For whom a node is.
+/// A request to dedicate a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DedicateNode {
-    /// The only tenant whose machines it gets; absent stands for all that have no nodes of their own.
+    /// The only tenant whose machines the node runs. If absent, the node is shared by all tenants without dedicated
+    /// nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }

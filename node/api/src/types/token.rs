@@ -7,18 +7,18 @@ use super::Role;
 use crate::backend::views::{IssuedJoinToken, NewToken, TokenView};
 use crate::failure::Failure;
 
-/// A token to be made.
+/// A request to create a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
-    /// What it admits as.
+    /// The role of joining nodes.
     #[serde(default)]
     pub role: Role,
-    /// Valid this long.
+    /// Lifetime.
     #[serde(default = "hour_ms")]
     pub ttl_ms: u64,
-    /// Admits this many nodes.
+    /// Number of nodes that may join.
     #[serde(default = "once")]
     pub uses: u32,
 }
@@ -32,9 +32,6 @@ fn once() -> u32 {
 
 impl CreateToken {
     /// Checks the limits.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
     pub fn check(self) -> Result<NewToken, Failure> {
         if !(1_000..=TOKEN_TTL_MAX.as_millis() as u64).contains(&self.ttl_ms) {
             let days = TOKEN_TTL_MAX.as_secs() / (24 * 3600);
@@ -51,15 +48,15 @@ impl CreateToken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Token {
-    /// Its id.
+    /// Token id.
     pub id: String,
-    /// What it admits as.
+    /// The role of joining nodes.
     pub role: Role,
     /// When it expires.
     pub expires_ms: u64,
-    /// Admissions left.
+    /// Remaining uses.
     pub uses_left: u32,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
 }
 
@@ -75,7 +72,7 @@ impl From<TokenView> for Token {
     }
 }
 
-/// A new token: the only time its secret is seen.
+/// A new token. This is the only response that contains its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = NewTokenAnswer))]
@@ -84,13 +81,13 @@ pub struct NewTokenResponse {
     pub token: String,
     /// The command that joins a node with it.
     pub join: String,
-    /// Its id.
+    /// Token id.
     pub id: String,
-    /// What it admits as.
+    /// The role of joining nodes.
     pub role: Role,
     /// When it expires.
     pub expires_ms: u64,
-    /// Admissions left.
+    /// Remaining uses.
     pub uses_left: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Changes of machines: the request, and the fields that it changes at once or by a restart.
+//! Machine updates, and which fields apply immediately or need a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::{Machine, MachineSpec};
 use crate::extract::read_value;
 
-/// Fields of a spec that hold at once, also while the machine runs. Any other one needs a restart.
+/// Spec fields that can change while the machine runs. All others need a restart.
 const LIVE_FIELDS: [&str; 12] = [
     "burst_cpu_millis",
     "burst_memory_bytes",
@@ -25,7 +25,7 @@ const LIVE_FIELDS: [&str; 12] = [
     "restart",
 ];
 
-/// Changes to a machine; what is absent stays.
+/// A machine update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -33,28 +33,24 @@ pub struct UpdateMachine {
     /// Replaces all labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<BTreeMap<String, String>>,
-    /// Fields of its spec, as by RFC 7386: null brings a field back to its default, an object such as `env` changes the entries
-    /// that it names (null removes one), and a list replaces the whole list.
+    /// A JSON merge patch (RFC 7386) for the spec: null resets a field to its default, an object such as `env` changes
+    /// only the listed entries (null removes one), and a list replaces the whole list.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub spec: BTreeMap<String, Value>,
-    /// Take what the image's name means now, though the name stays.
+    /// Resolve the image name again, even if it is unchanged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pull: bool,
-    /// Keep the disk on top of another image. Otherwise the machine begins with a new disk, and the old one is kept aside.
+    /// Keep the disk when the image changes. Otherwise the machine gets a new disk and the old one is quarantined.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_disk: bool,
 }
 
 impl UpdateMachine {
-    /// Whether it asks for nothing but other labels.
     pub fn is_labels_only(&self) -> bool {
         self.spec.is_empty() && !self.pull
     }
 
-    /// The spec that results when the change is applied to `spec`.
-    ///
-    /// # Errors
-    /// As for a spec that is read: for unknown fields and wrong types.
+    /// Returns `spec` with the patch applied. Fails on unknown fields and wrong types.
     pub fn applied_to(&self, spec: &MachineSpec) -> serde_json::Result<MachineSpec> {
         let mut merged = serde_json::to_value(spec)?;
         if let Some(labels) = &self.labels {
@@ -96,15 +92,15 @@ pub(super) fn changed_fields(old: &Map<String, Value>, new: &Map<String, Value>)
     names.into_iter().filter(|name| old.get(*name) != new.get(*name)).cloned().collect()
 }
 
-/// What an update changes, by the names of the spec's fields.
+/// The spec fields that an update changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Changes {
-    /// What holds at once.
+    /// Fields that apply immediately.
     pub at_once: Vec<String>,
-    /// What holds from a restart on, which follows by itself if the machine is to run.
+    /// Fields that need a restart, which is automatic if the desired state is running.
     pub by_restart: Vec<String>,
-    /// The machine begins with a new disk; the old one is kept aside.
+    /// Whether the machine gets a new disk. The old one is quarantined.
     pub new_disk: bool,
 }
 
@@ -116,7 +112,7 @@ impl Changes {
             _ => Map::new(),
         };
         let changed = changed_fields(&fields(old), &fields(new)).into_iter();
-        // A guest sees its caps, or else its guarantees.
+        // A VM's virtual hardware is sized by its caps, or by its guarantees if it has no caps.
         let cpus = |spec: &MachineSpec| spec.burst_cpu_millis.unwrap_or(spec.cpu_millis).div_ceil(1000).max(1);
         let memory = |spec: &MachineSpec| spec.burst_memory_bytes.unwrap_or(spec.memory_bytes) >> 20;
         let is_hardware = |name: &str| {
@@ -129,21 +125,20 @@ impl Changes {
     }
 }
 
-/// A machine that has been changed.
+/// The result of a machine update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UpdatedMachine {
-    /// It.
+    /// The updated machine.
     #[serde(flatten)]
     pub machine: Machine,
-    /// What has changed.
+    /// The changed fields.
     pub changes: Changes,
 }
 
-/// A machine's whole new spec, and how the machine is to take it on.
+/// A machine's complete new spec, and how to apply it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineChange {
-    /// The whole spec.
     pub spec: model::MachineSpec,
     /// The machine must restart: some fields cannot change while it runs.
     pub restart: bool,

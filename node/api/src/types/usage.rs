@@ -11,39 +11,40 @@ use serde::{Deserialize, Serialize};
 pub struct Prices {
     /// Three capital letters, such as `EUR`.
     pub currency: String,
-    /// By meter, the price of one unit; what is missing is free. The meters are `machine` (hour), `cpu-reserved` and `cpu-used`
-    /// (core-hour), `memory-reserved`, `memory-used`, `disk` and `copies` (GiB-hour), `traffic` (GiB), `requests` (million).
+    /// Unit price by meter; omitted meters are free. The meters are `machine` (hour), `cpu-reserved` and `cpu-used`
+    /// (core-hour), `memory-reserved`, `memory-used`, `disk` and `copies` (GiB-hour), `traffic` (GiB), `requests`
+    /// (million).
     pub price_micros: BTreeMap<String, u64>,
 }
 
-/// What one thing has used of one meter.
+/// The usage of one resource on one meter.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UsageLine {
-    /// Who pays; `acme (deleted)` for a tenant that is gone.
+    /// The billed tenant, shown as `acme (deleted)` if it no longer exists.
     pub tenant: String,
     /// `machine`, `service`, `volume` or `domain`.
     pub kind: String,
-    /// Its name.
+    /// Resource name.
     pub name: String,
-    /// What was counted.
+    /// Meter name.
     pub meter: String,
-    /// How much.
+    /// Amount used.
     pub quantity: f64,
-    /// Of what.
+    /// Unit of `quantity`.
     pub unit: String,
     /// The price of a unit.
     pub price_micros: u64,
-    /// The price of all.
+    /// Total cost.
     pub cost_micros: u64,
 }
 
-/// What a tenant and those below it may spend in a month.
+/// The monthly budget of a tenant and its subtenants.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetBudget {
-    /// The amount. Alarms begin at 80 % and at 100 % of it.
+    /// The amount. Alarms fire at 80 % and 100 %.
     pub budget_micros: u64,
     /// Stop their machines at 100 %, until the budget is raised or the month ends.
     #[serde(default)]
@@ -54,7 +55,7 @@ pub struct SetBudget {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Budget {
-    /// Whose.
+    /// Tenant name.
     pub tenant: String,
     /// The amount.
     pub budget_micros: u64,
@@ -68,7 +69,7 @@ pub struct Budget {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UsageReport {
-    /// Such as `2026-12`, by UTC.
+    /// The month in UTC, such as `2026-12`.
     pub month: String,
     /// The prices of that month; absent without a price list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -77,16 +78,16 @@ pub struct UsageReport {
     pub lines: Vec<UsageLine>,
     /// The sum of the lines.
     pub cost_micros: u64,
-    /// The present budgets of these tenants.
+    /// The current budgets of these tenants.
     pub budgets: Vec<Budget>,
-    /// A node has not answered, so its last hours may be missing.
+    /// A node did not respond, so its most recent hours may be missing.
     pub partial: bool,
     /// Hours of this month whose usage was lost when the cluster was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_hours: Option<u32>,
 }
 
-/// Millionths as a decimal number, with two digits behind the point or as many as it needs.
+/// Formats millionths as a decimal number with at least two decimal places.
 pub fn format_money(micros: u64) -> String {
     let fraction = format!("{:06}", micros % 1_000_000);
     format!("{}.{:0<2}", micros / 1_000_000, fraction.trim_end_matches('0'))

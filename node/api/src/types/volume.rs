@@ -22,43 +22,43 @@ pub(super) fn week() -> u32 {
     7
 }
 
-/// A volume to be made, or a snapshot or a clone of one.
+/// A request to create a volume, snapshot or clone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
-    /// Its name: 1 to 63 of a-z, 0-9 and -, unique within the tenant.
+    /// Volume name: 1 to 63 characters from a-z, 0-9 and -, unique within the tenant.
     pub name: String,
-    /// Bytes of its file system; whole MiB are made of them. One that is made of another has the size of that.
+    /// File system size, rounded up to whole MiB. Snapshots and clones have the size of their source.
     #[serde(default = "size_bytes")]
     pub size_bytes: u64,
     /// Copies on other nodes.
     #[serde(default)]
     pub copies: u32,
-    /// Time between two rounds of copies, milliseconds.
+    /// Sync interval of the copies, in milliseconds.
     #[serde(default = "every_ms")]
     pub every_ms: u64,
-    /// Name of the volume whose present content it gets.
+    /// The source volume of a snapshot or clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub of: Option<String>,
-    /// It is a snapshot of that one: nobody writes to it, and the other can be given its content back.
+    /// Create a read-only snapshot, from which the source can be restored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
     /// Also snapshot the other volumes of the placement group at the same instant, as `NAME-VOLUME`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group: bool,
-    /// A directory of a node's host that is the volume: it has no size, copies or backups. Operators only.
+    /// Use this host directory as the volume. It has no size, copies or backups. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_path: Option<String>,
-    /// Name or id of that node.
+    /// Name or id of the node that has `host_path`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// An export of an NFS server that is the volume: `SERVER:/PATH`. Operators only.
+    /// Use this NFS export as the volume: `SERVER:/PATH`. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nfs: Option<String>,
 }
 
-/// A change of a volume; what is absent stays.
+/// A volume update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -69,12 +69,12 @@ pub struct UpdateVolume {
     /// Copies on other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
-    /// Time between two rounds of copies, milliseconds.
+    /// Sync interval of the copies, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
 }
 
-/// A volume is to have the content of one of its snapshots.
+/// A request to restore a volume from a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -110,15 +110,15 @@ pub struct VolumeDamage {
     pub uncopied: Vec<String>,
 }
 
-/// A place for backups, with what it takes to write there. It does not take the key by which they are read.
+/// A backup target and the credentials to write to it. The decryption key is not needed.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = BackupPlace))]
 pub struct BackupTarget {
-    /// A directory of the volume's node, or `s3://BUCKET/PREFIX`.
+    /// A directory on the volume's node, or `s3://BUCKET/PREFIX`.
     pub to: String,
-    /// Address of the bucket's server, unless it is Amazon's.
+    /// S3 endpoint, if not Amazon's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
     /// Region of the bucket.
@@ -127,15 +127,15 @@ pub struct BackupTarget {
     /// Id of the access key for the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key: Option<String>,
-    /// Its secret.
+    /// Secret access key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<String>,
-    /// The token of a key that is good for a while only.
+    /// Session token for temporary credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_token: Option<String>,
-    /// The public key of who reads the backups: `age1...`.
+    /// The public key to encrypt backups for: `age1...`.
     pub recipient: String,
-    /// The secret of those who write them, 64 hexadecimal digits. It follows from the secret key, and not the other way round.
+    /// The writer's key, 64 hexadecimal digits. It is derived one-way from the secret key.
     pub write_key: String,
 }
 
@@ -146,7 +146,7 @@ impl fmt::Debug for BackupTarget {
     }
 }
 
-/// A volume is to be backed up now.
+/// A request to back up a volume now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -154,21 +154,21 @@ pub struct BackUpVolume {
     /// Back up all volumes of the placement group at one instant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group: bool,
-    /// Where to.
+    /// The backup target.
     pub place: BackupTarget,
-    /// Keep the last so many backups of the volume there, and remove others; absent keeps all.
+    /// Number of this volume's backups to keep at the target. Absent keeps all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
-    /// A program with its arguments that runs in the machine that writes to the volume, before the moment of the backup. If it fails, there
-    /// is no backup.
+    /// A command to run before the backup's checkpoint, in the machine that writes to the volume. If it fails, the
+    /// backup is aborted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<String>,
-    /// The same after that moment, whatever has become of the backup.
+    /// A command to run after the checkpoint, even if the backup fails.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
 }
 
-/// A volume is to be backed up again and again, by the node that has it.
+/// A request to schedule backups, which the volume's node runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -176,38 +176,38 @@ pub struct ScheduleBackups {
     /// Back up all volumes of the placement group at one instant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group: bool,
-    /// Where to; absent ends it. The ledger keeps this encrypted.
+    /// The backup target, stored encrypted in the ledger. Absent removes the schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<BackupTarget>,
     /// Time between two backups, milliseconds.
     #[serde(default = "day_ms")]
     pub every_ms: u64,
-    /// Keep the last so many.
+    /// Number of backups to keep.
     #[serde(default = "week")]
     pub keep: u32,
-    /// A program with its arguments that runs in the machine that writes to the volume, before the moment of each backup. If it fails, there
-    /// is no backup.
+    /// A command to run before each backup's checkpoint, in the machine that writes to the volume. If it fails, the
+    /// backup is aborted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<String>,
-    /// The same after that moment, whatever has become of the backup.
+    /// A command to run after the checkpoint, even if the backup fails.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
 }
 
-/// How a volume or the cluster is backed up, and how that went last.
+/// The backup schedule of a volume or the cluster, and its latest result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VolumeBackups {
-    /// Where to.
+    /// The backup target.
     pub to: String,
     /// Time between two backups, milliseconds.
     pub every_ms: u64,
-    /// The last so many are kept.
+    /// Number of backups to keep.
     pub keep: u32,
-    /// Moment of the last one.
+    /// Time of the latest backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ms: Option<u64>,
-    /// What is wrong with them.
+    /// The current backup problem, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -219,35 +219,31 @@ impl From<BackupPlan> for VolumeBackups {
     }
 }
 
-/// A request to make, change or delete a volume.
+/// A request to create, change or delete a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeChange {
-    /// Make it.
     Create {
-        /// Sizes and times, with their limits checked.
+        /// The validated request.
         new: CreateVolume,
-        /// The volume that it is made of.
+        /// The source of a snapshot or clone.
         source: Option<Name>,
     },
-    /// Change it.
     Update(UpdateVolume),
-    /// Give it a snapshot's content.
+    /// Restores the volume from a snapshot.
     Restore {
         /// The snapshot.
         from: Name,
         /// See [`RestoreVolume::group`].
         group: Option<bool>,
     },
-    /// Repair damage.
     Repair(RepairVolume),
-    /// Set or end the schedule of its backups.
+    /// Sets or removes the backup schedule.
     Schedule(ScheduleBackups),
-    /// Delete it.
     Delete,
 }
 
 impl CreateVolume {
-    /// An empty volume of the usual size, without copies.
+    /// An empty volume of the default size, without copies.
     pub fn named(name: impl Into<String>) -> Self {
         let (size_bytes, every_ms) = (size_bytes(), every_ms());
         CreateVolume {
@@ -264,12 +260,12 @@ impl CreateVolume {
         }
     }
 
-    /// Whether its content is outside of what nodes keep.
+    /// Whether this is a host directory or an NFS export.
     pub fn is_external(&self) -> bool {
         self.host_path.is_some() || self.nfs.is_some()
     }
 
-    /// Checks the place of a volume that no node keeps.
+    /// Validates the fields of an external volume.
     fn check_external(&self) -> Result<(), Failure> {
         let refuse = |field, value: &dyn ToString, rule: &str| Err(Failure::invalid(field, value.to_string(), rule));
         let external = match (&self.host_path, &self.nfs, &self.node) {
@@ -289,10 +285,7 @@ impl CreateVolume {
         Ok(model::check_external_source(&external)?)
     }
 
-    /// Its name and the change, with all limits checked.
-    ///
-    /// # Errors
-    /// `invalid`, with the field.
+    /// Validates the request. Returns the volume name and the change.
     pub fn into_domain(self) -> Result<(Name, VolumeChange), Failure> {
         let new = CreateVolume { size_bytes: model::volume_size(self.size_bytes), ..self };
         model::check_volume(new.size_bytes, new.copies, new.every_ms)?;
@@ -327,18 +320,18 @@ pub struct DeletionForecast {
 pub struct VolumeCopy {
     /// Name of the node.
     pub node: String,
-    /// The moment that it is complete for; absent before the first, and when nobody tells.
+    /// Time of the last complete sync. Absent before the first sync, or if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of_ms: Option<u64>,
-    /// Bytes that it may lack of the next moment.
+    /// Upper bound on the bytes still needed for the next sync.
     #[serde(default)]
     pub behind_bytes: u64,
-    /// For how long writers stood still in its last round, microseconds.
+    /// How long writers were paused during the last sync, in microseconds.
     #[serde(default)]
     pub pause_us: u64,
-    /// A machine can go on with it when the volume's node dies.
+    /// Whether a machine can fail over to this copy.
     pub complete: bool,
-    /// Why it does not follow what is written.
+    /// Why the copy is not syncing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -347,56 +340,56 @@ pub struct VolumeCopy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Volume {
-    /// Its tenant.
+    /// Tenant name.
     pub tenant: String,
-    /// Its name.
+    /// Volume name.
     pub name: String,
-    /// Its id.
+    /// Volume id.
     pub id: String,
-    /// Bytes of its file system; 0 for a directory of a host and for an NFS export.
+    /// File system size. 0 for host directories and NFS exports.
     pub size_bytes: u64,
-    /// The directory of its node's host that is the volume.
+    /// The host directory that backs the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_path: Option<String>,
-    /// The NFS export that is the volume.
+    /// The NFS export that backs the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nfs: Option<String>,
-    /// Bytes that its file system has as long as it has not grown to that size.
+    /// Current file system size while a resize is pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub present_bytes: Option<u64>,
-    /// What is not as it should be: errors in its file system, fewer or older copies than wished.
+    /// The current problem, such as file system errors, or missing or stale copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// Bytes that it takes on its node's disk; absent when that does not tell.
+    /// Disk usage on the volume's node, if reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
-    /// Name of the node that has its content; absent before a machine has used it.
+    /// The primary node. Absent until a machine has used the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Its content is there, and not still to come.
+    /// Whether the content is available, rather than still being transferred.
     pub ready: bool,
-    /// It had a content, and no node of the cluster has it any more.
+    /// Whether the content is lost: no node has it any more.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
     /// Set while the primary is damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<VolumeDamage>,
-    /// Copies on other nodes, as asked.
+    /// Desired number of copies on other nodes.
     pub copies_wanted: u32,
-    /// Time between two rounds of copies, milliseconds.
+    /// Sync interval of the copies, in milliseconds.
     pub every_ms: u64,
-    /// The copies that there are.
+    /// Existing copies.
     pub copies: Vec<VolumeCopy>,
-    /// Name of the volume that it is a snapshot of; its id when that is gone.
+    /// For a snapshot, the name of the source volume, or its id if it was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot_of: Option<String>,
     /// Names of all snapshots of its group snapshot, including itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshot_group: Vec<String>,
-    /// Its backup schedule covers all volumes of its placement group.
+    /// Whether the backup schedule covers all volumes of the placement group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup_group: bool,
-    /// How it is backed up.
+    /// Backup schedule and status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<VolumeBackups>,
     /// The expected result of a deletion. Present only when a single volume is read.
@@ -407,9 +400,9 @@ pub struct Volume {
     pub epoch: Option<u64>,
     /// Names of the machines that use it.
     pub machines: Vec<String>,
-    /// When it was made.
+    /// Creation time.
     pub created_ms: u64,
-    /// Its revision, as in the ETag.
+    /// Revision, as in the ETag.
     pub revision: u64,
 }
 

@@ -1,20 +1,17 @@
-//! Whether a machine that was started is ready. Pure.
+//! Decides whether a started machine is ready. Does no I/O.
 
 use fabric::model::{Health, MachineState, MachineStatus, Restart, is_host_interruption};
 
-/// Readiness of the present run of a machine.
+/// Readiness of a machine's current run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {
-    /// It stays up, or passes its health check.
+    /// The machine stays up or passes its health check.
     Ready,
-    /// Not known yet.
     Pending,
-    /// It is not ready, with the reason in the user's words. As a rule the machine is started again, and may be ready
-    /// later.
+    /// Not ready, with a user-facing reason. The machine is usually restarted and may become ready later.
     Failing(String),
 }
 
-/// Judges the present run of a machine.
 pub fn evaluate(status: &MachineStatus) -> Readiness {
     let reports_unready = status.details.ready == Some(false);
     let code = status.exit_code.map_or_else(String::new, |code| format!("its program ended with {code}"));
@@ -24,7 +21,7 @@ pub fn evaluate(status: &MachineStatus) -> Readiness {
         MachineState::Running if !reports_unready => Readiness::Ready,
         MachineState::Running if status.details.health == Some(Health::Unhealthy) => Readiness::Failing(why()),
         MachineState::Restarting if was_interrupted(status) => Readiness::Pending,
-        // The supervisor is alive and has seen the program end, so the program failed and not the host.
+        // The supervisor is alive and saw the process exit, so the process failed rather than the host.
         MachineState::Running | MachineState::Restarting if reports_unready && status.exit_code.is_some() => {
             Readiness::Failing(why())
         }
@@ -32,7 +29,8 @@ pub fn evaluate(status: &MachineStatus) -> Readiness {
     }
 }
 
-/// Whether a machine has failed for good. After a reboot, a machine is `Failed` until its node schedules the restart.
+/// Whether a machine has failed permanently. After a reboot, a machine is `Failed` until its node schedules the
+/// restart.
 pub fn has_failed(status: &MachineStatus, policy: Restart) -> bool {
     status.state == MachineState::Failed && (policy == Restart::Never || !was_interrupted(status))
 }
@@ -64,7 +62,7 @@ mod tests {
             (Running, None, None, Readiness::Ready),
             (Restarting, Some(false), Some(3), failing.clone()),
             (Running, Some(false), Some(3), failing),
-            // It crashed long ago, and is well since.
+            // Crashed long ago and has been healthy since.
             (Running, Some(true), Some(3), Readiness::Ready),
             // Its supervisor was killed.
             (Restarting, None, Some(137), Readiness::Pending),

@@ -1,4 +1,4 @@
-//! Backups of the cluster that the leader makes on a schedule.
+//! Scheduled cluster backups, run by the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use smartnode_machines::context::Context;
 use smartnode_machines::volumes::backup::{self as volumes, POLL_INTERVAL, secrets};
 use smartnode_storage::repository::{BackupEnv, LockHolder};
 
-/// Makes scheduled backups whenever this node is the leader. Returns when the node stops.
+/// Runs scheduled backups whenever this node is the leader. Returns when the node stops.
 pub async fn run(context: Arc<Context>, kv: Replica) {
     let cluster = &context.cluster;
     let mut changes = cluster.ledger.changed();
@@ -39,10 +39,10 @@ pub async fn run(context: Arc<Context>, kv: Replica) {
     }
 }
 
-/// Makes the backup that is due, and writes the result to the ledger.
+/// Creates the backup that is due and records the result in the ledger.
 async fn run_due(context: &Context, kv: &Replica, plan: &BackupPlan) -> Result<(), Refusal> {
     let cluster = &context.cluster;
-    // A deposed leader may not know that yet, so a majority is asked first.
+    // Confirm with a quorum first, since a deposed leader may not have noticed yet.
     cluster.ledger.linearizable().await?;
     let (created_ms, problem) = match create(context, kv, plan).await {
         Ok(StoredBackup { created_ms, warning: rest }) => (Some(created_ms), rest),
@@ -55,7 +55,7 @@ async fn run_due(context: &Context, kv: &Replica, plan: &BackupPlan) -> Result<(
     }
     let report = SettingCommand::BackedUp { created_ms, problem: problem.map(|refusal| refusal.message) };
     let report = cluster.propose(Command::Setting(Box::new(report))).await?;
-    // Until this node has applied the result, it would take the same backup for due again.
+    // Until this node has applied the result, the same backup would still appear due.
     cluster.wait_for_index(report.index).await;
     Ok(())
 }

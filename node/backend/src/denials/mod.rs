@@ -38,7 +38,6 @@ const CONCURRENT_QUERIES: usize = 32;
 /// No valid entry is this long.
 const LINE_BYTES_MAX: usize = 2048;
 
-/// The request of [`DENIALS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct DenialsRequestV1 {
     caller: String,

@@ -1,4 +1,5 @@
-//! Requests to the API that come from a broker. Each has a token of its own: the broker is trusted with none of the cluster's rights.
+//! API requests that arrive through a broker. Each carries its own token: the broker itself has no rights in the
+//! cluster.
 
 use std::sync::Arc;
 

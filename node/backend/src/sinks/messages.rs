@@ -1,4 +1,4 @@
-//! The messages that a sink gets of the ledger behind its cursor, and of logs. Pure.
+//! Builds sink messages from logs and from the ledger entries after a sink's cursor. Pure.
 
 use fabric::model::{HOUR_MS, Meter, Name, UsageRecord};
 use raft_store::command::{Sink, Topic};
@@ -11,17 +11,17 @@ use smartnode_storage::logs::LogChunkV1;
 
 use crate::events::from_audit;
 
-/// Entries of the audit that are read at once, and entries with records of usage.
+/// Maximum audit entries, and maximum usage entries, read at once.
 const READ_MAX: [usize; 2] = [512, 4];
 
-/// What a sink has not got.
+/// The messages that a sink has not received yet.
 #[derive(Debug, Default)]
 pub struct Unsent {
-    /// Each with the index of its entry.
+    /// Messages with the ledger index of their entry.
     pub messages: Vec<(u64, Message)>,
     /// The ledger was read up to this index.
     pub read_to: u64,
-    /// Entries that were read.
+    /// Number of entries read.
     pub entries: usize,
 }
 
@@ -67,7 +67,7 @@ fn from_usage(record: &UsageRecord) -> Message {
     }
 }
 
-/// A message of the cluster about itself.
+/// An alarm about the cluster itself.
 pub fn notice(id: String, at_ms: u64, kind: &str, subject: &str, text: String) -> Message {
     let (cursor, kind, subject) = (String::new(), kind.to_owned(), subject.to_owned());
     from_event(
@@ -77,7 +77,7 @@ pub fn notice(id: String, at_ms: u64, kind: &str, subject: &str, text: String) -
     )
 }
 
-/// The lines of a chunk.
+/// One message per line of a log chunk.
 pub fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<Item = Message> + 'a {
     chunk.lines.iter().map(move |line| Message {
         id: format!("{}-{:x}-{:x}", chunk.machine, line.at_ms, line.ordinal),
@@ -91,7 +91,7 @@ pub fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<It
     })
 }
 
-/// The next messages behind a cursor. `epoch` is the cluster's, and `redaction` that of the sink's tenant.
+/// The next messages after `cursor`. `epoch` is the cluster epoch, and `redaction` applies to the sink's tenant.
 pub fn unsent(
     state: &State,
     record: &PolicyRecord,
@@ -120,7 +120,7 @@ pub fn unsent(
         messages.push((cursor + 1, notice(id(oldest) + "-gap", state.now_ms(), "gap", &record.key.name, text)));
     }
     for entry in entries.iter().filter(|entry| entry.index <= read_to) {
-        // An earlier tenant of that name was somebody else's.
+        // An earlier tenant with the same name may have had another owner.
         let existed = |tenant: &Name| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= entry.at_ms);
         if record.key.tenant.is_some() && !entry.tenant.as_ref().is_some_and(|tenant| is_own(tenant) && existed(tenant))
         {

@@ -1,4 +1,4 @@
-//! Sinks and alarms through the admin port. [`sending`] tells sinks what happens.
+//! Admin API for sinks and alarms. [`sending`] delivers the messages.
 
 mod commands;
 mod messages;
@@ -22,13 +22,13 @@ use smartnode_tend::alerts::policies::muted_until;
 
 use super::NodeBackend;
 
-/// Most kinds in a filter, and the longest one.
+/// Maximum number of kinds in a filter, and maximum length of each.
 const KINDS_MAX: [usize; 2] = [32, 64];
-/// Longest mute.
+/// Maximum mute duration.
 const MUTE_MS_MAX: u64 = 30 * 24 * 3_600_000;
-/// Longest name of what is muted, and longest reason.
+/// Maximum length of a mute's target and of its reason.
 const MUTE_BYTES_MAX: usize = 400;
-/// Alarms in an answer.
+/// Maximum alarms in a response.
 const SHOWN_MAX: usize = 100;
 
 const TOPICS: [(Topic, command::Topic); 5] = [
@@ -65,7 +65,7 @@ fn status_view(state: &State, record: &PolicyRecord) -> Option<Sink> {
     })
 }
 
-/// Checks the parts of a sink against each other.
+/// Validates that a sink's options are compatible.
 fn check(params: &PutSink, format: Format, is_tenant_sink: bool, is_by_tenant: bool) -> Result<()> {
     let is_kind = |kind: &String| {
         let prefix = kind.strip_suffix('*').unwrap_or(kind);
@@ -170,7 +170,8 @@ impl SinkBackend for NodeBackend {
             kinds: params.kinds,
             accepts_commands: params.commands,
         };
-        // Each request draws another secret, so a repeated one is carried out again: the answer must have the one that holds.
+        // Each request generates a new secret, so a replay is executed again: the response must contain the secret that
+        // is in effect.
         let unkeyed = Write { idempotency: None, ..write.clone() };
         let revision = self
             .write_policy(&unkeyed, PolicyCommand::Put { key: key.clone(), policy: Policy::Sink(sink.clone()) })

@@ -1,5 +1,5 @@
-//! Tells sinks what happens. The leader has a task for each, and notes in the ledger how far each has come, so that its successor
-//! goes on from there. Voters send the logs that they keep, and tell by themselves that there is no leader.
+//! Delivers messages to sinks. The leader runs one task per sink and saves its cursor in the ledger, so that the next
+//! leader continues from there. Voters send the logs that they store, and report the loss of the leader directly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,22 +30,22 @@ use super::progress::{self, Progress, Source};
 use super::target::label;
 use crate::NodeBackend;
 
-/// Pause between two looks at which sinks there are, and between two notes in the ledger.
+/// Interval for checking the set of sinks and saving their progress.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause before the ledger is read again: what happens at once then goes in one mail.
+/// Delay before the ledger is read again, so that simultaneous events go out in one mail.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
-/// Pause after the first failure. It doubles up to the second value.
+/// Initial and maximum retry delay. It doubles after each failure.
 const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
-/// Messages of one attempt.
+/// Maximum messages per attempt.
 const BATCH_MAX: usize = 256;
-/// The cursor of a sink that got none of so many entries is noted all the same, so that the ledger can drop them.
+/// The cursor is saved after this many entries even if none was sent, so that the ledger can drop them.
 const SKIPPED_MAX: usize = 1_000;
-/// A voter tells by itself after so long without a leader.
+/// A voter raises the alarm itself after this long without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 type TaskFn = fn(NodeBackend, Arc<PolicyRecord>, watch::Sender<Progress>) -> BoxFuture<()>;
 
-/// A task for each of some sinks.
+/// One task per sink.
 #[derive(Default)]
 struct Tasks(BTreeMap<PolicyKey, (watch::Sender<Progress>, AbortOnDropHandle<()>)>);
 
@@ -54,7 +54,7 @@ impl Tasks {
         self.0.iter().map(|(key, (progress, _))| (key, progress)).collect()
     }
 
-    /// Ends the tasks of sinks that have changed or are not wanted, and starts those that are missing.
+    /// Stops the tasks of changed or removed sinks and starts the missing ones.
     fn reconcile<'a>(
         &mut self,
         backend: &NodeBackend,
@@ -154,12 +154,12 @@ async fn consume_commands(backend: NodeBackend, record: Arc<PolicyRecord>, _: wa
     }
 }
 
-/// The name under which a node notes how far a sink has got its logs.
+/// The name under which a node saves a sink's log positions.
 fn cursor_name(record: &PolicyRecord) -> String {
     label(&record.key).replace([' ', '/'], ".")
 }
 
-/// Sends the lines for which this node is the first keeper. Its places in them are noted on its own disk.
+/// Sends the log lines for which this node is the primary store. Its positions are saved on the local disk.
 async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
     let Some(store) = backend.hosting.logs.store.get().cloned() else { return std::future::pending().await };
     let name = cursor_name(&record);
@@ -200,7 +200,7 @@ async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, progress: wa
     }
 }
 
-/// Keeps the tasks of sinks, and notes how far they have come, until the node stops.
+/// Runs the sink tasks and saves their progress until the node stops.
 pub async fn run(backend: NodeBackend) {
     let (cluster, [mut ledger_tasks, mut command_tasks, mut log_tasks]) = (&backend.cluster, <[Tasks; 3]>::default());
     let mut last_cursors = None;
@@ -225,7 +225,8 @@ pub async fn run(backend: NodeBackend) {
     }
 }
 
-/// Tells the cluster's sinks when this voter has no leader, and when that is over: the ledger cannot. Until the node stops.
+/// Notifies the cluster's sinks when this voter loses and regains a leader, which the ledger cannot report. Runs until
+/// the node stops.
 pub async fn watch_leader(backend: NodeBackend) {
     let cluster = &backend.cluster;
     let (mut notified, mut since_ms) = (BTreeMap::<PolicyKey, u64>::new(), None);

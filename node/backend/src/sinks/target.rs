@@ -1,4 +1,4 @@
-//! Sinks as the ledger keeps them, and as the post needs them.
+//! Converts stored sink records to delivery targets.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use smartnode_outward::target::{HostFilter, Target};
 
 use crate::NodeBackend;
 
-/// Identifies a sink in texts.
+/// The label that identifies a sink, also used for encryption.
 pub fn label(key: &PolicyKey) -> String {
     raft_store::state::encryption::sink_label(key)
 }
@@ -27,7 +27,7 @@ impl NodeBackend {
         Ok(self.cluster.ledger.read(|state| policies::encrypt(state, &label(key), plain, entropy))?)
     }
 
-    /// What the sinks of a tenant reach: no node, even in a range that is open to it.
+    /// The hosts that a tenant's sinks may contact. Nodes are always excluded, even within an allowed range.
     pub(super) fn sink_host_filter(&self, tenant: &Name) -> HostFilter {
         let (reach, nodes) = (self.tenant_egress(tenant), self.addresses_of_nodes());
         Arc::new(move |host| {
@@ -35,7 +35,7 @@ impl NodeBackend {
         })
     }
 
-    /// A sink as it may be asked now. One that a tenant has made reaches what that tenant reaches.
+    /// Decrypts a sink's delivery target. A sink created by a tenant is limited to the hosts that the tenant may reach.
     pub(super) fn sink_target(&self, record: &PolicyRecord) -> std::result::Result<Target, String> {
         let sink = record.sink().ok_or("it is no sink")?;
         let plain = self.cluster.ledger.read(|state| policies::decrypt(state, &label(&record.key), &sink.sealed));
@@ -55,7 +55,7 @@ impl NodeBackend {
         })
     }
 
-    /// One attempt: how many messages the sink has confirmed, and why not more.
+    /// Makes one delivery attempt.
     pub(super) async fn send_to_sink(&self, record: &PolicyRecord, messages: &[Message]) -> Delivery {
         match self.sink_target(record) {
             Ok(target) => self.sink_transport.send(&target, messages).await,

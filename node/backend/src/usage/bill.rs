@@ -1,4 +1,5 @@
-//! A month's report from the sums of the ledger and what nodes have not sent yet; how budgets stand. Pure.
+//! Builds a month's usage report and budget status from the ledger's totals and the records that nodes have not sent
+//! yet. Pure.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,10 @@ use raft_store::state::{BillKey, State};
 use smartnode_api::types::{Budget, Prices, UsageLine, UsageReport, format_money};
 use smartnode_machines::usage::UsageBatchV1;
 
-/// Percentages of a budget at which an alarm begins.
+/// Budget percentages at which an alarm fires.
 const THRESHOLDS: [u64; 2] = [100, 80];
 
-/// The currency and the prices that hold in a month.
+/// The currency and prices in effect for a month.
 pub fn prices(state: &State, month: u32) -> Option<(&String, &Amounts)> {
     let month = month_text(month);
     match &state.policies_of(PolicyKind::Prices).take_while(|list| list.key.name <= month).last()?.policy {
@@ -30,7 +31,7 @@ pub struct Bill<'a> {
 }
 
 impl<'a> Bill<'a> {
-    /// Of a tenant and those below it, or of all. The state must be newer than the answers of the nodes.
+    /// Covers a tenant and its descendants, or all tenants. `state` must be read after `unsent` was collected.
     pub fn new(state: &'a State, month: u32, tenant: Option<&Name>, unsent: &[(NodeId, UsageBatchV1)]) -> Self {
         let is_wanted = |key: &BillKey| {
             key.month == month
@@ -53,12 +54,12 @@ impl<'a> Bill<'a> {
         Bill { state, month, lines, prices: prices(state, month).map(|(_, micros)| *micros).unwrap_or_default() }
     }
 
-    /// Things that have lines.
+    /// The number of billed resources.
     pub fn resource_count(&self) -> usize {
         self.lines.len()
     }
 
-    /// What each tenant has spent together with those below it.
+    /// Each tenant's cost, including its descendants.
     fn spent(&self) -> BTreeMap<Name, u64> {
         let mut spent = BTreeMap::<Name, u64>::new();
         for (key, amounts) in &self.lines {
@@ -89,8 +90,8 @@ impl<'a> Bill<'a> {
         })
     }
 
-    /// The budgets that have passed another mark than the ledger says. Without all answers none is found to be less used, unless
-    /// its month is over.
+    /// The budgets whose threshold differs from the ledger's. With incomplete data a threshold is never lowered, unless
+    /// its month has ended.
     pub fn threshold_changes(&self, is_complete: bool) -> Vec<PolicyStatus> {
         let currency = prices(self.state, self.month).map_or("", |(currency, _)| currency);
         let news = self.budgets().filter_map(|(saved, Budget { budget_micros, cost_micros, stop, .. })| {
@@ -112,7 +113,6 @@ impl<'a> Bill<'a> {
         news.collect()
     }
 
-    /// As the API shows it.
     pub fn report(&self, tenant: Option<&Name>) -> UsageReport {
         let lines = self.lines.iter().flat_map(|(key, amounts)| {
             let counted = Meter::ALL.into_iter().filter(|meter| amounts[*meter as usize] > 0);

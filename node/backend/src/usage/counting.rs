@@ -15,14 +15,14 @@ use tokio::time::Instant;
 
 use crate::NodeBackend;
 
-/// Open records are written to the disk so often. A host that loses power loses the usage since.
+/// How often open records are saved. A power failure loses the usage since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// The feature level from which the ledger takes usage.
+/// Minimum feature level at which the ledger accepts usage.
 const USAGE_LEVEL: u32 = 4;
-/// A longer time between two samples does not count for volumes: another node has led meanwhile.
+/// A longer gap between samples is not billed for volumes, since another node may have been the leader meanwhile.
 const SAMPLE_GAP_MS_MAX: u64 = 15_000;
 
-/// What the last sample has read of the machines that are up.
+/// The latest meter readings of the running machines.
 pub type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
 
 fn source(machine: MachineId, epoch: u64) -> String {
@@ -53,7 +53,7 @@ fn amounts_of(counted: &[(Meter, u64)]) -> Amounts {
     Meter::ALL.map(|meter| counted.iter().find(|(key, _)| *key == meter).map_or(0, |(_, amount)| *amount))
 }
 
-/// The sizes of all volumes, held for a time. `by` tells apart the nodes that count them.
+/// The usage of all volumes over `ms` milliseconds. `node_tag` distinguishes the nodes that count them.
 fn volumes(state: &State, node_tag: &str, ms: u64) -> Vec<(Billable, Amounts)> {
     let stored = state.volumes.values().filter(|volume| !volume.deleted && volume.primary.is_some());
     let counted = stored.map(|volume| {
@@ -77,7 +77,7 @@ impl NodeBackend {
     /// Counts one sample. Returns whether records were closed.
     fn count_usage(&self, listed: &[Observed], meters: &BTreeMap<MachineId, Meters>, elapsed_ms: Option<u64>) -> bool {
         let cluster = &self.cluster;
-        // Tenants get these records, and do not learn which nodes there are.
+        // Hashed because tenants receive these records and must not learn node ids.
         let node_tag = blake3::hash(&cluster.me.0).to_hex()[..10].to_owned();
         let leader_ms =
             elapsed_ms.filter(|ms| *ms < SAMPLE_GAP_MS_MAX && cluster.ledger.status().role == RaftRole::Leader);
@@ -116,7 +116,7 @@ impl NodeBackend {
             .is_ok()
     }
 
-    /// Sends closed records, which must be on the disk.
+    /// Sends closed records. They must already be saved to disk.
     async fn send_usage(&self) {
         while self.cluster.ledger.read(|state| state.settings.feature_level >= USAGE_LEVEL) {
             let Some(UsageBatchV1(batch, records)) = self.meter().closed.front().cloned() else { return };
@@ -155,7 +155,7 @@ pub async fn run(backend: NodeBackend, mut readings: Readings) {
             return;
         }
         if !is_unsaved {
-            // What is not answered until the next sample is sent again then.
+            // A batch that is not acknowledged in time is sent again after the next sample.
             let _ = tokio::time::timeout(SAVE_INTERVAL / 8, backend.send_usage()).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Usage, prices and budgets through the admin port, and the leader's watch over budgets.
+//! Admin API for usage, prices and budgets, and the leader's budget checks.
 
 mod bill;
 pub mod counting;
@@ -26,20 +26,19 @@ use smartnode_member::starting::{Starting, started};
 use self::bill::Bill;
 use super::NodeBackend;
 
-/// Asks a node for the usage that the ledger may lack.
+/// Requests the usage that a node has not yet written to the ledger.
 const UNSENT: Kind = 381;
 /// How long a report waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Records in an answer to [`UNSENT`], so that it fits into a frame.
+/// Maximum records in a response to [`UNSENT`], so that it fits in one frame.
 const UNSENT_MAX: usize = 4_000;
-/// Things in one report.
+/// Maximum resources in one report.
 const RESOURCES_MAX: usize = 30_000;
-/// Pause between two looks at the budgets.
 const BUDGET_INTERVAL: Duration = Duration::from_secs(10);
 /// Highest price and highest budget: a billion, in millionths.
 const MICROS_MAX: u64 = 1_000_000_000_000_000;
 
-/// The answer to [`UNSENT`], and whether it has all.
+/// The response to [`UNSENT`]: the batches, and whether they are complete.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct UnsentUsageV1(Vec<UsageBatchV1>, bool);
 
@@ -68,7 +67,7 @@ impl NodeBackend {
         UnsentUsageV1(batches, is_complete)
     }
 
-    /// What all nodes have not sent, and whether all have answered in full.
+    /// The unsent usage of all nodes, and whether every node responded in full.
     async fn unsent_usage(&self) -> (Vec<(NodeId, UsageBatchV1)>, bool) {
         let nodes: Vec<NodeId> = self.cluster.ledger.read(|state| state.nodes.keys().copied().collect());
         let query = async |node: NodeId| match node {
@@ -86,7 +85,7 @@ impl NodeBackend {
     }
 }
 
-/// Notes which budgets run out while this node leads. Returns when the node stops.
+/// Records crossed budget thresholds while this node is the leader. Returns when the node stops.
 pub async fn watch_budgets(backend: NodeBackend) {
     let cluster = &backend.cluster;
     while pause(cluster, BUDGET_INTERVAL).await {

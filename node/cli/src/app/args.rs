@@ -1,7 +1,7 @@
-//! The arguments of `app` and of `app-server`, the process of an app.
+//! Arguments of `app` and of `app-server`, an app's process.
 //!
-//! `--help` shows the documentation of a command's arguments in place of that of the command. So it says what the command does,
-//! and arguments that several commands share have an ordinary comment.
+//! `--help` shows the doc comment of a command's argument struct instead of the command's own. So that comment
+//! describes the command, and structs shared by several commands have no doc comment.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -85,14 +85,12 @@ pub enum AppCommand {
     Delete(AppName),
 }
 
-// An app.
 #[derive(Debug, Args)]
 pub struct AppName {
     /// Name of the app.
     pub name: String,
 }
 
-// The sources of an app.
 #[derive(Debug, Args)]
 pub struct SourceArgs {
     /// Folder of the app, or its main module
@@ -188,7 +186,7 @@ fn domain(text: &str) -> Result<String, String> {
     }
 }
 
-/// Minimum and maximum of instances.
+/// Minimum and maximum instance count.
 pub type Instances = (u32, u32);
 
 /// Parses `3` or `1..10`.
@@ -251,7 +249,7 @@ pub enum SecretsCommand {
     },
 }
 
-// What the requests of an app may use.
+// Per-request resource limits.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Limits of each request")]
 pub struct LimitArgs {
@@ -284,7 +282,7 @@ impl LimitArgs {
         }
     }
 
-    /// The same limits as flags of the app's own process.
+    /// Formats the limits as `app-server` flags.
     pub fn flags(&self) -> Vec<String> {
         vec![
             format!("--cpu-time={}ms", self.cpu_time.as_millis()),
@@ -296,12 +294,10 @@ impl LimitArgs {
     }
 }
 
-/// The address of an app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenAddress {
     /// The address as it was typed.
     pub text: String,
-    /// The parsed address.
     pub listen: Listen,
 }
 

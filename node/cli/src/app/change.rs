@@ -1,4 +1,4 @@
-//! Changes of an app, which the cluster carries out.
+//! Submits app changes to the cluster.
 
 use axum::http::Method;
 use fabric::codes;
@@ -10,10 +10,10 @@ use super::view::path;
 use crate::deployment::{self, OperationError};
 use crate::session::Session;
 
-/// Fields whose refusal means that the command line is wrong.
+/// A validation error on one of these fields is a usage error.
 const USAGE_FIELDS: [&str; 6] = ["engine", "instances", "key", "name", "parts", "schedules"];
 
-/// Sends a request about an app, at `rest` below its path, and waits for its operation; none after a dry run.
+/// Sends a request to the app's path plus `suffix` and waits for the operation. Returns `None` for a dry run.
 pub async fn change(
     session: &mut Session,
     name: &str,

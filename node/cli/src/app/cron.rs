@@ -1,4 +1,4 @@
-//! Schedules in the process of an app. One with a database has a single instance, which calls `scheduled` itself.
+//! In-process cron schedules. An app with a database has a single instance, which calls `scheduled` itself.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use tokio::time::sleep;
 
 use crate::output::now_ms;
 
-/// Due schedules that wait while the app still runs an earlier one.
+/// Events that may queue up while the app handles an earlier one.
 const QUEUED_MAX: usize = 16;
-/// Longest sleep before the clock is read again, since somebody may set the clock.
+/// Longest sleep before the clock is read again, in case it was adjusted.
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 
 fn job(schedule: &str) -> Job {
     Job { schedule: Some(schedule.to_owned()), ..Job::default() }
 }
 
-/// A call for a schedule of the cluster, which has started this process. The time of the call is the last one of the
-/// schedule (UTC): starting takes a moment.
+/// The event for the cluster cron job that started this process. Uses the schedule's most recent time (UTC), because
+/// startup takes a while.
 pub fn latest_event(cron: String) -> ScheduledEvent {
     let now = now_ms();
     ScheduledEvent { at_ms: last_of(&job(&cron), now).unwrap_or(now), cron }

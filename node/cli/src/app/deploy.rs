@@ -1,4 +1,4 @@
-//! `app deploy`: bundles the sources, tries them, and sends them to the cluster.
+//! `app deploy`: bundles the sources, test-starts them, and uploads them to the cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,8 +29,8 @@ fn name_of(folder: &Path) -> Option<String> {
     Some(name.trim_matches('-').to_owned()).filter(|name| !name.is_empty())
 }
 
-/// The code of the app after a trial start, since an app that fails here would fail in the cluster, too. The trial's output
-/// is discarded.
+/// Loads the app's code and test-starts it, since an app that fails here would also fail in the cluster. The app's
+/// output is discarded.
 async fn load_and_check(args: &DeployArgs) -> Result<AppCode> {
     let program = Program::load(&args.source.folder).map_err(app_error)?;
     let code = serde_json::from_str(&program.pack()).map_err(app_error)?;
@@ -45,7 +45,7 @@ async fn load_and_check(args: &DeployArgs) -> Result<AppCode> {
     started.map(|_| code).map_err(|fault| CliError::of(Exit::Failed, &fault))
 }
 
-/// Sends the program of another engine, if the app has one.
+/// Uploads the binary of an external engine, if the app uses one.
 #[expect(clippy::disallowed_methods, reason = "reads a file of the user, which no seam covers")]
 async fn engine(session: &Session, args: &DeployArgs) -> Result<Option<AppEngine>> {
     let Some(engine) = args.engine else { return Ok(None) };
@@ -54,7 +54,6 @@ async fn engine(session: &Session, args: &DeployArgs) -> Result<Option<AppEngine
     Ok(Some(AppEngine { name, chunks }))
 }
 
-/// `app deploy`.
 pub async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     let name = args.name.clone().or_else(|| name_of(&args.source.folder));
     let name = name.ok_or_else(|| CliError::new(Exit::Usage, "the app needs a name").hint("name it: --name NAME"))?;

@@ -1,5 +1,5 @@
-//! `--engine`: runs an app under workerd, Deno or Bun, which npm has installed in the app's project, or which are in
-//! the `PATH`. They run the output of `app export`, with the app's key-value store.
+//! `--engine`: runs an app under workerd, Deno or Bun, found in the project's npm packages or in `PATH`. The engine
+//! runs the output of `app export`, with the app's key-value store.
 #![expect(clippy::disallowed_methods, reason = "writes and reads files for an app's own process, which no seam covers")]
 
 use std::fs::{self, File};
@@ -18,17 +18,16 @@ use super::args::{AppServerArgs, DevArgs, Engine};
 use super::process::{app_error, load_variables, spawn};
 use super::store::LocalStore;
 
-/// Folder with the exported app, in the folder for temporary files.
+/// Directory for the exported app, under the temp directory.
 const EXPORT_DIR: &str = "smartnode-engine";
 
-/// Whether a file is an ELF program, and not a script that starts one.
+/// Whether a file is an ELF binary rather than a wrapper script.
 fn is_elf(path: &Path) -> bool {
     let mut magic = [0; 4];
     File::open(path).is_ok_and(|mut file| file.read_exact(&mut magic).is_ok()) && magic == *b"\x7fELF"
 }
 
 impl Engine {
-    /// The name of its program.
     pub fn name(self) -> &'static str {
         match self {
             Engine::Workerd => "workerd",
@@ -37,8 +36,8 @@ impl Engine {
         }
     }
 
-    /// The paths below `node_modules` where npm puts the program. `.bin` may hold a script of another package instead,
-    /// unless packages may run scripts at installation.
+    /// Paths under `node_modules` where npm installs the binary. If install scripts are disabled, `.bin` may hold a
+    /// wrapper script instead.
     fn npm_paths(self) -> [&'static str; 3] {
         match self {
             Engine::Workerd => [
@@ -51,10 +50,7 @@ impl Engine {
         }
     }
 
-    /// Finds the program for an app in this folder.
-    ///
-    /// # Errors
-    /// `not found`.
+    /// Finds the engine's binary for the app in this folder.
     pub fn find_binary(self, app: &Path) -> Result<PathBuf> {
         let (app, name) = (std::path::absolute(app)?, self.name());
         let path = std::env::var_os("PATH").unwrap_or_default();
@@ -68,7 +64,7 @@ impl Engine {
         })
     }
 
-    /// The arguments that tell the app's process to use this engine.
+    /// The `app-server` flags that select this engine.
     pub fn flags(self, binary: &Path) -> Vec<String> {
         let binary = binary.to_string_lossy().into_owned();
         vec!["--engine".to_owned(), self.name().to_owned(), "--engine-program".to_owned(), binary]
@@ -100,9 +96,6 @@ impl Engine {
 }
 
 /// Replaces this process by the engine. Returns only if that fails.
-///
-/// # Errors
-/// The reason.
 pub fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
     let program = match (&args.packed, &args.folder) {
         (Some(file), _) => Program::unpack(file).map_err(app_error)?,
@@ -125,10 +118,8 @@ pub fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
     Err(command.exec().into())
 }
 
-/// `app dev`: restarts the engine whenever the sources change. An engine that ends by itself has printed the reason.
-///
-/// # Errors
-/// When the engine is not installed, or cannot listen on the address.
+/// `app dev`: restarts the engine whenever the sources change. An engine that exits on its own prints the reason
+/// itself.
 pub async fn dev(engine: Engine, args: &DevArgs, store: &LocalStore) -> Result<()> {
     engine.tcp_address(&args.listen.listen)?;
     let flags = engine.flags(&engine.find_binary(&args.source.folder)?);

@@ -116,7 +116,6 @@ fn key_path(session: &Session, app: &str, key: &str) -> String {
     format!("{}/value?key={}", path(session, app), segment(key))
 }
 
-/// `app kv`.
 pub async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
     match command {
         KvCommand::List { app, prefix } => {

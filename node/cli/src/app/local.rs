@@ -1,4 +1,4 @@
-//! The parts of `app` that need no cluster: init, dev, test, export, and the process of an app.
+//! The `app` commands that need no cluster: init, dev, test, export, and the app process itself.
 #![expect(clippy::disallowed_methods, reason = "reads and writes files of the user, which no seam covers")]
 
 use std::io::Write;
@@ -28,12 +28,10 @@ use super::store::LocalStore;
 use crate::flags::Global;
 use crate::output;
 
-/// Pause before a killed app is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// CPU time of a test: more than that of a request.
+/// CPU time limit for tests; higher than for requests.
 const TEST_CPU: Duration = Duration::from_secs(30);
 
-/// `app init`.
 pub fn init(folder: &Path, example: &str) -> Result<()> {
     let files = template::files(example);
     if let Some((name, _)) = files.iter().find(|(name, _)| folder.join(name).exists()) {
@@ -51,7 +49,6 @@ pub fn init(folder: &Path, example: &str) -> Result<()> {
     ))
 }
 
-/// `app test`.
 pub async fn test(source: SourceArgs) -> Result<()> {
     let modules = testing::modules(&source.folder);
     if modules.is_empty() {
@@ -77,7 +74,6 @@ pub async fn test(source: SourceArgs) -> Result<()> {
     }
 }
 
-/// `app export`.
 pub fn export(source: &SourceArgs, to: &Path) -> Result<()> {
     let program = Program::load(&source.folder).map_err(app_error)?;
     let variables = source.environment.iter().cloned().collect();
@@ -95,7 +91,7 @@ pub fn export(source: &SourceArgs, to: &Path) -> Result<()> {
     output::print(&format!("{} has the app, and README.md there says how to run it\n", to.display()))
 }
 
-/// `app dev`: runs the app in its own process, since the app may kill it.
+/// `app dev`: runs the app in a child process, since the app may crash it.
 pub async fn dev(global: &Global, args: DevArgs) -> Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let store = LocalStore::for_app(&args.source.folder)?;

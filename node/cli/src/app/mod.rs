@@ -1,6 +1,6 @@
 //! `app`: JavaScript apps, on this host and in the cluster.
 //!
-//! The cluster keeps apps and changes them (`smartnode-deploy`). Their machines run their node's program as `app-server`.
+//! The cluster stores and updates apps (`smartnode-deploy`). Their machines run the node's binary as `app-server`.
 
 mod args;
 mod change;

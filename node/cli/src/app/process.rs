@@ -1,4 +1,4 @@
-//! The process of an app on this host: its start, its settings and its variables.
+//! Starts a local app process, and provides its settings and variables.
 #![expect(clippy::disallowed_methods, reason = "reads the secrets of an app, which no seam covers")]
 
 use std::collections::BTreeMap;
@@ -18,15 +18,11 @@ use tokio::process::{Child, Command};
 use super::args::{DevArgs, SourceArgs};
 use super::store::LocalStore;
 
-/// Files with variables in the folder of an app in development. The first one that is there counts, as with wrangler.
+/// Variable files in the folder of an app in development. As with wrangler, the first one that exists is used.
 const ENV_FILES: [&str; 2] = [".dev.vars", ".env"];
-/// Most bytes of such a file.
 const ENV_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The variables of an app in development: those of a file in its folder, and over them those of the command line.
-///
-/// # Errors
-/// The first line of the file that defines no variable.
+/// Loads the variables of an app in development from its variable file. Command-line variables take precedence.
 pub fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>> {
     let app = source.folder.as_path();
     let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
@@ -41,12 +37,12 @@ pub fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>> {
     Ok(variables.into_iter().collect())
 }
 
-/// An error of the app's sources or of its server.
+/// Wraps an error from the app's sources or its server.
 pub fn app_error(error: impl std::error::Error) -> CliError {
     CliError::of(Exit::Failed, &error)
 }
 
-/// Prints the app's output: its data to stdout, all else to stderr.
+/// Prints the app's output to stdout, and errors and diagnostics to stderr.
 pub fn log() -> Log {
     Arc::new(|is_error, message| {
         let line = format!("{message}\n");
@@ -72,7 +68,7 @@ pub fn spawn(args: &DevArgs, store: &LocalStore, extra_args: &[String]) -> Resul
     let mut command = Command::new(binary);
     command.args(["app-server", "--loopback", "--listen", &args.listen.text, "--folder"]).arg(&args.source.folder);
     command.arg("--kv").arg(store.socket()).arg("--db").arg(store.database());
-    // Machines have no other time zone, and an app should show the same times here.
+    // Machines always use UTC, and an app should show the same times locally.
     command.args(extra_args).env("TMPDIR", store.temp_dir()).env("TZ", "UTC");
     Ok(command.args(args.limits.flags()).envs(variables).kill_on_drop(true).spawn()?)
 }
@@ -84,10 +80,7 @@ fn variables(environment: impl Iterator<Item = (String, String)>) -> BTreeMap<St
     environment.filter_map(strip_prefix).collect()
 }
 
-/// The app's variables in the environment of this process, and the secrets of a folder.
-///
-/// # Errors
-/// When a secret cannot be read.
+/// Reads the app's variables from this process's environment, plus the secrets in `folder`.
 pub fn load_variables(folder: Option<&Path>) -> Result<BTreeMap<String, String>> {
     let environment =
         std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));

@@ -1,5 +1,4 @@
-//! The data of an app on this host: a key-value store, which is a single replica without a cluster, and the database
-//! file.
+//! Local storage for an app: a standalone key-value replica and the database file.
 #![expect(clippy::disallowed_methods, reason = "makes files for an app on this host, which no seam covers")]
 
 use std::fs::{self, DirBuilder};
@@ -69,7 +68,6 @@ impl LocalStore {
         Ok(LocalStore { temp_dir, database, _server: AbortOnDropHandle::new(server) })
     }
 
-    /// The socket of the store.
     pub fn socket(&self) -> PathBuf {
         self.temp_dir.join(KV_SOCKET)
     }
@@ -79,7 +77,6 @@ impl LocalStore {
         &self.temp_dir
     }
 
-    /// The path of the database file.
     pub fn database(&self) -> &Path {
         &self.database
     }
@@ -100,7 +97,7 @@ mod tests {
     use super::*;
     use crate::app::process::settings;
 
-    /// Bodies of `fetch`, with their answers. Workers answers the same.
+    /// Bodies of `fetch`, with their expected responses. Cloudflare Workers responds identically.
     const PROGRAMS: [(&str, &str); 9] = [
         (
             "return [await env.KV.get('none'), await env.KV.getWithMetadata('none')];",
@@ -138,7 +135,7 @@ mod tests {
         ),
         ("await env.KV.put('large', 'x'.repeat(1 << 20)); return (await env.KV.get('large')).length;", "1048576"),
         (
-            // More than there are connections. Each stream is held unread until all are there.
+            // More requests than connections. No stream is read until all are open.
             r#"const names = Array.from({ length: 200 }, (_, at) => `many:${at}`);
                await Promise.all(names.map((name) => env.KV.put(name, name)));
                const streams = await Promise.all(names.slice(100).map((name) => env.KV.get(name, "stream")));

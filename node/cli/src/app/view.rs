@@ -29,24 +29,25 @@ impl Row for App {
     }
 }
 
-/// The host in the address of a node, in the form for URLs.
+/// The host part of a node address, as written in URLs.
 fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// The host of the node that answers this client. From another host, the name that led to it is the one that works.
+/// The host of the node that this client is connected to. A remote client uses the name that it connected with, which
+/// is known to work.
 async fn node_host(session: &mut Session) -> Result<String> {
     if let address @ Address::Tls(_) = session.client.address() {
         return Ok(address.host().to_owned());
     }
     match session.client.get::<Status>("/v1/status").await {
-        // A tenant that asks at a node's own socket or loopback address is on that host.
+        // A tenant that uses a node's own socket or loopback address is on that host.
         Err(failure) if failure.class == smartnode_api::failure::Class::Denied => Ok("localhost".to_owned()),
         status => Ok(host(&status?.address).to_owned()),
     }
 }
 
-/// Fills in the addresses that only a client knows.
+/// Fills in the URLs that depend on the client's view of the host.
 fn with_urls(mut app: App, host: &str) -> App {
     let url = |port: Option<u16>| port.map(|port| format!("http://{host}:{port}")).unwrap_or_default();
     if app.url.is_empty() {
@@ -61,21 +62,17 @@ pub fn path(session: &Session, name: &str) -> String {
     session.tenant_path(&format!("apps/{}", segment(name)))
 }
 
-/// An app, which must exist.
-///
-/// # Errors
-/// `not found`, and errors of the API.
+/// Fetches an app, or fails with `not found`.
 pub async fn get_app(session: &mut Session, name: &str) -> Result<App> {
     Ok(session.client.get::<ItemResponse<App>>(&path(session, name)).await.map_err(explain_old_node)?.item)
 }
 
-/// An app with its addresses.
+/// Fetches an app and fills in its URLs.
 pub async fn inspect(session: &mut Session, name: &str) -> Result<App> {
     let app = get_app(session, name).await?;
     Ok(with_urls(app, &node_host(session).await?))
 }
 
-/// `app list`.
 pub async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
     let path = session.tenant_path("apps");
     let mut apps = list_all::<App>(session, &path, &list_query(args)).await?;

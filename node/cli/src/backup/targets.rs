@@ -1,4 +1,4 @@
-//! `backup --to` and `restore --from`: backups of the cluster in the same stores as those of volumes.
+//! `backup --to` and `restore --from`: cluster backups on the same targets as volume backups.
 #![expect(clippy::disallowed_methods, reason = "keeps what comes out of a backup in a file of this program alone")]
 
 use std::fs::{self, File, OpenOptions};
@@ -65,7 +65,7 @@ pub struct RestoreTargetArgs {
     access: AccessArgs,
 }
 
-/// Makes a backup now, or changes the schedule by which the cluster makes them.
+/// Creates a backup now, or changes the cluster's backup schedule.
 pub async fn run(session: &mut Session, images: bool, args: BackupTargetArgs) -> Result<(), CliError> {
     if args.schedule {
         let schedule: VolumeBackups = session.client.get("/v1/backup").await?;
@@ -120,7 +120,7 @@ fn show(session: &Session, schedule: &VolumeBackups) -> Result<(), CliError> {
     output::object(session.global.output, schedule, &schedule.to, || message)
 }
 
-/// Creates a file without a name, which disappears when this process ends.
+/// Creates an unlinked file, which disappears when this process exits.
 fn unnamed_file() -> std::io::Result<File> {
     let path = Path::new(SCRATCH_DIR).join(format!("smartnode-{}", Digest(random_bytes(&KernelEntropy)).short()));
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;

@@ -1,4 +1,4 @@
-//! Builds images with a builder of this host, and sends the cluster the parts that it lacks, without a file in between.
+//! Builds images with a local builder and streams the missing chunks to the cluster, without a temporary archive.
 #![expect(
     clippy::disallowed_methods,
     reason = "writes the build file that stands in a compose file, for the builder to read"
@@ -28,8 +28,8 @@ fn builder() -> Result<(&'static str, PathBuf)> {
     })
 }
 
-/// The error if the folder or file of a build is missing on this host. For remote contexts the builder reports errors
-/// itself.
+/// Returns an error message if a local build context or Dockerfile is missing. For remote contexts the builder reports
+/// errors itself.
 fn missing_input(build: &Build) -> Option<String> {
     let folder = Path::new(&build.context);
     let file = folder.join(&build.dockerfile);
@@ -97,7 +97,7 @@ pub async fn build(session: &mut Session, build: &Build) -> Result<()> {
     Ok(())
 }
 
-/// A build file with the text from the compose file. It is deleted when dropped.
+/// A temporary Dockerfile that holds `dockerfile_inline`. Deleted on drop.
 struct InlineDockerfile {
     path: PathBuf,
 }

@@ -1,4 +1,4 @@
-//! Gives compose files access to the user's files.
+//! File system access for the compose loader.
 #![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::fs::File;
@@ -32,7 +32,6 @@ impl Files for LocalFiles {
     }
 }
 
-/// Whether a folder is empty.
 pub fn is_empty(folder: &str) -> bool {
     std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
 }

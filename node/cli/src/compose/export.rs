@@ -78,7 +78,8 @@ pub async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
     output::inspect(session.global.output, &file::export(name, &running, &networks), name)
 }
 
-/// Converts a network. Compose files have no firewall rules, so others than those of a closed network are told.
+/// Converts a network. Compose files cannot express firewall rules other than `internal`, so any others cause a
+/// warning.
 fn network(session: &Session, live: &Network) -> plan::Network {
     let internal = live.firewall == internal_firewall(&live.subnets);
     if !internal && !live.firewall.is_empty() {

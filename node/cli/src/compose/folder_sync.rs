@@ -1,4 +1,4 @@
-//! Sends folders of this host for their volumes: all of a folder for a new volume, and later changes on request.
+//! Uploads local folders to their volumes: the whole folder for a new volume, and later changes on request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter};
@@ -19,7 +19,7 @@ use super::folders::{FolderScan, SyncState, is_copied_with, is_deleted};
 use crate::session::Session;
 use crate::upload::upload;
 
-/// Sockets and devices that are named.
+/// Maximum number of skipped sockets and devices that are listed by name.
 const LISTED_MAX: usize = 5;
 /// Limit for the fingerprints of all folders in one request. Files beyond it count as changed at the next `up`.
 const FINGERPRINTS_BYTES_MAX: usize = 12 << 20;
@@ -35,21 +35,22 @@ pub enum SyncMode {
     All,
 }
 
-/// What was sent of the folders of a project.
+/// The uploaded folders of a project.
 #[derive(Debug, Default)]
 pub struct FolderUploads {
     /// The folders for the request, by path.
     pub folders: BTreeMap<String, ProjectFolder>,
-    /// For when the request is done: each volume with its new note.
+    /// Sync states to save once the request has succeeded, by volume.
     pending_states: Vec<(String, SyncState)>,
     fingerprints_bytes: usize,
 }
 
 impl FolderUploads {
-    /// Sends what the volumes of a plan need. `directory` is that of the project. A dry run only reports changes.
+    /// Uploads the content for the planned volumes. `directory` is the project directory. A dry run only reports
+    /// changes.
     ///
     /// # Errors
-    /// When a folder cannot be read, or does not fit.
+    /// A folder cannot be read or does not fit in its volume.
     pub async fn upload(
         session: &Session,
         planned: &[PlannedFolder],
@@ -63,7 +64,7 @@ impl FolderUploads {
                 warn_missing(session, volume, directory);
                 continue;
             }
-            // Projects of version 0.3 may have several volumes for one folder, which all get the same.
+            // Projects from version 0.3 may have several volumes for one folder. They all get the same content.
             let volumes: Vec<&PlannedFolder> = planned.iter().filter(|other| other.path == *folder).collect();
             let empty = volumes.iter().find(|volume| volume.empty);
             if uploads.folders.contains_key(folder) || (empty.is_some() && session.global.dry_run) {
@@ -149,7 +150,7 @@ impl FolderUploads {
         Ok(content)
     }
 
-    /// Saves the local notes. They are optional, so errors are ignored.
+    /// Saves the local sync states. They are optional, so errors are ignored.
     pub async fn save_states(self, session: &mut Session) {
         for (volume, note) in self.pending_states {
             let path = session.tenant_path(&format!("volumes/{}", segment(&volume)));
@@ -160,7 +161,7 @@ impl FolderUploads {
     }
 }
 
-/// Refuses a nested folder whose files would be missing from the volume of the folder around it.
+/// Rejects a nested folder whose files would be missing from the enclosing folder's volume.
 pub fn check_nested(plan: &Plan, planned: &[PlannedFolder]) -> Result<()> {
     for (name, inner) in plan.volumes.iter().filter_map(|it| Some((&it.name, it.folder.as_ref()?))) {
         let ancestors = planned.iter().map(|it| &it.path).filter(|outer| Path::new(inner).starts_with(outer));
@@ -175,7 +176,7 @@ pub fn check_nested(plan: &Plan, planned: &[PlannedFolder]) -> Result<()> {
     Ok(())
 }
 
-/// Tells when a folder from outside of the project is not on this host. It may be on a node.
+/// Warns if a folder outside the project does not exist on this host. It may be on a node.
 fn warn_missing(session: &Session, PlannedFolder { path, volume, empty, .. }: &PlannedFolder, directory: &str) {
     if *empty && !Path::new(path).starts_with(directory) && !Path::new(path).exists() {
         session.info(&format!(
@@ -187,7 +188,7 @@ fn warn_missing(session: &Session, PlannedFolder { path, volume, empty, .. }: &P
 
 /// Refuses a folder that is larger than its volume.
 fn check_size(size: u64, folder: &str, bytes: u64) -> Result<()> {
-    // The file system needs some space itself. A folder of a host has no size.
+    // Leave space for file system overhead. A host-path volume has no size.
     if bytes <= size / 100 * 97 || size == 0 {
         return Ok(());
     }
@@ -199,7 +200,7 @@ fn check_size(size: u64, folder: &str, bytes: u64) -> Result<()> {
     )))
 }
 
-/// Names what was not copied.
+/// Lists the sockets and devices that were skipped.
 fn warn_skipped(session: &Session, folder: &str, special: &[String]) {
     if !special.is_empty() {
         let more = if special.len() > LISTED_MAX {

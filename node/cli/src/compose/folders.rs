@@ -1,7 +1,8 @@
-//! Folders of this host that became volumes: what is in them, and what has changed since they were copied.
+//! Scans local folders that back volumes, and detects changes since they were copied.
 //!
-//! The cluster records which files were copied. A local note adds owners and modes, which differ between hosts, and saves
-//! hashing unchanged files. It also replaces the cluster's record for volumes that version 0.4 filled.
+//! The cluster records which files were copied. A local [`SyncState`] adds owners and modes, which differ between
+//! hosts, and avoids rehashing unchanged files. It also stands in for the cluster's record for volumes filled by
+//! version 0.4.
 #![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::collections::BTreeMap;
@@ -14,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use smartnode_deploy::project::manifest::{Manifest, fingerprint};
 use smartnode_settings::config::text;
 
-/// Files take whole blocks of a volume.
+/// File sizes are rounded up to whole blocks.
 const BLOCK_BYTES: u64 = 4096;
-/// Modes that a directory gets when nobody asks for one.
+/// Directory modes that result from common umasks.
 const DEFAULT_MODES: [u32; 4] = [0o755, 0o775, 0o750, 0o700];
 
-/// Size, time of the last change in seconds and nanoseconds, mode, owner and group of a file.
+/// A file's size, mtime (seconds and nanoseconds), mode, uid and gid.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileState(u64, i64, i64, u32, u32, u32);
 
@@ -47,14 +48,14 @@ fn hash(path: &Path, meta: &Metadata) -> io::Result<String> {
     }
 }
 
-/// What is in a folder.
+/// The contents of a folder.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FolderScan {
     /// Files and links, by their paths in the folder.
     pub files: BTreeMap<String, FileState>,
-    /// Fingerprints of the same files.
+    /// Fingerprints of `files`.
     pub hashes: BTreeMap<String, CachedHash>,
-    /// Bytes that they need in a volume.
+    /// Space needed in a volume.
     pub bytes: u64,
     /// Sockets and devices, which are not copied.
     pub special: Vec<String>,
@@ -63,10 +64,7 @@ pub struct FolderScan {
 }
 
 impl FolderScan {
-    /// Looks through a folder, except for other file systems that are mounted in it.
-    ///
-    /// # Errors
-    /// When a part of it cannot be read.
+    /// Scans a folder without crossing mount points.
     pub fn new(folder: &str, cache: &BTreeMap<String, CachedHash>) -> io::Result<Self> {
         let root = fs::metadata(folder)?;
         let (mut scan, mut pending) =
@@ -77,7 +75,7 @@ impl FolderScan {
                 |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", directory.display()));
             for entry in fs::read_dir(&directory).map_err(with_path)? {
                 let entry = entry?;
-                // It may have been deleted since the directory was read.
+                // The entry may have been deleted since the directory was read.
                 let Ok(meta) = entry.metadata() else { continue };
                 let (path, kind) = (relative.join(entry.file_name()), meta.file_type());
                 scan.bytes += meta.len().div_ceil(BLOCK_BYTES) * BLOCK_BYTES;
@@ -102,14 +100,13 @@ impl FolderScan {
         Ok(scan)
     }
 
-    /// The manifest of the folder.
     pub fn manifest(&self) -> Manifest {
         self.hashes.iter().map(|(path, hashed)| (path.clone(), hashed.fingerprint.clone())).collect()
     }
 
-    /// Whether the owner and the mode of an empty folder say something. Programs usually expect the owner that their
-    /// image gives to its directory, and not the user who has just made a folder. `me` is that user, and `users` are
-    /// those of the services.
+    /// Whether an empty folder's owner and mode appear deliberate and should be copied. Applications usually expect the
+    /// owner set by their image, not the user who just created the folder. `current_uid` is that user, and `users` are
+    /// the services' users.
     pub fn has_custom_permissions(&self, current_uid: u32, users: &[&str]) -> bool {
         let FileState(_, _, _, mode, uid, gid) = self.root;
         if (uid, gid, mode) == (0, 0, 0o755) {
@@ -120,12 +117,11 @@ impl FolderScan {
     }
 }
 
-/// What a volume was last given of a folder.
+/// The state of a folder when it was last copied to a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncState {
-    /// The folder.
     pub folder: String,
-    /// Its files at that time.
+    /// The files at the time of the copy.
     pub files: BTreeMap<String, FileState>,
     /// Cached fingerprints.
     #[serde(default)]
@@ -133,7 +129,8 @@ pub struct SyncState {
 }
 
 impl SyncState {
-    /// The manifest of the last copy, judged by sizes and times. Files that have changed since get an empty fingerprint.
+    /// Reconstructs the manifest of the last copy from sizes and mtimes. Files that have changed since get an empty
+    /// fingerprint.
     pub fn manifest(&self, now: &FolderScan) -> Manifest {
         let entry = |(path, state): (&String, &FileState)| {
             let unchanged = now.hashes.get(path).filter(|_| now.files.get(path) == Some(state));
@@ -148,27 +145,22 @@ impl SyncState {
         self.files.get(path).zip(now.files.get(path)).is_some_and(|(old, new)| permissions(old) != permissions(new))
     }
 
-    /// Reads the note about a volume.
     pub fn read(volume: &str) -> Option<Self> {
         serde_json::from_slice(&fs::read(state_path(volume)?).ok()?).ok()
     }
 
-    /// Writes the note about a volume.
-    ///
-    /// # Errors
-    /// When the user has no directory for it.
     pub fn write(&self, volume: &str) -> io::Result<()> {
         let path = state_path(volume).ok_or(io::ErrorKind::NotFound)?;
         fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-        // A reader finds either the old note or the new one.
+        // Replace the file atomically.
         let new = path.with_extension("new");
         fs::write(&new, serde_json::to_vec(self)?)?;
         fs::rename(new, path)
     }
 }
 
-/// Whether nothing is at a path in a folder. A survey also leaves out files on other file
-/// systems, and a directory may have taken the place of a file.
+/// Whether a path really no longer exists. Absence from a scan is not enough: scans skip other file systems, and a
+/// directory may have replaced a file.
 pub fn is_deleted(folder: &str, path: &str) -> bool {
     fs::symlink_metadata(Path::new(folder).join(path)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
@@ -180,7 +172,7 @@ pub fn is_copied_with(inner: &str, outer: &str) -> bool {
     between.all(|path| fs::symlink_metadata(path).ok().is_none_or(|meta| meta.is_dir() && Some(meta.dev()) == device))
 }
 
-/// The file with the note about a volume.
+/// Path of a volume's sync state file.
 fn state_path(volume: &str) -> Option<PathBuf> {
     let from_env = std::env::var_os("XDG_STATE_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
     let state = from_env.or_else(|| Some(text::home()?.join(".local/state")))?;

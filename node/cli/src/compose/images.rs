@@ -1,4 +1,4 @@
-//! The images of a project that can be built. Only this host has their sources; the cluster pulls all others itself.
+//! Provides a project's buildable images. Only this host has their sources; the cluster pulls all other images itself.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use super::project::with_location;
 use crate::image::{PullPolicy, ensure_image, find, for_image};
 use crate::session::Session;
 
-/// The names in the cluster of the images that services can build, by service. `pull` replaces what the files say about
-/// pulling, and with `anew` images are built even if the cluster has them.
+/// Returns the cluster's image name for each service that has a `build` section. `pull` overrides the pull policy in
+/// the files. With `rebuild`, images are built even if the cluster has them.
 pub async fn images(
     session: &mut Session,
     project: &Project,
@@ -36,7 +36,7 @@ pub async fn images(
     Ok(images)
 }
 
-/// The user's logins for the images of the other services.
+/// The user's registry logins for the images that the cluster pulls.
 pub fn logins(session: &Session, plan: &Plan) -> BTreeMap<String, RegistryLogin> {
     let pulled = plan.services.iter().filter(|service| plan.builds.iter().all(|build| build.service != service.key));
     let names: std::collections::BTreeSet<&String> = pulled.map(|service| &service.machine.image).collect();
@@ -54,8 +54,8 @@ async fn pull_image(session: &mut Session, reference: &str, policy: PullPolicy) 
     get_image(session, &name).await
 }
 
-/// The image of a service that can be built. If the file names an image, too, it is pulled where that is possible, and
-/// the newer one counts where the cluster has both.
+/// Finds, pulls or builds a service's image. If the file also names an image, it is pulled where possible. If the
+/// cluster has both, the newer one wins.
 async fn find_or_build(session: &mut Session, planned: &Build, policy: PullPolicy, rebuild: bool) -> Result<Image> {
     if !rebuild {
         let own = find(session, &planned.image).await?.filter(|image| image.name == planned.image);

@@ -45,7 +45,6 @@ impl Row for Project {
     }
 }
 
-/// `projects`.
 pub async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
     if let Some(name) = args.name {
         let ItemResponse { item, .. } = session.client.get::<ItemResponse<Project>>(&path(session, &name)).await?;

@@ -74,7 +74,7 @@ pub async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
             }
         }
     }
-    // Without a project, the name can only mean a machine, so the error says that there is no such machine.
+    // Without a project the name can only be a machine, so report that the machine was not found.
     let (name, _) = project.resolve().map_err(|error| not_found.take().unwrap_or(error))?;
     service_logs(session, &name, args, not_found).await
 }

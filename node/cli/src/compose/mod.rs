@@ -1,7 +1,7 @@
-//! `up`, `down`, `ps`, `logs`, `config` and `export`: applications that compose files describe.
+//! `up`, `down`, `ps`, `logs`, `config` and `export`: applications defined by compose files.
 //!
-//! The client resolves the files with `smartnode-compose`, since only it has them. The cluster keeps the resolved project, and
-//! brings it about (`smartnode-deploy`).
+//! The client resolves the files with `smartnode-compose`, since only it can read them. The cluster stores the resolved
+//! project and deploys it (`smartnode-deploy`).
 
 mod build;
 mod disk;
@@ -74,7 +74,8 @@ pub fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
     output::inspect(global.output, &project.printed(), &project.name)
 }
 
-/// The name in the cluster of a service of the project in this directory; none without such a project or service.
+/// The cluster-side name of a service in the current directory's project; `None` if there is no such project or
+/// service.
 pub fn service_name(service: &str) -> Result<Option<String>> {
     let project = ProjectArgs::default();
     if !project.load_options()?.identifies_project(&LocalFiles) {

@@ -1,4 +1,4 @@
-//! The project of a command: its files, and its objects in the cluster.
+//! Loads a command's project and locates its objects in the cluster.
 
 use clap::Args;
 use smartnode_api::client::segment;
@@ -40,13 +40,13 @@ pub fn usage_error(problem: ComposeError) -> CliError {
     CliError { hint: problem.hint, ..error }
 }
 
-/// Adds the place in the files to an error.
+/// Adds the compose file location to an error.
 pub fn with_location(project: &Project, keys: &[&str], item: &str, error: CliError) -> CliError {
     CliError { cause: project.problem(keys, item, error.cause).to_string(), ..error }
 }
 
 impl ProjectArgs {
-    /// The arguments for the package that reads the files, with the directory and the variables of this process.
+    /// Builds the compose loader's options, including the working directory and environment.
     pub fn load_options(&self) -> Result<LoadOptions> {
         let cwd = std::env::current_dir()?;
         let text = |name: std::ffi::OsString| name.into_string().ok();
@@ -69,7 +69,7 @@ impl ProjectArgs {
             .map_err(usage_error)
     }
 
-    /// The project's name and its files. The files are optional if the name was given.
+    /// Returns the project's name and the loaded project. The files are optional if the name was given.
     pub fn resolve(&self) -> Result<(String, Option<Project>)> {
         let project = self.load(&[]);
         match &self.project_name {
@@ -79,7 +79,7 @@ impl ProjectArgs {
     }
 }
 
-/// The remarks to show, most severe last. `quiet` hides all except those that prevent a start.
+/// The diagnostics to show, most severe last. `quiet` hides all except those that prevent a start.
 fn visible(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) -> Vec<&Diagnostic> {
     let min_level = if quiet { Level::Refused } else { min_level };
     let mut told: Vec<&Diagnostic> = diagnostics.iter().filter(|diagnostic| diagnostic.level >= min_level).collect();
@@ -87,7 +87,6 @@ fn visible(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) -> Vec<&Di
     told
 }
 
-/// Prints remarks about the files.
 pub fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) {
     for diagnostic in visible(quiet, diagnostics, min_level) {
         let level = match diagnostic.level {
@@ -100,13 +99,13 @@ pub fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_level: Lev
     }
 }
 
-/// Whether a machine belongs to the service with this name in its file.
+/// Whether a machine belongs to the service that has this name in the compose file.
 pub fn belongs_to(machine: &Machine, service: &str) -> bool {
     let aliases = machine.spec.labels.get(smartnode_settings::ALIASES_LABEL);
     aliases.is_some_and(|aliases| aliases.split(',').any(|alias| alias.eq_ignore_ascii_case(service)))
 }
 
-/// The query for lists that selects the objects of a project.
+/// The list query that selects a project's objects.
 pub fn project_query(name: &str) -> String {
     format!("limit={API_LIST_MAX}&label={}", segment(&format!("{PROJECT_LABEL}={name}")))
 }
@@ -116,12 +115,12 @@ pub fn path(session: &Session, name: &str) -> String {
     session.tenant_path(&format!("projects/{}", segment(name)))
 }
 
-/// A project as a node takes it: resolved, with the files that it needs.
+/// Packs the resolved project and the files it needs for the API.
 pub fn source(project: &Project) -> Result<ProjectSource> {
     Ok(source_of(project, FileBundle::collect(&LocalFiles, project).map_err(usage_error)?))
 }
 
-/// Adds the place in the files to a failure whose field points into them.
+/// Adds the compose file location to a failure whose field is a JSON pointer into the project.
 pub fn locate_failure(project: &Project, failure: Failure) -> CliError {
     let (field, item) = (failure.refusal.field.clone().unwrap_or_default(), failure.refusal.value.clone());
     let Some(pointer) = field.strip_prefix('/') else { return failure.into() };

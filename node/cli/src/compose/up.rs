@@ -106,7 +106,7 @@ pub async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     output::object(session.global.output, &names, &names.join("\n"), || output::lines(&names))
 }
 
-/// Has the cluster carry a request out. If that would lose data, asks the user, and repeats it after `accept`.
+/// Submits a request and waits for it. If it would lose data, asks for confirmation, applies `accept` and resubmits.
 async fn execute<B: Serialize>(
     session: &mut Session,
     (method, path): (Method, &str),
@@ -133,7 +133,7 @@ async fn execute<B: Serialize>(
     }
 }
 
-/// Says what the cluster would change. Without a node that can check the project, the plan of the files is all.
+/// Prints the changes that the cluster would make. If no node can check the project, prints only the local plan.
 async fn dry_run(
     session: &Session,
     (project, plan): (&Project, &Plan),
@@ -189,7 +189,7 @@ fn print_plan(session: &Session, plan: &Plan, checked: Option<&DeploymentPlan>) 
     output::object(session.global.output, &plan, &plan.project, || plan_table(&plan))
 }
 
-/// Says the changes of a plan, and its notes.
+/// Prints a deployment plan's changes and notes.
 pub fn print_changes(session: &Session, plan: &DeploymentPlan) {
     for change in &plan.changes {
         let action = match change.action {
@@ -219,7 +219,6 @@ async fn roll_back(session: &mut Session, args: &UpArgs, to: Option<u64>) -> Res
     session.report_done(&format!("project {name} has returned"))
 }
 
-/// Formats the plan for people.
 fn plan_table(plan: &Plan) -> String {
     let mut rows: Vec<Vec<String>> = vec![];
     let mut row = |kind: &str, name: &str, detail: String| rows.push(vec![kind.to_owned(), name.to_owned(), detail]);

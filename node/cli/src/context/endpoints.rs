@@ -88,9 +88,6 @@ impl Endpoints {
     }
 
     /// A client that fails over between all addresses.
-    ///
-    /// # Errors
-    /// When the system's CAs are needed but missing.
     pub fn client(&self, token: Option<String>) -> Result<Client, Failure> {
         self.client_for(&self.addresses, token)
     }

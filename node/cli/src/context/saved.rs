@@ -1,5 +1,5 @@
-//! Contexts that `context login` has saved: a directory for each, with address, CA and token, that nobody else may read.
-//! The file `context` has the name of the one in use.
+//! Contexts saved by `context login`. Each is a private directory with the address, CA and token. The file `context`
+//! names the current one.
 #![expect(clippy::disallowed_methods, reason = "reads and writes files of the user, which no seam covers")]
 
 use std::fs::{self, DirBuilder};
@@ -21,22 +21,21 @@ const CONTEXT_FILE: &str = "context.toml";
 const CA_FILE: &str = "ca.pem";
 const TOKEN_FILE: &str = "token";
 
-/// What a login has found out.
+/// The result of a login.
 #[derive(Debug)]
 pub struct Login {
     /// The URL of the admin port.
     pub admin: String,
     /// Other URLs of the same cluster.
     pub fallbacks: Vec<String>,
-    /// The cluster's CA as PEM; none where the CAs of this host are enough.
+    /// The cluster's CA as PEM; `None` if the system trust store is sufficient.
     pub ca: Option<String>,
-    /// The token.
     pub token: String,
     /// The tenant that commands use.
     pub tenant: Option<String>,
 }
 
-/// Whether a text can be the name of a directory of its own.
+/// Whether a context name is safe to use as a directory name.
 pub fn is_valid_name(text: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     (1..=64).contains(&text.len()) && !text.starts_with('.') && text.chars().all(is_allowed)
@@ -46,10 +45,7 @@ fn context_dir(directory: &Path, name: &str) -> PathBuf {
     directory.join(CONTEXTS_DIR).join(name)
 }
 
-/// Path and text of a saved context; none if there is no such one.
-///
-/// # Errors
-/// When it cannot be read.
+/// Returns the path and content of a saved context, or `None` if it does not exist.
 pub fn read(directory: &Path, name: &str) -> Result<Option<(PathBuf, String)>, CliError> {
     let path = context_dir(directory, name).join(CONTEXT_FILE);
     if !is_valid_name(name) {
@@ -86,10 +82,7 @@ fn create_dir(directory: &Path) -> Result<(), CliError> {
     result.map_err(|error| file_error("create", directory, &error))
 }
 
-/// Saves a context, in place of an earlier one with that name.
-///
-/// # Errors
-/// When a file cannot be written.
+/// Saves a context, replacing any with the same name.
 pub fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError> {
     let dir = context_dir(directory, name);
     create_dir(&dir)?;
@@ -107,7 +100,7 @@ pub fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError>
     if !login.fallbacks.is_empty() {
         text += &format!("fallbacks = {}\n", serde_json::json!(login.fallbacks));
     }
-    // The others are of use only with this file, so it is written last.
+    // Written last, because this file makes the context usable.
     write(&dir.join(CONTEXT_FILE), &text)
 }
 
@@ -119,10 +112,7 @@ pub fn update_ca(path: &Path, pem: &str) {
     }
 }
 
-/// Uses a context from now on; none for the node of this host.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Sets the current context. `None` selects the local node.
 pub fn set_current(directory: &Path, name: Option<&str>) -> Result<(), CliError> {
     let path = directory.join(CURRENT_FILE);
     match name {
@@ -137,10 +127,7 @@ pub fn set_current(directory: &Path, name: Option<&str>) -> Result<(), CliError>
     }
 }
 
-/// Removes a saved context with its token.
-///
-/// # Errors
-/// `not-found` if there is no such one.
+/// Removes a saved context and its token. Fails with `not-found` if it does not exist.
 pub fn remove(directory: &Path, name: &str) -> Result<(), CliError> {
     if read(directory, name)?.is_none() {
         return Err(CliError::new(Exit::NotFound, format!("no login has saved a context {name:?}"))

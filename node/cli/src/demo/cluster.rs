@@ -10,21 +10,19 @@ use smartnode_api::types::{List, Liveness, Node, Operation, OperationState, Stat
 use smartnode_lab::{Lab, LabError};
 use smartnode_settings::error::{CliError, Exit};
 
-/// Number of nodes: the least that tolerates the loss of one.
+/// The smallest cluster that tolerates the loss of one node.
 pub const NODES: usize = 3;
-/// Interval between two checks. It is short, since it limits the precision of the measured times.
+/// Short, since it limits the precision of the measurements.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Time-out of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which the node holds a waiting request.
+/// How long the node holds a long-poll request.
 const LONG_POLL_MS: u64 = 2_000;
-/// Most lines of the log that are shown when a daemon ended.
+/// Log lines shown when a daemon fails to start.
 const LOG_LINES: usize = 12;
 
 /// Prints the progress to stderr.
 #[derive(Debug)]
 pub struct ProgressPrinter {
-    /// Whether to print nothing.
     pub quiet: bool,
     /// Start of the demo. Times are relative to it.
     pub started: Instant,
@@ -46,19 +44,17 @@ pub fn lab_failed(error: &LabError) -> CliError {
     CliError::of(Exit::Failed, error).hint("is another demo running? It needs ip (iproute2) and nsenter (util-linux)")
 }
 
-/// The nodes, their clients and the time-out for waiting.
+/// The demo's cluster.
 #[derive(Debug)]
 pub struct DemoCluster {
-    /// The hosts.
     pub lab: Lab,
     /// Time-out of each wait.
     pub timeout: Duration,
-    /// Prints the progress.
     pub progress: ProgressPrinter,
 }
 
 impl DemoCluster {
-    /// Creates the cluster's description. No node is running yet.
+    /// Does not start any node.
     pub fn new(lab: Lab, timeout: Duration, progress: ProgressPrinter) -> Self {
         DemoCluster { lab, timeout, progress }
     }
@@ -84,10 +80,7 @@ impl DemoCluster {
         client
     }
 
-    /// Calls `look` until it returns a value.
-    ///
-    /// # Errors
-    /// `timeout`, which names what was missing.
+    /// Polls `check` until it returns a value. The timeout error includes `what`.
     pub async fn wait_for<T>(&self, what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> Result<T, CliError> {
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -102,10 +95,7 @@ impl DemoCluster {
         }
     }
 
-    /// Starts a node's daemon, and waits until it is ready.
-    ///
-    /// # Errors
-    /// When the daemon ends instead. The error has the end of its log.
+    /// Starts a node's daemon and waits until it is ready. If it exits instead, the error includes the end of its log.
     pub async fn start(&mut self, index: usize, arguments: &[&str]) -> Result<(), CliError> {
         let started = self.lab.start_daemon(index, arguments);
         started.map_err(|error| CliError::of(Exit::Failed, &error))?;
@@ -136,10 +126,7 @@ impl DemoCluster {
         lines.into_iter().rev().collect::<Vec<_>>().join("\n")
     }
 
-    /// Waits until all nodes in `asked` report the wanted state of the node `of`.
-    ///
-    /// # Errors
-    /// `timeout`.
+    /// Waits until all `observers` report the wanted state for the node `subject`.
     pub async fn wait_for_node(
         &self,
         observers: &[usize],
@@ -160,19 +147,14 @@ impl DemoCluster {
     }
 
     /// Waits until the cluster tolerates the loss of any single node.
-    ///
-    /// # Errors
-    /// `timeout`.
     pub async fn wait_tolerant(&self, index: usize) -> Result<Status, CliError> {
         let mut client = self.client(index);
         let path = format!("/v1/status?wait_tolerance=1&timeout_ms={LONG_POLL_MS}");
         self.wait_for("the loss of any one node is tolerated", async || client.get(&path).await.ok()).await
     }
 
-    /// Repeats a waiting request until the node answers that the state is reached.
-    ///
-    /// # Errors
-    /// All failures other than a time-out of a single request; `timeout`.
+    /// Repeats a long-poll request until the node reports that the state is reached. Retries on timeouts and connection
+    /// errors.
     pub async fn long_poll<T: serde::de::DeserializeOwned>(&self, index: usize, path: &str) -> Result<T, CliError> {
         let mut client = self.client(index);
         let path = format!("{path}&timeout_ms={LONG_POLL_MS}");
@@ -186,9 +168,6 @@ impl DemoCluster {
     }
 
     /// Waits for the end of an operation.
-    ///
-    /// # Errors
-    /// The error of the operation; `timeout`.
     pub async fn wait_for_operation(&self, index: usize, operation: &Operation) -> Result<(), CliError> {
         let path = format!("/v1/operations/{}?wait=done", operation.id);
         let finished: Operation = self.long_poll(index, &path).await?;

@@ -1,4 +1,4 @@
-//! `demo`.
+//! The `demo` command.
 
 use std::io::Write;
 
@@ -10,7 +10,6 @@ use crate::output;
 
 const UNOPTIMIZED: &str = "These timings come from an unoptimized build. For the optimized one, run: make demo-release";
 
-/// `demo`.
 pub async fn run(global: &Global, app: bool) -> Result<(), CliError> {
     let options = Options { timeout: global.timeout, quiet: global.quiet };
     if app {

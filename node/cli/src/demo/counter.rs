@@ -1,8 +1,8 @@
-//! `smartnode counter-server`: an HTTP server that stores the number of its requests in a file.
+//! `smartnode counter-server`: an HTTP server that counts its requests in a file.
 //!
 //! Benchmarks run this hidden command, and so does the demo on a host without Perl (`smartnode_lab::counter`). The
-//! number is on disk before the answer is sent, so no client sees the same number twice. `/metrics` returns it as the
-//! metric `requests`.
+//! count is synced to disk before the response is sent, so no value is ever returned twice. `/metrics` returns it as
+//! the metric `requests`.
 #![expect(clippy::disallowed_methods, reason = "a tenant's program inside a machine, no part of a node")]
 
 use std::fs::{self, File, OpenOptions};
@@ -17,15 +17,11 @@ use std::time::Duration;
 const CLIENTS_MAX: usize = 16;
 /// Time-out for a client's request. A node that forwards it may pause between the connection and the first byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most bytes of a request's head.
 const HEAD_BYTES_MAX: usize = 4096;
 /// Width of the number in its file. It is constant, so that each write replaces the previous number.
 const DIGITS: usize = 20;
 
 /// Serves until the process is killed.
-///
-/// # Errors
-/// When the port or the file cannot be used.
 pub fn serve(port: u16, file: &Path) -> io::Result<()> {
     let counter = Arc::new(Mutex::new(open(file)?));
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?;
@@ -40,7 +36,7 @@ pub fn serve(port: u16, file: &Path) -> io::Result<()> {
 fn accept_loop(listener: &TcpListener, counter: &Mutex<(File, u64)>) -> io::Result<()> {
     let host = nix::unistd::gethostname()?.to_string_lossy().into_owned();
     for stream in listener.incoming() {
-        // A client that disconnects is no reason to end, but a failing disk is.
+        // Client errors are ignored, but a disk error stops the server.
         let Ok(mut stream) = stream else { continue };
         let Ok(is_metrics) = read_request(&mut stream) else { continue };
         let count = increment(counter)?;
@@ -50,7 +46,7 @@ fn accept_loop(listener: &TcpListener, counter: &Mutex<(File, u64)>) -> io::Resu
     Ok(())
 }
 
-/// The next number, once it is on disk.
+/// Increments the counter and syncs it to disk.
 fn increment(counter: &Mutex<(File, u64)>) -> io::Result<u64> {
     let (file, count) = &mut *counter.lock().unwrap_or_else(PoisonError::into_inner);
     *count += 1;

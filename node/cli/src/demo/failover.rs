@@ -1,4 +1,4 @@
-//! The steps of the demo.
+//! The steps of the default demo: bootstrap, failover and migration.
 #![expect(clippy::disallowed_methods, reason = "times the steps of real processes")]
 
 use std::net::SocketAddr;
@@ -16,9 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::cluster::{DemoCluster, NODES, lab_failed, schedulable};
 use super::report::Report;
 
-/// Name of the demo's tenant.
 pub const TENANT: &str = "demo";
-/// Name of the machine.
 const MACHINE: &str = "counter";
 /// Port of the machine, inside it and published.
 const PORT: u16 = 8080;
@@ -26,20 +24,15 @@ const PORT: u16 = 8080;
 const COUNT_FILE: &str = "/data/count";
 /// Path of the machine in the API.
 const MACHINE_PATH: &str = "/v1/tenants/demo/machines/counter";
-/// Most bytes of the machine's answer.
 const RESPONSE_BYTES_MAX: u64 = 4096;
 /// Time-out of a connection through the cluster.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Milliseconds since a moment.
 pub fn elapsed_ms(since: Instant) -> u64 {
     since.elapsed().as_millis() as u64
 }
 
 /// Runs all steps.
-///
-/// # Errors
-/// The error of a step.
 pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<Report> {
     let isolation = match cluster.lab.isolation() {
         Isolation::Namespaces => "namespaces",
@@ -71,9 +64,6 @@ pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>)
 }
 
 /// Creates the cluster: `init`, a token, two joins, and the wait until it tolerates the loss of a node.
-///
-/// # Errors
-/// The error of a step.
 pub async fn bootstrap(cluster: &mut DemoCluster, report: &mut Report) -> Result<()> {
     for _ in 0..NODES {
         cluster.lab.add_host().map_err(|error| lab_failed(&error))?;
@@ -132,7 +122,7 @@ async fn start_machine(cluster: &mut DemoCluster, binary: &Path, report: &mut Re
     Ok(())
 }
 
-/// The index of the node that owns the machine, according to the node `asked`.
+/// The index of the node that owns the machine, according to the node `observer`.
 async fn owner(cluster: &DemoCluster, observer: usize) -> Result<usize> {
     let response: ItemResponse<Machine> = cluster.client(observer).get(MACHINE_PATH).await?;
     let placement = response.item.placement;
@@ -145,7 +135,7 @@ fn other_than(taken: &[usize]) -> usize {
     (0..NODES).find(|at| !taken.contains(at)).unwrap_or(0)
 }
 
-/// Requests the machine from outside, and through a node that does not own it. Returns the owner.
+/// Checks that the machine responds externally and through a node that does not own it. Returns the owner.
 async fn check_serving(cluster: &DemoCluster, prober: &ExternalClient) -> Result<usize> {
     let owner = owner(cluster, 0).await?;
     cluster.wait_for("the first answer outside", async || prober.last()).await?;
@@ -164,7 +154,7 @@ async fn check_serving(cluster: &DemoCluster, prober: &ExternalClient) -> Result
     Ok(owner)
 }
 
-/// Requests the machine as `machine forward` does, through a given node.
+/// Sends a request to the machine through the given node, as `machine forward` does.
 async fn read_through(cluster: &DemoCluster, at: usize) -> Result<u64> {
     let mut client = cluster.client(at);
     let read = async {
@@ -193,7 +183,7 @@ async fn kill(cluster: &mut DemoCluster, victim: usize, report: &mut Report) -> 
     let written = async {
         let tenant = CreateTenant { name: "after".into(), ..Default::default() };
         let mut client = cluster.client(survivors[0]);
-        // If the answer to a write was lost, the write may have been done. A conflict at the next attempt shows that.
+        // A write may have succeeded even though its response was lost. The retry then gets a conflict.
         let write = async || match client.send::<_, Tenant>(Method::POST, "/v1/tenants", &tenant).await {
             Ok(_) => Some(()),
             Err(failure) => (failure.class == smartnode_api::failure::Class::Conflict).then_some(()),
@@ -209,7 +199,7 @@ async fn kill(cluster: &mut DemoCluster, victim: usize, report: &mut Report) -> 
     Ok((killed, dead))
 }
 
-/// Kills the owner, and waits until the machine answers on another node. Returns that node.
+/// Kills the owner and waits until the machine responds on another node. Returns that node.
 async fn fail_over(
     cluster: &mut DemoCluster,
     prober: &ExternalClient,
@@ -247,7 +237,7 @@ async fn restart_node(cluster: &mut DemoCluster, at: usize, report: &mut Report)
     cluster.wait_tolerant(others[0]).await.map(drop)
 }
 
-/// Moves the machine, and measures its outage for the client outside.
+/// Moves the machine and measures the outage for the external client.
 async fn move_machine(
     cluster: &DemoCluster,
     prober: &ExternalClient,

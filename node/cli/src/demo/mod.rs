@@ -26,17 +26,14 @@ use self::cluster::{DemoCluster, NODES, ProgressPrinter, lab_failed};
 pub use self::report::Report;
 pub use self::shop::ShopReport;
 
-/// Most attempts to remove the directory: the kernel may keep the files of a dead machine for a moment.
+/// Attempts to remove the directory: the kernel may briefly hold on to a dead machine's files.
 const REMOVE_ATTEMPTS_MAX: u32 = 100;
-/// Pause between two attempts.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Options of the demo.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// Time-out of each wait.
     pub timeout: Duration,
-    /// Whether to print no progress.
     pub quiet: bool,
 }
 
@@ -65,18 +62,12 @@ impl Drop for TempDir {
     }
 }
 
-/// Runs the demo.
-///
-/// # Errors
-/// The error of a step, or the interruption. Everything has been removed by then.
+/// Runs the demo. Cleans up before returning, also after an error or an interruption.
 pub async fn run(options: Options) -> Result<Report, CliError> {
     with_nodes(options, failover::run).await
 }
 
 /// Runs the demo with a shop, and measures what its customers notice.
-///
-/// # Errors
-/// As for [`run`].
 pub async fn run_shop(options: Options) -> Result<ShopReport, CliError> {
     with_nodes(options, shop::run).await
 }
@@ -85,7 +76,7 @@ async fn with_nodes<T>(
     options: Options,
     scenario: impl AsyncFnOnce(&mut DemoCluster, &Path, Vec<String>) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    // Signals are handled before anything is created, so that everything is removed after them.
+    // Install the signal handlers before creating anything, so that cleanup always runs.
     let (mut interrupt, mut terminate, mut hangup) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
     let progress = ProgressPrinter { quiet: options.quiet, started: Instant::now() };

@@ -1,18 +1,17 @@
-//! The times that the demo has measured.
+//! The demo's measurements.
 
 use std::time::Duration;
 
 use fabric::human;
 use serde::Serialize;
 
-/// The results of one run, in milliseconds. Parts that cannot run on this host are none, and listed in `left_out`.
+/// The results of one run, in milliseconds. Steps that cannot run on this host are `None` and listed in `left_out`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
     /// `namespaces` or `loopback`.
     pub isolation: String,
-    /// Number of nodes.
     pub nodes: usize,
-    /// From `init` until the admin port answers.
+    /// From `init` until the admin port responds.
     pub init_ms: u64,
     /// From `join` until the first node can place machines on the new one: the slower of two joins.
     pub join_ms: u64,
@@ -20,12 +19,12 @@ pub struct Report {
     pub tolerance_ms: u64,
     /// Duration of `image from-host`.
     pub image_ms: Option<u64>,
-    /// From `machine create` until the program runs.
+    /// From `machine create` until the process runs.
     pub machine_start_ms: Option<u64>,
     /// From the kill until both survivors consider the node dead.
     pub detect_ms: u64,
-    /// From the kill until the first good answer from another node, for a client outside that sends a request each 10
-    /// ms.
+    /// From the kill until the first successful response from another node, for an external client that sends a request
+    /// every 10 ms.
     pub failover_ms: Option<u64>,
     /// From the kill until the survivors confirm a write.
     pub write_failover_ms: u64,
@@ -33,7 +32,7 @@ pub struct Report {
     pub return_ms: u64,
     /// Duration of `machine move`.
     pub move_ms: Option<u64>,
-    /// From the last good answer before the move to the first one after it, for the same client.
+    /// From the last successful response before the move to the first one after it, for the external client.
     pub move_outage_ms: Option<u64>,
     /// Parts that cannot run on this host, with the reason.
     pub left_out: Vec<String>,

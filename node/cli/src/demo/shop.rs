@@ -22,7 +22,7 @@ use super::report::{Report, format_ms};
 
 /// The shop's source.
 const SOURCE: &str = include_str!("shop.js");
-/// Name of its service and of its image.
+/// Name of the shop's service and image.
 const NAME: &str = "shop";
 /// Path of the service in the API.
 const SERVICE_PATH: &str = "/v1/tenants/demo/services/shop";
@@ -36,7 +36,6 @@ static ALL_NODES: [usize; NODES] = [0, 1, 2];
 /// The measured results. Customers send requests to every node all the time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ShopReport {
-    /// Number of nodes.
     pub nodes: usize,
     /// From packing the image until the shop's first machine is ready.
     pub deploy_ms: u64,
@@ -56,11 +55,11 @@ pub struct ShopReport {
     pub rollback_failed: u64,
     /// From the kill of a node until three machines are ready on the others.
     pub restore_ms: u64,
-    /// Requests to the other nodes meanwhile.
+    /// Requests to the surviving nodes during the recovery.
     pub death_requests: u64,
-    /// Failed requests to the other nodes meanwhile.
+    /// Failed requests to the surviving nodes during the recovery.
     pub death_failed: u64,
-    /// The longest time without a good answer at one of the other nodes.
+    /// The longest time without a successful response on any surviving node.
     pub death_silence_ms: u64,
     /// Confirmed orders. All of them still exist at the end.
     pub orders: usize,
@@ -87,9 +86,6 @@ impl ShopReport {
 }
 
 /// Runs all steps.
-///
-/// # Errors
-/// The error of a step.
 pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<ShopReport> {
     if let Some(why) = skipped.first() {
         return Err(CliError::new(Exit::Failed, format!("the shop runs in machines, and there are none here: {why}"))
@@ -113,7 +109,7 @@ pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>)
     Ok(report)
 }
 
-/// Packs the shop and this program, which runs it, into an image, and starts one machine.
+/// Packs the shop and the smartnode binary into an image, and starts one machine.
 async fn deploy(cluster: &DemoCluster, binary: &Path, report: &mut ShopReport) -> Result<()> {
     let modules = [("main.js".to_owned(), SOURCE.to_owned())].into();
     let packed = Program { main: "main.js".to_owned(), modules, map: None }.pack();
@@ -147,7 +143,7 @@ fn command(binary: &str, file: &str) -> Value {
     json!([binary, "app-server", "--packed", file, "--listen", listen, "--kv", kv])
 }
 
-/// Waits until the customers at all nodes have got this answer.
+/// Waits until the customers of every node have received this response.
 async fn wait_for_response(cluster: &DemoCluster, customers: &Customers, expected: &str) -> Result<()> {
     cluster
         .wait_for(&format!("{expected} at every node"), async || {

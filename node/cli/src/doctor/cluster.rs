@@ -8,7 +8,7 @@ use smartnode_api::types::{Alert, AlertKind, Event, Liveness, Network, Node, Raf
 
 use super::Finding;
 
-/// Age of the oldest events that are considered.
+/// Older events are ignored.
 const EVENT_AGE_MAX: Duration = Duration::from_secs(3600);
 /// The command that starts a host's daemon.
 const START_COMMAND: &str = "smartnode start --detach";
@@ -16,19 +16,18 @@ const START_COMMAND: &str = "smartnode start --detach";
 /// The state of this host's daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DaemonState {
-    /// The daemon answers.
     Running(Box<Status>),
-    /// The daemon runs but does not answer, for this reason.
+    /// The daemon runs but does not respond; holds the reason.
     Unresponsive(String),
     /// The daemon does not run, although the host belongs to a cluster.
     Stopped,
-    /// This program may not query the daemon, for this reason.
+    /// The caller may not query the daemon; holds the reason.
     Denied(String),
     /// The host belongs to no cluster.
     NotMember,
 }
 
-/// Findings about the daemon itself. `version` is that of this program, and `now_ms` the time of this host.
+/// Findings about the daemon itself. `version` is this binary's version, and `now_ms` the local time.
 pub fn daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> Vec<Finding> {
     let status = match daemon {
         DaemonState::Running(status) => status,
@@ -54,11 +53,11 @@ pub fn daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> Vec<Finding> 
         }
     }];
     if let Some(why) = &status.no_machines {
-        // The daemon has checked this only at its start, so a restart may help.
+        // The daemon checks this only at startup, so a restart may help.
         let message = format!("no machine can run on {}: {why}", status.node);
         findings.push(Finding::problem("machines", message, format!("smartnode stop && {START_COMMAND}")));
     }
-    // `quorum` reports problems of the cluster.
+    // Cluster-level alerts are reported by `quorum`.
     let alerts = status.all_alerts().iter().filter(|it| it.kind != AlertKind::Cluster);
     findings.extend(alerts.map(alert));
     if !status.unreachable.is_empty() {
@@ -107,8 +106,8 @@ pub fn quorum(status: &Status) -> Finding {
     }
 }
 
-/// Nodes that are down without an announced absence, and nodes that others cannot reach. Those that the daemon itself
-/// reports (`told`) are left out.
+/// Reports nodes that are down without an announced absence, and nodes that others cannot reach. Skips nodes already
+/// covered by `alerts`.
 pub fn nodes(nodes: &[Node], alerts: &[Alert], now_ms: u64) -> Vec<Finding> {
     let has_alert = |node: &Node| alerts.iter().any(|it| it.kind == AlertKind::Node && it.name == node.name);
     let is_missing = |node: &&Node| {
@@ -171,7 +170,7 @@ pub fn identities(nodes: &[Node], events: &[Event], now_ms: u64) -> Vec<Finding>
     findings
 }
 
-/// Problems of networks: machines without internet access, and nodes that reach each other only through a third one.
+/// Network problems: machines without internet access, and nodes that reach each other only through a relay.
 pub fn networks(networks: &[Network]) -> Vec<Finding> {
     let mut findings: Vec<Finding> = vec![];
     for network in networks {

@@ -1,6 +1,6 @@
-//! `doctor`: examines the daemon and this host, and prints each problem with the next command.
+//! `doctor`: checks the daemon and this host, and prints each problem with a suggested command.
 //!
-//! It also works without a daemon, without root and with a broken configuration. These are findings, too.
+//! Also works without a daemon, without root or with a broken configuration, and reports those as findings.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,9 +23,8 @@ use crate::flags::Global;
 use crate::output::{self, Row};
 use crate::session::{Session, is_locked};
 
-/// Time-out for each answer of the daemon.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most networks that are examined: for each one its nodes are queried.
+/// Limits the networks that are checked, since each check queries the network's nodes.
 const NETWORKS_MAX: usize = 16;
 
 impl Row for Finding {
@@ -44,7 +43,7 @@ impl Row for Finding {
     }
 }
 
-/// The answers of the daemon; empty without a daemon.
+/// Data fetched from the daemon; empty without a daemon.
 #[derive(Debug, Default)]
 struct ClusterInfo {
     nodes: Vec<Node>,
@@ -56,9 +55,6 @@ struct ClusterInfo {
 }
 
 /// `doctor`. The exit code is 1 if something does not work.
-///
-/// # Errors
-/// When stdout is closed.
 pub async fn run(global: &Global) -> Result<u8, CliError> {
     let items = examine(global).await;
     let is_healthy = items.iter().all(|finding| finding.result != Level::Problem);
@@ -112,7 +108,6 @@ pub async fn examine(global: &Global) -> Vec<Finding> {
     findings
 }
 
-/// Findings about this host.
 fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &ClusterInfo) -> Vec<Finding> {
     let options = NodeOptions::resolve(&global.place, NodeArgs::default());
     let (listen, admin) =
@@ -165,14 +160,14 @@ async fn query_daemon(client: &mut Client, data_dir: &Path) -> (DaemonState, Clu
     (DaemonState::Running(Box::new(status)), info)
 }
 
-/// The state of a daemon that does not answer.
+/// Derives the daemon's state from a failed status request.
 fn classify_failure(failure: &Failure, data_dir: &Path) -> DaemonState {
     let message = failure.refusal.message.clone();
     match failure.class {
         Class::Denied | Class::Unauthenticated => DaemonState::Denied(message),
         _ if is_locked(data_dir) => DaemonState::Unresponsive(message),
         _ if smartnode_settings::config::is_member(data_dir) => DaemonState::Stopped,
-        // Only root can look into the data directory.
+        // Only root can read the data directory.
         _ if data_dir.join(LOCK_FILE).try_exists().is_err() => DaemonState::Denied(message),
         _ => DaemonState::NotMember,
     }

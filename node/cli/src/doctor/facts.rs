@@ -1,4 +1,4 @@
-//! Facts about this host, one function for each. Nothing here judges them, and nothing on the host stays changed.
+//! Collects facts about this host without evaluating them. Leaves the host unchanged.
 #![expect(clippy::disallowed_methods, reason = "looks at the host itself, before and beside a node and its seams")]
 
 use std::fs::{self, OpenOptions};
@@ -26,11 +26,11 @@ const MODULES: [(&str, &str); 3] = [
     ("nf_tables", "/sys/module/nf_tables"),
     ("br_netfilter", "/proc/sys/net/bridge"),
 ];
-/// Programs that a node uses.
+/// External binaries that a node needs.
 const PROGRAMS: [&str; 2] = ["nft", "modprobe"];
 /// Number of measured syncs.
 const SYNCS: usize = 8;
-/// Time after which no further sync is started.
+/// No further sync is started after this time.
 const SYNC_TIME_BUDGET: Duration = Duration::from_secs(1);
 /// Bytes of each sync: one page.
 const SYNC_BYTES: usize = 4096;
@@ -46,7 +46,7 @@ pub enum LoadableModules {
     None,
 }
 
-/// The rules of all firewalls, as their programs print them.
+/// The firewall rules, as printed by their tools.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FirewallRules {
     /// Output of `nft --json list ruleset`; none if this process may not read the rules.
@@ -55,7 +55,6 @@ pub struct FirewallRules {
     pub legacy: String,
 }
 
-/// The expiry of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CertificateExpiry {
     /// Time of the expiry, as Unix time.
@@ -64,7 +63,7 @@ pub struct CertificateExpiry {
     pub is_due: bool,
 }
 
-/// The output of a program, if it succeeds.
+/// Runs a command and returns its stdout if it succeeds.
 pub fn output(program: &str, arguments: &[&str]) -> Option<Vec<u8>> {
     let output = Command::new(binaries::find(program)).args(arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then_some(output.stdout)
@@ -104,7 +103,7 @@ pub fn missing_modules() -> (Vec<&'static str>, LoadableModules) {
     (MODULES.into_iter().filter(is_missing).map(|(name, _)| name).collect(), loadable)
 }
 
-/// The reason why the host has no devices for networks, with the solution after a colon.
+/// Why the host cannot create network devices, as `problem: fix`.
 pub fn missing_devices() -> Option<&'static str> {
     // Without root, the mode of the device may deny access although the device works.
     tap::missing_requirement().filter(|_| nix::unistd::geteuid().is_root() || !Path::new("/dev/net/tun").exists())
@@ -131,7 +130,7 @@ pub fn addresses() -> usize {
     interfaces.filter_map(|interface| interface.address).filter(is_open).count()
 }
 
-/// The largest packet to each of these addresses that the kernel knows of. Sends nothing.
+/// The kernel's path MTU to each peer. Sends no packets.
 pub fn mtus(peers: &[(String, SocketAddr)]) -> Vec<(String, u32)> {
     let mtu = |to: SocketAddr| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -152,10 +151,7 @@ pub fn saved_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
     peers.filter_map(|(node, address)| Some((node.short(), address.parse().ok()?))).collect()
 }
 
-/// Durations of several syncs of one page to the disk.
-///
-/// # Errors
-/// When this process may not write to the directory.
+/// Measures several one-page syncs. Fails if the directory is not writable.
 pub fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
     let path = existing_ancestor(directory).join(format!(".doctor-{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;

@@ -12,25 +12,24 @@ use smartnode_storage::space::{DiskSpace, watermarks};
 use super::facts::{CertificateExpiry, FirewallRules, LoadableModules};
 use super::{Finding, Level};
 
-/// Duration from which on a sync slows down every write of the cluster.
+/// Syncs this slow delay every cluster write.
 const SYNC_SLOW: Duration = Duration::from_millis(50);
-/// Duration from which on voters miss their deadlines.
+/// Syncs this slow make voters miss their deadlines.
 const SYNC_TOO_SLOW: Duration = Duration::from_millis(500);
-/// Difference between clocks that is reported, since it confuses people. Nodes tolerate up to [`CLOCK_SKEW_MAX`].
+/// Larger clock skew is reported because it confuses operators. Nodes tolerate up to [`CLOCK_SKEW_MAX`].
 const CLOCK_SKEW_WARN_MS: u64 = 1_000;
-/// Least packet size that QUIC needs (RFC 9000, section 14).
+/// Minimum MTU for QUIC (RFC 9000, section 14).
 const MTU_MIN: u32 = 1_280;
-/// Packet size that carries a usual Ethernet frame whole.
+/// The standard Ethernet MTU.
 const MTU_GOOD: u32 = 1_500;
 
-/// The requirements of machines on the kernel.
+/// Checks the kernel features that machines need.
 pub fn kernel(checks: &[Check]) -> Vec<Finding> {
     let finding = |check: &Check| {
         let message = format!("{}: {}", check.requirement, check.found);
         match check.ok {
             true => Finding::ok("kernel", message),
-            // This program lacks the rights, not necessarily the daemon: the daemon reports itself whether it can run
-            // machines.
+            // Only this process is known to lack privileges. The daemon reports for itself whether it can run machines.
             false if check.requirement == PRIVILEGE_CHECK => Finding::warning(
                 "rights",
                 format!("doctor sees only a part ({})", check.found),
@@ -61,7 +60,7 @@ pub fn modules((missing, loadable): &(Vec<&'static str>, LoadableModules)) -> Fi
     }
 }
 
-/// The devices that networks need. `missing` has the solution after a colon.
+/// Checks the devices that networks need. `missing` has the form `problem: fix`.
 pub fn devices(missing: Option<&str>) -> Finding {
     match missing.map(|missing| missing.split_once(": ").unwrap_or((missing, "ls -l /dev/net/tun"))) {
         None => Finding::ok("devices", "networks have the devices that they need"),
@@ -71,7 +70,7 @@ pub fn devices(missing: Option<&str>) -> Finding {
     }
 }
 
-/// The programs that a node uses.
+/// Checks the external binaries that a node needs.
 pub fn programs(missing: &[&'static str]) -> Finding {
     match missing {
         [] => Finding::ok("programs", "nft and modprobe are installed"),
@@ -84,7 +83,7 @@ pub fn programs(missing: &[&'static str]) -> Finding {
     }
 }
 
-/// How this host runs virtual machines. A node needs none.
+/// Reports virtual machine support, which is optional.
 pub fn hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
     if let Some((major, minor)) = probe.outdated_qemu {
         let message =
@@ -169,8 +168,7 @@ pub fn clock(is_synced: Option<bool>, ahead_ms: Option<i64>) -> Finding {
     }
 }
 
-/// The ports of a node, with the processes that use them. `is_up` says that this host's daemon is running, and uses
-/// them itself.
+/// Checks the node's ports for conflicts. If `is_up`, the local daemon is running and owns them.
 pub fn ports(ports: [(u16, &str); 2], holders: &[Option<String>; 2], is_up: bool) -> Vec<Finding> {
     let finding = |((port, protocol), holder): ((u16, &str), &Option<String>)| {
         let name = format!("{port}/{protocol}");
@@ -190,7 +188,7 @@ pub fn ports(ports: [(u16, &str); 2], holders: &[Option<String>; 2], is_up: bool
     visible.map(finding).collect()
 }
 
-/// The smallest packet size on the way to a peer; none without peers.
+/// Checks the smallest path MTU to any peer; `None` without peers.
 pub fn mtu(found: &[(String, u32)]) -> Option<Finding> {
     let (peer, smallest) = found.iter().min_by_key(|(_, mtu)| *mtu)?;
     let message = format!("packets to {peer} have at most {smallest} bytes");
@@ -207,8 +205,8 @@ pub fn mtu(found: &[(String, u32)]) -> Option<Finding> {
     })
 }
 
-/// Firewall rules of other programs that drop packets of machines, or those of other nodes to `port`. `is_reached` says
-/// that other nodes are alive, so their packets do arrive.
+/// Finds third-party firewall rules that drop machine traffic, or traffic from other nodes to `port`. `is_reached`
+/// means that other nodes are alive, so their packets do arrive.
 pub fn firewalls(rules: &FirewallRules, port: u16, is_reached: bool) -> Vec<Finding> {
     let Some(ruleset) = &rules.nft else { return vec![] };
     let mut findings = vec![];
@@ -240,7 +238,7 @@ pub fn firewalls(rules: &FirewallRules, port: u16, is_reached: bool) -> Vec<Find
     findings
 }
 
-/// The command that admits other nodes, for the firewall that owns the chain.
+/// The command that opens the port in the firewall that owns the chain.
 fn allow_command(chain: &str, ruleset: &[u8], port: u16) -> String {
     let is_ufw = || String::from_utf8_lossy(ruleset).contains("ufw-user-input");
     match chain {

@@ -1,31 +1,32 @@
-//! Findings about what weakens the walls between tenants: older tenants that are wide open, and settings of this host.
+//! Findings about weak tenant isolation: older unrestricted tenants, and host settings.
 #![expect(clippy::disallowed_methods, reason = "reads settings of the kernel")]
 
 use smartnode_api::types::Tenant;
 
 use super::Finding;
 
-/// Tables of the kernel that all machines share, each with the size below which one tenant can fill it, and what then fails.
+/// Kernel tables shared by all machines: the sysctl, the size below which one tenant can exhaust it, and the affected
+/// resource.
 const TABLES: [(&str, u64, &str); 4] = [
     ("kernel.pid_max", 131_072, "processes"),
     ("kernel.pty.max", 16_384, "terminals"),
     ("net.ipv4.neigh.default.gc_thresh3", 16_384, "neighbours in networks"),
     ("net.netfilter.nf_conntrack_max", 262_144, "connections to the outside"),
 ];
-/// A node tells others so many of its addresses.
+/// Number of its addresses that a node advertises.
 const ADVERTISED_ADDRESSES_MAX: usize = 16;
 
-/// The value of a setting of this host's kernel.
 pub fn sysctl(name: &str) -> Option<String> {
     std::fs::read_to_string(format!("/proc/sys/{}", name.replace('.', "/"))).ok().map(|text| text.trim().to_owned())
 }
 
-/// Whether the kernel has the code with CVE-2026-31431 in it. No version tells whether it has the fix: distributions add it.
+/// Whether the kernel contains the code affected by CVE-2026-31431. The version does not show whether it is fixed,
+/// since distributions backport the fix.
 pub fn has_aead() -> bool {
     std::path::Path::new("/sys/module/algif_aead").exists()
 }
 
-/// Older tenants that are not guarded; the first one only if it has tokens or members, as `is_given` says.
+/// Reports older unrestricted tenants. `default` counts only if it has tokens or members (`default_is_shared`).
 pub fn tenants(tenants: &[Tenant], default_is_shared: bool) -> Option<Finding> {
     let open =
         tenants.iter().filter(|tenant| !tenant.policy.guarded && (default_is_shared || tenant.name != "default"));
@@ -34,7 +35,7 @@ pub fn tenants(tenants: &[Tenant], default_is_shared: bool) -> Option<Finding> {
     Some(Finding::warning("tenants", message, format!("smartnode tenant update {} --guarded", open.first()?)))
 }
 
-/// The settings of a host that runs machines of tenants who do not trust each other.
+/// Checks host settings that matter when tenants do not trust each other.
 pub fn host(setting: impl Fn(&str) -> Option<String>, addresses: usize, has_aead: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, min, resource) in TABLES {

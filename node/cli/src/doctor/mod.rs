@@ -1,8 +1,8 @@
-//! Finds problems that keep a node from working, with the next command for each. Used by `doctor` and `debug bundle`.
+//! Finds problems that keep a node from working, and suggests a command for each. Used by `doctor` and `debug bundle`.
 //!
-//! [`facts`] examines this host, and [`command`] queries the daemon. Findings are pure functions of these data:
-//! [`host`] for the host, [`cluster`] for the cluster. [`redact`] removes secrets from data for others. Nothing here
-//! repairs anything: a node repairs by itself what it can.
+//! [`facts`] inspects this host, and [`command`] queries the daemon. Findings are pure functions of that data: [`host`]
+//! for the host, [`cluster`] for the cluster. [`redact`] removes secrets from data to be shared. Nothing here makes
+//! repairs: a node repairs what it can on its own.
 
 pub mod cluster;
 pub mod command;
@@ -14,13 +14,12 @@ mod sockets;
 
 use serde::Serialize;
 
-/// The result of a check.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
-    /// No problem.
     Ok,
-    /// It works, but perhaps not for long, or not as well as it could.
+    /// Works, but is degraded or may fail soon.
     Warning,
     /// Something does not work.
     Problem,
@@ -31,7 +30,6 @@ pub enum Level {
 pub struct Finding {
     /// The name of the check: stable, in kebab-case.
     pub check: &'static str,
-    /// The result.
     pub result: Level,
     /// Description in one line.
     pub message: String,
@@ -41,17 +39,14 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// A check without a problem.
     pub fn ok(check: &'static str, message: impl Into<String>) -> Self {
         Finding { check, result: Level::Ok, message: message.into(), next: None }
     }
 
-    /// A check with a warning.
     pub fn warning(check: &'static str, message: impl Into<String>, next: impl Into<String>) -> Self {
         Finding { result: Level::Warning, next: Some(next.into()), ..Finding::ok(check, message) }
     }
 
-    /// A check that has failed.
     pub fn problem(check: &'static str, message: impl Into<String>, next: impl Into<String>) -> Self {
         Finding { result: Level::Problem, next: Some(next.into()), ..Finding::ok(check, message) }
     }

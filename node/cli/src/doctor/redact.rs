@@ -1,6 +1,6 @@
-//! Removes secrets from data that leave this host. Pure.
+//! Removes secrets from data that leaves this host. Pure.
 //!
-//! In doubt a word is removed: support staff does not need the values of environment variables.
+//! Errs on the side of redacting: support staff do not need the values of environment variables.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +8,19 @@ use serde_json::Value;
 
 /// The replacement for a secret.
 pub const REDACTED: &str = "...";
-/// Endings of the names of secrets.
+/// A name with one of these suffixes denotes a secret.
 const SECRET_SUFFIXES: [&str; 8] =
     ["token", "secret", "password", "passwd", "authorization", "credential", "apikey", "private_key"];
 /// Authentication schemes, which are followed by a secret in HTTP (RFC 9110, section 11.4).
 const SCHEMES: [&str; 2] = ["bearer", "basic"];
-/// Names of fields with a program and its arguments.
+/// Fields that hold a command and its arguments.
 const COMMAND_FIELDS: [&str; 5] = ["command", "argv", "args", "entrypoint", "test"];
-/// Least length of a cluster token. Tokens begin with `sn` and a kind, and names with that prefix are shorter.
+/// Minimum length of a cluster token. Tokens start with `sn` and a kind; ordinary names with that prefix are shorter.
 const TOKEN_BYTES_MIN: usize = 40;
-/// Least length of a piece of a known secret. Shorter pieces may be ordinary words.
+/// Shorter fragments of a secret are ignored, since they may be ordinary words.
 const FRAGMENT_BYTES_MIN: usize = 8;
 
-/// Known secrets, split into pieces without spaces and punctuation.
+/// Known secrets, split into fragments at spaces and punctuation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Secrets(BTreeSet<String>);
 
@@ -48,13 +48,12 @@ fn is_token(word: &str) -> bool {
 }
 
 impl Secrets {
-    /// Adds a secret.
     pub fn add(&mut self, secret: &str) {
         let long = fragments(secret).filter(|fragment| fragment.len() >= FRAGMENT_BYTES_MIN);
         self.0.extend(long.map(str::to_owned));
     }
 
-    /// Adds the values of all environment variables in an answer of the API.
+    /// Adds the values of all environment variables in an API response.
     pub fn add_environments(&mut self, response: &Value) {
         match response {
             Value::Object(fields) => {
@@ -89,14 +88,13 @@ impl Secrets {
         out
     }
 
-    /// Removes secrets from an answer of the API: environment variables, files, arguments of programs, and secrets in
-    /// texts.
+    /// Redacts environment variables, files, command arguments and secrets within strings in an API response.
     pub fn redact_json(&self, response: &mut Value) {
         match response {
             Value::Object(fields) => {
                 for (name, value) in fields {
                     match value {
-                        // Files that users give to machines contain keys and passwords as often as variables do.
+                        // Files mounted into machines contain keys and passwords as often as variables do.
                         Value::Object(entries) if is_environment(name) || name == "files" => {
                             entries.values_mut().for_each(|value| *value = REDACTED.into());
                         }

@@ -3,12 +3,9 @@
 
 use std::fs;
 
-/// A transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
@@ -29,7 +26,7 @@ impl Protocol {
     }
 }
 
-/// The process that uses a port, described for people; none if the port is free.
+/// Describes the process that uses a port; `None` if the port is free.
 pub fn port_owner(protocol: Protocol, port: u16) -> Option<String> {
     let name = protocol.name();
     let listings = [format!("/proc/net/{name}"), format!("/proc/net/{name}6")];

@@ -12,9 +12,8 @@ use super::ssh::{Input, destination, shell_quote};
 use crate::session::Session;
 use crate::token::node_role;
 
-/// The label of a node that says how SSH reaches its host.
+/// The node label that holds the host's SSH destination.
 pub const SSH_LABEL: &str = "ssh";
-/// How long the token of a new host is valid, milliseconds.
 const TOKEN_TTL_MS: u64 = 600_000;
 
 const CHECK_NOT_MEMBER: &str = "if [ -e /var/lib/smartnode/cluster ]; then
@@ -22,14 +21,14 @@ const CHECK_NOT_MEMBER: &str = "if [ -e /var/lib/smartnode/cluster ]; then
   exit 1
 fi";
 
-/// What networks and volumes need. Without apt, `doctor` names it.
+/// Installs the packages that networks and volumes need. On hosts without apt, `doctor` reports them.
 const INSTALL_DEPENDENCIES: &str =
     "if command -v apt-get >/dev/null && ! { command -v nft && command -v mkfs.ext4; } >/dev/null; then
   apt update || true
   apt install --no-install-recommends nftables e2fsprogs
 fi";
 
-/// Hands a daemon that has joined to systemd, if the host has it.
+/// Hands the daemon over to systemd after the join, if the host has systemd.
 const ENABLE_UNIT: &str = "if [ -d /run/systemd/system ]; then
   systemctl cat smartnode >/dev/null 2>&1 || smartnode unit install
   smartnode stop
@@ -54,7 +53,6 @@ pub struct AddArgs {
     flags: Vec<String>,
 }
 
-/// `node add`.
 pub async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
     let (ssh, request) =
         (args.means.ssh(args.host.clone()), CreateToken { role: args.role, ttl_ms: TOKEN_TTL_MS, uses: 1 });

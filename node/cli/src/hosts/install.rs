@@ -1,4 +1,4 @@
-//! Puts the program on a host: as a file, or as a Debian package.
+//! Installs smartnode on a host, as a plain binary or a Debian package.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use super::ssh::{Input, Ssh};
 /// Defines the shell function `apt`.
 pub const APT: &str = include_str!("apt.sh");
 
-/// The file is tried before it replaces anything, and by a rename: machines still run the old one.
+/// Test-runs the new binary first, then renames it into place, since machines still run the old one.
 const INSTALL_BINARY: &str = r#"at=$(command -v smartnode || echo /usr/local/bin/smartnode)
 trap 'rm -f "$at.new"' EXIT
 cat > "$at.new"
@@ -50,17 +50,14 @@ pub struct InstallArgs {
 }
 
 impl InstallArgs {
-    /// The way to a host.
     pub fn ssh(&self, host: String) -> Ssh {
         Ssh { host, options: self.ssh_options.clone() }
     }
 
-    /// Installs the program, and returns its version.
-    ///
-    /// # Errors
-    /// When it cannot be read, or does not run there. The former program stays then.
+    /// Installs the binary and returns its version. If it cannot be read or does not run on the host, the old one stays
+    /// in place.
     pub fn install(&self, ssh: &Ssh) -> Result<String> {
-        // This name still leads to the running program when its own file has been replaced.
+        // This path still refers to the running binary after its file has been replaced.
         let file = self.program.as_deref().unwrap_or(Path::new("/proc/self/exe"));
         let script = if file.extension().is_some_and(|it| it == "deb") {
             format!("{APT}\n{INSTALL_PACKAGE}")

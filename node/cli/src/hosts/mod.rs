@@ -1,4 +1,4 @@
-//! `node add` and `node upgrade`: hosts by SSH.
+//! `node add` and `node upgrade`: manage hosts over SSH.
 
 mod add;
 mod install;

@@ -1,4 +1,4 @@
-//! Scripts on other hosts, by the user's own `ssh` with its keys, agent and configuration.
+//! Runs scripts on other hosts through the user's own `ssh`, with its keys, agent and configuration.
 #![expect(
     clippy::disallowed_methods,
     reason = "runs a program of the user, and reads the file that is to be installed"
@@ -13,34 +13,34 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 /// The exit code of `ssh` itself.
 const SSH_FAILED: i32 = 255;
-/// Lines of a script that an error shows.
+/// Lines of a script's output that an error includes.
 const LINES_SHOWN: usize = 8;
-/// Most bytes that are kept of a script's output.
+/// Limit for a script's captured output.
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
-/// A host, and how it is reached.
+/// An SSH destination and its options.
 #[derive(Debug, Clone)]
 pub struct Ssh {
-    /// `user@host`, or a name of the user's configuration.
+    /// `user@host`, or an alias from the user's SSH configuration.
     pub host: String,
     /// Options of `ssh -o`.
     pub options: Vec<String>,
 }
 
-/// What a script reads.
+/// A script's standard input.
 pub enum Input<'a> {
-    /// A text, which other users of both hosts cannot see as they could an argument.
+    /// Unlike an argument, this text is not visible to other users of either host.
     Text(&'a str),
-    /// A file.
     File(&'a Path),
 }
 
-/// A word for a shell.
+/// Quotes a word for a POSIX shell.
 pub fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Checks a destination. It may come from a node's label, so nothing in it may mean anything to `ssh` or a shell.
+/// Validates a destination. It may come from a node label, so it must contain nothing that `ssh` or a shell would
+/// interpret.
 pub fn destination(text: &str) -> Result<String, String> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@._-:".contains(&byte));
     let is_option = text.split('@').any(|part| part.is_empty() || part.starts_with('-'));
@@ -52,10 +52,7 @@ pub fn destination(text: &str) -> Result<String, String> {
 }
 
 impl Ssh {
-    /// Runs a script of `sh -e` as root, and returns what it has printed.
-    ///
-    /// # Errors
-    /// When the host cannot be reached or the script fails; `what` names the step then.
+    /// Runs a script with `sh -e` as root and returns its output. `step` names the script in error messages.
     pub fn run(&self, step: &str, script: &str, input: Input<'_>) -> Result<String> {
         let script = shell_quote(&format!("PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin\n{script}"));
         let remote = format!(
@@ -75,7 +72,7 @@ impl Ssh {
             |error| CliError::new(Exit::Failed, format!("cannot run ssh: {error}")).hint("apt install openssh-client");
         let mut child = command.spawn().map_err(spawn_error)?;
         if let (Some(mut stdin), Input::Text(text)) = (child.stdin.take(), input) {
-            // If it does not read, its exit code says why.
+            // If the script does not read its input, its exit status reports the failure.
             let _ = stdin.write_all(text.as_bytes());
         }
         let mut output = Vec::new();

@@ -1,4 +1,4 @@
-//! `node upgrade`: one node after the other, each only while the whole cluster is well. Every step may be repeated.
+//! `node upgrade`: upgrades one node at a time, and only while the whole cluster is healthy. Every step is idempotent.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,12 +19,11 @@ use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
 use crate::session::Session;
 
-/// Pause between two looks at the cluster, or at a host that reboots.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A cluster that is not well before the first node is given this long.
+/// How long to wait for the cluster to be healthy before upgrading the first node.
 const PRECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Restarts the daemon unless it runs the installed file. Machines keep running.
+/// Restarts the daemon unless it already runs the installed binary. Machines keep running.
 const RESTART: &str = r#"for process in /proc/[0-9]*; do
   [ "$process/exe" -ef "$(command -v smartnode)" ] || continue
   case "$(tr '\0' ' ' < "$process/cmdline" | cut -d ' ' -f 2)" in init | join | start) exit 0 ;; esac
@@ -61,7 +60,6 @@ pub struct UpgradeArgs {
     means: InstallArgs,
 }
 
-/// Whether a version comes before another one.
 pub fn is_older(version: &str, than: &str) -> bool {
     let numbers =
         |text: &str| text.split(['.', '-', '+']).take(3).map(|part| part.parse().unwrap_or(0)).collect::<Vec<u64>>();
@@ -72,7 +70,8 @@ fn failed(message: String) -> CliError {
     CliError::new(Exit::Failed, message)
 }
 
-/// The nodes with their hosts, in order: the leader late, so that it changes seldom, and the node that is asked last.
+/// Orders the nodes and resolves their hosts. The leader comes late to minimize elections, and the node that serves
+/// this client comes last.
 fn plan(mut all: Vec<Node>, args: &UpgradeArgs, api_node: &str) -> Result<Vec<(Node, Ssh)>> {
     let named: Vec<(&str, Option<&str>)> = args
         .nodes
@@ -96,7 +95,8 @@ fn plan(mut all: Vec<Node>, args: &UpgradeArgs, api_node: &str) -> Result<Vec<(N
     all.into_iter().map(with_host).collect()
 }
 
-/// Why the cluster is not well, or a node is not back with a version; none if all is well.
+/// Why the upgrade cannot continue yet: the cluster is unhealthy, or the `expected` node is not back with its new
+/// version.
 async fn blocker(session: &mut Session, expected: Option<(&Node, &str)>) -> Result<Option<String>> {
     if let Some((node, version)) = expected {
         let now: ItemResponse<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&node.id))).await?;
@@ -111,7 +111,7 @@ async fn blocker(session: &mut Session, expected: Option<(&Node, &str)>) -> Resu
 async fn wait_healthy(session: &mut Session, expected: Option<(&Node, &str)>, timeout: Duration) -> Result<()> {
     let deadline = Instant::now() + timeout;
     loop {
-        // The node that is asked may be the one that has restarted.
+        // Errors are retried, since the node that serves this client may be the one restarting.
         let why = match blocker(session, expected).await {
             Ok(None) => return Ok(()),
             Ok(Some(why)) => why,
@@ -132,7 +132,7 @@ async fn drain(session: &mut Session, node: &Node) -> Result<Vec<String>> {
     Ok(session.follow(operation).await?.moves.into_iter().map(|it| format!("{}/{}", it.tenant, it.machine)).collect())
 }
 
-/// Moves the machines of a node back, and leaves it as open as it was. A machine that cannot move runs well where it is.
+/// Moves a node's machines back and restores its cordon state. A machine that cannot move keeps running where it is.
 async fn undrain(session: &mut Session, node: &Node, machines: &[String]) -> Result<()> {
     session.client.send_only(Method::POST, &format!("/v1/nodes/{}/uncordon", segment(&node.id)), &json!({})).await?;
     for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
@@ -191,12 +191,11 @@ async fn upgrade_one(
     Ok(())
 }
 
-/// `node upgrade`.
 pub async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let all = list_all::<Node>(session, "/v1/nodes", &list_query(&ListArgs::default())).await?.items;
     let hosts = plan(all, &args, &status.node)?;
-    // A reboot of this host would end this command.
+    // Rebooting the local host would kill this command.
     let is_local = session.is_local();
     let reboots = |node: &Node| args.reboot && !(is_local && node.name == status.node);
     for (node, ssh) in &hosts {

@@ -1,4 +1,4 @@
-//! `image import` and `image export`: archives in files of this host, whichever node is asked.
+//! `image import` and `image export`. The archive files are on the client's host, whichever node serves the request.
 #![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::fs::File;
@@ -24,9 +24,7 @@ use crate::files::{AtomicFile, file_error};
 use crate::progress::Progress;
 use crate::session::Session;
 
-/// Bytes of an archive that are read at a time.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Interval between two updates of the shown progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Streams the content of a file, or of standard input.
@@ -103,7 +101,7 @@ pub async fn export(session: &mut Session, path: &str, file: &str) -> Result<()>
     session.report_done(&format!("the image is in {file}"))
 }
 
-/// Writes an archive while it arrives.
+/// Streams an archive into `to`.
 async fn receive(session: &mut Session, path: &str, file: &str, to: &mut impl Write) -> Result<()> {
     let progress = Progress::new(session.global.quiet);
     let mut response = session.client.lines(path, None).await?;

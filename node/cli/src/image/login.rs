@@ -1,4 +1,4 @@
-//! Logins of registries. They are stored in this user's settings, like those of `docker login`, and never by a node.
+//! Registry logins. Like those of `docker login`, they are stored in the user's settings, never on a node.
 
 use std::io::{self, IsTerminal, Read, Write};
 
@@ -28,8 +28,8 @@ pub struct LoginArgs {
     password_stdin: bool,
 }
 
-/// The login for the registry of an image, from this user's settings. If it cannot be read, a message says so, and the
-/// request goes on without a login, since the image may be public.
+/// The user's login for an image's registry. If it cannot be read, warns and continues anonymously, since the image may
+/// be public.
 pub fn for_reference(session: &Session, reference: &Reference) -> RegistryLogin {
     match credentials::load(reference.registry()) {
         Ok(Credentials::Anonymous) => RegistryLogin::default(),
@@ -46,12 +46,12 @@ pub fn for_reference(session: &Session, reference: &Reference) -> RegistryLogin 
     }
 }
 
-/// The same for the name of an image; none if the user has no login for it.
+/// The user's login for an image name, if any.
 pub fn for_image(session: &Session, text: &str) -> Option<RegistryLogin> {
     Some(for_reference(session, &text.parse().ok()?)).filter(|login| !login.is_empty())
 }
 
-/// An arbitrary image of a registry. It gives the registry's address and the name of its login.
+/// Builds a placeholder image reference in order to normalize a registry's address and login name.
 fn parse_registry(registry: &str) -> Result<Reference> {
     let registry = registry.trim_end_matches('/').trim_end_matches("/v1").trim_end_matches("/v2");
     let any = format!("{registry}/any").parse::<Reference>().ok();
@@ -65,7 +65,6 @@ fn credentials_error(error: &credentials::CredentialsError) -> CliError {
     CliError::of(Exit::Failed, error)
 }
 
-/// `image login`.
 pub async fn login(session: &Session, args: LoginArgs) -> Result<()> {
     let any = parse_registry(&args.registry)?;
     let registry = any.registry();
@@ -113,7 +112,6 @@ pub async fn login(session: &Session, args: LoginArgs) -> Result<()> {
     session.report_done(&format!("the login for {registry} is kept in this user's settings"))
 }
 
-/// `image logout`.
 pub fn logout(session: &Session, registry: &str) -> Result<()> {
     let any = parse_registry(registry)?;
     let registry = any.registry();

@@ -14,13 +14,13 @@ pub fn short_reference(reference: &str) -> String {
     reference.parse::<Reference>().map_or_else(|_| reference.to_owned(), |reference| reference.familiar())
 }
 
-/// The tenant's image for a name: the one with this name, else the newest one that has it in a registry.
+/// Finds the tenant's image with this name, or else the newest one with this registry reference.
 pub async fn find(session: &mut Session, text: &str) -> Result<Option<Image>> {
     let path = session.tenant_path(&format!("images?reference={}", segment(text)));
     let found = match session.client.get::<List<Image>>(&path).await {
         Ok(found) if found.partial || !found.items.is_empty() => found,
         Err(failure) if failure.class != Class::NotFound => return Err(explain_old_node(failure)),
-        // The image and its tenant may have been created a moment ago, so the leader is asked.
+        // The image or its tenant may have just been created, so retry with a linearizable read.
         _ => session.client.get(&format!("{path}&consistency=linearizable")).await?,
     };
     Ok(found.items.into_iter().max_by_key(|image| (image.name == text, image.created_ms)))

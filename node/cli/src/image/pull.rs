@@ -1,4 +1,4 @@
-//! Images by their names in registries: finds them in the cluster, or pulls them.
+//! Finds images in the cluster by registry reference, or pulls them.
 
 use axum::http::Method;
 use clap::ValueEnum;
@@ -45,7 +45,7 @@ pub async fn run(
     Ok(Some(image))
 }
 
-/// Has the asked node pull an image, and shows the progress.
+/// Makes the node pull an image, and shows the progress.
 async fn pull(session: &mut Session, name: &str, reference: &Reference, platform: Option<String>) -> Result<()> {
     let login = login::for_reference(session, reference);
     let body = PullImage { reference: Some(reference.to_string()), platform, login };
@@ -88,9 +88,6 @@ pub async fn ensure_image(session: &mut Session, text: &str, policy: PullPolicy)
 }
 
 /// Pulls the tenant's image `name` again by the reference `from`. Does nothing without a reference.
-///
-/// # Errors
-/// Errors of the registry and of the API.
 pub async fn pull_again(session: &mut Session, name: &str, from: Option<&str>) -> Result<()> {
     let Some(from) = from else { return Ok(()) };
     if session.global.dry_run {

@@ -1,8 +1,7 @@
-//! Suppresses repeated lines of the log: each retry reports its failure, but an operator wants to see changes.
+//! Suppresses repeated log lines: each retry reports its failure, but an operator wants to see changes.
 //!
-//! A line is a repetition if the same place in the code reports the same message about the same objects. Different
-//! numbers, such as the remaining time, do not count. While the repetition lasts, the line is written at growing
-//! intervals, up to an hour.
+//! A line is a repeat if the same call site logs the same message about the same objects. Digits in the message, such
+//! as a remaining time, are ignored. A line that keeps repeating is written at growing intervals, up to an hour.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,23 +13,21 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-/// The default filter of `SMARTNODE_LOG`. Libraries report every message that a dead peer does not answer, so they are
-/// left out.
+/// The default for `SMARTNODE_LOG`. Libraries are left out because they log every message that a dead peer fails to
+/// respond to.
 pub const DEFAULT_FILTER: &str = "error,boringtun=off,fabric=info,raft_store=info,netvirt=info,smartnode=info";
 
 /// First interval for which a repeated line is suppressed.
 const INTERVAL_MIN: Duration = Duration::from_secs(60);
-/// Longest interval.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
-/// Most lines that are remembered. When there are more, all are forgotten.
+/// Maximum number of tracked lines. When it is reached, all are forgotten.
 const LINES_MAX: usize = 1_000;
-/// Fields with messages. All other fields name the objects that a line is about.
+/// Fields that hold message text. All other fields identify the line's subject.
 const MESSAGE_FIELDS: [&str; 4] = ["message", "error", "reason", "cause"];
 
-/// A line of the log.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct Line {
-    /// The subject: the place in the code, and all fields without messages.
+    /// The call site and all non-message fields.
     subject: String,
     /// The message, without digits.
     message: String,
@@ -61,7 +58,6 @@ struct LastLine {
 struct RecentLines(BTreeMap<String, LastLine>);
 
 impl RecentLines {
-    /// Whether to write a line at the time `now`.
     fn should_write(&mut self, now: Instant, line: Line) -> bool {
         let mut interval = INTERVAL_MIN;
         if let Some(last) = self.0.get(&line.subject).filter(|last| last.message == line.message) {
@@ -69,7 +65,7 @@ impl RecentLines {
             if elapsed < last.interval {
                 return false;
             }
-            // The repetition had no long gap, so the interval grows.
+            // The line is still repeating, so back off further.
             if elapsed < last.interval * 2 {
                 interval = (last.interval * 4).min(INTERVAL_MAX);
             }
@@ -86,12 +82,11 @@ impl RecentLines {
 #[derive(Debug, Default)]
 pub struct DedupLayer {
     recent: Mutex<RecentLines>,
-    /// Whether to write all lines, as for an operator who has set the filter.
+    /// Pass all lines through. Set when the operator has chosen a filter.
     disabled: bool,
 }
 
 impl DedupLayer {
-    /// Creates the layer. With `all`, no line is suppressed.
     pub fn new(disabled: bool) -> Self {
         DedupLayer { disabled, ..DedupLayer::default() }
     }

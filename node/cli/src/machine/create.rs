@@ -1,4 +1,4 @@
-//! Creates machines for `machine create` and `run`, and builds the specs of services' machines.
+//! Creates machines for `machine create` and `run`, and builds the machine specs of services.
 
 use std::path::PathBuf;
 
@@ -124,9 +124,6 @@ fn networks(mut attachments: Vec<Attachment>) -> Result<Vec<Attachment>> {
 
 /// Builds the spec from the flags, and makes sure that the image exists. Returns none if a dry run would have pulled
 /// the image.
-///
-/// # Errors
-/// Errors of the API and of the image's registry.
 pub async fn spec(
     session: &mut Session,
     (name, image): (&str, &str),
@@ -180,10 +177,7 @@ pub async fn spec(
     Ok(Some(spec))
 }
 
-/// Creates a machine for `machine create` and `run`, after its image exists.
-///
-/// # Errors
-/// Errors of the API and of the image's registry.
+/// Creates a machine for `machine create` and `run`, pulling its image first if necessary.
 pub async fn create(
     session: &mut Session,
     name: String,
@@ -212,7 +206,7 @@ pub async fn create(
         session.info(&format!("{} waits for a node: {why}", created.name));
     }
     if let Some(placement) = created.placement.as_ref().filter(|_| !created.spec.kind.is_default()) {
-        // Tenants are not told of nodes. The machine's log says it, too.
+        // Best effort: tenants may not read nodes. The machine's log has the same warning.
         let node =
             session.client.get::<ItemResponse<Node>>(&format!("/v1/nodes/{}", segment(&placement.node))).await.ok();
         if node.and_then(|node| node.item.gossip?.hypervisor).is_some_and(|it| !it.starts_with("KVM")) {
@@ -228,7 +222,7 @@ pub async fn create(
 /// If the name still belongs to a machine that is being deleted, waits until that is gone. Returns whether the name may
 /// be free now.
 async fn wait_for_name(session: &mut Session, name: &str) -> Result<bool> {
-    // A request with the same idempotency key gets the same answer again, so a repetition is of no use.
+    // A retry with the same idempotency key would only return the same response.
     if session.global.dry_run || session.global.idempotency_key.is_some() {
         return Ok(false);
     }

@@ -1,4 +1,4 @@
-//! The flags of virtual machines, and their images.
+//! Flags and disk images for virtual machines.
 #![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::path::{Path, PathBuf};
@@ -15,9 +15,9 @@ use crate::files::file_error;
 use crate::image;
 use crate::session::Session;
 
-/// Guaranteed memory of a virtual machine that names none.
+/// Default guaranteed memory of a virtual machine.
 pub const MEMORY_BYTES: u64 = 1 << 30;
-/// Bytes of a file of keys or user data that are read. The node's bound is lower.
+/// Read limit for key and user-data files. The node's own limit is lower.
 const TEXT_BYTES_MAX: u64 = 256 << 10;
 
 /// What a machine is.
@@ -58,7 +58,7 @@ pub struct GuestFlags {
     no_virtio: bool,
 }
 
-/// The text of a file, as the guest's programs expect it: UTF-8 without a mark, with bare line ends.
+/// Reads a text file and normalizes it for the guest: UTF-8 without a BOM, with LF line endings.
 fn read_text(path: &Path) -> Result<String> {
     use std::io::Read;
     let mut bytes = Vec::new();
@@ -87,7 +87,7 @@ fn read_public_keys(path: &Path) -> Result<Vec<String>> {
     Ok(lines.map(|line| line.replace('\t', " ")).collect())
 }
 
-/// The name of the image in a file: `Debian_12.qcow2` is `debian-12`.
+/// Derives an image name from a file name: `Debian_12.qcow2` becomes `debian-12`.
 fn image_name(file: &Path) -> String {
     let stem = file.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
     let words: Vec<&str> = stem.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
@@ -96,7 +96,6 @@ fn image_name(file: &Path) -> String {
 }
 
 impl GuestFlags {
-    /// Whether they ask for a virtual machine.
     pub fn is_vm(&self) -> bool {
         self.kind == Kind::Vm
     }
@@ -120,8 +119,8 @@ impl GuestFlags {
     }
 }
 
-/// The name of a disk's image, which is imported if `text` is a file, and the least size of a volume for it. None if a dry run
-/// would have imported it.
+/// Resolves a disk image, importing it if `text` is a file. Returns its name and the minimum volume size, or `None` if
+/// a dry run would have imported it.
 pub async fn disk_image(session: &mut Session, text: &str) -> Result<Option<(String, u64)>> {
     let name = if Path::new(text).is_file() {
         if session.global.dry_run {
@@ -146,7 +145,7 @@ pub async fn disk_image(session: &mut Session, text: &str) -> Result<Option<(Str
         return Err(CliError::new(Exit::Usage, message));
     }
     let bytes: u64 = labels.get(DISK_BYTES_LABEL).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-    // A volume's file system takes some of it.
+    // Allow for the volume's file system overhead.
     Ok(Some((name, bytes.saturating_add(bytes / 16).saturating_add(32 << 20))))
 }
 
@@ -166,7 +165,7 @@ pub async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
     }
 }
 
-/// The size of the volume for a disk that needs `least`.
+/// The volume size for a disk that needs `min_bytes`.
 pub fn volume_bytes(requested: Option<u64>, min_bytes: u64) -> Result<u64> {
     match requested {
         Some(bytes) if bytes < min_bytes => {

@@ -1,4 +1,4 @@
-//! What the overview asks of a node.
+//! The overview's API requests.
 
 use axum::http::Method;
 use fabric::human;
@@ -15,9 +15,8 @@ use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::Session;
 
-/// Lines of a log.
 const LOG_LINES: usize = 1_000;
-/// Things that are not well above a list.
+/// Maximum number of alerts shown above a list.
 const ALERTS_MAX: usize = 4;
 const MACHINE_COLUMNS: &[&str] = &["name", "node", "cpu", "of", "memory", "of", "restarts", "state"];
 
@@ -25,7 +24,7 @@ fn path(session: &Session, kind: &str) -> String {
     if kind == "node" { "/v1/nodes".to_owned() } else { session.tenant_path(&format!("{kind}s")) }
 }
 
-/// The answer first: what is not well, and what may fail.
+/// The header lines: overall health, fault tolerance and alerts.
 fn header(status: &Status) -> Vec<String> {
     let Status { node, nodes, machines, summary, alerts, .. } = status;
     let first = match alerts.len().max(status.alert_count as usize) {
@@ -52,7 +51,7 @@ async fn list<T: Row + DeserializeOwned>(session: &mut Session, screen: &mut Scr
     Ok(())
 }
 
-/// The machines, those that are not well first.
+/// Lists the machines, unhealthy ones first.
 async fn machines(session: &mut Session, screen: &mut Screen) -> Result<()> {
     let (mut items, now_ms) = (items::<Machine>(session, "machine").await?, output::now_ms());
     items.sort_by_key(|Machine { status, .. }| match status.state {
@@ -80,7 +79,7 @@ async fn machines(session: &mut Session, screen: &mut Screen) -> Result<()> {
     Ok(())
 }
 
-/// Brings what the screen shows up to date.
+/// Reloads the data on the screen.
 pub async fn refresh(session: &mut Session, screen: &mut Screen) -> Result<()> {
     screen.header = match session.client.get::<Status>("/v1/status").await {
         Ok(status) => header(&status),
@@ -111,7 +110,6 @@ pub async fn refresh(session: &mut Session, screen: &mut Screen) -> Result<()> {
     Ok(())
 }
 
-/// Asks for a change.
 pub async fn change(session: &mut Session, change: &Change) -> Result<()> {
     let resource = format!("{}/{}", path(session, change.kind), segment(&change.name));
     let (method, path, body) = match change.verb {

@@ -1,10 +1,9 @@
-//! Keys, from the bytes that a terminal sends. Pure.
+//! Parses key presses from terminal input. Pure.
 
-/// A key that the overview knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Key {
     Char(char),
-    /// With Ctrl, as a small letter.
+    /// Ctrl plus a lowercase letter.
     Control(char),
     Enter,
     Escape,
@@ -17,7 +16,7 @@ pub enum Key {
     End,
 }
 
-/// The keys in what one read has brought. Unknown sequences are left out.
+/// Parses the bytes of one read. Unknown sequences are skipped.
 pub fn parse(bytes: &[u8]) -> Vec<Key> {
     let text = String::from_utf8_lossy(bytes);
     let (mut chars, mut keys) = (text.chars().peekable(), Vec::new());

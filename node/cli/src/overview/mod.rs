@@ -1,6 +1,6 @@
-//! `smartnode top` without a name, in a terminal: the cluster and its lists, with the keys of k9s.
+//! Interactive `smartnode top`: the cluster and its resources, with the key bindings of k9s.
 //!
-//! `screen` decides and `ask` talks to the node. This file has the terminal.
+//! `screen` holds the UI logic, `api` queries the node, and this file drives the terminal.
 
 mod api;
 mod keys;
@@ -25,15 +25,15 @@ use super::session::Session;
 use super::terminal::{RawMode, termination_signal};
 use super::top::{self, TopArgs};
 
-/// Keys wait for the node at most this long.
+/// Short, because key handling blocks during a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The terminal's second screen, without cursor and wrapping; and the way back.
+/// Switches to the alternate screen, hides the cursor and disables wrapping.
 const ENTER_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l\u{1b}[?7l";
 const LEAVE_SCREEN: &str = "\u{1b}[?7h\u{1b}[?25h\u{1b}[?1049l";
 
 /// The terminal while it shows the overview. Dropping this restores it.
 struct Terminal {
-    /// Opened anew, since reads of standard input cannot be called off, and would take keys from a shell.
+    /// Opened separately, because reads from standard input cannot be cancelled and would steal keys from a shell.
     keys: Receiver,
     _raw: Option<RawMode>,
 }
@@ -64,7 +64,7 @@ impl Drop for Terminal {
     }
 }
 
-/// Runs `exec -it` as a program of its own, with the same node and rights. Returns what it has complained of.
+/// Runs `exec -it` as a child process with the same node and credentials. Returns the first line of its stderr.
 async fn shell(session: &Session, machine: &str) -> Result<String> {
     let (global, mut command) = (&session.global, tokio::process::Command::new(std::env::current_exe()?));
     command.args(["--admin", &session.client.address().to_string(), "--tenant", global.tenant()]);
@@ -77,7 +77,7 @@ async fn shell(session: &Session, machine: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&finished.stderr).lines().next().unwrap_or_default().to_owned())
 }
 
-/// Shows the overview until the user ends it or wants a shell, whose machine is the result.
+/// Shows the overview until the user quits or requests a shell. Returns the machine for the shell.
 async fn browse(session: &mut Session, screen: &mut Screen, interval: Duration) -> Result<Option<String>> {
     let (mut terminal, mut resized) = (Terminal::enter()?, signal(SignalKind::window_change())?);
     let (mut due, mut refreshed_at, mut pressed) = (Instant::now(), Instant::now(), VecDeque::new());
@@ -102,7 +102,7 @@ async fn browse(session: &mut Session, screen: &mut Screen, interval: Duration) 
                 () = tokio::time::sleep_until(due) => {}
             }
         }
-        // Keys that were typed ahead wait for what the one before them has asked for.
+        // Typed-ahead keys wait until the previous key's effect has completed.
         match std::iter::from_fn(|| pressed.pop_front()).find_map(|key| screen.press(key)) {
             None => continue,
             Some(Effect::Quit) => return Ok(None),
@@ -117,7 +117,7 @@ async fn browse(session: &mut Session, screen: &mut Screen, interval: Duration) 
     }
 }
 
-/// `smartnode top`. With names or options of a measurement, and outside a terminal, it is `machine top`.
+/// `smartnode top`. Behaves as `machine top` if given names or measurement options, or outside a terminal.
 pub async fn run(session: &mut Session, args: TopArgs) -> Result<()> {
     let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
     if !is_interactive || !args.is_bare() || session.global.output != Output::Table || session.global.dry_run {

@@ -1,9 +1,10 @@
-//! What the overview shows, and what its keys do. Pure.
+//! The overview's state, rendering and key handling. Pure.
 
 use super::keys::Key;
 use crate::output;
 
-/// The lists, by their words in the API and on the command line, with the short form that `:` takes beside any beginning.
+/// Resource kinds, as named in the API and on the command line, each with its abbreviation. `:` accepts the
+/// abbreviation or any prefix.
 pub const LISTS: [(&str, &str); 6] =
     [("machine", "po"), ("service", "svc"), ("node", "no"), ("volume", "pv"), ("project", "pr"), ("network", "net")];
 
@@ -21,10 +22,10 @@ Esc       back
 q, :q     quit";
 const HINT: &str = ": lists  / filter  d describe  l log  s shell or scale  r restart  Ctrl-D delete  ? help  q quit";
 
-/// A change of the chosen thing.
+/// An action on the selected resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Its word in [`LISTS`].
+    /// The resource kind, from [`LISTS`].
     pub kind: &'static str,
     pub name: String,
     /// The verb of the command line.
@@ -34,18 +35,18 @@ pub struct Change {
 }
 
 impl Change {
-    /// The command that does the same.
+    /// The equivalent command line.
     pub fn command(&self) -> String {
         let number = self.replicas.map(|replicas| format!("={replicas}")).unwrap_or_default();
         format!("smartnode {} {} {}{number}", self.kind, self.verb, self.name)
     }
 }
 
-/// What the driver has to do after a key.
+/// The side effect of a key press, which the driver executes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect {
     Quit,
-    /// Ask the node for what is shown now.
+    /// Reload the current view.
     Refresh,
     Shell(String),
     Change(Change),
@@ -69,25 +70,23 @@ enum Prompt {
     Confirm(Change),
 }
 
-/// The overview.
 #[derive(Debug, Default)]
 pub struct Screen {
     /// Index in [`LISTS`].
     list: usize,
-    /// Lines about the cluster.
+    /// The cluster summary.
     pub header: Vec<String>,
     pub columns: &'static [&'static str],
-    /// The name and the cells of each thing.
+    /// The name and cells of each resource.
     pub rows: Vec<(String, Vec<String>)>,
     pub text: Option<TextView>,
     pub lines: Vec<String>,
-    /// The last message.
     pub message: String,
-    /// The choice stays with its thing while the list changes.
+    /// Tracked by name, so that the selection survives list changes.
     selected: Option<String>,
-    /// The first line in view; none follows the end of a text.
+    /// The first visible line; `None` follows the end of a text.
     top: Option<usize>,
-    /// Lines in view.
+    /// Number of visible lines.
     height: usize,
     filter: String,
     prompt: Prompt,
@@ -103,7 +102,7 @@ fn edit(line: &mut String, key: Key) {
 }
 
 impl Screen {
-    /// The word of the list that is shown.
+    /// The resource kind of the current list.
     pub fn kind(&self) -> &'static str {
         LISTS[self.list].0
     }
@@ -112,7 +111,7 @@ impl Screen {
         self.filter.is_empty() || text.to_lowercase().contains(&self.filter.to_lowercase())
     }
 
-    /// The rows that pass the filter, and the index of the chosen one.
+    /// The rows that match the filter, and the index of the selected one.
     fn filtered_rows(&self) -> (Vec<&(String, Vec<String>)>, usize) {
         let rows: Vec<_> = self.rows.iter().filter(|(_, cells)| self.matches(&cells.join(" "))).collect();
         let at = rows.iter().position(|(name, _)| Some(name) == self.selected.as_ref());
@@ -139,7 +138,6 @@ impl Screen {
         self.selected = rows.get(at.saturating_add_signed(by)).or(rows.last()).map(|(name, _)| name.clone());
     }
 
-    /// Takes a key.
     pub fn press(&mut self, key: Key) -> Option<Effect> {
         self.message.clear();
         match (std::mem::take(&mut self.prompt), key) {
@@ -192,7 +190,7 @@ impl Screen {
         None
     }
 
-    /// Takes a key that is about the chosen thing.
+    /// Handles a key that acts on the selected resource.
     fn act(&mut self, key: Key) -> Option<Effect> {
         let (rows, at) = self.filtered_rows();
         let (kind, name) = (self.kind(), rows.get(at)?.0.clone());
@@ -213,7 +211,7 @@ impl Screen {
         None
     }
 
-    /// The title, the lines below it, and which of them is chosen.
+    /// Returns the title, the lines below it, and the index of the selected line.
     fn body(&mut self) -> (String, Vec<String>, Option<usize>) {
         if let Some(text) = &self.text {
             let lines: Vec<&String> = self.lines.iter().filter(|line| self.matches(line)).collect();
@@ -235,7 +233,7 @@ impl Screen {
         (title, output::table(self.columns, &cells).lines().map(str::to_owned).collect(), selected)
     }
 
-    /// What is written to a terminal of this size. No text of others moves its cursor.
+    /// Renders a frame for a terminal of this size. Control characters in untrusted text are blanked.
     pub fn draw(&mut self, rows: usize, columns: usize) -> String {
         let head: Vec<String> = self.header.iter().take(rows / 3).cloned().collect();
         self.height = rows.saturating_sub(head.len() + 3).max(1);

@@ -56,7 +56,7 @@ pub(super) async fn restore(
         volume if name == latest.backup.volume => volume.clone(),
         volume => format!("{name}-{volume}"),
     };
-    // A key covers one request, and this command sends several.
+    // An idempotency key covers one request, and this command sends several.
     session.client.idempotency_key = None;
     for member in &members {
         let path = content_path(session, &member.backup, &target(member), copies);

@@ -1,4 +1,4 @@
-//! `run --like`: runs a program once, in a machine with the image, environment, secrets, volumes and networks of a
+//! `run --like`: runs a one-off command in a machine with the image, environment, secrets, volumes and networks of a
 //! service's machines, as `docker compose run` does.
 
 use std::path::Path;
@@ -33,7 +33,7 @@ pub struct OnceArgs {
     pub detach: bool,
 }
 
-/// Runs a program in a machine `name` that is like those of `service`. Returns the program's exit code.
+/// Runs a command in a new machine `name` modelled on those of `service`. Returns the command's exit code.
 pub async fn run(
     session: &mut Session,
     service: &str,
@@ -58,19 +58,19 @@ pub async fn run(
     }
 }
 
-/// The spec of the machines of a service: one of the project in this directory, or else of the tenant.
+/// The machine spec of a service, looked up first in the current directory's project and then in the tenant.
 async fn service_template(session: &mut Session, service: &str) -> Result<MachineSpec> {
     let project_name = compose::service_name(service);
     let planned = project_name.as_ref().ok().cloned().flatten();
     for name in planned.iter().map(String::as_str).chain([service]) {
         let path = session.tenant_path(&format!("services/{}", segment(name)));
         match session.client.get::<ItemResponse<Service>>(&path).await {
-            // Names in files may have letters that those in the cluster have not.
+            // A name from a compose file may contain characters that are invalid in the cluster.
             Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => {}
             found => return Ok(found?.item.spec.machine),
         }
     }
-    // If the files cannot be read, the service may be in them.
+    // Report unreadable compose files, since they may define the service.
     let hint = match project_name? {
         Some(_) => format!("it is in the compose file: smartnode up {service}"),
         None => "smartnode service list".to_owned(),
@@ -78,8 +78,8 @@ async fn service_template(session: &mut Session, service: &str) -> Result<Machin
     Err(CliError::new(Exit::NotFound, format!("there is no service {service}")).hint(hint))
 }
 
-/// The spec of a machine for one run: that of a service's machines with what was typed. The machine gets none of the
-/// service's requests.
+/// Builds the one-off machine's spec from the service's template and the command-line overrides. The machine receives
+/// none of the service's traffic.
 fn one_off_spec(service: MachineSpec, overrides: &MachineSpec, has_networks: bool) -> serde_json::Result<MachineSpec> {
     let mut labels = service.labels;
     labels.retain(|label, _| ![SERVICE_LABEL, ALIASES_LABEL].contains(&label.as_str()));
@@ -87,7 +87,7 @@ fn one_off_spec(service: MachineSpec, overrides: &MachineSpec, has_networks: boo
         true => overrides.networks.clone(),
         false => service.networks.into_iter().map(|it| Attachment { addresses: vec![], ..it }).collect(),
     };
-    // Arguments of the service's program mean nothing to another one.
+    // The service's arguments do not apply to a different entrypoint.
     let command = if overrides.entrypoint.is_some() { vec![] } else { service.command };
     let health = HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() };
     let (publish, domains, volumes) = (vec![], vec![], shared_volumes(service.volumes));
@@ -106,7 +106,7 @@ fn one_off_spec(service: MachineSpec, overrides: &MachineSpec, has_networks: boo
             (current, value) => *current = value,
         }
     }
-    // If its node dies, the program must not begin once more elsewhere.
+    // If its node dies, the command must not run again elsewhere.
     Ok(MachineSpec {
         restart: Restart::Never,
         on_loss: OnLoss::Wait,
@@ -114,9 +114,9 @@ fn one_off_spec(service: MachineSpec, overrides: &MachineSpec, has_networks: boo
     })
 }
 
-/// The volumes of a service that one more machine can use. It gets none of those that each machine has of its own: what
-/// the image has there is on its disk. But inside of another volume there is nothing of the image, so it uses the volume
-/// of the first machine there.
+/// The service's volumes that an extra machine can mount. Per-machine volumes are dropped, so the image's content shows
+/// through. If one is nested in a shared volume, which hides the image's content, the first machine's volume is used
+/// instead.
 fn shared_volumes(volumes: Vec<String>) -> Vec<String> {
     let mounts: Vec<VolumeMount> = volumes.iter().filter_map(|text| VolumeMount::parse(text)).collect();
     let is_nested = |own: &VolumeMount| {
@@ -130,7 +130,7 @@ fn shared_volumes(volumes: Vec<String>) -> Vec<String> {
     volumes.into_iter().filter_map(usable).collect()
 }
 
-/// Prints what the program prints, and deletes the machine after its end, or when this command is interrupted.
+/// Streams the command's output, and deletes the machine when it exits or on an interrupt.
 async fn run_attached(session: &mut Session, name: &str) -> Result<u8> {
     let path = session.tenant_path(&format!("machines/{}", segment(name)));
     let result = tokio::select! {
@@ -148,13 +148,13 @@ async fn run_attached(session: &mut Session, name: &str) -> Result<u8> {
     result
 }
 
-/// Prints what the program prints, and returns its exit code.
+/// Streams the command's output and returns its exit code.
 async fn follow(session: &mut Session, name: &str, path: &str) -> Result<u8> {
     let status_command = format!("smartnode machine inspect {name}");
     if let Err(error) =
         session.wait_for::<ItemResponse<Machine>>(&format!("{path}?wait=running"), &status_command).await
     {
-        // A quick program has ended already. Otherwise it cannot start.
+        // A short command may have exited already. Otherwise it failed to start.
         let current: Option<ItemResponse<Machine>> = session.client.get(path).await.ok();
         if current.is_none_or(|current| current.item.status.exit_code.is_none()) {
             return Err(error);
@@ -163,7 +163,7 @@ async fn follow(session: &mut Session, name: &str, path: &str) -> Result<u8> {
     let (mut reader, mut watcher) = (session.client.duplicate(), session.client.duplicate());
     let log = format!("{path}/logs?follow=true");
     let printing = async {
-        // Without its output, the program still has an exit code.
+        // The exit code is still available if the log fails.
         if let Err(error) = print_log(&mut reader, &log, session.global.output, false).await {
             error.print(session.global.quiet);
         }
@@ -174,7 +174,7 @@ async fn follow(session: &mut Session, name: &str, path: &str) -> Result<u8> {
     code.ok_or_else(|| CliError::new(Exit::Failed, format!("the program of {name} has ended without an exit code")))
 }
 
-/// Waits until the program has ended. Then the machine is not to run any more, which ends its log.
+/// Waits for the process to exit, then stops the machine, which ends its log stream.
 async fn wait_for_exit(client: &mut Client, path: &str) -> Result<Machine> {
     let wait_path = format!("{path}?wait=stopped&timeout_ms={}", API_WAIT_MAX.as_millis());
     let exited: ItemResponse<Machine> = loop {

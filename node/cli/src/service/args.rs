@@ -1,4 +1,4 @@
-//! The arguments of `service`. Flags that docker has, too, have the same names.
+//! The arguments of `service`. Flags shared with docker have the same names.
 
 use std::time::Duration;
 
@@ -91,10 +91,10 @@ pub struct ServiceLogsArgs {
     pub timestamps: bool,
 }
 
-/// Default for the average use at which services scale, in percent of the guaranteed cores.
+/// Default autoscaling target, in percent of the guaranteed cores.
 const CPU_PERCENT: u32 = 60;
 
-/// Parses a word that the API defines, such as a policy.
+/// Parses an API enum value, such as a policy.
 fn api_enum<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_value(Value::String(text.to_owned())).map_err(|error| error.to_string())
 }
@@ -253,7 +253,7 @@ impl ScalingArgs {
     }
 }
 
-/// The scaling as a merge patch. Optional fields that were not given become null, so that old values do not stay.
+/// The scaling as a merge patch. Omitted optional fields become null, which clears their old values.
 fn patch(scaling: &Scaling) -> Value {
     let mut patch = json!(scaling);
     patch["requests_per_second"] = json!(scaling.requests_per_second);
@@ -400,9 +400,8 @@ pub struct ScaleArgs {
 /// The requested number of machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaTarget {
-    /// A fixed number.
     Number(u32),
-    /// A range, in which the load decides.
+    /// An autoscaling range.
     Range(u32, u32),
 }
 

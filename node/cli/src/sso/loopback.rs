@@ -12,7 +12,6 @@ use url::form_urlencoded;
 const CONNECTIONS_MAX: usize = 32;
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most characters of the provider's error that are shown.
 const ERROR_CHARS_MAX: usize = 300;
 
 /// The authorization code or the provider's error; `None` if the request does not belong to this login.

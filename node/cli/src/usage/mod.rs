@@ -19,7 +19,6 @@ use super::output;
 use super::session::Session;
 use super::sink::tenant_query;
 
-/// Longest file with prices.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// `usage`, and `price list`.
@@ -88,7 +87,6 @@ async fn report(session: &mut Session, month: Option<String>) -> Result<UsageRep
     Ok(session.client.get(format!("/v1/usage?{}", query.join("&")).trim_end_matches(['?', '&'])).await?)
 }
 
-/// `usage`.
 pub async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     let report = report(session, args.month).await?;
     if let Some(hours) = report.missing_hours {
@@ -118,7 +116,6 @@ fn table(prices: &Prices) -> String {
     )
 }
 
-/// `price`.
 pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
     let prices: Prices = match command {
         PriceCommand::List(args) => report(session, args.month).await?.prices.unwrap_or_default(),
@@ -136,7 +133,6 @@ pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
     output::object(session.global.output, &prices, &prices.currency, || table(&prices))
 }
 
-/// `budget`.
 pub async fn budget(session: &mut Session, command: BudgetCommand) -> Result<()> {
     let (path, tenant) = (session.tenant_path("budget"), session.global.tenant().to_owned());
     match command {

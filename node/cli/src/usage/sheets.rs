@@ -1,4 +1,4 @@
-//! A month's report for people, for spreadsheets, and in the columns of FOCUS 1.2. Pure.
+//! Formats a monthly usage report as text, CSV or FOCUS 1.2. Pure.
 
 use fabric::model::{month_text, next_month, parse_month};
 use smartnode_api::types::{UsageLine, UsageReport, format_money};
@@ -6,7 +6,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::output;
 
-/// A cell of CSV. A spreadsheet takes no text for a formula.
+/// Escapes a CSV cell, and keeps spreadsheets from interpreting it as a formula.
 fn cell(text: &str) -> String {
     let guard = if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { "'" } else { "" };
     match text.contains([',', ';', '"', '\r', '\n']) {
@@ -15,7 +15,7 @@ fn cell(text: &str) -> String {
     }
 }
 
-/// The rows that `columns` makes of the lines, below their titles.
+/// Builds a CSV with a header row. `columns` maps a usage line to (title, value) pairs.
 fn sheet<const N: usize>(report: &UsageReport, columns: impl Fn(&UsageLine) -> [(&'static str, String); N]) -> String {
     let titles = columns(&UsageLine::default()).map(|(title, _)| title.to_owned());
     let rows = report.lines.iter().map(|line| columns(line).map(|(_, text)| cell(&text)));
@@ -27,7 +27,7 @@ pub fn currency(report: &UsageReport) -> &str {
     report.prices.as_ref().map_or("", |prices| &prices.currency)
 }
 
-/// A row for each line.
+/// The report as CSV, with one row per usage line.
 pub fn csv(report: &UsageReport) -> String {
     sheet(report, |line| {
         [
@@ -45,10 +45,10 @@ pub fn csv(report: &UsageReport) -> String {
     })
 }
 
-/// The same with the mandatory columns of FOCUS, and those about resources and prices.
+/// The report as CSV with the mandatory FOCUS columns, plus those for resources and prices.
 ///
 /// # Errors
-/// If the month has no prices, because FOCUS requires a real currency.
+/// The month has no prices; FOCUS requires a real currency.
 pub fn focus(report: &UsageReport) -> Result<String> {
     if report.prices.is_none() {
         let error = CliError::new(Exit::Conflict, format!("-o focus requires prices, and {} has none", report.month));
@@ -101,7 +101,7 @@ pub fn focus(report: &UsageReport) -> Result<String> {
     }))
 }
 
-/// Money in hundredths, as on a bill.
+/// Formats an amount rounded to two decimals, as on an invoice.
 pub fn rounded(micros: u64) -> String {
     format_money(micros.saturating_add(5_000) / 10_000 * 10_000)
 }
@@ -122,7 +122,7 @@ pub fn budgets(report: &UsageReport) -> String {
     output::table(&["tenant", "budget", "spent", "when used up"], &rows.collect::<Vec<_>>())
 }
 
-/// The report for people: a part for each tenant, with its sum.
+/// The human-readable report: one section per tenant, with its subtotal.
 pub fn text(report: &UsageReport) -> String {
     let (mut text, columns) =
         (format!("Usage in {} (UTC)\n", report.month), if report.prices.is_some() { 6 } else { 4 });

@@ -46,7 +46,8 @@ pub async fn restore(session: &mut Session, name: String) -> Result<(), CliError
 pub async fn delete(session: &mut Session, name: &str) -> Result<(), CliError> {
     let members = group_snapshot(session, name).await?.snapshot_group;
     session.confirm(&format!("Delete the snapshots {}", members.join(", ")))?;
-    // The named snapshot is deleted last, so that an interrupted command can be repeated. A key covers one request.
+    // The named snapshot is deleted last, so that an interrupted command can be repeated. An idempotency key covers one
+    // request.
     let key = session.client.idempotency_key.take();
     for member in members.iter().filter(|member| *member != name) {
         session.write_only(Method::DELETE, &path(session, member), &json!({})).await?;

@@ -1,4 +1,4 @@
-//! The options of the admin port, and the certificate that an operator has given it.
+//! Admin port configuration, including an operator-provided certificate.
 #![expect(clippy::disallowed_methods, reason = "reads files of the operator, which no seam covers")]
 
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use smartnode_settings::admin::AdminTls;
 use smartnode_settings::config::NodeOptions;
 use smartnode_settings::error::{CliError, Exit};
 
-/// How often the files of a given certificate are read again, so that a renewed one needs no restart.
+/// How often the certificate files are reloaded, so that a renewal needs no restart.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
 
 fn read([chain, key]: &[PathBuf; 2]) -> Result<CustomCertificate, CliError> {
@@ -27,15 +27,12 @@ fn read([chain, key]: &[PathBuf; 2]) -> Result<CustomCertificate, CliError> {
     })
 }
 
-/// Reads the given certificate. The node must not start with one that cannot be used.
-///
-/// # Errors
-/// With the file and what is wrong with it.
+/// Loads the operator's certificate, if one is configured. The node must not start with an unusable one.
 pub fn load_certificate(options: &NodeOptions) -> Result<Option<Arc<CustomCertificate>>, CliError> {
     options.admin_tls.0.as_ref().map(|files| read(files).map(Arc::new)).transpose()
 }
 
-/// The options of the admin port. From now on it follows the files of its certificate.
+/// Builds the admin port configuration and starts reloading its certificate files.
 pub fn port_config(options: &NodeOptions, transport: &Transport, custom: Option<Arc<CustomCertificate>>) -> PortConfig {
     if let Some(custom) = &custom {
         tokio::spawn(reload(options.admin_tls.clone(), custom.clone()));
@@ -50,7 +47,7 @@ pub fn port_config(options: &NodeOptions, transport: &Transport, custom: Option<
     }
 }
 
-/// Presents what is in the files, whenever that changes. Never returns.
+/// Reloads the certificate files periodically. Never returns.
 async fn reload(AdminTls(files): AdminTls, current: Arc<CustomCertificate>) {
     let Some(files) = files else { return };
     loop {

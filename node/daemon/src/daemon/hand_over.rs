@@ -1,7 +1,7 @@
-//! Hands the machines of a host that is powered off to other nodes: with their disks as long as there is time, then without.
+//! Hands a host's machines over to other nodes at power-off: with their disks while there is time, then without.
 //!
-//! Meanwhile this node takes no new machines. For that it sets only `draining` in the ledger, while an operator's drain
-//! sets `cordoned` too. So a node that is back knows whether it has closed itself, and an operator's cordon stays.
+//! Meanwhile the node accepts no new machines. It sets only `draining` in the ledger, whereas an operator's drain also
+//! sets `cordoned`. A restarted node can therefore undo its own drain and leave an operator's cordon in place.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -26,17 +26,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::STOP_GRACE;
 
-/// Time that the daemon requests from systemd, which kills it afterwards unless it requests more. Each step below fits
-/// into it, and so does the end of the daemon.
+/// The time requested from systemd, which kills the daemon afterwards unless it requests more. Each step below fits in
+/// it, as does the daemon's exit.
 const STOP_EXTENSION: Duration = Duration::from_secs(90);
 /// Time-out for writing to the ledger that this node takes no new machines.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time-out for all moves with disks. systemd turns the host off by force half an hour after a power-off has begun
-/// (`JobTimeoutSec` of `poweroff.target`), and other services need some of that time.
+/// Timeout for all moves with disks. systemd forces the host off 30 minutes into a power-off (`JobTimeoutSec` of
+/// `poweroff.target`), and other services need some of that time.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(1200);
-/// Moves without progress for this long are given up. Their destinations may have to write much to slow disks.
+/// Moves are abandoned after this long without progress. Destinations may have much to flush to slow disks.
 const STALL_TIMEOUT: Duration = FLUSH_TIMEOUT;
-/// Pause between two checks for progress.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Reading this many bytes counts as progress.
 const PROGRESS_BYTES: u64 = 1 << 20;
@@ -44,33 +43,31 @@ const PROGRESS_BYTES: u64 = 1 << 20;
 const STOP_TIMEOUT: Duration = Duration::from_secs(18);
 /// Time-out for an action that is under way on a machine, such as its start.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time-out for a caretaker to find another node for a machine. This node waits for that, since it may be the caretaker.
+/// How long to wait for a released machine to be placed. This node waits because it may be the machine's rescheduler.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Moves at the same time: several, so that one large disk does not hold up the others.
 const MOVES_MAX: usize = 4;
 /// Maximum number of tries to move a machine.
 const TRIES_MAX: usize = 4;
-/// Pause between two of these tries.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Machines that are stopped at the same time.
 const STOPS_MAX: usize = 64;
-/// Pause between two tries to take new machines again.
+/// Delay between attempts to reopen the node for new machines.
 const REOPEN_RETRY: Duration = Duration::from_secs(2);
 
-/// Whether the node has closed itself when its host was powered off.
+/// Whether the node drained itself for a power-off.
 fn is_self_drained(node: &NodeRecord) -> bool {
     node.draining && !node.cordoned
 }
 
-/// From now on, the reconciler leaves the machines of this node as they are. If the daemon was started by hand, a host
-/// that goes down ends the machines together with it, and would have to wait for each one that is started again.
+/// Stops the reconciler from changing local machines. If the daemon was started manually, a host shutdown stops the
+/// machines along with it, and would have to wait for each one that was restarted.
 pub fn hold_all(context: &Context) {
     for machine in local_machines(&context.cluster) {
         context.locks.lock_for_move(machine.id).into_iter().for_each(MachineGuard::leak);
     }
 }
 
-/// Asks systemd to wait for this daemon.
 fn extend_stop_timeout() {
     let _ = sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(STOP_EXTENSION.as_micros() as u32)]);
 }
@@ -117,7 +114,7 @@ async fn set_draining(cluster: &Cluster, draining: bool) -> Result<(), Refusal> 
 /// The task of [`reopen`].
 pub struct Reopening(AbortOnDropHandle<()>);
 
-/// Takes new machines again after a power-off. The task ends when that is settled, or the node stops.
+/// Accepts new machines again after a power-off. The task finishes once that is done or the node stops.
 pub fn reopen(cluster: Cluster) -> Reopening {
     Reopening(AbortOnDropHandle::new(tokio::spawn(reopen_with_retries(cluster))))
 }
@@ -143,17 +140,16 @@ async fn try_reopen(cluster: &Cluster) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The machines of this node.
 fn local_machines(cluster: &Cluster) -> Vec<MachineRecord> {
     cluster.ledger.read(|state| state.machines_on(cluster.me).cloned().collect())
 }
 
-/// Decides how long moves may go on: while they make progress, and at most [`MOVING`].
+/// Lets moves continue while they make progress, for at most [`MOVES_TIMEOUT`].
 #[derive(Debug, Default)]
 struct StallDetector {
-    /// A measure of progress, which only grows.
+    /// A counter that only increases.
     progress: u64,
-    /// Time of the last progress, since the beginning.
+    /// When progress was last made, relative to the start.
     at: Duration,
 }
 
@@ -189,8 +185,8 @@ async fn wait_for(moves: impl Future<Output = ()>, context: &Context) -> bool {
     true
 }
 
-/// Moves machines with their disks until the time for that is over. Running machines go first: the disk of a stopped
-/// one can wait for this host.
+/// Moves machines with their disks until the timeout. Running machines go first: a stopped machine's disk can wait for
+/// this host.
 async fn move_away(context: &Context, backend: &NodeBackend) {
     let cluster = &context.cluster;
     let mut all = local_machines(cluster);
@@ -200,7 +196,7 @@ async fn move_away(context: &Context, backend: &NodeBackend) {
         Ok(progress) => progress,
         Err(refusal) => return tracing::warn!(reason = %refusal, "no disks are handed over"),
     };
-    // One of those that share volumes takes the others along.
+    // Moving one machine of a placement group moves the whole group.
     let groups = cluster.ledger.read(|state| batch::move_groups(state, all.iter()));
     let first = groups.into_iter().filter_map(|group| group.into_iter().next());
     let moves = stream::iter(first).for_each_concurrent(MOVES_MAX, |machine| move_one(backend, &progress, machine));
@@ -211,8 +207,8 @@ async fn move_away(context: &Context, backend: &NodeBackend) {
     }
 }
 
-/// Moves a machine, and tries again while another node has room: moves that begin at the same time may choose the same
-/// node, and find it full.
+/// Moves a machine, retrying while another node has capacity: concurrent moves may choose the same node and find it
+/// full.
 async fn move_one(backend: &NodeBackend, progress: &Progress, machine: MachineRecord) {
     for _ in 0..TRIES_MAX {
         match backend.move_away(&machine, progress).await {
@@ -226,21 +222,21 @@ async fn move_one(backend: &NodeBackend, progress: &Progress, machine: MachineRe
     }
 }
 
-/// Stops a machine that is still here, so that its program can save its data. Then releases it if another node can
-/// start it without its disk.
+/// Stops a remaining machine so that it can save its data, then releases it if another node can start it without its
+/// disk.
 async fn stop_and_release(context: &Context, backend: &NodeBackend, machine: MachineRecord, is_closed: bool) {
     let (name, cluster) = (&machine.name, &context.cluster);
     let Some(placement) = machine.placement else { return };
-    // None while a move has the machine: the ledger decides how that ends.
+    // `None` while a move holds the machine. The ledger decides that move's outcome.
     let Some(held) = context.locks.wait_for_move(machine.id, ACTION_TIMEOUT).await else { return };
-    // The reconciler does not start it here again.
+    // Keep the hold so that the reconciler does not restart the machine here.
     held.leak();
     match context.hosting.runtime.stop(machine.id, STOP_GRACE).await {
         Ok(()) | Err(RuntimeError::NotFound(_)) => {}
         Err(error) => return tracing::error!(machine = %name, %error, "it ends with the host"),
     }
-    // Machines with volumes are not released: once this node is gone, they go on where there is a copy of their
-    // volumes. If there is none, they need this host's disk.
+    // Machines with volumes are not released. Once this node is gone they fail over to a copy, and without one they
+    // need this host's disk.
     let options = &machine.spec.options;
     let waits = options.on_loss == OnLoss::Wait || !options.volumes.is_empty();
     if !is_closed || waits || !backend.fits_elsewhere(&machine).await {

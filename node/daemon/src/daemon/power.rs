@@ -1,4 +1,4 @@
-//! Finds out why the daemon is told to stop: for itself, or because its host goes down.
+//! Determines whether only the daemon is stopping or the whole host is shutting down.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -7,8 +7,7 @@ use fabric::binaries;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Time-out for the answer of systemd, which is slow on hosts that go down. Without an answer the daemon stops as if
-/// its host stayed up.
+/// systemd responds slowly during a host shutdown. On timeout, the daemon stops as if the host stayed up.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The part of the host that stops.
@@ -55,7 +54,7 @@ fn parse_jobs(jobs: &str) -> Shutdown {
 mod tests {
     use super::*;
 
-    /// Jobs of a host that goes down to `target`.
+    /// The job list of a host that is shutting down to `target`.
     fn shutdown_jobs(target: &str) -> String {
         format!(
             "287 local-fs.target             stop  waiting

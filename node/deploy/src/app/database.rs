@@ -11,11 +11,10 @@ use smartnode_api::types::{CreateVolume, MachineSpec};
 use super::service::Service;
 use crate::DeployJob;
 
-/// Mount point of the volume.
 const MOUNT_POINT: &str = "/data";
-/// Replicas of the volume on other nodes.
+/// Copies of the volume on other nodes.
 const COPIES: u32 = 1;
-/// The flag, followed by a schedule, with which the app's process calls `scheduled` itself.
+/// The flag that makes the app's process call `scheduled` itself. It takes a schedule.
 const CRON_FLAG: &str = "--cron";
 
 fn volume_name(app: &str) -> String {
@@ -27,12 +26,11 @@ pub fn mount(app: &str) -> String {
     format!("{}:{MOUNT_POINT}", volume_name(app))
 }
 
-/// Whether an app has a database.
 pub fn is_enabled(app: &Service) -> bool {
     app.spec.machine.volumes.contains(&mount(&app.name))
 }
 
-/// The arguments of an app's process with those for a database and these schedules, in place of any that it has.
+/// Replaces the database and schedule flags in an app's command line.
 pub fn with_flags(mut command: Vec<String>, schedules: &[String]) -> Vec<String> {
     command.truncate(command.iter().position(|word| word == "--db").unwrap_or(command.len()));
     command.extend(["--db".to_owned(), format!("{MOUNT_POINT}/app.sqlite")]);
@@ -40,7 +38,7 @@ pub fn with_flags(mut command: Vec<String>, schedules: &[String]) -> Vec<String>
     command
 }
 
-/// The schedules in the arguments of such a process.
+/// Extracts the schedules from an app's command line.
 pub fn schedules(machine: &MachineSpec) -> Vec<String> {
     let cron_args = machine.command.windows(2).filter(|pair| pair[0] == CRON_FLAG);
     cron_args.map(|pair| pair[1].clone()).collect()

@@ -1,4 +1,4 @@
-//! A new version of an app: an image with its modules, which a service runs on the engine of its nodes.
+//! Deploys an app version: builds an image with its modules, which a service runs on the nodes' built-in engine.
 
 use fabric::codes;
 use fabric::human;
@@ -19,30 +19,27 @@ use super::service::{LABEL, PORT, Service, existing, find, image, versions};
 use super::{database, previews, schedules, secrets};
 use crate::{DEPLOY_LEVEL, DeployJob, ImageFile};
 
-/// Default for the maximum of instances.
 const DEFAULT_INSTANCES_MAX: u32 = 10;
-/// Target of the autoscaling, in percent of the tenth of a core that each instance is guaranteed: instances use half a
-/// core on average. An engine uses one core at most.
+/// Autoscaling target, as a percentage of each instance's guarantee of 0.1 cores: half a core on average. An engine
+/// uses at most one core.
 const CPU_PERCENT: u32 = 500;
-/// Longest name of an app. Names of its images, schedules and previews are longer.
+/// Maximum length of an app name. Leaves space for the derived names of images, schedules and previews.
 const NAME_BYTES_MAX: usize = 40;
 /// Versions of an app that are kept.
 const VERSIONS_KEPT: usize = 10;
-/// Bytes of all modules together, as the engine takes them.
+/// The engine's limit on the total size of all modules.
 const MODULES_BYTES_MAX: usize = 8 << 20;
-/// Memory besides that of the app: for the engine, and for an app that ends while its successor starts.
+/// Memory on top of the app's limit: for the engine, and for an app that shuts down while its successor starts.
 const OVERHEAD_BYTES: u64 = 64 << 20;
-/// The same for another engine than the node's.
+/// Additional memory for an external engine.
 const ENGINE_BYTES: u64 = 512 << 20;
-/// Other engines.
 const EXTERNAL_ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
-/// The directory of their programs in an image.
+/// The directory of external engine binaries in an image.
 const ENGINE_DIR: &str = "/opt/engine";
 
-/// The order for a new version.
+/// The deployment request for a new version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Deploy {
-    /// Its number.
     pub number: u32,
     /// The packed modules.
     code: Vec<Digest>,
@@ -56,7 +53,7 @@ fn invalid(field: &str, value: impl ToString, message: impl Into<String>, hint: 
     Refusal::new(codes::INVALID, message).field(field, value).hint(hint).into()
 }
 
-/// Refuses an app that could not work.
+/// Rejects an app that could not run.
 fn check(name: &str, PutApp { code, settings, .. }: &PutApp, before: Option<&Service>) -> Result<()> {
     if name.len() > NAME_BYTES_MAX {
         let rule = format!("1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, beginning and ending with a letter or digit");
@@ -96,13 +93,13 @@ fn check(name: &str, PutApp { code, settings, .. }: &PutApp, before: Option<&Ser
     Ok(())
 }
 
-/// Whether an app, or one of its packages, calls `fetch`. Its own function of this name is no call.
+/// Whether the source calls `fetch`. The definition of the app's own `fetch` handler does not count.
 fn source_calls_fetch(source: &str) -> bool {
     ["await fetch(", "return fetch(", "= fetch(", "=> fetch(", "(fetch("].iter().any(|call| source.contains(call))
 }
 
-/// The path of the packed modules in the images of an app. All its versions have the same, so that a rollback changes the
-/// image alone.
+/// The path of the packed modules in an app's images. It is the same for all versions, so that a rollback changes only
+/// the image.
 fn modules_path(name: &str, before: Option<&Service>) -> String {
     let command = before.map_or(&[][..], |app| &app.spec.machine.command);
     let current = command.windows(2).find(|pair| pair[0] == "--packed").map(|pair| pair[1].clone());
@@ -124,7 +121,7 @@ fn scaling_fields(AppInstances { min, max }: AppInstances) -> [(&'static str, Va
 }
 
 impl Deploy {
-    /// Checks a request. `last` is the highest version that an earlier order may still bring about.
+    /// Validates a request. `last` is the highest version that an earlier deployment may still create.
     pub(super) async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
@@ -144,7 +141,7 @@ impl Deploy {
         Ok((Deploy { number, code, settings, preview, asks_others: calls_fetch }, before.is_some()))
     }
 
-    /// Does what is left of the order.
+    /// Runs the remaining steps of the deployment.
     pub(super) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let (before, image) = (find(job, name).await?, image(name, self.number));
         let modules = modules_path(name, before.as_ref());
@@ -156,7 +153,8 @@ impl Deploy {
             Some(app) => previews::run(job, app, self.number, None, Share { from: 0, to: 0 }).await,
             None => self.roll_out(job, name, self.command(binary, modules), before.as_ref()).await,
         };
-        // After a time-out the update may still succeed. After other errors no rollback may return to this version.
+        // After a timeout the update may still succeed. After any other error, this version must not become a rollback
+        // target.
         if result.as_ref().is_err_and(|failure| !matches!(failure.class, Class::Timeout | Class::Unreachable)) {
             let _ = job.context.delete_image(&image).await;
         }
@@ -187,7 +185,8 @@ impl Deploy {
         Ok(files)
     }
 
-    /// The command line of the app's process. `program` is in its image while some nodes have no engine.
+    /// The command line of the app's process. `binary` is a path in the image, used while some nodes lack the built-in
+    /// engine.
     fn command(&self, binary: Option<String>, modules: String) -> Vec<String> {
         let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } = self.settings.limits;
         let flags = format!(
@@ -202,13 +201,13 @@ impl Deploy {
         first.chain(flags.split(' ').map(str::to_owned)).collect()
     }
 
-    /// Minimum and maximum of instances; none if they do not change.
+    /// The instance range, or `None` if it is unchanged.
     fn instances(&self, before: Option<&Service>) -> Option<AppInstances> {
         let AppSettings { networks, db, port, domains, instances, .. } = &self.settings;
         let default = match before {
             // A fixed address and a volume with a database belong to a single machine.
             _ if *db || networks.iter().any(|network| !network.addresses.is_empty()) => Some((1, 1)),
-            // An app may scale to zero only behind front doors: they start an instance at the next request.
+            // An app may scale to zero only behind the ingress, which starts an instance on the next request.
             Some(app) => app.spec.scaling.as_ref().filter(|old| old.min == 0 && port.is_some()).map(|old| (1, old.max)),
             None => Some((u32::from(domains.is_empty() || port.is_some()), DEFAULT_INSTANCES_MAX)),
         };
@@ -244,7 +243,7 @@ impl Deploy {
         wait_ready(job, name).await
     }
 
-    /// The spec of the service's machines: all fields for a new service, else only those that the request names.
+    /// The machine spec: all fields for a new service, otherwise only those set in the request.
     async fn machine(&self, job: &DeployJob<'_>, name: &str, command: Vec<String>, exists: bool) -> Result<Value> {
         let AppSettings { env, port, domains, networks, db, limits, engine, .. } = &self.settings;
         let host_port = match port {

@@ -1,7 +1,7 @@
-//! JavaScript apps: checks a request, and makes an order of it.
+//! JavaScript apps: validates an API request and turns it into a deployment request.
 //!
-//! An app is a service whose machines run their node's program as `app-server`. Each version is an image with the modules,
-//! `app-NAME-VERSION`, so a rollback only changes the image of the service.
+//! An app is a service whose machines run their node's binary as `app-server`. Each version is an image with the
+//! modules, `app-NAME-VERSION`, so a rollback only changes the service's image.
 
 mod database;
 mod deploy;
@@ -25,29 +25,22 @@ use self::service::{Service, auxiliary_services, existing, image, versions};
 pub use self::view::{inspect, list};
 use crate::{DeployJob, DeploymentRequest, PreparedDeployment};
 
-/// The order to change an app.
+/// A deployment request for an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Change {
-    /// A new version.
     Deploy(Box<Deploy>),
-    /// An earlier version.
     RollBack(u32),
-    /// Other parts of the requests.
     Traffic(Vec<AppTrafficShare>),
-    /// Other schedules.
     Schedules(Vec<String>),
-    /// A secret by the app's name for it, and its version; none deletes it.
+    /// The app's key for a secret, and its version. `None` deletes the secret.
     Secret(String, Option<u64>),
-    /// Its end, and that of these secrets of the tenant.
+    /// Deletes the app and these tenant secrets.
     Delete(Vec<String>),
 }
 
-/// Checks a change of the app `name`. `last` is the highest version that an earlier order may still bring about. Unless it is
-/// a dry run, modules and the value of a secret are stored, since orders keep neither.
-///
-/// # Errors
-/// What the cluster would refuse.
+/// Validates a change to the app `name`. `last` is the highest version that an earlier deployment may still create.
+/// Except in a dry run, modules and secret values are stored here, since deployment requests contain neither.
 pub async fn accept(
     job: &DeployJob<'_>,
     name: &str,
@@ -96,7 +89,6 @@ pub async fn accept(
     })
 }
 
-/// The version to which an app returns.
 fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u32> {
     let current = app.version();
     let target = to.or_else(|| numbers.iter().copied().filter(|number| *number < current).max());
@@ -108,7 +100,7 @@ fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u3
 }
 
 impl Change {
-    /// Does what is left of the order.
+    /// Runs the remaining steps of the deployment.
     pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let app = || existing(job, name);
         match self {
@@ -141,7 +133,7 @@ async fn delete(job: &DeployJob<'_>, name: &str, secrets: &[String]) -> Result<(
     for service in auxiliary_services(job, name).await?.iter().map(|other| other.name.as_str()).chain([name]) {
         job.delete("services", service).await?;
     }
-    // Its machines use its secrets and images.
+    // Wait for the machines first, since they use the secrets and images.
     for machine in job.list::<Machine>("machines", Some(&format!("{LABEL}={name}"))).await? {
         job.wait_gone(&machine.name)
             .await

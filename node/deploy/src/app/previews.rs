@@ -1,5 +1,5 @@
-//! Previews: versions that run beside the app's own. Each is a service with its own address. Front doors may send them
-//! a part of the requests.
+//! Previews: versions that run alongside the app's current one. Each is a service with its own address, and may receive
+//! a share of the ingress traffic.
 
 use std::collections::BTreeSet;
 
@@ -84,7 +84,7 @@ async fn requires_login(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     Ok(domains.any(|domain| routes.iter().any(|route| route.login && route.domain == domain.host)))
 }
 
-/// Refuses an app that cannot run two versions at once.
+/// Rejects an app that cannot run two versions at once.
 pub fn check(app: &Service) -> Result<()> {
     if !database::is_enabled(app) {
         return Ok(());
@@ -94,8 +94,7 @@ pub fn check(app: &Service) -> Result<()> {
         .hint("try the version by smartnode app dev, or deploy it under another --name"))
 }
 
-/// The version that the app's own service runs, and the share of each version. None unless the percentages add up to
-/// 100.
+/// Returns the version for the app's main service and each version's share, or `None` unless the percentages total 100.
 fn plan(parts: &[AppTrafficShare], current: u32) -> Option<(u32, Vec<(u32, Share)>)> {
     let numbers: BTreeSet<u32> = parts.iter().map(|part| part.version).collect();
     let sum: u32 = parts.iter().map(|part| u32::from(part.percent)).sum();
@@ -119,7 +118,7 @@ fn checked_plan(app: &Service, parts: &[AppTrafficShare]) -> Result<(u32, Vec<(u
     })
 }
 
-/// Refuses parts that an app with these versions cannot have.
+/// Validates a traffic split against the app and its versions.
 pub fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[u32]) -> Result<()> {
     let name = &app.name;
     checked_plan(app, parts)?;
@@ -137,7 +136,7 @@ pub fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[u32]) -
     Ok(())
 }
 
-/// Runs the named versions, and ends all others.
+/// Runs the listed versions and stops all others.
 pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]) -> Result<()> {
     let ((main, shares), name) = (checked_plan(app, parts)?, &app.name);
     if main != app.version() || is_started(job, name) {
@@ -158,7 +157,7 @@ pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]
     Ok(())
 }
 
-/// Sends all requests to the app's own version. The previews stay available at their own addresses.
+/// Routes all requests to the app's main version. Previews stay available at their own addresses.
 pub async fn reset_traffic(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let running = running(job, app).await?;
     if !running.is_empty() {

@@ -1,4 +1,4 @@
-//! Creates and changes services of apps, with rolling updates.
+//! Creates and updates app services, with rolling updates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,15 +16,15 @@ use crate::output::LastOutput;
 
 /// Time for which a new instance must stay ready before an old one is stopped.
 const MONITOR_MS: u64 = 1_000;
-/// Ports that are tried after the first free one, in case other tenants use it.
+/// Number of further ports to try if other tenants use the first free one.
 const PORT_RETRIES_MAX: u32 = 100;
-/// Interval between two looks at the output of new instances.
+/// Interval at which the output of new instances is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates a service. If the user did not choose the port, a port in use is replaced by the next one: only the ledger
-/// knows the ports of other tenants.
+/// Creates a service. Unless the user chose the port, a conflict is retried with the next port, since only the ledger
+/// has other tenants' ports.
 pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: Value, is_port_fixed: bool) -> Result<()> {
-    // An app that starts listens at once, so a short observation suffices.
+    // An app listens as soon as it starts, so a short monitoring period is enough.
     spec["update"] = json!({ "monitor_ms": MONITOR_MS });
     let mut tries = 0;
     loop {
@@ -41,7 +41,7 @@ pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: Value, is_port_fi
     }
 }
 
-/// The first port that no machine of this tenant publishes: of those that the tenant was given, or else from 8080 on.
+/// The first port that none of the tenant's machines publishes. Granted ports come first, then ports from 8080 up.
 pub async fn free_port(job: &DeployJob<'_>) -> Result<u16> {
     let machines: Vec<Machine> = job.list("machines", None).await?;
     let used: BTreeSet<u16> = machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).collect();
@@ -63,13 +63,12 @@ pub async fn patch(job: &DeployJob<'_>, service: &str, spec: Value) -> Result<()
     job.write(Method::PATCH, &job.item_path("services", service), &json!({ "spec": spec })).await
 }
 
-/// The fields of a spec that turn one machine into another.
+/// The service spec patch that changes the machine template from `old` to `new`.
 pub fn machine_patch(old: &MachineSpec, new: &MachineSpec) -> Value {
     json!({ "machine": difference(&json!(old), &json!(new)) })
 }
 
-/// Whether an earlier runner has given a service its new machines. If the cluster has undone that since, it must not be done
-/// again.
+/// Whether a previous executor already started this rollout. It must not be repeated, even if it was rolled back since.
 pub fn is_started(job: &DeployJob<'_>, service: &str) -> bool {
     ["create-service", "update-service"].iter().any(|verb| job.context.has_written(verb, service))
 }
@@ -82,7 +81,7 @@ pub async fn replace(job: &DeployJob<'_>, app: &Service, machine: &MachineSpec) 
     wait_ready(job, &app.name).await
 }
 
-/// Waits until all instances are ready. If new ones fail, the old ones keep running, and the error says so.
+/// Waits until all instances are ready. If new ones fail, the old ones keep running and the error reports that.
 pub async fn wait_ready(job: &DeployJob<'_>, name: &str) -> Result<()> {
     let (path, mut output) = (format!("{}?wait=ready", job.item_path("services", name)), LastOutput::default());
     let mut waiting = std::pin::pin!(job.wait_for(&path));

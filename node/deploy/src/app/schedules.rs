@@ -1,5 +1,5 @@
-//! Schedules of an app. Each is a job of the cluster, so that one node runs it, and only once. An app with a database
-//! has no such jobs: it calls `scheduled` itself.
+//! App schedules. Each is a cluster job, so it runs once, on one node. An app with a database has no such jobs and
+//! calls `scheduled` itself.
 
 use fabric::model::{SERVICE_LABEL, Schedule};
 use serde_json::json;
@@ -13,12 +13,10 @@ use super::rollout::{machine_patch, patch};
 use super::service::{Service, auxiliary_services, existing};
 use crate::DeployJob;
 
-/// The flag, followed by a schedule, with which the app's process calls `scheduled` once and ends.
+/// The flag that makes the app's process call `scheduled` once and exit. It takes a schedule.
 const ONCE_FLAG: &str = "--once";
-/// Most schedules of an app.
 const SCHEDULES_MAX: usize = 64;
 
-/// Refuses schedules that are none.
 pub fn check(schedules: &[String]) -> Result<()> {
     if schedules.len() > SCHEDULES_MAX {
         return Err(Failure::invalid("schedules", schedules.len(), format!("at most {SCHEDULES_MAX}")));
@@ -29,7 +27,7 @@ pub fn check(schedules: &[String]) -> Result<()> {
     schedules.iter().find_map(parse_error).map_or(Ok(()), Err)
 }
 
-/// The machine of a job: that of the app, with more arguments.
+/// A job's machine spec: the app's spec with extra arguments.
 fn job_machine(app: &MachineSpec, schedule: &str) -> MachineSpec {
     let mut machine = app.clone();
     machine.command.extend([ONCE_FLAG, schedule].map(str::to_owned));
@@ -40,7 +38,7 @@ fn job_machine(app: &MachineSpec, schedule: &str) -> MachineSpec {
     machine
 }
 
-/// The schedule in the machine of a job.
+/// Extracts the schedule from a job's command line.
 fn schedule(machine: &MachineSpec) -> Option<&String> {
     machine.command.iter().position(|word| word == ONCE_FLAG).and_then(|at| machine.command.get(at + 1))
 }
@@ -57,7 +55,7 @@ pub async fn list(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
     Ok(database::schedules(&app.spec.machine).into_iter().chain(from_jobs).collect())
 }
 
-/// Copies the app's own machine (version, variables, secrets, networks) to all its jobs.
+/// Copies the app's machine spec (version, variables, secrets, networks) to all its jobs.
 pub async fn sync_jobs(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let jobs = jobs(job, app).await?;
     let Some(main) = (if jobs.is_empty() { None } else { Some(existing(job, app).await?) }) else { return Ok(()) };
@@ -68,7 +66,7 @@ pub async fn sync_jobs(job: &DeployJob<'_>, app: &str) -> Result<()> {
     Ok(())
 }
 
-/// Gives an app jobs for these schedules, and no others.
+/// Replaces an app's jobs with one job per schedule.
 pub async fn replace(job: &DeployJob<'_>, app: &str, schedules: &[String]) -> Result<()> {
     let (main, current) = (existing(job, app).await?, jobs(job, app).await?);
     let with_name =

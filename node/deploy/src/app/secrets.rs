@@ -1,4 +1,4 @@
-//! Secrets of an app: secrets of the tenant that the app's service refers to. Each is a file in one folder.
+//! App secrets: tenant secrets that the app's service mounts as files in one folder.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub const FOLDER: &str = "/run/secrets/app";
 /// Length to which a long name is cut, before its checksum is appended.
 const NAME_BYTES: usize = 54;
 
-/// The name of the tenant's secret. The checksum keeps the names of different apps apart, and those of `KEY` and `key`.
+/// The name of the tenant secret. The checksum prevents collisions between apps, and between `KEY` and `key`.
 pub fn secret_name(app: &str, key: &str) -> String {
     let name = sanitize(&format!("app-{app}-{key}"));
     let sum = fnv1a(&format!("{app}/{key}")) as u32;
@@ -29,7 +29,7 @@ fn mount(key: &str) -> String {
     format!("{FOLDER}/{key}:ro")
 }
 
-/// Maps the names by which an app knows its secrets to the names of the tenant's secrets.
+/// Maps an app's secret keys to tenant secret names.
 pub fn by_key(machine: &MachineSpec) -> BTreeMap<String, String> {
     let entries = machine.secrets.iter().filter_map(|(path, text)| {
         let key = path.strip_prefix(FOLDER)?.strip_prefix('/')?.split(':').next()?;
@@ -38,7 +38,6 @@ pub fn by_key(machine: &MachineSpec) -> BTreeMap<String, String> {
     entries.collect()
 }
 
-/// Deletes a secret, unless it is still in use.
 pub async fn delete_if_unused(job: &DeployJob<'_>, name: &str) -> Result<()> {
     match job.delete("secrets", name).await {
         Err(failure) if failure.class != Class::Conflict => Err(failure),
@@ -46,7 +45,7 @@ pub async fn delete_if_unused(job: &DeployJob<'_>, name: &str) -> Result<()> {
     }
 }
 
-/// Checks a change of an app's secret, and sets its value. Returns the version that the app is to use; none for a deletion.
+/// Validates a secret change and stores the value. Returns the version for the app to use, or `None` for a deletion.
 pub async fn set(
     job: &DeployJob<'_>,
     app: &Service,
@@ -68,7 +67,7 @@ pub async fn set(
     Ok(Some(job.send::<Secret>(Method::PUT, &path, &value).await?.version))
 }
 
-/// Gives the instances of an app a version of a secret, or takes the secret away.
+/// Rolls out a secret version to an app's instances, or removes the secret.
 pub async fn apply(job: &DeployJob<'_>, app: &Service, key: &str, version: Option<u64>) -> Result<()> {
     let mut machine = app.spec.machine.clone();
     match version {

@@ -40,18 +40,18 @@ pub struct ServiceSpec {
 }
 
 impl Service {
-    /// Whether it is an app's own service. Jobs and previews of an app have the label, too.
+    /// Whether this is an app's main service. Its jobs and previews also have the label.
     pub fn is_app(&self) -> bool {
         self.spec.machine.labels.get(LABEL) == Some(&self.name)
     }
 
-    /// The version that an app's own service runs.
+    /// The version that the app's main service runs.
     pub fn version(&self) -> u32 {
         version(&self.name, &self.spec.machine.image).unwrap_or(0)
     }
 
-    /// The machine of an app with another version. An app that has brought its own engine, as all did before smartnode 0.4,
-    /// gets the node's with it: that runs old and new versions alike.
+    /// The app's machine spec for another version. An app with its own engine, as all had before smartnode 0.4,
+    /// switches to the node's engine, which runs both old and new versions.
     pub fn with_version(&self, number: u32, level: u32) -> MachineSpec {
         let mut machine = MachineSpec { image: image(&self.name, number), ..self.spec.machine.clone() };
         if !machine.engine && level >= DEPLOY_LEVEL && !machine.command.is_empty() {
@@ -67,7 +67,7 @@ pub fn image(app: &str, version: u32) -> String {
     format!("app-{app}-{version}")
 }
 
-/// The version whose image has this name; none if it is no image of this app.
+/// Parses the version from an image name. Returns `None` if the image does not belong to this app.
 pub fn version(app: &str, image: &str) -> Option<u32> {
     image.strip_prefix("app-")?.strip_prefix(app)?.strip_prefix('-')?.parse().ok()
 }
@@ -87,7 +87,7 @@ pub async fn existing(job: &DeployJob<'_>, name: &str) -> Result<Service> {
     find(job, name).await?.ok_or_else(|| Failure::not_found("app", name))
 }
 
-/// The services of an app other than its own: previews and schedules.
+/// An app's preview and schedule services.
 pub async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result<Vec<Service>> {
     let services: Vec<Service> = job.list("services", Some(&format!("{LABEL}={app}"))).await?;
     Ok(services.into_iter().filter(|service| service.name != app).collect())

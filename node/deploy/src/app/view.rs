@@ -1,4 +1,4 @@
-//! Apps as the API shows them.
+//! Converts services to the API's app type.
 
 use fabric::model::Domain;
 use smartnode_api::backend::Result;
@@ -30,19 +30,13 @@ fn to_app(service: Service) -> App {
 }
 
 /// An app with its versions, schedules and previews.
-///
-/// # Errors
-/// `not-found`, and errors of the API.
 pub async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
     let service = existing(job, name).await?;
     let (versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
     Ok(App { versions, schedules, previews: previews::list(job, name).await?, ..to_app(service) })
 }
 
-/// The apps of the tenant whose labels `takes` accepts, by name.
-///
-/// # Errors
-/// Errors of the API.
+/// The tenant's apps whose labels pass `filter`, sorted by name.
 pub async fn list(job: &DeployJob<'_>, filter: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
     let services: Vec<Service> = job.list("services", Some(LABEL)).await?;
     Ok(services

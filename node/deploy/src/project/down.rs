@@ -17,7 +17,8 @@ use super::steps::ExistingService;
 use super::{claims, storage};
 use crate::{Claims, DeployJob, ORIGIN_LEVEL};
 
-/// The order to end a project. Its services name what else it has, so that is found before they are deleted.
+/// The request to take a project down. Its other resources are found through its services, so they are collected before
+/// the services are deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Down {
     networks: BTreeSet<String>,
@@ -31,7 +32,7 @@ pub struct Down {
 }
 
 impl Down {
-    /// Finds what a project has. Its plan also names what no service uses any more.
+    /// Collects a project's resources. The plan adds those that no service uses any more.
     pub(super) async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
@@ -108,13 +109,13 @@ impl Down {
         }
     }
 
-    /// What is deleted after the services, each with its kind.
+    /// Kind and name of the resources that are deleted after the services.
     fn other_resources(&self) -> impl Iterator<Item = (&'static str, &String)> {
         let all = [("network", &self.networks), ("secret", &self.secrets), ("volume", &self.volumes)];
         all.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name)))
     }
 
-    /// Does what is left of the order.
+    /// Runs the remaining steps of the request.
     pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         self.notes.iter().for_each(|note| job.note(note));
         for (volume, sources) in &self.claims {
@@ -131,12 +132,12 @@ impl Down {
         let label = format!("{PROJECT_LABEL}={name}");
         delete_services(job, &job.list::<ExistingService>("services", Some(&label)).await?).await?;
         for machine in job.list::<Machine>("machines", Some(&label)).await? {
-            // A machine that was to fill a volume may be left from an `up` that failed.
+            // A failed `up` may have left a fill helper behind.
             let is_helper = machine.name.ends_with(HELPER_SUFFIX);
             if is_helper {
                 delete(job, "machine", &machine.name).await?;
             }
-            // An earlier runner may have deleted its service.
+            // A previous executor may have deleted its service.
             if is_helper || machine.spec.labels.contains_key(SERVICE_LABEL) {
                 job.wait_gone(&machine.name).await?;
             }
@@ -172,7 +173,7 @@ fn secrets(services: &[ExistingService], planned: Option<&Plan>, prefix: &str) -
     all
 }
 
-/// Deletes an object. It is no error if the object is gone already.
+/// Deletes a resource if it exists.
 async fn delete(job: &DeployJob<'_>, kind: &str, name: &str) -> Result<()> {
     if job.delete(&format!("{kind}s"), name).await? {
         job.note(format!("{kind} {name} is deleted"));

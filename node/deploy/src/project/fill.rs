@@ -1,5 +1,5 @@
-//! Copies folders of a client into volumes: all of a folder into a new volume, before any service uses it, and later
-//! changes on request.
+//! Copies client folders into volumes: the whole folder into a new volume before any service uses it, and later changes
+//! on request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -22,28 +22,26 @@ use crate::{DeployJob, ORIGIN_LEVEL, unpack};
 
 /// The label that all machines of a project have.
 pub const PROJECT_LABEL: &str = "project";
-/// Suffix of the names of machines that fill a volume.
+/// Name suffix of the helper machines that fill volumes.
 pub const HELPER_SUFFIX: &str = "-fill";
-/// The program of these machines, which only has to wait.
+/// A helper only needs to stay running.
 const HELPER_COMMAND: &str = "/bin/sleep";
-/// Where they have the volume.
 const MOUNT_POINT: &str = "/fill";
 /// Marks a helper of a volume that already has content. If such a helper is left behind, the volume is not filled again.
 const SYNC_LABEL: &str = "sync";
 /// Number of directories that one helper creates.
 const DIRECTORIES_PER_HELPER: usize = 32;
 
-/// What copying needs to know.
+/// Copies a project's folders into their volumes.
 pub struct VolumeFiller<'a> {
-    /// The node.
     pub job: DeployJob<'a>,
-    /// The plan from the files.
+    /// The plan built from the compose files.
     pub plan: &'a Plan,
-    /// The images of its services.
+    /// Images by service.
     pub images: &'a Images,
-    /// The volumes that the cluster has.
+    /// The tenant's existing volumes.
     pub existing: &'a Volumes,
-    /// The machines that the project has.
+    /// The project's existing machines.
     pub machines: &'a [Machine],
 }
 
@@ -51,7 +49,7 @@ pub struct VolumeFiller<'a> {
 struct Writer {
     machine: String,
     path: String,
-    /// It was made for this alone.
+    /// Whether the machine was created only for this copy.
     is_helper: bool,
 }
 
@@ -245,14 +243,14 @@ impl VolumeFiller<'_> {
         })
     }
 
-    /// Starts a machine that has these mounts of the volume and waits.
+    /// Starts an idle helper machine with these mounts of the volume.
     async fn helper(&self, volume: &str, mounts: &[String], is_first_copy: bool) -> Result<Option<Writer>> {
         let mut labels = BTreeMap::from([(PROJECT_LABEL, self.plan.project.as_str())]);
         labels.extend((!is_first_copy).then_some((SYNC_LABEL, "true")));
         let (job, users) = (&self.job, self.users(volume));
         let Some(image) = users.first().and_then(|service| self.images.get(&service.key)) else { return Ok(None) };
         let (helper, node) = (helper_name(volume), self.node_of(&users).await?);
-        // The image's health check is disabled, since the helper does not run the image's program.
+        // The image's health check is disabled, since the helper does not run the image's command.
         let machine = |image: &str| {
             let spec = json!({
                 "image": image, "entrypoint": [HELPER_COMMAND], "command": ["86400"], "user": "0", "restart": "never",
@@ -267,11 +265,11 @@ impl VolumeFiller<'_> {
         }
         let running = format!("{}?wait=running", job.item_path("machines", &helper));
         let mut started = job.wait_for(&running).await;
-        // The machine failed, probably because its image has no such program.
+        // The helper failed, probably because its image lacks `/bin/sleep`.
         if started.as_ref().is_err_and(|failure| failure.class == Class::Conflict)
             && job.context.pack_sleep_image(&helper).await.is_ok()
         {
-            // It is changed and not made anew: without it, the volume would count as complete.
+            // Update the helper instead of recreating it: without a helper, the volume would count as complete.
             job.write(Method::PATCH, &job.item_path("machines", &helper), &json!({ "spec": { "image": helper } }))
                 .await?;
             job.write(Method::POST, &format!("{}/restart", job.item_path("machines", &helper)), &json!({})).await?;
@@ -283,14 +281,14 @@ impl VolumeFiller<'_> {
         Ok(Some(Writer { machine: helper, path: MOUNT_POINT.to_owned(), is_helper: true }))
     }
 
-    /// The node for a volume of these services: the one that they name, or that of their other volumes. If there is none, the
+    /// The node for a volume of these services: their pinned node, or that of their other volumes. With `None`, the
     /// scheduler chooses.
     async fn node_of(&self, users: &[&Service]) -> Result<Option<String>> {
         if let Some(node) = users.iter().find_map(|service| service.machine.node.as_ref()) {
             return Ok(Some(node.clone()));
         }
         for mount in users.iter().flat_map(|service| &service.machine.volumes) {
-            // Asked for anew: the volume before this one may have got its node just now.
+            // Query again, since the previous volume may have just been placed.
             match self.job.find::<Volume>("volumes", mount_source(mount)).await {
                 Ok(Some(Volume { node: Some(node), .. })) if node != HIDDEN => return Ok(Some(node)),
                 Err(failure) if failure.refusal.code != codes::INVALID => return Err(failure),

@@ -18,28 +18,26 @@ use crate::DeployJob;
 /// An image in the cluster.
 #[derive(Debug, Clone)]
 pub struct Image {
-    /// Its name.
     pub name: String,
-    /// Its digest.
     pub digest: String,
-    /// Its settings; none if no node that has it answers.
+    /// `None` if no node that has the image responds.
     pub config: Option<ImageConfig>,
 }
 
-/// Images by the keys of services.
+/// Images by service key.
 pub type Images = BTreeMap<String, Image>;
 
-/// Where the images of a project come from.
+/// Finds or pulls a project's images.
 pub struct ImageResolver<'a> {
-    /// Images in the cluster by service, in place of those of the file.
+    /// Cluster images by service, overriding the compose file.
     pub overrides: &'a BTreeMap<String, String>,
-    /// In place of what the file says about pulling.
+    /// Overrides the compose file's pull policy.
     pub pull: Option<ImagePullPolicy>,
-    /// Logins by image; none for a plan, which pulls nothing.
+    /// Registry logins by image. `None` in a dry run, which pulls nothing.
     pub logins: Option<&'a BTreeMap<String, RegistryLogin>>,
 }
 
-/// The tenant's image for a name: the one with this name, else the newest one that has it in a registry.
+/// Finds the tenant's image with this name, or else the newest one with this registry reference.
 async fn find(job: &DeployJob<'_>, text: &str) -> Result<Option<types::Image>> {
     let found: List<types::Image> =
         job.get(&format!("{}?reference={}", job.list_path("images"), segment(text))).await?;
@@ -79,7 +77,7 @@ async fn pull(
 }
 
 impl ImageResolver<'_> {
-    /// The names under which the image of a service may be there, and when the last one is pulled.
+    /// The candidate names of a service's image, and the pull policy for the last one.
     fn candidates<'p>(&'p self, plan: &'p Plan, service: &'p Service) -> (Vec<&'p str>, ImagePullPolicy) {
         let policy = self.pull.unwrap_or(match service.pull {
             Pull::Missing => ImagePullPolicy::Missing,
@@ -96,7 +94,7 @@ impl ImageResolver<'_> {
         }
     }
 
-    /// The image under these names, and whether it is, or would be, pulled. None if it is still to come.
+    /// Resolves an image, and returns whether it is or would be pulled. The image is `None` if it does not exist yet.
     async fn resolve(
         &self,
         job: &DeployJob<'_>,

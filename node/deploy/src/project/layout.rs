@@ -19,9 +19,7 @@ use crate::{Claims, ORIGIN_LEVEL};
 pub struct Layout<'a> {
     /// The plan for all services of the project.
     pub full_plan: &'a Plan,
-    /// The project's directory.
     pub directory: &'a str,
-    /// The tenant's volumes.
     pub volumes: &'a Volumes,
     /// The claims by volume.
     pub claims: &'a BTreeMap<String, Claims>,

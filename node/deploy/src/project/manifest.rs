@@ -24,9 +24,6 @@ const LISTED_MAX: usize = 10;
 pub(super) const EXECUTABLE: &str = "x";
 
 /// Identifies the content of a file. Stored manifests depend on this format.
-///
-/// # Errors
-/// When the content cannot be read.
 pub fn fingerprint(mut content: impl Read, is_executable: bool) -> io::Result<String> {
     let mut block = vec![0; 32];
     while content.by_ref().take(BLOCK_BYTES).read_to_end(&mut block)? > 0 {

@@ -1,7 +1,7 @@
-//! Projects: checks a request, and makes an order of it.
+//! Projects: validates an API request and turns it into a deployment request.
 //!
-//! Services, networks and volumes have the project as a label, or as the prefix of their names. So a project that smartnode 0.3
-//! has started needs no record, and gets its first version with its next `up`.
+//! Services, networks and volumes carry the project as a label or name prefix. A project started by smartnode 0.3
+//! therefore needs no record, and gets its first version on its next `up`.
 
 mod claims;
 mod down;
@@ -37,22 +37,18 @@ pub use self::up::Up;
 use self::up::{check_losses, label, secret_version};
 use crate::{DeployJob, DeploymentRequest, PreparedDeployment, pack, unpack};
 
-/// A version that the ledger keeps of a project.
+/// A project version stored in the ledger.
 #[derive(Debug, Clone, Copy)]
 pub struct Version<'a> {
-    /// Its number.
     pub number: u64,
-    /// Its wishes, packed.
+    /// The packed [`ProjectSpec`].
     pub spec: &'a [u8],
-    /// An order has brought it about.
+    /// Whether this version was deployed successfully.
     pub succeeded: bool,
 }
 
-/// Checks a change of the project `name`, which has these versions. Unless it is a dry run, the values of its secrets are
-/// set, since orders keep none; machines go on with the values that they have.
-///
-/// # Errors
-/// What the cluster would refuse.
+/// Validates a change to the project `name`. Except in a dry run, secret values are stored here, since deployment
+/// requests contain none. Running machines keep their current values.
 pub async fn accept(
     job: &DeployJob<'_>,
     name: &str,
@@ -99,7 +95,7 @@ async fn prepare_up(job: &DeployJob<'_>, name: &str, request: PutProject, dry_ru
     })
 }
 
-/// Sets the values of a project's secrets, and notes their versions in its wishes.
+/// Stores a project's secret values and records their versions in its spec.
 async fn set_secrets(
     job: &DeployJob<'_>,
     plan: &Plan,
@@ -156,7 +152,7 @@ async fn prepare_rollback(
         *version = secret_version(job, secret, Some(*version)).await?;
     }
     options.sync_delete = false;
-    // A pull would bring what is newest.
+    // A pull would fetch the newest image instead of the old one.
     options.pull = options.pull.or(Some(ImagePullPolicy::Missing));
     let mut up = Up { options, ..Up::default() };
     let plan = up.plan(job, name, &spec, &[]).await?;
@@ -188,9 +184,6 @@ async fn prepare_down(
 }
 
 /// The services of the tenant's projects, or of one, by project.
-///
-/// # Errors
-/// Errors of the API.
 pub async fn services(job: &DeployJob<'_>, only: Option<&str>) -> Result<BTreeMap<String, Vec<ProjectService>>> {
     let mut all: BTreeMap<String, Vec<ProjectService>> = BTreeMap::new();
     let wanted = only.map_or_else(|| PROJECT_LABEL.to_owned(), label);

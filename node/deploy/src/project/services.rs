@@ -1,4 +1,4 @@
-//! Checks all services of a project before any of them changes, and then creates or changes them.
+//! Validates all of a project's services before changing any, then creates or updates them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,14 +27,14 @@ use crate::job::optional;
 use crate::output::{LastOutput, last_lines};
 use crate::{DEPLOY_LEVEL, DeployJob};
 
-/// Interval between two checks of a service: it doubles from the first to the second.
+/// Initial and maximum poll interval. The interval doubles after each poll.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(300));
-/// An update whose machines do not work is undone within this time, if there is a version to return to.
+/// A failing update is rolled back within this time, if an earlier version exists.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most machines whose last output is shown, of those that do not stay up.
+/// Maximum number of crashing machines whose output is shown.
 const LOGS_SHOWN_MAX: usize = 3;
 
-/// The state and the goal of `up`.
+/// Reconciles a project's services with its plan.
 pub struct ServiceReconciler<'a> {
     job: DeployJob<'a>,
     /// Images in the cluster, by service.
@@ -43,21 +43,20 @@ pub struct ServiceReconciler<'a> {
     before: &'a [ExistingService],
     /// Ports that other machines of the project will release.
     freed_ports: &'a BTreeSet<u16>,
-    /// Services whose machines are what the file says, though an earlier version of this program has marked them.
+    /// Services whose machines match the file, although their checksum label is from an earlier smartnode version.
     equivalent: BTreeSet<String>,
 }
 
-/// Networks, and versions of secrets, that services are to use and that do not exist yet.
+/// Networks and secret versions that services need but that do not exist yet.
 #[derive(Debug, Default)]
 pub struct PendingResources {
-    /// Names of networks.
     pub networks: BTreeSet<String>,
-    /// Secrets, as specs name them.
+    /// Secret references, as written in specs.
     pub secrets: BTreeSet<String>,
 }
 
 impl PendingResources {
-    /// Takes them out of a request, which the cluster would refuse for them. Returns the fields that had any.
+    /// Removes these resources from a request, since the cluster would reject them. Returns the affected fields.
     fn strip_from(&self, body: &mut Value) -> Vec<String> {
         let has = |names: &BTreeSet<String>, name: &Value| name.as_str().is_some_and(|name| names.contains(name));
         let mut fields = vec![];
@@ -75,7 +74,7 @@ impl PendingResources {
     }
 }
 
-/// The part of an answer that says what a request has changed.
+/// The `changes` field of an update response.
 #[derive(Debug, Deserialize)]
 struct UpdateResponse {
     #[serde(default)]
@@ -83,7 +82,6 @@ struct UpdateResponse {
 }
 
 impl<'a> ServiceReconciler<'a> {
-    /// What is to be done with these services.
     pub fn new(
         job: DeployJob<'a>,
         images: &'a Images,
@@ -101,12 +99,13 @@ impl<'a> ServiceReconciler<'a> {
         self.job.context.has_written(verb, &service.name)
     }
 
-    /// Whether an earlier runner has changed the service. If the cluster has undone that since, it must not be done again.
+    /// Whether a previous executor already updated the service. The update must not be repeated, even if it was rolled
+    /// back since.
     fn is_changed(&self, service: &Service) -> bool {
         self.has_written("update-service", service) || self.has_written("resume-service", service)
     }
 
-    /// The state of a service's update when this order began; none for a service that it has created.
+    /// The service's rollout state when this deployment started, or `None` if the deployment created the service.
     fn rollout_before(&self, service: &Service) -> Option<Rollout> {
         match self.before(service).filter(|_| !self.has_written("create-service", service)) {
             Some(_) if self.is_changed(service) => {
@@ -120,14 +119,14 @@ impl<'a> ServiceReconciler<'a> {
         let image = self.images.get(&service.key).map_or(&service.machine.image, |image| &image.name);
         let mut desired = desired_service(service, image).map_err(|error| Failure::internal(error.to_string()))?;
         if let Some(spec) = desired.spec.as_object_mut().filter(|_| self.job.context.level() < DEPLOY_LEVEL) {
-            // Nodes of version 0.3 would not heed these.
+            // Nodes of version 0.3 do not support these fields.
             spec.remove(CHECKSUM_FIELD);
             spec.get_mut("update").and_then(Value::as_object_mut).map(|update| update.remove("ignore_health"));
         }
         Ok(desired)
     }
 
-    /// The request that creates or changes a service; none if it is as planned.
+    /// The request that creates or updates a service, or `None` if it is up to date.
     fn request(&self, service: &Service) -> Result<Option<(Method, String, Value)>> {
         if self.is_changed(service) || self.has_written("create-service", service) {
             return Ok(None);
@@ -142,12 +141,12 @@ impl<'a> ServiceReconciler<'a> {
         if let Some(fields) = change.as_object_mut().filter(|_| self.equivalent.contains(&service.name)) {
             fields.remove("machine");
         }
-        // The name of an image may stand for another one since, by a pull or a build.
+        // After a pull or build, the same name may refer to a different image.
         let has_new_image = self.images.get(&service.key).is_some_and(|image| existing.image_digest != image.digest);
         if change != json!({}) || has_new_image {
             return Ok(Some((Method::PATCH, path, json!({ "spec": change, "pull": has_new_image }))));
         }
-        // The same file may work now.
+        // Retry a paused update, since the same file may work now.
         let is_paused = existing.rollout.state == RolloutState::Paused;
         Ok(is_paused.then(|| (Method::POST, format!("{path}/resume"), json!({}))))
     }
@@ -156,7 +155,7 @@ impl<'a> ServiceReconciler<'a> {
         Ok(self.job.send::<UpdateResponse>(method, &format!("{path}?dry_run=true"), body).await?.changes)
     }
 
-    /// Has the cluster check a service, unless its image is still to come.
+    /// Validates a service with a dry run, unless its image does not exist yet.
     pub async fn check(&mut self, service: &Service, pending: &PendingResources) -> Result<PlannedChange> {
         let planned = |action, fields| PlannedChange { fields, ..PlannedChange::new(action, "service", &service.name) };
         let Some((method, path, mut body)) = self.request(service)? else {
@@ -168,7 +167,7 @@ impl<'a> ServiceReconciler<'a> {
             return Ok(planned(action, if is_change { vec!["image".to_owned()] } else { vec![] }));
         }
         if let Some(Value::Object(labels)) = body.pointer_mut("/spec/machine/labels").filter(|_| is_change) {
-            // A new mark alone is no reason to replace machines.
+            // A new checksum label alone must not replace machines.
             labels.remove(CHECKSUM_LABEL);
         }
         let mut fields = pending.strip_from(&mut body);
@@ -186,7 +185,7 @@ impl<'a> ServiceReconciler<'a> {
         }
     }
 
-    /// Words about the fields in which a service differs from its file, though that says the same as at the last `up`.
+    /// A note about fields that were changed manually, if the file is unchanged since the last `up`.
     pub async fn drift_note(&self, service: &Service) -> Option<String> {
         let (existing, desired) = (self.before(service)?, self.desired(service).ok()?);
         let (actual, expected) = (&existing.spec["machine"], &desired.spec["machine"]);
@@ -285,7 +284,7 @@ impl<'a> ServiceReconciler<'a> {
             && port.is_some_and(|port: u16| self.freed_ports.contains(&port))
     }
 
-    /// Looks at a service until it is far enough. `ends` includes the end of its update: no old machine answers any more.
+    /// Polls a service until it reaches `until`. With `await_rollout`, also waits until no old machine serves traffic.
     pub async fn watch(&self, service: &Service, until: WaitCondition, await_rollout: bool) -> Result<()> {
         let (job, name) = (&self.job, &service.name);
         let inspect = format!("smartnode service inspect {name}");
@@ -339,7 +338,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 }
 
-/// Adds the place in the files to a refusal. Most fields have the same name in both.
+/// Adds the compose file location to an error. Most API fields have the same name there.
 fn locate_error(service: &Service, failure: Failure) -> Failure {
     let (field, value) = (failure.refusal.field.clone(), failure.refusal.value.clone());
     let key = match field.as_deref().unwrap_or_default() {
@@ -379,8 +378,8 @@ pub async fn report_problems(job: &DeployJob<'_>, machines: Vec<Machine>) {
     }
 }
 
-/// Reports new machines that have taken the place of old ones although no health check has passed yet. `before` is the
-/// state of the service's update when this `up` began.
+/// Reports new machines that replaced old ones before passing a health check. `before` is the rollout state when this
+/// `up` started.
 fn report_pending_health(job: &DeployJob<'_>, service: &ExistingService, before: Option<&Rollout>) {
     let is_updated = before.is_some_and(|before| *before != service.rollout);
     let is_pending = |machine: &&ServiceMachine| {

@@ -1,4 +1,4 @@
-//! The wishes of a project: what a request says of it, in the form that the ledger keeps as a version. Pure.
+//! A project's spec, in the form that the ledger stores as a version. Does no I/O.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,44 +18,39 @@ use smartnode_compose::parcel::{Content, FileBundle};
 use smartnode_compose::plan::Plan;
 use smartnode_compose::{ComposeError, Node, Project, TEXT_BYTES_MAX, within_limit};
 
-/// Longest path in a request.
 const PATH_BYTES_MAX: usize = 4_096;
-/// Most components of such a path.
 const PATH_DEPTH_MAX: usize = 64;
-/// Most unsupported settings that an error message lists.
+/// Maximum number of unsupported settings that an error message lists.
 const LISTED_MAX: usize = 100;
-/// The directory of a project whose request names none.
 const DEFAULT_DIRECTORY: &str = "/project";
-/// What stands in place of the value of a secret.
+/// Placeholder for a secret's value.
 const REDACTED: &str = "-";
 
 /// A version of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ProjectSpec {
-    /// Its resolved file with the files and variables that its plan reads, but for the values of secrets.
+    /// The resolved compose file, with the files and variables that planning reads, except secret values.
     pub source: ProjectSource,
-    /// Images in the cluster by service, in place of those that the file builds or pulls.
+    /// Cluster images by service, overriding what the file builds or pulls.
     pub images: BTreeMap<String, String>,
     /// The versions of its secrets, by name.
     pub secrets: BTreeMap<String, u64>,
 }
 
-/// A project with the files that came with it.
+/// A resolved project and its uploaded files.
 pub struct LoadedProject {
-    /// The resolved project.
     pub project: Project,
-    /// Its files.
     pub bundle: FileBundle,
 }
 
-/// Converts a mistake in the files.
+/// Converts a compose error to an API failure.
 pub fn compose_error(problem: ComposeError) -> Failure {
     let code = if problem.is_too_large { "too-large" } else { codes::INVALID };
     let failure = Failure::new(code, problem.to_string());
     problem.hint.into_iter().fold(failure, Failure::hint)
 }
 
-/// Names the place in the files that a failure is about: `field` becomes a JSON pointer to it, and `value` the item there.
+/// Adds a compose file location to a failure: `field` becomes a JSON pointer to it, and `value` the item there.
 pub fn with_location(keys: &[&str], item: &str, mut failure: Failure) -> Failure {
     let keys = keys.iter().filter(|key| !key.is_empty());
     failure.refusal.field = Some(keys.map(|key| format!("/{}", key.replace('~', "~0").replace('/', "~1"))).collect());
@@ -63,7 +58,7 @@ pub fn with_location(keys: &[&str], item: &str, mut failure: Failure) -> Failure
     failure
 }
 
-/// Refuses a plan with parts that are not possible.
+/// Rejects a plan with unsupported settings.
 pub fn check_supported(plan: &Plan) -> Result<()> {
     let unsupported: Vec<String> = plan.errors().take(LISTED_MAX).map(ToString::to_string).collect();
     if unsupported.is_empty() {
@@ -74,7 +69,7 @@ pub fn check_supported(plan: &Plan) -> Result<()> {
     Err(Failure::new(codes::INVALID, message))
 }
 
-/// The absolute path at which the relative ones of a source begin.
+/// The absolute base directory for a source's relative paths.
 pub fn directory(source: &ProjectSource) -> String {
     join(DEFAULT_DIRECTORY, &source.directory)
 }
@@ -135,7 +130,7 @@ pub fn load(source: &ProjectSource, name: &str) -> Result<LoadedProject> {
 }
 
 impl LoadedProject {
-    /// The source that a version keeps. The value of a secret is in it only if machines get it as a plain file, too.
+    /// The source to store as a version. It contains a secret's value only if machines also get it as a plain file.
     pub fn stored_source(&self) -> Result<ProjectSource> {
         let mut stored = FileBundle::collect(&self.bundle, &self.project).map_err(compose_error)?;
         let mut project = Project { variables: self.project.planned_variables(), ..self.project.clone() };

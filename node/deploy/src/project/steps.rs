@@ -1,4 +1,4 @@
-//! Decisions of `up`: the changes of services, and the order of their start. Pure.
+//! The decisions of `up`: service changes and start order. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -9,21 +9,20 @@ use smartnode_api::types::{Health, MachineState, Rollout, RolloutState, ServiceM
 use smartnode_compose::plan::names::fnv1a;
 use smartnode_compose::plan::{DependencyGraph, Plan, Service, WaitCondition};
 
-/// The label of machines with a checksum of what the file says of them.
+/// The machine label that holds a checksum of the file's machine settings.
 pub const CHECKSUM_LABEL: &str = "compose";
-/// The field of a service with a checksum of what the file says of it besides its machines.
+/// The service field that holds a checksum of the file's other service settings.
 pub const CHECKSUM_FIELD: &str = "compose_sum";
-/// How long new machines have to stay up before old ones go, if the file has no `update_config`.
+/// How long new machines must stay up before old ones stop, if the file has no `update_config`.
 const MONITOR_MS: u64 = 2_000;
 
 /// The fields of an existing service that `up` needs.
 #[derive(Debug, Clone, Deserialize)]
 pub struct ExistingService {
-    /// Its name.
     pub name: String,
     /// The requested spec.
     pub spec: Value,
-    /// Number of the template from which new machines are made.
+    /// Number of the current machine template.
     pub template: u64,
     /// State of the rolling update.
     pub rollout: Rollout,
@@ -33,19 +32,18 @@ pub struct ExistingService {
     pub ready: u32,
     /// Digest of its image.
     pub image_digest: String,
-    /// Its machines.
     pub machines: Vec<ServiceMachine>,
     /// The reason why a machine cannot be created.
     #[serde(default)]
     pub waiting: Option<String>,
 }
 
-/// What the file says of a service.
+/// A service as the compose file defines it.
 #[derive(Debug)]
 pub struct DesiredService {
     /// The spec for the admin API, with the checksums.
     pub spec: Value,
-    /// The mark that version 0.3 gave to machines: a checksum of the whole spec, including the number of machines.
+    /// The checksum label as version 0.3 computed it: over the whole spec, including the machine count.
     legacy_checksum: String,
 }
 
@@ -74,8 +72,8 @@ pub fn desired_service(service: &Service, image: &str) -> serde_json::Result<Des
     Ok(DesiredService { spec, legacy_checksum })
 }
 
-/// The change for an existing service; none if its file says the same as before. The machines and everything else are
-/// compared separately, so manual changes of one stay until the file says something else about it.
+/// The patch for an existing service, or `None` if its definition in the file is unchanged. Machine settings and other
+/// settings are compared separately, so a manual change persists until the file changes that part.
 pub fn service_patch(current: &Value, desired: &DesiredService) -> Option<Value> {
     let label = &current["machine"]["labels"][CHECKSUM_LABEL];
     if label.as_str() == Some(desired.legacy_checksum.as_str()) {
@@ -90,8 +88,8 @@ pub fn service_patch(current: &Value, desired: &DesiredService) -> Option<Value>
     (!changed.is_empty()).then_some(Value::Object(changed))
 }
 
-/// Whether a service has reached the state that others wait for. `before` is the state of its update when this `up`
-/// began.
+/// Whether a service has reached the state that its dependents wait for. `before` is the rollout state when this `up`
+/// started.
 ///
 /// # Errors
 /// The reason why it will never reach that state.
@@ -114,7 +112,7 @@ pub fn is_reached(service: &ExistingService, before: Option<&Rollout>, until: Wa
         _ if *state == RolloutState::RollingBack => Ok(false),
         WaitCondition::Started => Ok(service.wanted == 0 || (!new.is_empty() && new.iter().all(is_up))),
         WaitCondition::Healthy => match new.iter().find(|machine| machine.health == Some(Health::Unhealthy)) {
-            // During an update, the cluster decides what becomes of such a machine.
+            // During an update, the cluster handles unhealthy machines.
             Some(unhealthy)
                 if before.is_none_or(|before| *before == service.rollout) || *state == RolloutState::Done =>
             {
@@ -126,7 +124,7 @@ pub fn is_reached(service: &ExistingService, before: Option<&Rollout>, until: Wa
             }
             _ => Ok(new.iter().filter(|machine| machine.ready).count() >= service.wanted as usize),
         },
-        // Until the ledger has its exit code, a machine that has ended is not ready, and has no reason for that.
+        // Until the ledger has its exit code, an exited machine is not ready and has no `reason`.
         WaitCondition::Completed => {
             match new.iter().find_map(|it| Some((&it.name, it.reason.as_ref().filter(|_| has_exited(it))?))) {
                 Some((failed, why)) => Err(format!("{failed}: {why}")),
@@ -136,18 +134,18 @@ pub fn is_reached(service: &ExistingService, before: Option<&Rollout>, until: Wa
     }
 }
 
-/// How far the update of a service is, after its new machines are what `up` waits for.
+/// The progress of a rollout once its new machines have reached the awaited state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RolloutProgress {
-    /// There was none, or it has ended: no old machine answers.
+    /// There was no rollout, or it has finished: no old machine serves traffic.
     Done,
     /// Old machines are being replaced.
     Running,
-    /// Only new machines are left, and one does not work. If there is a version to return to, the cluster does so soon.
+    /// Only new machines remain, and one is failing. The cluster will soon roll back if an earlier version exists.
     Stuck,
 }
 
-/// Whether a machine was started, and the cluster has found out that it does not get ready.
+/// Whether a machine has started and is known not to become ready.
 fn is_failing(machine: &ServiceMachine) -> bool {
     use MachineState::{Exited, Failed, Restarting, Running};
     let is_resuming =
@@ -158,7 +156,7 @@ fn is_failing(machine: &ServiceMachine) -> bool {
         && matches!(machine.state, Running | Restarting | Exited | Failed)
 }
 
-/// How far the update is that this `up` has begun. `before` is the state of the service's update when this `up` began.
+/// The progress of the rollout that this `up` started. `before` is the rollout state at that time.
 pub fn rollout_progress(service: &ExistingService, before: Option<&Rollout>) -> RolloutProgress {
     let is_old = |machine: &ServiceMachine| machine.template != service.template && !machine.leaving;
     let has_old = service.machines.iter().any(is_old);
@@ -172,8 +170,8 @@ pub fn rollout_progress(service: &ExistingService, before: Option<&Rollout>) -> 
     }
 }
 
-/// Lets services that take over a port start after those that release it, and returns these ports. `published` has the
-/// ports of the project's machines, each with its service, and `ended` the services that end before.
+/// Orders services that take over a port after those that release it, and returns these ports. `published` lists the
+/// project's current ports by service, and `removed` the services that are deleted first.
 pub fn hand_over_ports(plan: &mut Plan, published: &[(String, u16)], removed: &BTreeSet<&str>) -> BTreeSet<u16> {
     let (mut freed, mut dependencies) = (BTreeSet::new(), DependencyGraph::new());
     for (name, port) in published {
@@ -236,7 +234,7 @@ mod tests {
         smartnode_compose::plan::plan(&disk, &project).unwrap().services.remove(0)
     }
 
-    /// What the cluster has after a service was made with this spec, and its number of machines was set by hand.
+    /// The stored spec of a service that was created from `desired` and then scaled manually.
     fn scaled_manually(desired: &DesiredService, replicas: u32) -> Value {
         let mut spec = desired.spec.clone();
         spec["replicas"] = replicas.into();
@@ -256,7 +254,7 @@ mod tests {
             Some(json!({ "machine": machine })),
             "the number that was set by hand stays"
         );
-        // Machines are as they were, so they are not replaced.
+        // The machine template is unchanged, so no machine is replaced.
         let scaled = from_file("environment: {A: 1, B: 2}, scale: 3");
         let changed = service_patch(&existing, &scaled).unwrap();
         assert_eq!((&changed["replicas"], changed.get("machine")), (&json!(3), None));
@@ -273,7 +271,7 @@ mod tests {
         let desired = from_file("environment: {ROOM: 1}");
         let mut existing = scaled_manually(&desired, 7);
         existing.as_object_mut().unwrap().remove(CHECKSUM_FIELD);
-        // That version has given this mark to the machines of this service.
+        // The checksum that version 0.3 computed for this service.
         existing["machine"]["labels"][CHECKSUM_LABEL] = "47c90c7472452230".into();
         assert_eq!(service_patch(&existing, &desired), None);
         assert!(service_patch(&existing, &from_file("environment: {ROOM: 2}")).is_some());

@@ -1,5 +1,5 @@
-//! The volumes of a project: their names, sizes and copies, and those that images declare. `up` settles them before it
-//! changes any service.
+//! A project's volumes: names, sizes, copies, and the volumes that images declare. `up` resolves them before it changes
+//! any service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -21,7 +21,6 @@ use crate::{DEPLOY_LEVEL, DeployJob};
 /// The volumes of the tenant, by name.
 pub type Volumes = BTreeMap<String, Volume>;
 
-/// Lists the volumes of the tenant.
 pub async fn volumes(job: &DeployJob<'_>) -> Result<Volumes> {
     Ok(job.list::<Volume>("volumes", None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
 }
@@ -31,13 +30,13 @@ pub fn mount_source(mount: &str) -> &str {
     mount.split(':').next().unwrap_or(mount)
 }
 
-/// Whether each machine of the service has the volume of this mount of its own.
+/// Whether each machine of the service has its own volume for this mount.
 fn is_per_machine(mount: &str) -> bool {
     mount_source(mount).contains('#')
 }
 
-/// Lets services go on with the volumes that each had for a folder before version 0.4, where these exist. `whole` are the
-/// volumes of the whole project.
+/// Keeps services on their per-service folder volumes from before version 0.4, where these exist. `all_volumes` covers
+/// the whole project.
 pub fn keep_legacy_volumes(plan: &mut Plan, all_volumes: &[plan::Volume], existing: &Volumes) {
     for volume in std::mem::take(&mut plan.volumes) {
         let planned = all_volumes.iter().find(|planned| planned.name == volume.name).unwrap_or(&volume);
@@ -60,7 +59,7 @@ pub fn keep_legacy_volumes(plan: &mut Plan, all_volumes: &[plan::Volume], existi
     }
 }
 
-/// Adds the volumes that an image declares. What is inside of another mount of the service is kept there already.
+/// Adds the volumes that an image declares. Paths inside another mount of the service are skipped.
 fn add_declared(service: &mut Service, declared: &[String]) -> Vec<plan::Volume> {
     let mut added = vec![];
     for path in declared {
@@ -74,7 +73,7 @@ fn add_declared(service: &mut Service, declared: &[String]) -> Vec<plan::Volume>
         }
         let mut name = per_machine_volume(&service.name, &path);
         if machine.volumes.iter().any(|mount| mount_source(mount) == name) {
-            // Two paths differ only in characters that names do not have.
+            // Two paths differ only in characters that names cannot contain.
             name = per_machine_volume(&service.name, &format!("{path}-{:08x}", fnv1a(&path) as u32));
         }
         let mount = format!("{name}:{path}");
@@ -98,9 +97,8 @@ pub fn mounted(services: &[ExistingService]) -> BTreeSet<String> {
     services.iter().flat_map(mounts_of).map(|mount| mount_source(mount).to_owned()).collect()
 }
 
-/// Leaves an existing service without volumes of its own that it has not had so far, as long as nothing else changes: its
-/// data is on the disks of its machines. Returns the paths with such data if the machines are to be replaced, as they also
-/// are for another `image`, of which this is the name and the digest.
+/// Omits new per-machine volumes from an otherwise unchanged service, since its data is on the machines' disks. If the
+/// machines must be replaced anyway, for example for a new image, returns the paths whose data would be lost.
 fn keep_disks(
     service: &mut Service,
     present: &ExistingService,
@@ -121,16 +119,16 @@ fn keep_disks(
     Ok(new.iter().filter_map(|mount| mount.split(':').nth(1)).map(str::to_owned).collect())
 }
 
-/// What [`settle`] has found.
+/// The findings of [`resolve`].
 #[derive(Debug, Default)]
 pub struct StorageReport {
     /// Data on the disks of machines that their successors will lack, each as `MACHINE:PATH`.
     pub losses: Vec<String>,
-    /// Remarks for the user.
+    /// Notes for the user.
     pub notes: Vec<String>,
 }
 
-/// Adapts the volumes in a plan to what the cluster has. `whole` are the volumes of all services of the project.
+/// Adapts a plan's volumes to the cluster's state. `all_volumes` covers all services of the project.
 pub fn resolve(
     plan: &mut Plan,
     all_volumes: &[plan::Volume],
@@ -145,7 +143,7 @@ pub fn resolve(
     for service in &mut plan.services {
         let declared = match images.get(&service.key).and_then(|image| image.config.as_ref()) {
             Some(config) => config.volumes.clone(),
-            // The volumes that the service has must stay.
+            // The image is unreadable, so keep the service's current volumes.
             None => {
                 let own = present(service).into_iter().flat_map(mounts_of).filter(|mount| is_per_machine(mount));
                 own.filter_map(|mount| mount.split(':').nth(1)).map(str::to_owned).collect()
@@ -168,8 +166,8 @@ pub fn resolve(
     Ok(report)
 }
 
-/// The volumes that a volume of the plan stands for: one for each machine, if they have their own. Those of machines on
-/// every node are made with the machines.
+/// The cluster volumes for a planned volume: one per machine for per-machine volumes. Those of `every_node` services
+/// are created with their machines.
 fn volume_names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
     let is_user = |service: &&Service| service.machine.volumes.iter().any(|mount| mount_source(mount) == volume.name);
     let Some(user) = plan.services.iter().find(is_user) else { return vec![] };
@@ -180,14 +178,14 @@ fn volume_names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
     }
 }
 
-/// A volume that is created as the files ask for, or changed.
+/// A request that makes a volume match the compose files.
 enum VolumeAction {
     Create(CreateVolume),
     Update(UpdateVolume),
 }
 
-/// What has to be done for volumes to have the size and the copies that the files ask for; also creates those of folders. Each
-/// comes with its name in the plan and in the cluster.
+/// The actions that give volumes their configured size and copies, and that create folder volumes. Each comes with its
+/// planned volume and its cluster name.
 fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volume, String, VolumeAction)> {
     let mut all = vec![];
     for volume in plan.volumes.iter().filter(|volume| !volume.external) {
@@ -217,7 +215,7 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
     all
 }
 
-/// The changes of volumes, for a plan; adds to `notes` the sizes that cannot be had.
+/// The planned volume changes. Adds a note for each volume that would have to shrink.
 pub fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<String>) -> Result<Vec<PlannedChange>> {
     let changed = volume_actions(plan, existing);
     let mut changes = vec![];
@@ -250,7 +248,7 @@ pub fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<String>)
     Ok(changes)
 }
 
-/// Creates the volumes of folders, and gives volumes the size and the copies that the files ask for.
+/// Creates folder volumes, and applies the configured sizes and copies.
 pub async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes) -> Result<()> {
     for (volume, name, shape) in volume_actions(plan, existing) {
         let updated = match &shape {
@@ -284,13 +282,13 @@ pub async fn create_named(job: &DeployJob<'_>, plan: &Plan, existing: &Volumes) 
     Ok(())
 }
 
-/// Whether a text stands for a machine in the name of its volume: a number, or the short id of a node.
+/// Whether `text` is the machine part of a per-machine volume name: a number or a short node id.
 fn is_machine_suffix(text: &str) -> bool {
     let is_id = text.len() == 10 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_id || (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// The volumes that machines of these services have, or had, of their own. `patterns` are the names with a `#`.
+/// The current and former per-machine volumes of these services. `patterns` are the names that contain `#`.
 pub fn per_machine_volumes(
     existing: &Volumes,
     patterns: &BTreeSet<String>,

@@ -1,5 +1,5 @@
-//! `up`: creates images, networks, volumes and services, in this order. What is as planned does not change, so another node can
-//! run the same order from its beginning.
+//! `up`: creates images, networks, volumes and services, in that order. Every step is idempotent, so another node can
+//! rerun the request from the start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,19 +27,19 @@ use super::storage::{self, StorageReport, Volumes};
 use super::uploads::FolderUpload;
 use crate::{DEPLOY_LEVEL, DeployJob};
 
-/// How often a free subnet is chosen anew, because another network has taken it.
+/// How often to choose another subnet if a concurrent network takes the chosen one.
 const SUBNET_TRIES: u32 = 8;
 
-/// The order to make a project as a version says.
+/// The request to deploy a version of a project.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Up {
     pub(super) options: UpOptions,
     pub(super) folders: BTreeMap<String, FolderUpload>,
-    /// What the plan has remarked.
+    /// Notes from planning.
     pub(super) notes: Vec<String>,
 }
 
-/// A plan that fits the cluster, and what the cluster has.
+/// The project's current resources, and a plan adapted to them.
 struct ProjectState {
     plan: Plan,
     images: Images,
@@ -53,12 +53,12 @@ struct ProjectState {
     freed_ports: BTreeSet<u16>,
 }
 
-/// The label of a project's machines, for lists.
+/// The label selector for a project's machines.
 pub fn label(project: &str) -> String {
     format!("{PROJECT_LABEL}={project}")
 }
 
-/// Refuses to lose data on the disks of machines, unless the request accepts that.
+/// Fails if data on machine disks would be lost, unless the request accepts that.
 pub fn check_losses(losses: &[String], options: &UpOptions) -> Result<()> {
     let (Some(first), false) = (losses.first(), options.accept_loss) else { return Ok(()) };
     let all = losses.join(", ");
@@ -72,8 +72,8 @@ pub fn check_losses(losses: &[String], options: &UpOptions) -> Result<()> {
         .into())
 }
 
-/// Leaves out options that change nothing, or that not all nodes support yet; pins services to the versions of their secrets,
-/// so that a new value changes those that use it.
+/// Removes options that have no effect or that some nodes do not support yet. Pins secret versions, so that a new value
+/// updates the services that use it.
 fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>, level: u32) -> Option<String> {
     let mut note = None;
     for service in &mut plan.services {
@@ -96,7 +96,7 @@ fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>,
 }
 
 impl Up {
-    /// Looks at the cluster. With `logins` it pulls images.
+    /// Reads the project's state from the cluster. Also pulls images if `logins` is set.
     async fn load_state(
         &self,
         job: &DeployJob<'_>,
@@ -144,7 +144,8 @@ impl Up {
         Ok(ProjectState { plan, images, pulled, before, orphans, machines, volumes, report, freed_ports })
     }
 
-    /// What the order would do, as far as the cluster can check that. `new` are the secrets that would get their version first.
+    /// Plans the deployment and validates it as far as possible. `new_secrets` are those whose version does not exist
+    /// yet.
     pub(super) async fn plan(
         &self,
         job: &DeployJob<'_>,
@@ -205,7 +206,7 @@ impl Up {
         own.filter(|it| it.status.state == MachineState::Exited && it.desired != Desired::Deleted).collect()
     }
 
-    /// Does what is left of the order.
+    /// Runs the remaining steps of the deployment.
     pub(crate) async fn run(
         &self,
         job: &DeployJob<'_>,
@@ -298,7 +299,8 @@ async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: b
     let request = CreateNetwork { name: name.clone(), subnets, ipv6, mtu, firewall: vec![], attach: None };
     let (path, mut tries) = (job.list_path("networks"), 0);
     let result = loop {
-        // A closed network is never without its rules, and these name its subnets.
+        // An internal network must be created with its rules, which name its subnets, so a dry run chooses the subnets
+        // first.
         let chosen = match job.send::<Network>(Method::POST, &format!("{path}?dry_run=true"), &request).await {
             Ok(chosen) if !dry_run => chosen.subnets,
             checked => break checked.map(drop),
@@ -318,8 +320,8 @@ async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: b
     })
 }
 
-/// The version that services are to use of a secret that the request does not set: `wished` if the cluster still has it, else
-/// the present one.
+/// The version to use of a secret that the request does not set: `preferred` if it still exists, otherwise the current
+/// one.
 pub(super) async fn secret_version(job: &DeployJob<'_>, name: &str, preferred: Option<u64>) -> Result<u64> {
     let secret = job.find::<Secret>("secrets", name).await?;
     let secret = secret.ok_or_else(|| with_location(&["secrets", name], "", Failure::not_found("secret", name)))?;

@@ -16,7 +16,7 @@ const PENDING: &str = "smartnode-login";
 const HOST_ONLY: &str = "__Host-";
 /// Total size of a browser's pending logins. Proxies commonly limit a header to 8 KiB.
 const PENDING_BYTES_MAX: usize = 6_144;
-/// Most cookies that one response evicts.
+/// Maximum cookies that one response evicts.
 const EVICTIONS_MAX: usize = 32;
 /// Characters of the `state` in the name of a pending login's cookie.
 const STATE_CHARS: usize = 8;

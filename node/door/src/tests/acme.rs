@@ -1,4 +1,4 @@
-//! Orders at an ACME server inside the test.
+//! Tests certificate orders against an in-process ACME server.
 
 use std::net::SocketAddr;
 
@@ -10,13 +10,13 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::acme::{AcmeClient, AcmeError};
 
-/// An ACME server that signs one order after the other, once the door has given the right answer. It checks no
-/// signatures.
+/// An ACME server that handles one order at a time and issues a certificate once the ingress passes the challenge. It
+/// checks no signatures.
 struct Server {
     address: SocketAddr,
     ingress: SocketAddr,
     issuer: Issuer<'static, KeyPair>,
-    /// Thumbprint of the only account that it knows; empty while it knows none.
+    /// Thumbprint of the only registered account. Empty if there is none.
     thumbprint: Mutex<String>,
     /// Status of the order, and its certificate.
     order: Mutex<(&'static str, String)>,
@@ -107,7 +107,7 @@ impl Server {
         order.to_string()
     }
 
-    /// Checks the challenge at the front door, as real servers do.
+    /// Fetches the challenge response from the ingress, as real servers do.
     async fn validate(&self) -> bool {
         let mut ingress = TcpStream::connect(self.ingress).await.unwrap();
         let response = send(&mut ingress, &get(HOST, "/.well-known/acme-challenge/token")).await;
@@ -133,7 +133,7 @@ async fn certificate_is_issued_once_challenge_is_served() {
     let forgotten = first.order(HOST).await.unwrap_err();
     assert!(forgotten.is_unknown_account(), "{forgotten:?}");
     *server.thumbprint.lock().unwrap() = first.thumbprint().to_owned();
-    // Another front door uses the same account.
+    // Another ingress node uses the same account.
     let client = AcmeClient::restore(&directory, first.credentials.as_ref().unwrap()).await.unwrap();
     assert_eq!(client.thumbprint(), first.thumbprint());
     let error = client.order(HOST).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Runs the garbage collection, a bounded part of it in each round.
+//! Runs garbage collection in bounded passes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,16 +18,15 @@ use crate::context::{Context, Starting, started};
 use crate::hosting::Hosting;
 use crate::migration::marker::{MarkerV1, MoveMarkers};
 
-/// Pause before the first round: a starting daemon has more urgent work.
+/// A starting daemon has more urgent work.
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
-/// Pause between two rounds.
 const GC_INTERVAL: Duration = Duration::from_secs(10);
-/// Most staged layers that one round removes.
+/// Maximum number of staged layers removed per pass.
 const LAYERS_MAX: usize = 8;
-/// How long disks and volume contents are kept aside: they may hold data that exists nowhere else.
+/// How long disks and volume contents stay quarantined. They may hold data that exists nowhere else.
 pub const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The present time, for disks that are kept aside.
+/// The current time by the host and ledger clocks.
 pub fn quarantine_time(cluster: &Cluster) -> DualTimestamp {
     DualTimestamp { host: cluster.clock.wall(), ledger: cluster.ledger.confirmed_stamp() }
 }
@@ -51,10 +50,10 @@ pub async fn run(context: Arc<Context>) {
     }
 }
 
-/// Removes layers that were staged for moves that did not come about, and the notes about these moves.
+/// Removes the staged layers and markers of aborted moves.
 async fn collect_layers(cluster: &Cluster, hosting: &Hosting, markers: &MoveMarkers) {
-    // The layers are listed before the notes are read. A move is noted before its layer is staged, so no layer of an
-    // open move lacks its note.
+    // List the layers before reading the markers. A marker is written before its layer is staged, so every listed layer
+    // of an open move has one.
     let staged = match hosting.layers.staged() {
         Ok(staged) => staged,
         Err(error) => return tracing::warn!(error = &error as &dyn std::error::Error, "cannot list staged layers"),
@@ -86,7 +85,7 @@ async fn collect_layers(cluster: &Cluster, hosting: &Hosting, markers: &MoveMark
     }
 }
 
-/// All notes of this node as a destination, and those that are not needed any more according to its ledger replica.
+/// All markers of incoming moves, and those that are stale according to the local ledger replica.
 fn load_markers(cluster: &Cluster, markers: &MoveMarkers) -> Option<(Vec<MarkerV1>, Vec<MarkerV1>)> {
     let markers = markers
         .incoming
@@ -100,13 +99,13 @@ fn load_markers(cluster: &Cluster, markers: &MoveMarkers) -> Option<(Vec<MarkerV
     Some((markers, stale))
 }
 
-/// Removes images that neither the ledger names nor a machine of this node uses.
+/// Removes images that neither the ledger nor a local machine references.
 async fn collect_images(cluster: &Cluster, hosting: &Hosting) {
     let Some(mut needed) = needed_images(cluster, hosting).await else { return };
     let stored = hosting.images.held();
     let unneeded: Vec<Digest> = stored.iter().filter(|digest| !needed.contains(digest)).copied().collect();
     if !unneeded.is_empty() {
-        // An outdated ledger replica may lack the records that name them.
+        // A stale ledger replica may lack the records that reference them.
         let Ok(named) = referenced(cluster, unneeded).await else { return };
         let Some(now_needed) = needed_images(cluster, hosting).await else { return };
         needed = now_needed;
@@ -133,16 +132,15 @@ async fn needed_images(cluster: &Cluster, hosting: &Hosting) -> Option<BTreeSet<
     Some(needed)
 }
 
-/// Images that the ledger names: also those without a name of their own any more, as long as a machine uses them or a
-/// service may roll back to them.
+/// Images that the ledger references, including untagged ones that a machine uses or a service may roll back to.
 pub fn referenced_images(state: &State) -> BTreeSet<Digest> {
     let images = state.images.values().map(|image| image.digest);
     let services = state.services.values().flat_map(|service| service.images());
     images.chain(state.machines.values().map(|machine| machine.image)).chain(services).collect()
 }
 
-/// Gives those of some images that the ledger names, by a linearizable read. A worker's replica names only the images
-/// of its own machines, so it asks a voter: the image that it removes may be the last copy.
+/// Filters `images` to those that the ledger references, by a linearizable read. A worker's replica only covers its own
+/// machines, so it queries a voter: its copy of an image may be the last one.
 async fn referenced(cluster: &Cluster, images: Vec<Digest>) -> Result<Vec<Digest>, Refusal> {
     if cluster.role == Role::Voter {
         cluster.ledger.linearizable().await?;
@@ -152,12 +150,12 @@ async fn referenced(cluster: &Cluster, images: Vec<Digest>) -> Result<Vec<Digest
     let (batch, rest) = images.split_at(images.len().min(IMAGE_REFS_MAX));
     let request = wire::encode(&ImageRefsRequestV1 { images: batch.to_vec() });
     let mut referenced = cluster.call_voters::<ImageRefsResponseV1>(IMAGE_REFS, request).await?.images;
-    // Images that did not fit into the request stay until a later round.
+    // Images that did not fit into the request stay until a later pass.
     referenced.extend(rest);
     Ok(referenced)
 }
 
-/// Serves [`NAMED`].
+/// Serves [`IMAGE_REFS`].
 ///
 /// # Errors
 /// `not-ready` when this node cannot read the ledger linearizably now, or is a worker itself.

@@ -1,7 +1,7 @@
-//! What machines have used in the last hours and days, as far as this node has seen it. Pure.
+//! Recent resource usage history of this node's machines. No IO.
 //!
-//! Each node keeps sums for its machines, and for their services and tenants, in memory. Whoever wants a plot asks all nodes,
-//! and adds their answers up.
+//! Each node keeps in-memory sums for its machines and their services and tenants. A query adds up the responses of all
+//! nodes.
 
 mod ring;
 
@@ -15,32 +15,30 @@ use smartnode_runtime::Meters;
 use self::ring::Ring;
 pub use self::ring::{STEP_MS, Span, UsageValues};
 
-/// Most subjects that a node remembers, with at most 25 KiB each. Beyond, it forgets those that have been idle for longest.
+/// Maximum number of subjects, at up to 25 KiB each. The longest idle ones are evicted first.
 const SUBJECTS_MAX: usize = 4_096;
-/// A subject is forgotten after so many samples without one of its own: a week.
+/// A subject is dropped after this many idle samples (one week).
 const IDLE_SAMPLES_MAX: u64 = 7 * 8_640;
 
-/// What a history is about.
+/// The scope of a history.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// All machines.
     All,
-    /// The machines of a tenant, without those of tenants below it.
+    /// A tenant's machines, excluding those of its subtenants.
     Tenant(Name),
     /// The machines of a tenant's service, also those that were replaced.
     Service(Name, Name),
-    /// One machine.
     Machine(MachineId),
 }
 
-/// What a node reads at the end of a step.
+/// The meters read at the end of a step.
 #[derive(Debug, Default)]
 pub struct Reading {
-    /// The time on a clock that does not jump, milliseconds.
+    /// Monotonic time in milliseconds.
     pub monotonic_ms: u64,
-    /// The meters of its machines that are up.
+    /// Meters of the local machines that are up.
     pub meters: BTreeMap<MachineId, Meters>,
-    /// Requests in a thousand seconds that its front door leads to machines of any node.
+    /// Requests per 1000 s that this node's ingress forwards to each machine, on any node.
     pub requests: Vec<(MachineId, u64)>,
 }
 
@@ -55,7 +53,7 @@ struct Inner {
 #[derive(Debug, Clone, Default)]
 pub struct History(Arc<Mutex<Inner>>);
 
-/// The figures of machines between two readings.
+/// Each machine's usage between two readings.
 fn usage_between(last: &Reading, now: &Reading) -> BTreeMap<MachineId, UsageValues> {
     let (millis, mut values) = (now.monotonic_ms.saturating_sub(last.monotonic_ms).max(1), BTreeMap::new());
     for (machine, meters) in &now.meters {
@@ -73,7 +71,6 @@ fn usage_between(last: &Reading, now: &Reading) -> BTreeMap<MachineId, UsageValu
     values
 }
 
-/// Adds figures to a sum.
 pub fn add(sum: &mut UsageValues, values: UsageValues) {
     sum.iter_mut().zip(values).for_each(|(sum, value)| *sum = sum.saturating_add(value));
 }
@@ -83,7 +80,7 @@ impl History {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the sample with this number. `groups` gives the tenant and the service that a machine counts for.
+    /// Records sample number `sample`. `groups` returns a machine's tenant and service.
     pub fn record(&self, sample: u64, reading: Reading, groups: impl Fn(MachineId) -> Vec<Subject>) {
         let mut inner = self.lock();
         let values = usage_between(&inner.last, &reading);
@@ -100,19 +97,19 @@ impl History {
         sums.into_iter().for_each(|(subject, sum)| rings.entry(subject).or_default().add(sample, sum));
         rings.retain(|_, ring| ring.newest().abs_diff(sample) < IDLE_SAMPLES_MAX);
         if rings.len() > SUBJECTS_MAX {
-            // Among equals, machines go before the sums of many.
+            // On a tie, evict machines before aggregates.
             let mut all: Vec<_> = rings.iter().map(|(it, ring)| (ring.newest().abs_diff(sample), it.clone())).collect();
             all.sort_unstable();
             all[SUBJECTS_MAX..].iter().for_each(|(_, subject)| drop(rings.remove(subject)));
         }
     }
 
-    /// The known points of a subject in a span, by their numbers.
+    /// A subject's recorded points in a span, with their numbers.
     pub fn read(&self, subject: &Subject, span: Span) -> Vec<(u64, UsageValues)> {
         self.lock().rings.get(subject).map(|ring| ring.read(span)).unwrap_or_default()
     }
 
-    /// Thousandths of a core that a machine of this node has used in the last step.
+    /// A local machine's CPU usage in the last step, in millicores.
     pub fn cpu_millis(&self, machine: MachineId) -> Option<u64> {
         self.lock().cpu_millis.get(&machine).copied()
     }

@@ -1,28 +1,29 @@
-//! The figures of one subject over time, in three resolutions. Pure.
+//! One subject's time series at three resolutions. No IO.
 
 use std::collections::VecDeque;
 
 /// Time between two samples, milliseconds.
 pub const STEP_MS: u64 = 10_000;
-/// Each resolution: samples in one of its points, and the number of its points. An hour, a day and a week.
+/// Samples per point and number of points for each resolution: an hour, a day and a week.
 const TIERS: [(u64, usize); 3] = [(1, 360), (30, 288), (360, 168)];
-/// A clock that is set back by more samples than these begins a new history. Until then, samples are dropped.
+/// Setting the clock back by more than this many samples resets the history. After a smaller jump, samples are dropped.
 const SET_BACK_MAX: u64 = 6;
 
-/// Thousandths of a core, bytes of memory, bytes a second of disks and of networks, requests in a thousand seconds.
+/// Millicores, memory bytes, disk bytes/s, network bytes/s, and requests per 1000 s.
 pub type UsageValues = [u64; 5];
 
-/// A part of time in one resolution.
+/// A time range at one resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     /// Index of the resolution, the finest first.
     pub tier: u8,
-    /// Numbers of its first and its last sample, counted from 1970.
+    /// First and last sample number, counted from the Unix epoch.
     pub samples: (u64, u64),
 }
 
 impl Span {
-    /// The finest one that reaches from `from_ms` to the last sample that nodes have taken by `now_ms`, or the longest one.
+    /// The span from `from_ms` to the last sample taken by `now_ms`, at the finest resolution that covers it, or else
+    /// the coarsest.
     pub fn until(from_ms: u64, now_ms: u64) -> Self {
         // Nodes get a second to take their sample.
         let last = (now_ms.saturating_sub(1_000) / STEP_MS).saturating_sub(1);
@@ -35,23 +36,23 @@ impl Span {
         usize::from(self.tier).min(TIERS.len() - 1)
     }
 
-    /// The time of one point, milliseconds.
+    /// Duration of one point.
     pub fn step_ms(self) -> u64 {
         TIERS[self.tier()].0 * STEP_MS
     }
 
-    /// The numbers of its points: never more than a ring has.
+    /// The span's point numbers, limited to a ring's capacity.
     pub fn points(self) -> std::ops::RangeInclusive<u64> {
         let ((samples, points), (first, last)) = (TIERS[self.tier()], self.samples);
         (first / samples).max((last / samples).saturating_sub(points as u64 - 1))..=last / samples
     }
 }
 
-/// Sums of samples, the newest last. Times without any are none.
+/// Sums of samples, oldest first. Gaps are `None`.
 #[derive(Debug, Default)]
 struct Tier {
     sums: VecDeque<Option<[f32; 5]>>,
-    /// The number of the newest one.
+    /// Number of the newest point.
     newest: u64,
 }
 
@@ -86,13 +87,13 @@ impl Ring {
         }
     }
 
-    /// The known points of a span by their numbers. Each is the average over its whole time, in which a missing sample counts
-    /// as nothing: so the points of several nodes add up, also for a machine that has moved in that time.
+    /// The recorded points in a span, with their numbers. Each averages over its full duration and counts missing
+    /// samples as zero, so that points from several nodes add up even if a machine moved.
     pub fn read(&self, span: Span) -> Vec<(u64, UsageValues)> {
         let (Tier { sums, newest }, (samples, _)) = (&self.0[span.tier()], TIERS[span.tier()]);
         let average = |point: u64| {
             let sum = (*sums.get(sums.len().checked_sub(usize::try_from(newest.checked_sub(point)?).ok()? + 1)?)?)?;
-            // The last point is not over yet.
+            // The last point may be incomplete.
             let elapsed = span.samples.1.max(self.newest()).saturating_sub(point * samples).min(samples - 1) + 1;
             Some((point, sum.map(|sum| (f64::from(sum) / elapsed as f64).round() as u64)))
         };

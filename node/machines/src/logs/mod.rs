@@ -1,6 +1,6 @@
-//! Logs that outlive machines and nodes: each node sends the new lines of its machines to two voters, which keep them.
+//! Logs that outlive machines and nodes: each node ships its machines' new lines to two voters.
 //!
-//! Workers keep none, since their root would read the logs of all tenants.
+//! Workers retain no logs, since their root could then read those of all tenants.
 
 pub mod retention;
 pub mod ship;

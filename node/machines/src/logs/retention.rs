@@ -1,4 +1,4 @@
-//! Keeps the lines that nodes send, searches them, and drops the oldest.
+//! Log retention: stores the lines that nodes ship, searches them, and prunes the oldest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,34 +18,30 @@ use smartnode_storage::stream::blocking;
 
 use crate::context::{Context, Starting, started};
 
-/// Gives a voter lines to keep.
+/// Ships log lines to a voter for retention.
 pub const RETAIN_LOGS: Kind = 378;
-/// Asks a node for lines that it keeps.
+/// Searches a node's retained logs.
 pub const SEARCH_LOGS: Kind = 379;
-/// Bytes and milliseconds that are kept of a tenant without a policy.
+/// Retention in bytes and milliseconds for a tenant without a policy.
 const DEFAULT_RETENTION: (u64, u64) = (256 << 20, 7 * 24 * 3_600_000);
-/// Most bytes of all tenants on a node. It is a twentieth of the disk where that is less.
+/// Limit for all tenants' logs on a node, further capped at 5 % of the disk.
 pub const TOTAL_BYTES_MAX: u64 = 16 << 30;
-/// Pause between two removals of old lines.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The request of [`KEEP_LOGS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct RetainLogsRequestV1 {
-    /// Whose machines they are.
     pub tenant: Name,
-    /// Their lines.
     pub chunks: Vec<LogChunkV1>,
 }
 
 records!(RetainLogsRequestV1 = (584, 1));
 
-/// A tenant, and those above it.
+/// A tenant and its ancestors.
 fn lineage<'a>(state: &'a State, tenant: &'a Name) -> impl Iterator<Item = &'a Name> {
     std::iter::successors(Some(tenant), |tenant| state.tenants.get(*tenant)?.parent.as_ref())
 }
 
-/// Bytes and milliseconds that are kept of a tenant's logs: the least that was set for it or above it.
+/// A tenant's log retention in bytes and milliseconds: the minimum over it and its ancestors.
 pub fn retention(state: &State, tenant: &Name) -> (u64, u64) {
     let limits =
         lineage(state, tenant).filter_map(|tenant| match state.policy(PolicyKind::Logs, Some(tenant), "")? {
@@ -59,7 +55,7 @@ fn root_tenant(state: &State, owner: &str) -> Option<Name> {
     lineage(state, &tenant_of(owner)?.0).last().cloned()
 }
 
-/// Serves [`KEEP_LOGS`] and [`SEARCH_LOGS`].
+/// Serves [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
 pub fn register(router: &mut Router, starting: &Starting) {
     let handle = starting.clone();
     router.on(RETAIN_LOGS, move |peer, body| serve_retain(handle.clone(), peer, body));
@@ -92,7 +88,7 @@ fn store(context: &Context) -> Result<Arc<LogStore>, Refusal> {
     store.cloned().ok_or_else(|| Refusal::new("not-ready", "this node keeps no logs"))
 }
 
-/// Keeps lines. Of a worker it takes those of its own machines alone.
+/// Stores lines. A worker may only send those of its own machines.
 pub(super) async fn store_lines(
     context: &Context,
     worker: Option<NodeId>,
@@ -122,14 +118,11 @@ pub(super) async fn store_lines(
     added.and_then(|added| added).map_err(|error| Refusal::internal(error.to_string()))
 }
 
-/// Searches the lines that this node keeps.
-///
-/// # Errors
-/// When it keeps none.
+/// Searches this node's retained logs. Fails on a node without a log store.
 pub async fn search(context: &Context, query: LogQueryV1) -> Result<LogMatchesV1, Refusal> {
     let (store, top) = (store(context)?, context.cluster.ledger.read(|state| root_tenant(state, &query.owner)));
     let permit = context.hosting.logs.searches.wait(&top).await;
-    // The place is held while the thread runs, also after its client has gone.
+    // Hold the permit until the thread finishes, even if the client disconnects.
     let found = blocking(move || (store.search(&query), permit).0).await;
     found.map_err(|error| Refusal::internal(error.to_string()))
 }
@@ -141,7 +134,7 @@ pub async fn prune(context: Arc<Context>) {
         let Ok(store) = store(&context) else { return };
         let listed = store.clone();
         let owners = blocking(move || listed.owners()).await.unwrap_or_default();
-        // Nothing is deleted on the word of an old replica.
+        // Never delete based on a stale replica.
         if owners.is_empty() || cluster.ledger.linearizable().await.is_err() {
             continue;
         }

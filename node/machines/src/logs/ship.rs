@@ -1,4 +1,4 @@
-//! Reads the new lines of this node's machines, and sends them to the voters that keep them.
+//! Ships new log lines of this node's machines to voters.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,22 +18,21 @@ use super::retention::{RETAIN_LOGS, RetainLogsRequestV1, check_eligible, retenti
 use super::state::LogCursor;
 use crate::context::Context;
 
-/// The feature level from which voters keep logs.
+/// The feature level from which voters retain logs.
 const RETENTION_LEVEL: u32 = 4;
-/// Pause between two rounds.
 const SHIP_INTERVAL: Duration = Duration::from_secs(2);
-/// A machine that has printed nothing for so many rounds is read in only one of as many.
+/// A machine that has been silent for N passes is only read on every Nth.
 const IDLE_PASSES: u32 = 5;
-/// Bytes that are read of one machine in a round, and bytes of all that wait. A machine that prints more for long loses lines
-/// when its own log is rotated.
+/// Bytes read per machine and pass, and total outbox size. A machine that keeps printing more loses lines when its log
+/// rotates.
 const BYTES_MAX: [usize; 2] = [512 << 10, 8 << 20];
-/// A request is closed at this size.
+/// Target size of a request.
 const REQUEST_BYTES: usize = 512 << 10;
-/// Time for the last lines of a machine whose disk is about to go.
+/// Timeout for shipping a machine's last lines before its disk is removed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
-/// Nodes that keep each line.
+/// Number of nodes that retain each line.
 const COPIES: usize = 2;
-/// Name of the note with the times of the last lines that were sent.
+/// Name of the checkpoint with the timestamps of the last shipped lines.
 const CHECKPOINT: &str = "shipped";
 
 fn bytes(chunk: &LogChunkV1) -> usize {
@@ -123,7 +122,7 @@ async fn deliver(context: &Context, mut request: RetainLogsRequestV1) -> bool {
     true
 }
 
-/// Empties the outbox, as far as voters take it. Chunks leave it after they were taken.
+/// Sends the outbox until it is empty or a delivery fails. Chunks are removed only after delivery.
 async fn send(context: &Context) {
     let logs = &context.hosting.logs;
     let _sending = logs.sending.lock().await;
@@ -151,14 +150,14 @@ async fn send(context: &Context) {
     }
 }
 
-/// Saves the last lines of a machine whose disk is about to go.
+/// Ships a machine's last lines before its disk is removed.
 pub(crate) async fn flush_machine(context: &Context, machine: MachineId) {
     let logs = &context.hosting.logs;
     let saving = async {
         if logs.store.get().is_some() {
             collect(context, machine, true).await;
         }
-        // Voters take a worker's lines only while the machine is its own.
+        // Voters accept a worker's lines only while it owns the machine.
         if context.cluster.role == Role::Worker
             && logs.outbox().chunks.iter().any(|(_, chunk)| chunk.machine == machine)
         {
@@ -177,7 +176,7 @@ pub async fn run(context: Arc<Context>) {
     while pause(&context.cluster, SHIP_INTERVAL).await {
         let Ok(listed) = context.hosting.runtime.list().await else { continue };
         let mut machines: Vec<MachineId> = listed.iter().map(|machine| machine.id).collect();
-        // Each machine is the first in turn, so that loud ones do not keep the others out.
+        // Rotate the order, so that noisy machines do not starve the others.
         offset = (offset + 1) % machines.len().max(1);
         machines.rotate_left(offset);
         for machine in &machines {

@@ -1,4 +1,4 @@
-//! What a node remembers of logs on their way.
+//! A node's log shipping state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -9,19 +9,19 @@ use fabric::shares::Shares;
 use smartnode_runtime::log::Position;
 use smartnode_storage::logs::{LogChunkV1, LogStore};
 
-/// Searches that run at once on a node; a tenant with those below it has one.
+/// Concurrent searches per node. Each top-level tenant gets one.
 const SEARCHES_MAX: usize = 4;
 
 /// How far the log of a machine has been read.
 #[derive(Debug)]
 pub struct LogCursor {
     pub tenant: Name,
-    /// Its chunks, without lines.
+    /// A chunk without lines.
     pub template: LogChunkV1,
     pub after: Option<Position>,
     /// The time of the last line, and how many lines had it.
     pub last: (u64, u32),
-    /// Rounds without a new line.
+    /// Passes without a new line.
     pub idle: u32,
 }
 
@@ -30,11 +30,10 @@ pub struct LogCursor {
 pub struct Outbox {
     pub chunks: VecDeque<(Name, LogChunkV1)>,
     pub bytes: usize,
-    /// The time of each machine's last line that a voter has.
+    /// Timestamp of each machine's last delivered line.
     pub sent: BTreeMap<String, (u64, u64)>,
 }
 
-/// The logs of a node.
 #[derive(Debug)]
 pub struct Logs {
     /// Set at the start, unless the host is simulated.

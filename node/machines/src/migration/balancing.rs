@@ -1,8 +1,7 @@
-//! Balances the load of the nodes: the plan of `node balance`, and the task that does it automatically.
+//! Load balancing: the plan for `node balance`, and the task that balances automatically.
 //!
-//! Only the leader acts, and not at once, since each move costs an outage: the nodes have to be uneven for as long as
-//! operators have set, and then a few machines move at a time. The ledger records them, so that none moves twice within
-//! an hour.
+//! Only the leader acts, and with a delay, since each move causes an outage. The imbalance must last for the configured
+//! time; then a few machines move at a time. The ledger records them, so that none moves twice within an hour.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +24,14 @@ use super::batch::{self, Eviction};
 use crate::context::Context;
 use crate::observed::observe;
 
-/// Number of checks within the time for which the nodes have to be uneven.
+/// Number of checks within the configured delay.
 const CHECKS_PER_DELAY: u32 = 5;
-/// Shortest and longest pause between two checks: each asks all nodes what their machines use.
+/// Bounds of the check interval. Each check queries all nodes for their usage.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Plans the moves that balance the nodes, by the guarantees in the ledger and the usage that owners report; also gives
-/// the node loads of the first uneven pool. Machines for which `stay` is true do not move.
+/// Plans balancing moves from the ledger's guarantees and the reported usage. Also returns the node loads of the first
+/// imbalanced pool. Machines for which `stay` is true do not move.
 ///
 /// The shared nodes and each tenant's dedicated nodes are separate pools, since no machine can move between them.
 pub async fn plan(
@@ -175,8 +174,8 @@ fn pause_reason(cluster: &Cluster) -> Option<String> {
         .read(|state| state.nodes.values().find_map(|node| unavailable_reason(node, is_suspect(&node.id), now_ms)))
 }
 
-/// Why a node is out of use for a while. Balancing pauses then: machines would have to move again when the node is
-/// back.
+/// Why a node is temporarily unavailable. Balancing then pauses, since machines would have to move again when it
+/// returns.
 fn unavailable_reason(node: &NodeRecord, is_suspect: bool, now_ms: u64) -> Option<String> {
     let name = &node.name;
     if node.draining {

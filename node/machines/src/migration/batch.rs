@@ -27,29 +27,26 @@ use crate::context::Context;
 use crate::operations::Progress;
 use crate::volumes::evacuation;
 
-/// Moves at a time.
 const CONCURRENT_MOVES: usize = 4;
 /// How long a move may keep the next one from choosing its destination.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for machines that are being deleted.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pauses before further tries of a machine that did not start at its destination, which may be short of processes for a moment.
+/// Retry delays for a machine that failed to start at its destination, which may be temporarily out of processes.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(10)];
-/// Most machines that an error names.
+/// Maximum number of machines listed in an error.
 const LISTED_MAX: usize = 8;
 
 /// A machine that is to leave a node.
 #[derive(Debug, Clone)]
 pub struct Eviction {
-    /// The machine.
     pub record: MachineRecord,
-    /// Its owner.
     pub from: NodeId,
-    /// Its destination; if none, it is chosen when the move begins.
+    /// `None` chooses the destination when the move starts.
     pub to: Option<NodeId>,
 }
 
-/// Machines with those that move along with each, since they share volumes. The first of them stands for all.
+/// Groups machines that move together because they share volumes. The first of each group represents it.
 pub fn move_groups<'a>(state: &'a State, machines: impl Iterator<Item = &'a MachineRecord>) -> Vec<Vec<MachineRecord>> {
     let (mut visited, mut move_groups) = (BTreeSet::new(), Vec::new());
     for machine in machines {
@@ -63,14 +60,14 @@ pub fn move_groups<'a>(state: &'a State, machines: impl Iterator<Item = &'a Mach
     move_groups
 }
 
-/// Lock for choosing a destination: each move sees the resources that the one before has reserved.
+/// Serializes the choice of destinations, so that each move sees the previous one's reservation.
 pub type PlacementLock = Mutex<()>;
 
-/// Moves every machine of a node away, and the volumes that no machine takes along, unless the drain is taken back.
-/// `begun` is the ledger index at which the drain began.
+/// Moves all machines and remaining volumes off a node, unless the drain is cancelled. `begin_index` is the drain's
+/// ledger index.
 ///
 /// # Errors
-/// Names the machines and volumes that did not move; `cancelled`.
+/// Lists the machines and volumes that did not move, or `cancelled`.
 pub async fn drain(context: &Arc<Context>, node: NodeId, begin_index: u64, progress: &Progress) -> Result<(), Refusal> {
     let machines = evictions(&context.cluster, node, |_| true);
     let undrained = async {
@@ -81,7 +78,7 @@ pub async fn drain(context: &Arc<Context>, node: NodeId, begin_index: u64, progr
     };
     let work = async {
         let mut moved = move_all(context, machines, progress).await;
-        // If the machine that stood for others was deleted before their move, these are still there.
+        // If a group's first machine was deleted before the move, the others are still here.
         let others = evictions(&context.cluster, node, |machine| machine.desired != Desired::Deleted);
         if moved.is_ok() && !others.is_empty() {
             moved = move_all(context, others, progress).await;
@@ -116,7 +113,7 @@ pub async fn relocate(context: &Arc<Context>, nodes: &[NodeId], progress: &Progr
     drain_result(moved, failed_volumes)
 }
 
-/// The machines of a node for which `counts` holds: one for all that move together.
+/// One eviction per move group, for the node's machines that match `filter`.
 fn evictions(cluster: &Cluster, node: NodeId, filter: impl Fn(&MachineRecord) -> bool) -> Vec<Eviction> {
     let groups = cluster.ledger.read(|state| {
         let machines = state.machines_on(node).filter(|machine| filter(machine));
@@ -138,10 +135,7 @@ fn drain_result(moved: Result<(), Refusal>, failed_volumes: Vec<(String, Refusal
     }
 }
 
-/// As [`all`]. Machines that have not moved yet when `called_off` returns stay where they are.
-///
-/// # Errors
-/// As [`drain`].
+/// Like [`move_all`], but starts no more moves once `cancel` completes.
 pub(crate) async fn move_all_until(
     context: &Arc<Context>,
     machines: Vec<Eviction>,
@@ -151,7 +145,7 @@ pub(crate) async fn move_all_until(
     cancel_on(progress, cancel, move_all(context, machines, progress)).await
 }
 
-/// Does some work, and cancels it when `called_off` returns.
+/// Runs `work`, and cancels it when `cancel` completes.
 async fn cancel_on(
     progress: &Progress,
     cancel: impl Future<Output = ()>,
@@ -169,10 +163,7 @@ async fn cancel_on(
     }
 }
 
-/// Moves all of these, a few at a time.
-///
-/// # Errors
-/// As [`drain`].
+/// Moves the machines, a few at a time. Errors are as for [`drain`].
 pub async fn move_all(context: &Arc<Context>, machines: Vec<Eviction>, progress: &Progress) -> Result<(), Refusal> {
     let (count, placement_lock, deadline) =
         (machines.len(), PlacementLock::default(), Instant::now() + DELETION_TIMEOUT);
@@ -197,7 +188,7 @@ pub async fn move_all(context: &Arc<Context>, machines: Vec<Eviction>, progress:
     if failed.is_empty() { Ok(()) } else { Err(machines_error(count, failed)) }
 }
 
-/// Moves one of many machines; gives its name, and how its move has ended.
+/// Returns the machine's name and the result of its move.
 async fn move_with_retries(
     context: &Arc<Context>,
     machine: Eviction,
@@ -223,10 +214,7 @@ async fn move_with_retries(
     (name, Err(refusal))
 }
 
-/// Moves one machine, as an operation of its own. Cancelling `whole` cancels it.
-///
-/// # Errors
-/// When it did not move; `whole` lists that, too.
+/// Moves one machine as its own operation, which is cancelled with `parent`. Failures are also listed in `parent`.
 pub async fn move_one(
     context: &Arc<Context>,
     machine: &Eviction,
@@ -291,8 +279,8 @@ pub async fn move_one(
     moved
 }
 
-/// Whether a machine that did not move has left the node all the same. Waits for a machine that is being deleted, and
-/// for one that its service runs on every node and removes from this one.
+/// Whether a machine left the node although its move failed. Waits for one that is being deleted, or that a per-node
+/// service is removing from this node.
 async fn has_left(cluster: &Cluster, node: NodeId, record: &MachineRecord, deadline: Instant) -> bool {
     let mut changed = cluster.ledger.changed();
     let desired = || {
@@ -301,7 +289,7 @@ async fn has_left(cluster: &Cluster, node: NodeId, record: &MachineRecord, deadl
             now.placement.is_some_and(|placement| placement.node == node).then_some(now.desired)
         })
     };
-    // By the machine's spec, since workers do not know services.
+    // Use the spec, since workers have no service records.
     let is_per_node = record.spec.pinned == Some(node) && record.spec.service().is_some();
     let gone = async {
         loop {

@@ -1,4 +1,4 @@
-//! Chooses the destination of a move, and predicts what the move takes, before anything moves.
+//! Chooses a move's destination and estimates its cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,21 +20,18 @@ use super::outage::Forecast;
 use crate::context::{Context, Starting, started};
 use crate::volumes::{self, locality};
 
-/// Ask the owner of a machine what moving it to another node takes.
+/// Requests a move estimate from a machine's owner.
 pub const ESTIMATE_MOVE: Kind = 346;
 /// How long measuring a disk for a prediction may take.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// [`SURVEY`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EstimateRequestV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// The other node.
     pub to: NodeId,
 }
 
-/// The answer to [`SURVEY`]: the owner reaches that node.
+/// A successful response implies that the owner can reach the destination.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EstimateResponseV1 {
     /// Bytes that the machine has written to its disk and its volumes; none if measuring them takes too long.
@@ -45,7 +42,7 @@ pub struct EstimateResponseV1 {
 
 records!(EstimateRequestV1 = (342, 1), EstimateResponseV1 = (343, 1));
 
-/// Resources guaranteed on each node to machines that are about to move there: the ledger does not count them yet.
+/// Per-node resources for planned moves that the ledger does not count yet.
 #[derive(Debug, Default)]
 pub struct PlannedUsage(BTreeMap<NodeId, Capacity>);
 
@@ -67,11 +64,11 @@ impl PlannedUsage {
     }
 }
 
-/// Chooses a machine's destination: the node named, or the best one other than its owner. It needs room for all machines
-/// that move together.
+/// Chooses the given node, or else the best one other than the owner. It needs capacity for all machines that move
+/// together.
 ///
 /// # Errors
-/// When there is none, with everything that stands in the way.
+/// Lists all obstacles if no node qualifies.
 pub fn choose(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -82,7 +79,7 @@ pub fn choose(
     candidates(cluster, record, owner, to, planned).map(|candidates| candidates[0])
 }
 
-/// As [`choose`], with the next best nodes behind the first.
+/// Like [`choose`], but returns all candidates, best first.
 fn candidates(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -122,7 +119,7 @@ fn candidates(
     }
     inventory.remove(&owner);
     locality::retain_reachable(cluster, record, &mut inventory)?;
-    // Machines that wait for room beside these are considered, too, but do not keep the others from moving.
+    // Prefer nodes that also fit the group's unplaced machines, but do not require it.
     let total = with_waiting(cluster, record, &spec);
     if let Some(found) = total.and_then(|total| schedule::plan(record.id, &total, &inventory).ok()) {
         return Ok(found);
@@ -131,8 +128,7 @@ fn candidates(
     found.map_err(|reason| refuse(reason.for_group(machines.as_deref()).to_string()))
 }
 
-/// The needs of the machines that move together, with those that share their volumes and wait for a node; none when no
-/// machine does.
+/// Adds the resources of the group's unplaced machines to `spec`. `None` if there are none.
 fn with_waiting(cluster: &Cluster, record: &MachineRecord, spec: &MachineSpec) -> Option<MachineSpec> {
     let waiting: Vec<Resources> = cluster.ledger.read(|state| {
         let is_pending = |other: &&MachineRecord| other.placement.is_none() && other.desired == Desired::Running;
@@ -147,10 +143,10 @@ fn with_waiting(cluster: &Cluster, record: &MachineRecord, spec: &MachineSpec) -
     (!waiting.is_empty()).then_some(total)
 }
 
-/// Chooses where a machine of `node` could move. A worker asks a voter, since it does not know the other nodes.
+/// Chooses a destination for a machine on `node`. A worker queries a voter, since it has no records of other nodes.
 ///
 /// # Errors
-/// As [`choose`]; `not-found` when the machine has left `node`.
+/// As [`choose`]; `not-found` if the machine has left `node`.
 pub async fn find_node(context: &Context, record: &MachineRecord, node: NodeId) -> Result<NodeId, Refusal> {
     if context.cluster.role == Role::Worker {
         let request = wire::encode(&FindNodeRequestV1 { machine: record.id });
@@ -172,7 +168,7 @@ async fn find_node_local(context: &Context, machine: MachineId, node: NodeId) ->
     Ok(locality::newest_first(cluster, &context.hosting, &record, ranked).await[0])
 }
 
-/// Serves [`ROOM`] and [`SURVEY`].
+/// Serves [`FIND_NODE`] and [`ESTIMATE_MOVE`].
 pub fn register(router: &mut Router, starting: &Starting) {
     let handle = starting.clone();
     router.on(FIND_NODE, move |peer, body| serve_find_node(handle.clone(), peer, body));
@@ -215,7 +211,7 @@ async fn estimate_local(context: &Context, request: EstimateRequestV1) -> Result
     Ok(EstimateResponseV1 { disk_bytes, path_us: rtt.as_micros() as u64 })
 }
 
-/// Bytes of volumes, without those of which the other node has a copy: little of these has to be sent.
+/// Total size of the volumes that the destination has no copy of.
 async fn volume_bytes(context: &Context, used: &[VolumeRecord], to: NodeId) -> u64 {
     let has_copy = |volume: &VolumeRecord| volume.copies.iter().any(|copy| copy.node == to);
     let missing: BTreeSet<VolumeId> = used.iter().filter(|volume| !has_copy(volume)).map(|volume| volume.id).collect();
@@ -226,11 +222,10 @@ async fn volume_bytes(context: &Context, used: &[VolumeRecord], to: NodeId) -> u
     stored.iter().filter(|(volume, _)| missing.contains(volume)).map(|(_, stored)| stored.bytes).sum()
 }
 
-/// Predicts what a move would take, and lists everything that was checked for it. The machines that move along come after
-/// the one that was asked for.
+/// Estimates a move and lists all its checks. The requested machine comes first, followed by those that move with it.
 ///
 /// # Errors
-/// When its owner cannot be asked, or does not reach the destination.
+/// Fails if the owner is unreachable or cannot reach the destination.
 pub async fn dry_run(
     context: &Context,
     record: &MachineRecord,
@@ -282,7 +277,7 @@ pub async fn dry_run(
     Ok(std::iter::once(first).chain(others).collect())
 }
 
-/// Whether a virtual machine would move while it runs. It moves in any case, so this check passes.
+/// Reports whether a VM would migrate live. Always passes, since it can move either way.
 fn live_check(cluster: &Cluster, record: &MachineRecord, (from, to): (NodeId, NodeId), is_alone: bool) -> Check {
     let supplements = cluster.gossip.supplements();
     let obstacle = match [from, to].map(|node| supplements.host(node).and_then(|host| host.hypervisor.as_ref())) {

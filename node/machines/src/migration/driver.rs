@@ -35,9 +35,8 @@ use crate::operations::Progress;
 use crate::reconcile::{self, Phase, locks::MachineGuard};
 use crate::volumes::machine_move;
 
-/// Pause between two searches for reservations that no move uses.
 const RESERVATION_SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a move that is done waits for the ledger to record its outage.
+/// Timeout for recording a finished move's outage in the ledger.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// From this feature level on, owners report the outage that they have measured.
 const MEASURED_LEVEL: u32 = 3;
@@ -48,7 +47,6 @@ const ABORTED: &str = "aborted";
 /// Parameters of a move.
 #[derive(Debug, Clone, Copy)]
 pub struct MoveParams {
-    /// The destination.
     pub to: NodeId,
     /// The client's key in its scope: repeated requests with one key move the machine once.
     pub key: Option<IdempotencyKey>,
@@ -60,21 +58,19 @@ pub struct MoveParams {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct MoveExtension {
-    /// See [`Order::max_outage`].
+    /// See [`MoveParams::max_outage`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_outage_ms: Option<u64>,
 }
 
-/// Header of a stream that asks the owner to move a machine.
+/// Header of the stream that requests a move from the owner.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct MoveRequestV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Its destination.
     pub to: NodeId,
     /// The client's key in its scope, by which the ledger recognises a repeated request.
     pub key: Option<IdempotencyKey>,
-    /// Further parameters, which owners of earlier versions refuse.
+    /// Extension fields, which older owners reject.
     #[rkyv(with = Skip)]
     pub options: MoveExtension,
 }
@@ -89,25 +85,21 @@ impl Extensible for MoveRequestV1 {
     }
 }
 
-/// The owner's messages on that stream.
+/// A progress message from the owner.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct MoveProgressV1 {
-    /// Its phase.
     pub phase: String,
     /// 0 to 1000.
     pub permille: u32,
-    /// Predicted outage; with the end, the measured one.
+    /// The predicted outage, or the measured one in the final message.
     pub outage_ms: Option<u64>,
-    /// None while the move is under way; then its end, with the refusal if it failed.
+    /// `None` while in progress; then `Some(None)` on success, or the error.
     pub outcome: Option<Option<Refusal>>,
 }
 
 records!(MoveRequestV1 = (372, 1), MoveProgressV1 = (373, 1));
 
-/// As [`carry_out`], without a limit for the outage.
-///
-/// # Errors
-/// As [`carry_out`].
+/// Like [`execute`], without an outage limit.
 pub async fn move_machine(
     context: &Arc<Context>,
     record: &MachineRecord,
@@ -118,10 +110,10 @@ pub async fn move_machine(
     execute(context, record, MoveParams { to, key, max_outage: None }, progress).await
 }
 
-/// Moves a machine that this node or another one owns. Repeated requests with one key move it once.
+/// Moves a machine owned by any node. Repeated requests with the same key move it once.
 ///
 /// # Errors
-/// When the move has failed: the machine is where it was, unless the error says that its end is unknown.
+/// On failure the machine stays on its source, unless the error reports an unknown outcome.
 pub async fn execute(
     context: &Arc<Context>,
     record: &MachineRecord,
@@ -149,8 +141,8 @@ pub async fn execute(
         Ok(Err(failure)) => (failure, true),
         Err(failure) => (failure, false),
     };
-    // The same request may have come through another node at the same time. If the owner has not reported the move's
-    // end, the ledger knows it.
+    // The same request may have arrived through another node concurrently. If the owner did not report the outcome,
+    // read it from the ledger.
     match key {
         Some(key)
             if !reported
@@ -163,8 +155,8 @@ pub async fn execute(
     }
 }
 
-/// Waits for the end of a move. If its client cancels it, this node proposes ABORT, which competes with SWITCH
-/// whichever node drives the move.
+/// Waits for a move to finish. If the client cancels, this node proposes ABORT, which races with SWITCH whichever node
+/// drives the move.
 async fn cancellable<T>(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -183,8 +175,7 @@ async fn cancellable<T>(
     }
 }
 
-/// Proposes ABORT for a machine's move away from the placement in `record`: as soon as there is such a move, and until
-/// the ledger has decided.
+/// Waits for a move away from the placement in `record`, then proposes ABORT until the ledger has decided.
 async fn propose_abort(cluster: &Cluster, record: &MachineRecord) {
     let (machine, Some(Placement { epoch: from_epoch, .. })) = (record.id, record.placement) else { return };
     let open = |state: &State| {
@@ -200,10 +191,10 @@ async fn propose_abort(cluster: &Cluster, record: &MachineRecord) {
     }
 }
 
-/// Asks the owner to move the machine, and gives the end of the move as the owner reports it.
+/// Forwards the move to the owner and returns the outcome that it reports.
 ///
 /// # Errors
-/// When it reported none: how the move ended is not known here.
+/// The outer error means that the outcome is unknown.
 async fn forward_to_owner(
     cluster: &Cluster,
     owner: NodeId,
@@ -267,7 +258,7 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
                 biased;
                 outcome = &mut moving => break outcome,
                 _ = steps.changed() => {
-                    // The requesting node may be gone. The move goes on, since the ledger decides its outcome.
+                    // The requester may be gone. The move continues, since the ledger decides its outcome.
                     let _ = send_progress(&mut stream, &progress, None).await;
                 }
             }
@@ -282,7 +273,7 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
     }
 }
 
-/// The record of a machine of this node. The requesting node may know earlier than this one that the machine is here.
+/// Finds a local machine's record. The requester's replica may be ahead of this node's.
 async fn local_record(cluster: &Cluster, machine: MachineId) -> Result<MachineRecord, Refusal> {
     let find = || cluster.ledger.read(|state| state.machines.get(&machine).cloned());
     let is_local = |record: &MachineRecord| record.placement.is_some_and(|placement| placement.node == cluster.me);
@@ -348,7 +339,7 @@ async fn move_from_here(
     switch(context, &group, (open, stopped), key, progress).await
 }
 
-/// Proposes SWITCH for machines whose data is across, and waits for the end of their move.
+/// Proposes SWITCH once all data is transferred, and waits for the move to finish.
 async fn switch(
     context: &Arc<Context>,
     group: &MoveGroup,
@@ -369,14 +360,14 @@ async fn switch(
             mark_switched(context, &group.markers, applied.index).await;
             Some((Verdict::Switched, applied.index))
         }
-        // Refused or unknown: only the ledger knows which of SWITCH and ABORT came first.
+        // Rejected or unknown: only the ledger shows whether SWITCH or ABORT came first.
         Err(failure) => {
             tracing::warn!(machine = %record.name, reason = %failure, "asking for the verdict of a move");
             await_verdict(context, &group.markers).await
         }
     };
     if stopped.is_live && matches!(decided, Some((Verdict::Switched, _))) {
-        // The machine stays held, so that its guest can go on here if it comes back.
+        // Keep the machine locked, so that its guest can resume here if the move is rolled back.
         let result = wait_started(context, group, &stopped, progress).await;
         if result.is_ok() {
             machine_move::demote_to_copies(context, &volumes).await;
@@ -407,7 +398,7 @@ async fn wait_started(
     Ok(())
 }
 
-/// Checks that the disks here are those of the machines, and confirms machines that may have written to their volumes.
+/// Checks that the local disks are current, and confirms machines that may have written to their volumes.
 async fn prepare_source(context: &Context, machines: &[MachineRecord]) -> Result<(), Refusal> {
     let observed = context.hosting.runtime.list().await?;
     for record in machines {
@@ -425,16 +416,16 @@ async fn prepare_source(context: &Context, machines: &[MachineRecord]) -> Result
     Ok(())
 }
 
-/// Whether the disk here is of an earlier epoch: the machine was assigned to this node again, and has not been prepared
-/// yet. Such a disk must not travel as the machine's. If a disk's launch record is damaged, its epoch is unknown: it is
-/// the machine's disk if this node has confirmed the placement.
+/// Whether the local disk is from an earlier epoch, because the machine was reassigned here and is not prepared yet.
+/// Such a disk must not be sent. A disk with a damaged launch record has an unknown epoch, and counts as current if
+/// this node has confirmed the placement.
 pub(super) fn has_stale_disk(observed: &[Observed], machine: MachineId, placement: &Placement) -> bool {
     let is_current = |observed: &Observed| observed.image.is_none() && placement.confirmed;
     observed.iter().any(|observed| observed.id == machine && observed.epoch < placement.epoch && !is_current(observed))
 }
 
-/// Whether the machine may have written to volumes that the ledger still takes for empty. The destination would start
-/// with empty ones then.
+/// Whether the machine may have written to volumes that the ledger still considers empty, in which case the destination
+/// would start with empty ones.
 fn has_written(observed: &[Observed], record: &MachineRecord, epoch: u64) -> bool {
     let has_run = |observed: &Observed| {
         observed.id == record.id && observed.epoch == epoch && reconcile::driver::local(observed).phase != Phase::Down
@@ -442,13 +433,13 @@ fn has_written(observed: &[Observed], record: &MachineRecord, epoch: u64) -> boo
     !record.spec.options.volumes.is_empty() && observed.iter().any(has_run)
 }
 
-/// A move that is announced and has no verdict. However its driver ends, even if it is dropped halfway, the ledger
-/// decides, and only its decision releases the machines.
+/// An announced move without a verdict. Even if its driver is dropped halfway, the ledger decides, and only that
+/// decision releases the machines.
 struct PendingMove {
     context: Arc<Context>,
-    /// One for each machine; the first stands for all.
+    /// One per machine. The first represents the whole move.
     markers: Vec<MarkerV1>,
-    /// Holds the machines until there is a verdict; empty from then on.
+    /// Empty once there is a verdict.
     locks: Vec<MachineGuard>,
     /// SWITCH may have been proposed.
     switching: bool,
@@ -468,7 +459,7 @@ impl PendingMove {
         }
     }
 
-    /// Ends the move with its verdict and the ledger index that shows it; none when the node stops before that.
+    /// Completes the move with its verdict and ledger index, or `None` if the node stops first.
     fn decided(mut self, decided: Option<(Verdict, u64)>) -> Option<Verdict> {
         let (locks, markers) = (std::mem::take(&mut self.locks), std::mem::take(&mut self.markers));
         let context = self.context.clone();
@@ -503,9 +494,8 @@ impl Drop for PendingMove {
     }
 }
 
-/// Tells the ledger before SWITCH which machines' programs have ended, perhaps while their layers were being sent: they
-/// do not run again at their destination then. A machine that was killed in order to stop it has not ended, and runs
-/// there. Gives those that have ended.
+/// Before SWITCH, records in the ledger which machines have exited on their own, so that they do not run again at the
+/// destination. Machines stopped for the move do not count. Returns the exited machines.
 async fn record_exits(context: &Context, group: &MoveGroup) -> Result<Vec<MachineId>, Refusal> {
     let observed = context.hosting.runtime.list().await?;
     let mut exited = Vec::new();
@@ -515,7 +505,7 @@ async fn record_exits(context: &Context, group: &MoveGroup) -> Result<Vec<Machin
         let Phase::Exited(code) = local.phase else { continue };
         let command = Command::Ended { machine, epoch, restarts: local.restarts, code };
         match context.cluster.submit(command).await {
-            // The ledger knows that already, or a restart was requested since.
+            // The exit is already recorded, or a restart was requested since.
             Err(failure) if [codes::NOT_WANTED, codes::REVISION].contains(&failure.code.as_str()) => {}
             result => drop(result?),
         }
@@ -553,9 +543,8 @@ async fn record_outage(cluster: &Cluster, group: &MoveGroup, stopped: &Stopped, 
     .await;
 }
 
-/// Waits until the ledger has decided about these machines: proposes ABORT, and reads which of ABORT and SWITCH was
-/// first, with the index of the replica that shows it. There is no time-out, since none may start the machines again.
-/// Gives none only when the node stops.
+/// Proposes ABORT until the ledger shows whether ABORT or SWITCH won. Returns the verdict and the replica index that
+/// shows it, or `None` on shutdown. There is no timeout, since the machines must not restart without a verdict.
 async fn await_verdict(context: &Context, markers: &[MarkerV1]) -> Option<(Verdict, u64)> {
     let (first, me) = (*markers.first()?, context.cluster.me);
     loop {
@@ -581,8 +570,8 @@ async fn await_verdict(context: &Context, markers: &[MarkerV1]) -> Option<(Verdi
     }
 }
 
-/// As [`moved_away`], for all machines that a SWITCH at this index of the ledger has moved. One that was to be deleted
-/// meanwhile has stayed here.
+/// Calls [`mark_moved`] for each machine that the SWITCH at `index` moved. One that was marked for deletion meanwhile
+/// stays here.
 async fn mark_switched(context: &Context, markers: &[MarkerV1], index: u64) {
     let (me, Some((first, others))) = (context.cluster.me, markers.split_first()) else { return };
     mark_moved(context, *first);
@@ -596,18 +585,17 @@ async fn mark_switched(context: &Context, markers: &[MarkerV1], index: u64) {
     others.iter().filter(has_moved).for_each(|marker| mark_moved(context, *marker));
 }
 
-/// Notes that the destination has the data of the disk here. This is written before the move's own note is removed; a
-/// disk without a note is kept aside.
+/// Records that the destination has the local disk's data. Written before the move's marker is removed, since a disk
+/// without a marker is quarantined.
 fn mark_moved(context: &Context, marker: MarkerV1) {
     if let Err(error) = context.markers.done.push(marker) {
         tracing::warn!(%error, "a move that is done could not be noted: the copy here will be kept aside");
     }
 }
 
-/// Releases machines to the reconciler once this node's ledger replica shows the verdict, and removes the notes of their
-/// move then. A replica from before SWITCH still assigns the machines to this node, so a daemon that starts with one
-/// needs the notes. If the node stops before there is a verdict, they stay for its next start, and the machines are held
-/// to the end.
+/// Releases machines to the reconciler and removes their markers once the local replica shows the verdict. A replica
+/// from before SWITCH still assigns the machines here, so a daemon that starts with one needs the markers. If the node
+/// stops without a verdict, the markers stay and the machines remain locked.
 async fn release(context: &Context, markers: &[MarkerV1], locks: Vec<MachineGuard>, decided: Option<u64>) {
     if let Some(index) = decided {
         locks.iter().for_each(|guard| guard.require_index(index));
@@ -618,7 +606,7 @@ async fn release(context: &Context, markers: &[MarkerV1], locks: Vec<MachineGuar
     locks.into_iter().for_each(MachineGuard::leak);
 }
 
-/// Removes the notes of a move: its verdict is known.
+/// Removes the markers of a move whose verdict is known.
 fn remove_markers(context: &Context, markers: &[MarkerV1]) {
     for marker in markers {
         if let Err(error) = context.markers.outgoing.remove(*marker) {
@@ -650,11 +638,10 @@ async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> 
     }
 }
 
-/// After a start of the daemon: keeps machines with an undecided move from the reconciler until their verdicts are
-/// known.
+/// At daemon startup, locks machines with an undecided move until the verdict is known.
 ///
 /// # Errors
-/// When the notes cannot be read: nothing may be started then.
+/// Fails if the markers cannot be read. No machine may be started then.
 pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
     let markers = context.markers.outgoing.load()?;
     for marker in markers {
@@ -669,10 +656,9 @@ pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Aborts announced moves of this node's machines that no task of this daemon drives and no note names: an earlier
-/// daemon died before it could propose SWITCH. This is checked again and again, since a daemon's ledger replica is old
-/// when it starts. The machines run on meanwhile: without a note no SWITCH was proposed, so they are this node's in any
-/// case. Returns when the node stops.
+/// Aborts announced moves of local machines that have neither a driver nor a marker, because an earlier daemon died
+/// before proposing SWITCH. Repeats until shutdown, since the replica is stale at startup. The machines keep running
+/// meanwhile: without a marker, no SWITCH was proposed.
 pub async fn clear_reservations(context: Arc<Context>) {
     let scan = async {
         loop {

@@ -9,10 +9,10 @@ use fabric::rpc::Refusal;
 pub(super) const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The message for a move that ended with ABORT.
 pub(super) const ABORTED_MESSAGE: &str = "the move was given up; the machine stays where it was";
-/// One reason for that.
+/// Appended when the machine failed to start at the destination.
 pub(super) const NOT_STARTED: &str = "since it did not start at the new place";
 
-/// This node stops before it knows how the move ends.
+/// This node is stopping before the move's outcome is known.
 pub(super) fn unknown_outcome(name: &Name) -> Refusal {
     Refusal::new("not-ready", "this node stops: how the move ended is unknown")
         .hint(format!("smartnode machine inspect {name}"))

@@ -1,4 +1,4 @@
-//! The machines that move together, because they share volumes: this node holds all of them until the move is decided.
+//! Machines that move together because they share volumes. This node locks them all until the move is decided.
 
 use std::time::Duration;
 
@@ -16,20 +16,19 @@ use crate::reconcile::locks::MachineGuard;
 
 /// How long a move waits for the reconciler's current action on one of its machines.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it waits for machines that are being deleted, and may write to the volumes until then.
+/// How long a move waits for machines that are being deleted and may still write to the volumes.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Machines of this node that move together. The first one stands for all: the ledger's commands name it.
+/// Local machines that move together. Ledger commands name the first one.
 #[derive(Debug, Clone)]
 pub(super) struct MoveGroup {
-    /// Their records.
     pub machines: Vec<MachineRecord>,
-    /// The notes of their moves, in the same order.
+    /// One per machine, in the same order.
     pub markers: Vec<MarkerV1>,
 }
 
 impl MoveGroup {
-    /// These machines, which have owners, in a move that is announced with the id `id`.
+    /// All machines must be placed. `id` is the announced move's ID.
     pub fn new(machines: Vec<MachineRecord>, id: MoveId) -> Self {
         let first = machines.first().map(|machine| machine.id).unwrap_or_default();
         let marker = |machine: &MachineRecord| {
@@ -56,19 +55,19 @@ pub(super) fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineR
     })
 }
 
-/// Holds a machine of this node, which comes first, and all that move along.
+/// Locks a local machine and all that move with it, and returns them with `record` first.
 ///
 /// # Errors
-/// When another move or a long action has one of them.
+/// Fails if another move or a long action holds one of them.
 pub(super) async fn lock_group(
     context: &Context,
     record: &MachineRecord,
 ) -> Result<(Vec<MachineRecord>, Vec<MachineGuard>), Refusal> {
     let cluster = &context.cluster;
-    // If that takes longer, the ledger refuses the move, and says why.
+    // After the timeout, the ledger rejects the move with a reason.
     let _ = timeout(DELETION_TIMEOUT, wait_for_ledger(cluster, |state| !is_shared_with_deleted(state, record))).await;
     let mut machines = members(cluster, record);
-    // Always in the same order: two moves of one group must not each hold what the other one needs.
+    // Lock in a fixed order, so that two moves of one group cannot deadlock.
     machines.sort_by_key(|machine| machine.id);
     let mut locks = Vec::new();
     for machine in &machines {
@@ -82,9 +81,8 @@ pub(super) async fn lock_group(
     Ok((machines, locks))
 }
 
-/// Whether the ledger moves these machines in the epochs that are known here, and no other one along with them. A
-/// machine may have been placed here in the last moment, which nobody would stop. A move that was called off is not
-/// judged.
+/// Whether the ledger moves exactly these machines, in these epochs. A machine placed here at the last moment would not
+/// be stopped. An aborted move always matches.
 pub(super) fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
     let Some(first) = markers.first() else { return true };
     let announced: Vec<MarkerV1> = cluster.ledger.read(|state| {

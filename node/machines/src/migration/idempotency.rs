@@ -1,7 +1,7 @@
-//! Answers a repeated request for a move: no new move begins, and the client learns how the first one ends.
+//! Handles a repeated move request by returning the first one's outcome.
 //!
-//! The ledger stores the outcomes of MOVE-BEGIN and of SWITCH under the request's `Idempotency-Key`. So it does not
-//! matter which node gets the request, and which one owns the machine by now.
+//! The ledger stores the outcomes of MOVE-BEGIN and SWITCH under the request's `Idempotency-Key`, so it does not matter
+//! which node gets the request or owns the machine.
 
 use fabric::ids::IdempotencyKey;
 use fabric::model::{MachineRecord, Name};
@@ -12,8 +12,7 @@ use smartnode_member::cluster::{Cluster, wait_for_ledger};
 use super::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
 use crate::operations::Progress;
 
-/// Waits for the end of the move that was requested with the key, by the state in the ledger. None if the ledger knows
-/// of no such move, or cannot be read.
+/// Waits for the outcome of the move requested with `key`. `None` if the ledger has no such move or cannot be read.
 pub async fn await_outcome(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -37,7 +36,7 @@ pub async fn await_outcome(
     Some(result(lookup(), &record.name))
 }
 
-/// The result of a request to move `name`, from what the ledger has found for its key.
+/// Converts the ledger's record of a keyed move into a result.
 fn result(found: Option<KeyedMove>, name: &Name) -> Result<(), Refusal> {
     match found {
         Some(KeyedMove::Done) => Ok(()),
@@ -62,7 +61,7 @@ mod tests {
         assert_eq!(code(Some(KeyedMove::Aborted)), Err("aborted".into()));
         let full = Refusal::new(codes::CAPACITY, "n2 is full");
         assert_eq!(code(Some(KeyedMove::Refused(full))), Err(codes::CAPACITY.into()));
-        // An unknown end is not reported as a refusal.
+        // An unknown outcome is not reported as a rejection.
         assert_eq!(code(Some(KeyedMove::Switched)), Err("timeout".into()));
         assert_eq!(code(Some(KeyedMove::InProgress)), Err("not-ready".into()));
     }

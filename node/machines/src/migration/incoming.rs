@@ -51,8 +51,8 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
     let _ = stream.writer.finish().await;
 }
 
-/// The ledger must name this node as the destination and the peer as the source. The move is noted before its first byte
-/// comes, and the image is fetched before the source goes on, so that it does not add to the outage.
+/// Checks that the ledger has this move from `source` to this node. Writes the marker before any data arrives, and
+/// fetches the image up front so that it does not add to the outage.
 async fn prepare_move(context: &Context, source: NodeId, id: MoveId, machine: MachineId) -> Result<(), Refusal> {
     let announced = || {
         context.cluster.ledger.read(|state| {
@@ -89,8 +89,7 @@ pub async fn adopt(context: &Context, record: &MachineRecord, launch: &Launch) -
     let Some(placement) = record.placement else { return Ok(()) };
     let was_moved = placement.previous.is_some_and(|previous| previous.node != context.cluster.me);
     if placement.fresh {
-        // A layer that a move has staged for an earlier epoch never became the machine's disk, and must not pass for it
-        // later.
+        // A layer staged for an earlier epoch never became the machine's disk, and must not be mistaken for it later.
         let markers = context.markers.incoming.load().map_err(storage_error)?;
         let mut stale =
             markers.into_iter().filter(|marker| marker.machine == record.id && marker.epoch < placement.epoch);
@@ -113,8 +112,7 @@ pub async fn adopt(context: &Context, record: &MachineRecord, launch: &Launch) -
             .map_err(|error| storage_error(std::io::Error::other(error)))?,
         None => false,
     };
-    // Beside a staged layer, a disk of unknown epoch is an old copy. Without one, it is unclear whether it is the
-    // machine's disk.
+    // With a staged layer, a disk of unknown epoch is an old copy. Without one, it may be the machine's disk.
     if local.as_ref().is_some_and(|local| local.image.is_none()) && !ready {
         return Err(Refusal::new("damaged", "the launch record of the disk here is missing or damaged"));
     }
@@ -125,8 +123,7 @@ pub async fn adopt(context: &Context, record: &MachineRecord, launch: &Launch) -
         (DiskLocation::Staged, Some(marker)) => marker,
         (DiskLocation::InPlace, marker) => {
             if local.is_some_and(|local| local.epoch < placement.epoch) {
-                // The machine came back. Its disk is marked as that of this epoch now, since the machine may not start
-                // for long.
+                // The machine came back. Update its disk's epoch now, since it may not start for a long time.
                 context.hosting.runtime.prepare(launch).await?;
             }
             return marker.map_or(Ok(()), |marker| remove_marker(context, marker));
@@ -139,30 +136,24 @@ pub async fn adopt(context: &Context, record: &MachineRecord, launch: &Launch) -
     if local.is_some_and(|local| local.epoch < placement.epoch) {
         context.hosting.runtime.quarantine(record.id, quarantine_time(&context.cluster)).await?;
     }
-    // After a crash between the next two steps, the empty disk must not pass for the machine's. So the note says that
-    // the staged layer is of the epoch before this one.
+    // After a crash between the next two steps, the empty disk must not be mistaken for the machine's. So the marker
+    // assigns the staged layer to the previous epoch.
     let marker = MarkerV1 { epoch: placement.epoch - 1, ..marker };
     context.markers.incoming.add(marker).map_err(storage_error)?;
     context.hosting.runtime.prepare(launch).await?;
-    // The note stays until the ledger knows that the machine runs: see [`settled`].
+    // The marker stays until the ledger confirms the machine; see [`clear_markers`].
     context.hosting.layers.adopt(marker.id, record.id).map_err(|error| storage_error(std::io::Error::other(error)))
 }
 
-/// Removes the notes of the moves that brought a machine here, once the ledger has confirmed it in this epoch. They are
-/// needed until then. And the machine, which is down while it is given its disk, does not have to wait for this.
-///
-/// # Errors
-/// When the notes cannot be written; the garbage collection removes them then.
+/// Removes the markers of moves that brought a machine here, once the ledger has confirmed it in this epoch. Doing so
+/// only then also keeps it out of the outage. After an error, garbage collection removes them.
 pub fn clear_markers(context: &Context, machine: MachineId, epoch: u64) -> Result<(), Refusal> {
     let markers = context.markers.incoming.load().map_err(storage_error)?;
     let mut past = markers.into_iter().filter(|marker| marker.machine == machine && marker.epoch < epoch);
     past.try_for_each(|marker| remove_marker(context, marker))
 }
 
-/// The order that lets the guest of the last move to this node run.
-///
-/// # Errors
-/// When no move is noted.
+/// The monitor command that resumes the guest of the last incoming move. Fails if there is no marker.
 pub fn run_command(context: &Context, machine: MachineId) -> Result<String, Refusal> {
     let marker =
         context.markers.incoming.load().map_err(storage_error)?.into_iter().find(|marker| marker.machine == machine);

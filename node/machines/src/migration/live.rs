@@ -1,8 +1,8 @@
-//! The source's side of a live move: the memory of a virtual machine goes to a QEMU that waits at the destination.
+//! The source's side of a live migration: sends a VM's memory to a QEMU that waits at the destination.
 //!
-//! The guest is paused for the rest of its memory and the last round of its volumes. Then both nodes have it whole, and neither
-//! runs it: the destination waits for SWITCH, and the source is frozen before it proposes that. The source is thawed only when
-//! the machine stays or comes back, and killed when the destination has confirmed it.
+//! The guest is paused for the last of its memory and the final volume sync. Both nodes then have its full state, and
+//! neither runs it: the destination waits for SWITCH, and the source is frozen before proposing it. The source is
+//! thawed only if the machine stays or comes back, and is killed once the destination confirms.
 
 use std::io;
 use std::time::Duration;
@@ -24,32 +24,30 @@ use super::marker::MarkerV1;
 use crate::context::Context;
 use crate::guests;
 
-/// Refusal code of a destination that can take the machine only by booting it.
+/// Error code of a destination that can only take the machine with a reboot.
 pub(super) const NEEDS_REBOOT: &str = "unsupported";
-/// How long a monitor or a link may be silent while the guest runs.
+/// Idle timeout for the monitor and the stream while the guest runs.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long all of the memory may take.
+/// Timeout for the whole memory transfer.
 pub(super) const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How long the destination may take to start QEMU, which it packs for its first guest.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Header of a stream that carries a guest's memory. The destination answers with a byte when it has all.
+/// Header of a guest memory stream. The destination acknowledges the complete transfer with one byte.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct MemoryRequestV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Its move.
     pub id: MoveId,
-    /// That of the source.
+    /// The source's hypervisor.
     pub hypervisor: Hypervisor,
-    /// A [`smartnode_vm::plan::Shape`], as JSON.
+    /// A [`smartnode_vm::plan::GuestLayout`], as JSON.
     pub layout: String,
 }
 
 records!(MemoryRequestV1 = (594, 1));
 
-/// Why a guest cannot go on from one host on the other. QEMU does not refuse another processor: the guest would hang.
+/// Why a guest cannot migrate live between two hosts. QEMU does not reject a different CPU; the guest would hang.
 pub fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &Hypervisor) -> Option<String> {
     let vendor = |it: &Hypervisor| it.processor.split(' ').next().map(str::to_owned);
     if from.has_kvm != to.has_kvm {
@@ -63,16 +61,15 @@ pub fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &Hypervi
     }
 }
 
-/// How far the memory has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemoryProgress {
-    /// So many bytes are left, and the guest runs.
+    /// Bytes still to send while the guest runs.
     Remaining(u64),
-    /// The guest stands since then.
+    /// The guest has been paused since this time.
     Paused(Instant),
 }
 
-/// A guest for which a QEMU waits. Until the machine is frozen, dropping this lets the guest go on.
+/// A guest whose destination QEMU is waiting. Until the machine is frozen, dropping this resumes the guest.
 pub(super) struct OutgoingGuest {
     control: BufReader<Box<dyn Duplex>>,
     memory: Box<dyn Duplex>,
@@ -83,7 +80,7 @@ fn transfer_error(error: io::Error) -> Refusal {
     Refusal::new("transfer", format!("its memory was not moved: {error}")).hint("it runs on where it was; try again")
 }
 
-/// Copies until the reader ends.
+/// Copies until EOF.
 pub(super) async fn copy_stream(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
@@ -97,7 +94,7 @@ pub(super) async fn copy_stream(
     }
 }
 
-/// Whether a machine runs, and nobody has asked to stop or restart it. Its destination could only switch it off.
+/// Whether a machine runs with no stop or restart pending. Otherwise its destination could only power it off.
 pub(super) async fn should_keep_running(context: &Context, machine: MachineId) -> bool {
     let Ok(status) = context.hosting.runtime.status(machine).await else { return false };
     let is_desired = |now: &MachineRecord| now.desired == Desired::Running && now.restarts <= status.requested_restarts;
@@ -106,7 +103,7 @@ pub(super) async fn should_keep_running(context: &Context, machine: MachineId) -
 }
 
 impl OutgoingGuest {
-    /// Has the destination start a QEMU. None if the machine is no running guest, or has to boot there.
+    /// Has the destination start a QEMU. `None` if the machine is not a running VM, or must reboot there.
     pub async fn open(
         context: &Context,
         record: &MachineRecord,
@@ -133,7 +130,7 @@ impl OutgoingGuest {
         }
     }
 
-    /// Sends the memory. Returns when the destination has all of it; the guest stands then.
+    /// Sends the memory. Returns, with the guest paused, once the destination has all of it.
     pub async fn send(&mut self, progress: &watch::Sender<MemoryProgress>) -> Result<(), Refusal> {
         let OutgoingGuest { control, memory, stream: Stream { reader, writer } } = self;
         let track = async {

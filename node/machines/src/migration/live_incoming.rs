@@ -1,5 +1,5 @@
-//! The destination's side of a live move: a monitor that awaits the guest, and lives as long as this node holds a connection to
-//! it. After SWITCH, the reconciler lets the guest go on.
+//! The destination's side of a live migration: a monitor that waits for the guest, and lives only while this node holds
+//! a connection to it. After SWITCH, the reconciler resumes the guest.
 
 use std::io;
 
@@ -57,7 +57,7 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
     }
 }
 
-/// The machine, while the ledger has this move of it to this node.
+/// The machine's record, if the ledger has this move to this node.
 fn announced<'a>(state: &'a State, header: &MemoryRequestV1, me: NodeId) -> Option<&'a MachineRecord> {
     let record = state.machines.get(&header.machine).filter(|record| record.spec.options.is_vm())?;
     record.placement?.moving.filter(|moving| (moving.id, moving.to) == (header.id, me)).map(|_| record)
@@ -75,7 +75,7 @@ async fn start_monitor(
     if let Some(why) = live::incompatibility(&record.spec.options, &header.hypervisor, &local) {
         return Err(Refusal::new(NEEDS_REBOOT, why));
     }
-    // It runs nothing of the guest's, so it needs no lease and has no health.
+    // The monitor runs no guest code yet, so it needs no lease or health check.
     let spec = MachineSpec { exclusive: false, restart: Restart::Never, ..record.spec.clone() };
     let mut launch = build_launch(context, &MachineRecord { spec, ..record.clone() }, INCOMING_EPOCH).await?;
     (launch.spec.options.health, launch.spec.options.volumes) = (HealthCheck::default(), Vec::new());
@@ -91,7 +91,7 @@ async fn start_monitor(
     let lock = context.locks.wait_for_move(record.id, IDLE_TIMEOUT).await;
     let is_wanted = context.cluster.ledger.read(|state| announced(state, header, context.cluster.me).is_some());
     let _lock = lock.filter(|_| is_wanted).ok_or_else(|| Refusal::new("no-move", "the move was given up"))?;
-    // What an earlier stay has left has no data: that is in volumes.
+    // Leftovers from an earlier placement hold no data, which is all in volumes.
     runtime.destroy(record.id).await?;
     runtime.start(&launch).await.map_err(|error| Refusal::new("start", Refusal::from(error).message))?;
     let Monitor { control, memory } = runtime.monitor(record.id, protocol::RECEIVE).await?;
@@ -104,7 +104,7 @@ async fn start_monitor(
 async fn receive(stream: &mut Stream, control: &mut Control, memory: &mut Box<dyn Duplex>) -> io::Result<()> {
     let Stream { reader, writer } = stream;
     let relay = async {
-        // The source may send further rounds of the volumes first.
+        // The source may run more volume syncs first.
         memory.write_u8(reader.read_u8().await?).await?;
         live::copy_stream(reader, memory).await?;
         Err(io::ErrorKind::UnexpectedEof.into())

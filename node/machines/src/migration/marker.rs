@@ -1,7 +1,8 @@
-//! Notes about moves under way, on disk before anything depends on them.
+//! Durable markers of moves in progress, written before anything depends on them.
 //!
-//! The source notes that a SWITCH may have been proposed: before the proposal, until the verdict. The destination notes
-//! which move brings a machine: before it takes the first byte, until the disk is the machine's own.
+//! The source's marker records that SWITCH may have been proposed, and exists from before the proposal until the
+//! verdict. The destination's marker records which move delivers a machine, from before the first byte until the disk
+//! is adopted.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,32 +13,29 @@ use fabric::seams::Disk;
 use fabric::wire::{self, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Most moves that a node drives at once; each has an entry in the file.
+/// Maximum number of concurrent moves per node. Each has an entry in the file.
 pub const MARKERS_MAX: usize = 256;
-/// The source's notes.
+/// The source's markers.
 pub const OUT: &str = "moves-out";
-/// The destination's notes.
+/// The destination's markers.
 pub const IN: &str = "moves-in";
-/// The source's notes of moves that are done. They keep an older ledger replica from starting the machine here again,
-/// and allow this node to destroy its disk once the destination runs the machine. When there are too many, the oldest
-/// are dropped; a disk without its note is kept aside.
+/// The source's markers of completed moves. They keep a stale ledger replica from restarting the machine here, and let
+/// this node destroy its disk once the destination runs it. The oldest are dropped at the limit; a disk without a
+/// marker is quarantined.
 pub const DONE: &str = "moves-done";
-/// Machines that this node could not start and is giving up, until its ledger replica shows the outcome. These notes
+/// Machines that this node failed to start and is giving up, until its ledger replica shows the outcome. These markers
 /// name no move.
 pub const GIVEN_UP: &str = "given-up";
 
 /// One move: at the source, its verdict must be known before the machine is started again.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkerV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// The move.
     pub id: MoveId,
     /// The epoch at which the source owned the machine.
     pub epoch: u64,
 }
 
-/// The content of a file of notes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct MarkersV1 {
     /// At most [`MARKERS_MAX`].
@@ -46,39 +44,31 @@ pub struct MarkersV1 {
 
 records!(MarkersV1 = (371, 1));
 
-/// A node's notes.
 #[derive(Debug)]
 pub struct MoveMarkers {
-    /// [`OUT`].
     pub outgoing: MarkerFile,
-    /// [`IN`].
     pub incoming: MarkerFile,
-    /// [`DONE`].
     pub done: MarkerFile,
-    /// [`GIVEN`].
     pub given_up: MarkerFile,
 }
 
 impl MoveMarkers {
-    /// The notes on this disk. Nothing is read yet.
+    /// Does not read the files yet.
     pub fn new(disk: &Arc<dyn Disk>) -> Self {
         let [outgoing, incoming, done, given_up] = [OUT, IN, DONE, GIVEN_UP].map(|file| MarkerFile::new(disk, file));
         MoveMarkers { outgoing, incoming, done, given_up }
     }
 }
 
-/// One file of notes. Only this daemon writes it, so it is read once and then cached: the reconciler needs it in every
-/// run.
+/// One marker file. Only this daemon writes it, so it is cached for the reconciler, which reads it in every pass.
 #[derive(Debug)]
 pub struct MarkerFile {
     disk: Arc<dyn Disk>,
     file: &'static str,
     /// The content of the file; none before the first read, and after a write that failed.
     cache: Mutex<Option<Vec<MarkerV1>>>,
-    /// Held while the file changes: moves of different machines begin and end at the same time, and each changes it.
-    /// Readers do not wait for a write; until it is on disk, they see the former content. Only the first reader, and
-    /// the first one after a write that failed, waits for the file to be read. The value tells whether `known` is on
-    /// disk for sure: it is not before a first write has succeeded.
+    /// Serializes writes by concurrent moves. Readers do not wait for it, and see the old content until the write is
+    /// durable. The value is whether `cache` is known to be durable, which it is not before the first successful write.
     write_lock: Mutex<bool>,
 }
 
@@ -87,7 +77,7 @@ impl MarkerFile {
         MarkerFile { disk: disk.clone(), file, cache: Mutex::default(), write_lock: Mutex::default() }
     }
 
-    /// Its name in the data directory.
+    /// File name in the data directory.
     pub fn file(&self) -> &'static str {
         self.file
     }
@@ -96,10 +86,7 @@ impl MarkerFile {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The noted moves. A damaged file is an error: guessing could run a machine twice.
-    ///
-    /// # Errors
-    /// When the disk fails or the note is damaged.
+    /// Returns the markers. A damaged file is an error, since guessing could run a machine twice.
     pub fn load(&self) -> io::Result<Vec<MarkerV1>> {
         let mut cache = self.cache();
         if let Some(markers) = &*cache {
@@ -120,7 +107,7 @@ impl MarkerFile {
     fn change(&self, change: impl FnOnce(&mut Vec<MarkerV1>) -> io::Result<bool>) -> io::Result<()> {
         let mut is_durable = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut markers = match self.load() {
-            // Losing these notes only means that disks are kept aside.
+            // Losing these markers only causes disks to be quarantined.
             Err(error) if error.kind() == io::ErrorKind::InvalidData && self.file == DONE => Vec::new(),
             loaded => loaded?,
         };
@@ -165,9 +152,6 @@ impl MarkerFile {
     }
 
     /// Adds a marker of a move that is done. When there are too many, the oldest one is dropped.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn push(&self, marker: MarkerV1) -> io::Result<()> {
         self.change(|markers| {
             markers.retain(|other| other.machine != marker.machine);
@@ -232,7 +216,7 @@ mod tests {
         assert_eq!((loaded.len(), loaded[0], loaded[MARKERS_MAX - 1]), (MARKERS_MAX, marker(1), marker(MARKERS_MAX)));
     }
 
-    /// A disk that counts reads, and whose writes wait or fail as told.
+    /// A disk that counts reads, and whose writes can be blocked or failed.
     #[derive(Debug)]
     struct FaultyDisk {
         inner: Arc<dyn Disk>,

@@ -1,35 +1,32 @@
-//! Moves a machine to another node. A container is down while it switches over; a virtual machine is only paused ([`live`]).
+//! Moves a machine to another node. A container is down during the switch; a VM is only paused ([`live`]).
 //!
-//! | phase | what happens |
+//! | phase | action |
 //! |---|---|
-//! | `preflight` | the ledger announces the move and reserves room; the destination fetches the image |
-//! | `sync` | the machine's data is sent in rounds, while it runs |
-//! | `stop` | it is stopped, and its last changes are sent: the destination has its disk prepared |
+//! | `preflight` | the ledger announces the move and reserves capacity; the destination fetches the image |
+//! | `sync` | the machine's data is synced repeatedly while it runs |
+//! | `stop` | the machine is stopped and its last changes are sent; the destination has its disk prepared |
 //! | `switch` | SWITCH is proposed |
 //! | `start` | the destination owns the machine and starts it |
 //!
-//! The source drives the move, and it alone proposes SWITCH. Any node may propose ABORT. Whichever of the two is
-//! committed first decides. Before the source stops the machine, it syncs a marker to disk. Once it has proposed
-//! SWITCH, it starts the machine again only when the ledger has decided against the move, never on a time-out or a
-//! restart of the daemon. Bulk data goes from source to destination, never through the leader. The decision is in
-//! [`verdict`]; the rest is a driver.
+//! The source drives the move, and only it proposes SWITCH. Any node may propose ABORT. Whichever commits first
+//! decides. The source syncs a marker to disk before it stops the machine. After proposing SWITCH, it restarts the
+//! machine only if the ledger decides against the move, never on a timeout or daemon restart. Bulk data goes directly
+//! from source to destination. The decision is in [`verdict`]; the rest is a driver.
 //!
-//! Machines that share volumes move together: all are stopped for the last changes, one SWITCH decides about all, and
-//! each has a marker and a staged disk of its own.
+//! Machines that share volumes move together: all are stopped for the last changes, one SWITCH covers them all, and
+//! each has its own marker and staged disk.
 //!
-//! A power cut at any step must leave one owner with everything that the machine was told is written. So these are on
-//! disk in time:
+//! A power cut at any step must leave one owner with all acknowledged writes. So these must be durable:
 //!
-//! - Before SWITCH is proposed: the source's marker, or the source would run the machine beside the destination; and
-//!   the staged layer and volumes at the destination, or the machine would start there without its last changes.
-//! - Before the machine's program writes: the destination's launch record, and notes that its volumes are in use.
-//!   Without them, what it writes would pass for an older copy, or for one that other nodes have, too.
-//! - Before the destination confirms: the layer in its place. After the confirmation the source destroys its disk, and
-//!   staged layers are not looked for any more.
+//! - Before SWITCH is proposed: the source's marker, or both nodes would run the machine; and the destination's staged
+//!   layer and volumes, or it would start without the last changes.
+//! - Before the machine writes: the destination's launch record and its volumes' in-use markers. Otherwise new data
+//!   could be mistaken for an older copy, or for one that other nodes also have.
+//! - Before the destination confirms: the adopted layer. After that, the source destroys its disk and staged layers are
+//!   ignored.
 //!
-//! Between SWITCH and the confirmation, a crash may leave the layer staged or in its place, depending on what the file
-//! system has kept. The next start finds it in either ([`disk`]), with everything that was written to it. So the
-//! program need not wait until the layer's place is on disk.
+//! A crash between SWITCH and the confirmation may leave the layer either staged or adopted. The next start finds it in
+//! both cases ([`locate_disk`]) with all its writes, so the machine need not wait for the adoption to become durable.
 
 pub mod balancing;
 pub mod batch;
@@ -84,8 +81,8 @@ pub(crate) fn moved_away(record: Option<&MachineRecord>, me: NodeId, epoch: u64)
     })
 }
 
-/// Filters moves that the ledger has announced for this node's machines and that no task here drives: gives those that
-/// no note names. No SWITCH can have been proposed for them. A move with a note is settled by its own driver.
+/// Of the announced moves without a driver, returns those without a marker, for which no SWITCH can have been proposed.
+/// A move with a marker is settled by its own driver.
 pub fn stale_reservations(reserved: Vec<marker::MarkerV1>, markers: &[marker::MarkerV1]) -> Vec<marker::MarkerV1> {
     reserved.into_iter().filter(|open| markers.iter().all(|saved| saved.machine != open.machine)).collect()
 }
@@ -93,18 +90,18 @@ pub fn stale_reservations(reserved: Vec<marker::MarkerV1>, markers: &[marker::Ma
 /// Where a machine's disk is after a move to this node that is not confirmed yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskLocation {
-    /// Staged: the source has sent it, and it becomes the machine's disk now.
+    /// Received from the source and ready to be adopted.
     Staged,
-    /// In its place: it was adopted before, or this node is the source of the move.
+    /// Already adopted, or this node is the source of the move.
     InPlace,
     /// Not here, though it should be.
     Lost,
 }
 
-/// Finds the disk for a placement at `epoch`. `note` is this node's note of a move that brings the machine, `ready` says
-/// whether that move's layer is prepared, `local` is the epoch of the disk that is in place, if one is.
+/// Locates the disk for a placement at `epoch`. `marker` is this node's marker of an incoming move, `ready` is whether
+/// that move's layer is prepared, and `local` is the epoch of the disk in place, if any.
 ///
-/// A move's destination owns the machine at the note's epoch + 1; a disk in place of an earlier epoch is an old copy.
+/// The destination owns the machine at the marker's epoch + 1; a disk from an earlier epoch is an old copy.
 pub fn locate_disk(marker: Option<&marker::MarkerV1>, ready: bool, local: Option<u64>, epoch: u64) -> DiskLocation {
     match (marker, local) {
         (Some(marker), _) if ready && local.is_none_or(|local| local <= marker.epoch + 1) => DiskLocation::Staged,

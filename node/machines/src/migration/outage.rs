@@ -7,55 +7,51 @@ use fabric::human::duration;
 use fabric::model::PastMove;
 use fabric::rpc::Refusal;
 
-/// Time that a machine's stop, the switch and its start take together, until it has been measured.
+/// Assumed duration of stop, switch and start, until it has been measured.
 const DEFAULT_OVERHEAD: Duration = Duration::from_millis(50);
-/// Round trips of the last round for a disk that hardly changes: its list of files, the request for what is missing,
-/// and the end.
+/// Round trips of the final sync of a nearly unchanged disk: file list, request for missing data, and completion.
 const ROUND_TRIPS: u32 = 4;
 /// How long a move with a limit waits for its machine to write less.
 pub const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A prediction, in its two parts.
+/// A predicted outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forecast {
     /// Sending the machine's last changes.
     pub sync: Duration,
-    /// Stopping it, the switch, and starting it: as long as in its last move, since its program takes most of that
-    /// time.
+    /// Stop, switch and start. Taken from the last move, since it mostly depends on the application.
     pub overhead: Duration,
 }
 
-/// The next step after a round.
+/// The next step after a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncDecision {
     /// Stop the machine, and send the rest.
     Stop,
-    /// Let it run, and send what it writes meanwhile.
+    /// Keep the machine running and sync again.
     Sync,
-    /// No further round helps, or they have taken too long.
+    /// More syncs cannot help, or they have timed out.
     GiveUp,
 }
 
 impl Forecast {
-    /// For last changes that take `sync` to send. The rest is predicted from the machine's past moves in the ledger.
+    /// `sync` is the time to send the last changes. The overhead is predicted from past moves.
     pub fn new(sync: Duration, past: &[PastMove]) -> Self {
         let measured = past.iter().rev().find_map(|entry| Some(entry.outage_ms?.saturating_sub(entry.sync_ms)));
         Forecast { sync, overhead: measured.map_or(DEFAULT_OVERHEAD, Duration::from_millis) }
     }
 
-    /// Before anything was sent, over a path of this round-trip time.
+    /// The forecast before anything was sent, from the round-trip time.
     pub fn initial(rtt: Duration, past: &[PastMove]) -> Self {
         let last = past.iter().rev().find(|entry| entry.outage_ms.is_some());
         let sync = last.map_or(Duration::ZERO, |entry| Duration::from_millis(entry.sync_ms));
         Forecast::new(sync.max(rtt * ROUND_TRIPS), past)
     }
 
-    /// The whole outage.
     pub fn total(&self) -> Duration {
         self.sync + self.overhead
     }
 
-    /// The whole outage in milliseconds, for the API.
     pub fn total_ms(&self) -> u64 {
         self.total().as_millis() as u64
     }
@@ -81,10 +77,7 @@ impl Forecast {
     }
 }
 
-/// Refuses a limit that no move of the machine can keep.
-///
-/// # Errors
-/// When its stop and start alone take longer.
+/// Rejects a limit that the machine's stop and start alone would exceed.
 pub fn check_limit(limit: Option<Duration>, past: &[PastMove]) -> Result<(), Refusal> {
     let least = Forecast::new(Duration::ZERO, past);
     match limit.filter(|limit| least.next(Some(*limit), Duration::ZERO) == SyncDecision::GiveUp) {

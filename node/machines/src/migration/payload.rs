@@ -1,14 +1,12 @@
-//! Sends a machine's data to its destination: in rounds while it runs, and the rest once it is down.
+//! Sends a machine's data to its destination: in repeated syncs while it runs, and the rest once it is down.
 //!
-//! [`Freight`] is everything that travels: the machine's writable layer and its volumes. A further disk would be one
-//! more part, opened in [`Freight::open`]: each round and the end handle all parts. The destination adopts the layer at
-//! [`super::incoming::adopt`], and volumes before each start. Machines that share volumes are one freight, and are
-//! stopped at the same time.
+//! [`Payload`] covers the writable layer and the volumes; another kind of disk would be one more part in
+//! [`Payload::open`]. The destination adopts the layer in [`super::incoming::adopt`], and volumes before each start.
+//! Machines that share volumes form one payload and stop together.
 //!
-//! While the machine is down, only three steps wait for one another: its stop, sending its last changes to the
-//! destination's disk (all parts at the same time), and SWITCH. Everything else is written before: the source's note,
-//! and all but the last changes. The machine is stopped at a time when it has written little since the last round, if
-//! there is such a time: else the outage would include sending its last burst.
+//! The outage has only three sequential steps: the stop, sending the last changes to the destination's disk (all parts
+//! in parallel), and SWITCH. The source's marker and all other data are written earlier. If possible, the machine is
+//! stopped when it has written little since the last sync, so that the outage does not include a write burst.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,20 +37,20 @@ use crate::volumes::machine_move;
 
 /// How long a peer may take to open a stream.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// SIGTERM to SIGKILL of a machine that moves.
+/// Stop grace period of a moving machine.
 const GRACE: Duration = Duration::from_secs(10);
-/// Pause between two rounds of a machine that writes too much to be stopped.
+/// Delay between syncs of a machine that writes too much to be stopped.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes that can be sent within milliseconds.
 const QUIET_BYTES: u64 = 1 << 20;
-/// Most rounds in which to wait for a machine to write no more than that.
+/// Maximum number of syncs while waiting for unsent data to drop to [`QUIET_BYTES`].
 const QUIET_SYNCS_MAX: usize = 8;
 /// Progress at the beginning of each phase, in thousandths.
 const SYNC_PERMILLE: u32 = 50;
 const STOP_PERMILLE: u32 = 700;
-/// The share of a guest's memory in that.
+/// Share of the progress that sending a guest's memory takes.
 const MEMORY_PERMILLE: u128 = 200;
-/// How long a guest may stand for the rest of its memory. After that the move is given up, and the guest goes on.
+/// How long a guest may be paused for the rest of its memory before the move is aborted and it resumes.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Machines that were stopped, with all of their data at their destination.
@@ -62,7 +60,7 @@ pub(super) struct Stopped {
     pub since: Instant,
     /// How long sending their last changes took.
     pub sync: Duration,
-    /// Those that ran until then.
+    /// The machines that were running before the stop.
     pub were_running: Vec<MachineId>,
     /// The machine is a guest that is frozen here, and has not been shut down.
     pub is_live: bool,
@@ -71,7 +69,6 @@ pub(super) struct Stopped {
 /// Parameters of the transfer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TransferParams {
-    /// The destination.
     pub to: NodeId,
     /// For how long the machines may be down.
     pub max_outage: Option<Duration>,
@@ -79,7 +76,7 @@ pub(super) struct TransferParams {
     pub begin_index: u64,
 }
 
-/// Everything that travels with a machine, or with several that move together.
+/// All data of the machines that move together.
 struct Payload {
     parts: Vec<Box<dyn LayerSender>>,
 }
@@ -100,7 +97,7 @@ impl Payload {
         Ok(Payload { parts: layers.into_iter().chain(volumes).collect() })
     }
 
-    /// Sends rounds until the rest is small or does not shrink. Gives how long sending the rest will take.
+    /// Syncs until the remainder is small or stops shrinking. Returns the estimated time to send it.
     async fn sync(&mut self) -> Result<Duration, Refusal> {
         let mut remaining = Duration::ZERO;
         for part in &mut self.parts {
@@ -109,7 +106,6 @@ impl Payload {
         Ok(remaining)
     }
 
-    /// Sends one more round.
     async fn sync_once(&mut self) -> Result<Duration, Refusal> {
         let mut remaining = Duration::ZERO;
         for part in &mut self.parts {
@@ -118,7 +114,7 @@ impl Payload {
         Ok(remaining)
     }
 
-    /// Sends rounds until the machine has written little since the last one.
+    /// Syncs until the machine has written little since the last sync.
     async fn sync_until_quiet(&mut self) -> Result<(), Refusal> {
         for _ in 0..QUIET_SYNCS_MAX {
             let mut unsent = 0;
@@ -133,7 +129,7 @@ impl Payload {
         Ok(())
     }
 
-    /// Sends rounds until the machine may be stopped.
+    /// Syncs until the predicted outage is acceptable.
     async fn converge(
         &mut self,
         past: &[PastMove],
@@ -149,14 +145,14 @@ impl Payload {
                 SyncDecision::GiveUp => return Err(forecast.too_long(max_outage.unwrap_or_default())),
                 SyncDecision::Sync => tokio::time::sleep(SYNC_INTERVAL).await,
             }
-            // The first round sends the changes of the pause. The second one sends as little as after a stop, so its
-            // time counts.
+            // The first sync sends the changes made during the sleep. The second is as small as one after a stop, so
+            // use its duration.
             self.sync_once().await?;
             forecast = Forecast::new(self.sync_once().await?, past);
         }
     }
 
-    /// Sends the rest once the machine is down or paused; gives the number of all bytes sent.
+    /// Sends the rest once the machine is down or paused. Returns the total bytes sent.
     async fn finish(self, is_paused: bool) -> Result<u64, Refusal> {
         let finish = |part: Box<dyn LayerSender>| if is_paused { part.finish_paused() } else { part.finish() };
         let finished = try_join_all(self.parts.into_iter().map(finish)).await.map_err(transfer_error)?;
@@ -173,8 +169,7 @@ async fn open_layer(
 ) -> Result<Box<dyn LayerSender>, Refusal> {
     let open = || context.cluster.transport.open(to, Class::Bulk, LAYER, Vec::new(), OPEN_TIMEOUT);
     let stream = match open().await {
-        // A destination that has restarted does not know the old connection. Nothing was sent yet, so this is tried
-        // once more.
+        // The connection may be stale after a restart of the destination. Nothing was sent yet, so retry once.
         Err(CallError::Timeout { .. } | CallError::Broken { .. } | CallError::Unreachable { .. }) => open().await,
         opened => opened,
     };
@@ -184,8 +179,8 @@ async fn open_layer(
     opened.map_err(|_| Refusal::timeout("the destination", READY_TIMEOUT))?.map_err(transfer_error)
 }
 
-/// Sends all data of these machines, and stops them for the last part. Before that, their move is noted on disk: the
-/// caller may propose SWITCH afterwards, and removes the notes.
+/// Sends all data of these machines, stopping them for the last part. Writes their markers before the stop; the caller
+/// may then propose SWITCH, and removes the markers.
 pub(super) async fn send_all(
     context: &Arc<Context>,
     group: &MoveGroup,
@@ -246,7 +241,7 @@ pub(super) async fn send_all(
     Ok(Stopped { since, sync: down.elapsed(), were_running, is_live: false })
 }
 
-/// Sends a guest's memory, and rounds of its volumes meanwhile. The last one begins when the guest stands.
+/// Sends a guest's memory while syncing its volumes. The last sync starts when the guest is paused.
 async fn send_live(
     guest: &mut OutgoingGuest,
     mut payload: Payload,
@@ -256,7 +251,7 @@ async fn send_live(
     let total = record.spec.guest_memory_bytes().max(1);
     let (sent, mut updates) = watch::channel(MemoryProgress::Remaining(total));
     let mut pause_rx = updates.clone();
-    // Where the kernel does not report writes, each round reads whole volumes.
+    // Without write tracking by the kernel, each sync reads whole volumes.
     let limit = PAUSE_MAX + 2 * payload.sync_once().await?;
     let volumes = async {
         let mut next = Instant::now() + SYNC_INTERVAL;
@@ -294,8 +289,8 @@ fn cancelled() -> Refusal {
     Refusal::new("cancelled", "the move was called off; the machine stays where it was")
 }
 
-/// Returns when ABORT was committed by another node, for a client there or as a caretaker. `begun` is the ledger index
-/// at which the move was announced.
+/// Returns when another node commits ABORT, for a client or as rescheduler. `begin_index` is the ledger index of the
+/// move's announcement.
 async fn aborted(cluster: &Cluster, marker: MarkerV1, begin_index: u64) {
     let is_decided = |state: &State| {
         verdict(state.machines.get(&marker.machine), cluster.me, marker.id, marker.epoch) != Verdict::Open
@@ -309,7 +304,7 @@ async fn aborted(cluster: &Cluster, marker: MarkerV1, begin_index: u64) {
     }
 }
 
-/// Shows the progress of the first round, which is the long one.
+/// Reports the progress of the first sync, which is the long one.
 fn report(progress: &Progress) -> ProgressCallback {
     let meter = progress.meter();
     Arc::new(move |now: transfer::Progress| {
@@ -321,8 +316,7 @@ fn report(progress: &Progress) -> ProgressCallback {
     })
 }
 
-/// Stops the machine whatever its record says: that was read before the machine was held, and an action may have
-/// started the machine since.
+/// Stops the machine regardless of its record, which was read before the machine was locked and may be outdated.
 async fn stop_machine(runtime: &dyn Runtime, machine: MachineId) -> Result<(), Refusal> {
     match runtime.stop(machine, GRACE).await {
         Err(RuntimeError::NotFound(_)) => Ok(()),

@@ -75,7 +75,7 @@ fn disk_from_an_earlier_epoch_is_stale() {
     assert!(driver::has_stale_disk(&[copy(3)], id, &now));
     assert!(!driver::has_stale_disk(&[copy(4)], id, &now) && !driver::has_stale_disk(&[], id, &now));
     assert!(!driver::has_stale_disk(&[copy(3)], MachineId([8; 16]), &now), "another machine's");
-    // Without its launch record, its epoch is unknown: the ledger says whether this node had the machine's disk.
+    // Without a launch record the epoch is unknown, so the placement's confirmation decides.
     let damaged = Observed { image: None, ..copy(0) };
     assert!(!driver::has_stale_disk(std::slice::from_ref(&damaged), id, &now));
     assert!(driver::has_stale_disk(&[damaged], id, &Placement { confirmed: false, ..now }));

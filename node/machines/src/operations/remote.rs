@@ -15,19 +15,15 @@ use smartnode_member::rpc;
 use super::{NODE_BYTES, Operations};
 use crate::context::{Starting, started};
 
-/// Ask a node about one of its operations.
+/// Gets or cancels one of a node's operations.
 pub const OPERATION: Kind = 345;
 
-/// [`OPERATION`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OperationRequestV1 {
-    /// The operation.
     pub id: OperationId,
-    /// Whether to cancel it.
     pub cancel: bool,
 }
 
-/// The answer to [`OPERATION`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct OperationResponseV1 {
     /// The API's JSON: new versions can add fields to it.
@@ -36,7 +32,7 @@ pub struct OperationResponseV1 {
 
 records!(OperationRequestV1 = (340, 1), OperationResponseV1 = (341, 1));
 
-/// Serves what peers ask about operations.
+/// Registers the operation RPC handler.
 pub fn register(router: &mut Router, starting: &Starting) {
     let handle = starting.clone();
     router.on(OPERATION, move |peer, body| serve(handle.clone(), peer, body));
@@ -70,10 +66,10 @@ fn find_local(
     Ok(view)
 }
 
-/// Finds an operation on whichever node has it; `cancel` asks it to stop.
+/// Finds an operation on any node, and optionally cancels it.
 ///
 /// # Errors
-/// When there is none, it has ended before it could be cancelled, or its node does not answer.
+/// Fails if it does not exist, has finished before it could be cancelled, or its node does not respond.
 pub async fn find(
     cluster: &Cluster,
     operations: &Operations,
@@ -86,10 +82,7 @@ pub async fn find(
     find_on(cluster, operations, owner.unwrap_or(cluster.me), request, CALL_TIMEOUT).await
 }
 
-/// Asks one node about an operation.
-///
-/// # Errors
-/// As [`find`].
+/// Like [`find`], on a given node.
 pub async fn find_on(
     cluster: &Cluster,
     operations: &Operations,

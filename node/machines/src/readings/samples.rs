@@ -1,27 +1,23 @@
-//! Samples of one metric in Prometheus' text format. Pure.
+//! Parses one metric from the Prometheus text format. No IO.
 
 use smartnode_settings::limits::{METRICS_BYTES_MAX, METRICS_LINE_BYTES_MAX};
 
-/// Adds up all samples of one name on a page that arrives in parts.
+/// Sums all samples of one metric in a streamed response.
 #[derive(Debug)]
 pub struct Samples<'a> {
     name: &'a str,
     sum: Option<f64>,
-    /// The line that has not ended yet.
+    /// The incomplete last line.
     line: Vec<u8>,
     bytes: usize,
 }
 
 impl<'a> Samples<'a> {
-    /// For a new page.
     pub fn new(name: &'a str) -> Self {
         Samples { name, sum: None, line: Vec::new(), bytes: 0 }
     }
 
-    /// Reads the next part.
-    ///
-    /// # Errors
-    /// When the page or one of its lines is too long.
+    /// Parses the next chunk. Fails if the response or a line is too long.
     pub fn feed(&mut self, chunk: &[u8]) -> Result<(), String> {
         self.bytes += chunk.len();
         if self.bytes > METRICS_BYTES_MAX {
@@ -46,14 +42,11 @@ impl<'a> Samples<'a> {
         self.line.clear();
     }
 
-    /// The sum in thousandths, once the page has ended.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Returns the sum in thousandths. Fails if the metric is missing or not finite.
     pub fn finish(mut self) -> Result<u64, String> {
         self.end_line();
         match self.sum {
-            // The cast makes 0 of a negative sum: there is nothing to do then.
+            // The cast clamps a negative sum to 0, which means no load.
             Some(sum) if sum.is_finite() => Ok((sum * 1_000.0).round() as u64),
             Some(_) => Err(format!("its {} is no number", self.name)),
             None => Err(format!("it serves no {}", self.name)),

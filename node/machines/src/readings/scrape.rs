@@ -1,4 +1,4 @@
-//! Reads a metric in a machine of this node, by HTTP.
+//! Scrapes a metric from a local machine over HTTP.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -24,7 +24,7 @@ use super::samples::Samples;
 use crate::hosting::Hosting;
 use crate::ports::{EXPOSED, resolve_port};
 
-/// The last readings of these metrics in machines of this node; those that are due are read again.
+/// Returns the cached readings of local machines, and refreshes stale ones.
 pub fn readings(cluster: &Cluster, hosting: &Hosting, metrics: &Metrics) -> BTreeMap<MachineId, Reading> {
     hosting.readings.get(metrics, |machine, metric| read(cluster.clone(), hosting.clone(), machine, metric))
 }
@@ -40,7 +40,7 @@ async fn read(cluster: Cluster, hosting: Hosting, machine: MachineId, metric: Me
     }
 }
 
-/// Asks a machine for its metrics, and adds up the samples of one of them.
+/// Fetches the metrics page and sums the samples of `metric`.
 async fn scrape(stream: Box<dyn Duplex>, metric: &Metric) -> Result<u64, Box<dyn Error + Send + Sync>> {
     let (mut sender, connection) = http1::handshake::<_, Body>(TokioIo::new(stream)).await?;
     let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
@@ -63,7 +63,7 @@ mod tests {
 
     use super::*;
 
-    /// The reading from an HTTP answer.
+    /// Scrapes a mock server that sends `response`.
     async fn scrape_mock(response: &str) -> Reading {
         let (client, mut server) = duplex(4_096);
         let metric =

@@ -1,8 +1,7 @@
-//! Decides when to restart a machine whose supervisor was killed. Pure.
+//! Restart backoff for machines whose supervisor was killed. No IO.
 //!
-//! When a program ends, its supervisor restarts it, with its own back-off (`runtime::policy`). When a supervisor dies,
-//! the node restarts the machine by the same rule: almost at once the first time, and later each time if it happens
-//! again and again.
+//! A supervisor restarts an exited process with its own backoff (`runtime::policy`). When the supervisor itself dies,
+//! the node restarts the machine by the same rule: almost immediately at first, then with growing delays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,21 +16,19 @@ use super::LocalMachine;
 /// A machine that has lost its supervisor, perhaps several times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retry {
-    /// Number of the restart that it waits for, or had last.
+    /// Number of the pending or most recent restart.
     pub attempt: u32,
     /// Earliest time of the restart, on `CLOCK_BOOTTIME`.
     pub not_before: Duration,
     /// The wait after the next loss.
     next_wait: Duration,
-    /// When it was started after the last loss; none while it waits for that.
+    /// When the machine was restarted. `None` while it waits.
     started: Option<Duration>,
 }
 
-/// All such machines of this node.
 pub type Retries = BTreeMap<MachineId, Retry>;
 
-/// Updates `retries` to the state at `now`: `lost` are the machines that are to be restarted and whose supervisor was
-/// killed.
+/// Updates `retries` at `now`. `lost` are the machines that need a restart because their supervisor was killed.
 pub fn update(
     retries: &mut Retries,
     now: Duration,
@@ -50,7 +47,7 @@ pub fn update(
             Some(Retry { started: Some(since), attempt, next_wait, .. }) => {
                 (attempt, now.saturating_sub(since), next_wait)
             }
-            // It waits already.
+            // Already waiting.
             Some(_) => continue,
         };
         // Only the wait matters here: `lost` has only machines whose policy restarts them.
@@ -62,7 +59,7 @@ pub fn update(
     }
 }
 
-/// Notes that a machine is being started at `now`.
+/// Records that a machine is being started at `now`.
 pub fn mark_started(retries: &mut Retries, id: MachineId, now: Duration) {
     if let Some(retry) = retries.get_mut(&id) {
         retry.started = Some(now);
@@ -98,7 +95,7 @@ mod tests {
             let (machines, wait) = waiting(&retries, now);
             let wait = wait.expect("it waits");
             assert_eq!((machines, retries[&ID].attempt), (lost.clone(), attempt));
-            // Looking again changes nothing.
+            // Another update changes nothing.
             update(&mut retries, now + wait / 2, &locals(Phase::Lost), &lost);
             now += wait;
             assert_eq!(waiting(&retries, now), (BTreeSet::new(), None));

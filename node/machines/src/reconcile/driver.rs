@@ -1,7 +1,7 @@
-//! Carries out what [`super::decide`] decides: one task that owns the state, one short-lived task per action.
+//! Runs the actions from [`super::decide`]: one task owns the state, and each action gets a short-lived task.
 //!
-//! A machine has at most one action at a time. A failed action is not repeated as such: after a pause, the next run
-//! decides anew.
+//! A machine has at most one action at a time. A failed action is not retried directly: after a delay, the next pass
+//! decides again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,13 +37,13 @@ use crate::volumes::{self, prepare};
 /// How long a starting daemon waits for a linearizable read. Then it uses its local ledger replica, so that machines
 /// that need no lease run on an isolated node.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest pause between two runs.
+/// Maximum time between passes.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a failed action.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Wake-ups within this time are served by one run.
+/// Wakeups within this time share one pass.
 const DEBOUNCE: Duration = Duration::from_millis(2);
-/// SIGTERM to SIGKILL.
+/// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 /// First back-off of a placement that failed; it doubles at each failure.
 const BACKOFF: Duration = Duration::from_secs(1);
@@ -62,19 +62,18 @@ enum ActionResult {
 struct Reconciler {
     context: Arc<Context>,
     busy: BTreeSet<MachineId>,
-    /// Machines whose last action failed: they are left alone until this time, or until their record has another
-    /// revision.
+    /// Machines whose last action failed. They are skipped until this time, or until their record's revision changes.
     cooldowns: BTreeMap<MachineId, (Instant, Option<u64>)>,
     absent: BTreeSet<MachineId>,
     view: Freshness,
     /// Machines whose damaged launch record was reported.
     damaged: BTreeSet<MachineId>,
-    /// Pause before the next run.
+    /// Delay before the next pass.
     next_delay: Duration,
     done: mpsc::UnboundedSender<ActionResult>,
 }
 
-/// Reconciles until the node stops. Does not return before.
+/// Reconciles until shutdown.
 pub async fn run(context: Arc<Context>) {
     // One message per action under way, and actions are bounded by the machines of this node.
     let (done, mut finished) = mpsc::unbounded_channel();
@@ -234,8 +233,8 @@ impl Reconciler {
         }
     }
 
-    /// Machines that this node has moved away, with the epochs of their disks here. None are known if the notes cannot
-    /// be read: the disks are kept aside then.
+    /// Machines that this node moved away, with the epochs of their local disks. Empty if the markers cannot be read,
+    /// so that the disks get quarantined.
     fn moved(&self) -> BTreeSet<(MachineId, u64)> {
         match self.context.markers.done.load() {
             Ok(markers) => markers.into_iter().map(|marker| (marker.machine, marker.epoch)).collect(),
@@ -274,7 +273,7 @@ impl Reconciler {
 
     fn spawn_action(&mut self, action: Action, view: u64, records: &BTreeMap<MachineId, MachineRecord>) {
         let machine = action.machine();
-        // A move may have taken the machine since the decision; the next run decides anew.
+        // A move may have locked the machine since the decision; the next pass decides again.
         let Some(lock) = self.context.locks.lock_for_action(machine, view) else { return };
         let (context, done, record) = (self.context.clone(), self.done.clone(), records.get(&machine).cloned());
         let revision = record.as_ref().map(|record| record.revision);
@@ -285,7 +284,7 @@ impl Reconciler {
                 Ok(false) => ActionResult::Succeeded(machine),
                 Ok(true) => ActionResult::Absent(machine),
                 Err(failure) => {
-                    // Memory in use is not taken away. The machine's status says so, and no warning is needed.
+                    // A cap below current memory use is reported in the machine's status, so no warning is needed.
                     if !matches!(action, Action::Resize(_)) || failure.code != "state" {
                         tracing::warn!(machine = %machine.short(), ?action, reason = %failure, "will be tried again");
                     }
@@ -317,25 +316,25 @@ impl Action {
     }
 }
 
-/// Proposes a command about a machine that is held. The next decision about it waits until this node's ledger replica
-/// includes the command.
+/// Proposes a command about a locked machine. The next decision about it waits until the local replica includes the
+/// command.
 async fn submit(cluster: &Cluster, lock: &MachineGuard, command: Command) -> Result<(), Refusal> {
     let applied = cluster.propose(command).await?;
     lock.require_index(applied.index);
     Ok(())
 }
 
-/// Tells the ledger that this node gives the machine up. As long as the outcome is unknown, the machine stays held:
-/// this node's ledger replica still names this node as the owner, while another one may have started the machine. There
-/// is no time-out for that: it lasts until the node stops, and the `note` makes the next daemon continue. `doubted`: an
-/// earlier daemon may have proposed the same.
+/// Reports to the ledger that this node gives the machine up. The machine stays locked while the outcome is unknown,
+/// because the local replica still names this node as owner although another may have started it. There is no timeout:
+/// after a shutdown, `marker` makes the next daemon continue. `in_doubt` means that an earlier daemon may have proposed
+/// the same command.
 async fn give_up(
     context: &Context,
     lock: &MachineGuard,
     command: Command,
     (marker, mut in_doubt): (Option<MarkerV1>, bool),
 ) -> Result<(), Refusal> {
-    // One key for all attempts: a repeated command gets the answer of the first one.
+    // Use one key for all attempts, so that a retry gets the first attempt's outcome.
     let key = IdempotencyKey(random_bytes(&*context.seams.entropy));
     loop {
         let result = context.cluster.ledger.write(Actor::fabric(context.cluster.me), Some(key), command.clone()).await;
@@ -371,8 +370,8 @@ async fn give_up(
     }
 }
 
-/// Whether the machine was confirmed here at the epoch at which it was being given up. It was started then, which
-/// happens only after this node knows that it is still the owner. None when the node stops before that is known.
+/// Whether the machine was confirmed here in the epoch in which it was being given up. It was then started, which
+/// happens only once this node has verified that it is still the owner. `None` on shutdown.
 async fn is_confirmed_here(cluster: &Cluster, marker: MarkerV1) -> Option<bool> {
     tokio::select! {
         biased;
@@ -384,11 +383,11 @@ async fn is_confirmed_here(cluster: &Cluster, marker: MarkerV1) -> Option<bool> 
     Some(placement.is_some_and(|now| now.node == cluster.me && now.epoch == marker.epoch && now.confirmed))
 }
 
-/// After a start of the daemon: gives up again the machines that an earlier daemon was giving up, since its commands
-/// may still be committed at any time. None of these machines is started here before the outcome is known.
+/// At daemon startup, finishes giving up the machines that an earlier daemon was giving up, since its commands may
+/// still commit. None of them starts here before the outcome is known.
 ///
 /// # Errors
-/// When the notes cannot be read: nothing may be started then.
+/// Fails if the markers cannot be read. No machine may be started then.
 pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
     for marker in context.markers.given_up.load()? {
         let Some(lock) = context.locks.lock_for_move(marker.machine) else { continue };
@@ -399,7 +398,7 @@ pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
                 None => return lock.leak(),
                 Some(false) => {}
                 Some(true) => {
-                    // It had not been given up: only its note could not be removed.
+                    // The machine was not given up; only the marker's removal had failed.
                     let removed = context.markers.given_up.remove(marker);
                     return tracing::info!(machine = %machine.short(), ?removed, "it was not given up after all");
                 }
@@ -495,9 +494,8 @@ async fn start(context: &Context, lock: &MachineGuard, record: &MachineRecord, e
     }
 }
 
-/// Whether the disk here is the machine's own: this node has prepared it in this epoch before, so that the machine may
-/// have run on it, or has confirmed the placement. A disk that was prepared for a move's data does not count until it
-/// has the data: it is still empty.
+/// Whether the local disk is the machine's own: this node prepared it in this epoch, so the machine may have run on it,
+/// or confirmed the placement. A disk that is still waiting for a move's data does not count.
 async fn has_disk(context: &Context, record: &MachineRecord, epoch: u64) -> bool {
     let confirmed = record.placement.is_some_and(|placement| placement.epoch == epoch && placement.confirmed);
     match context.hosting.runtime.status(record.id).await {
@@ -507,15 +505,14 @@ async fn has_disk(context: &Context, record: &MachineRecord, epoch: u64) -> bool
     }
 }
 
-/// Whether a move has brought the machine's disk, and the machine has not got it yet; also true if that is unknown.
+/// Whether a move has staged a disk that is not adopted yet. Also true if unknown.
 fn awaits_disk(context: &Context, machine: MachineId) -> bool {
     let is_staged = |marker: &MarkerV1| context.hosting.layers.is_prepared(marker.id).unwrap_or(true);
     let markers = context.markers.incoming.load();
     markers.map_or(true, |markers| markers.iter().any(|marker| marker.machine == machine && is_staged(marker)))
 }
 
-/// Whether the machine is not at fault: its start is decided anew once there is a lease, or its volumes have their
-/// content.
+/// Whether the start only has to wait for a lease or for volume content, so the machine is not at fault.
 fn is_premature(failure: &Refusal) -> bool {
     [UNLEASED, prepare::FILLING].contains(&failure.code.as_str())
 }
@@ -524,8 +521,8 @@ fn unleased() -> Refusal {
     Refusal::new(UNLEASED, "the lease of this node lapsed before the machine could start")
 }
 
-/// Tells the ledger that this node could not start the machine. It is tried again after a back-off that doubles; on
-/// another node, unless its disk is `here`.
+/// Reports a failed start to the ledger. The machine is retried with exponential backoff, on another node unless its
+/// disk is `here`.
 async fn report_failure(
     context: &Context,
     lock: &MachineGuard,
@@ -533,17 +530,17 @@ async fn report_failure(
     failure: Refusal,
     here: bool,
 ) -> Refusal {
-    // The source of this move has no usable volume either, so the machine moves on from here to another copy.
+    // The source of this move has no usable volume either, so the machine fails over from here to another copy.
     let has_moved = record.placement.is_some_and(|placement| raft_store::state::unsettled_move(&placement).is_some());
     let moves_on = has_moved && failure.code == volumes::damage::LOST;
     let here = here || (moves_on && context.hosting.runtime.persist(record.id).await.is_ok());
     let doubled = BACKOFF * 2u32.saturating_pow(record.failures.min(16));
     let back_off_ms = doubled.min(BACKOFF_MAX).as_millis() as u64;
-    // It is read by people who do not know which node that was.
+    // Readers of the reason cannot tell which node "this node" is.
     let me = context.cluster.name.as_str();
     let reason = failure.message.replace("this node", me).replace("this host", me);
     let failed = Command::Failed { machine: record.id, epoch, reason, back_off_ms, keep_on_node: here };
-    // One that stays here may be started whenever that is done.
+    // A machine that stays here needs no marker, since starting it again is always safe.
     let marker = (!here).then_some(MarkerV1 { machine: record.id, id: MoveId([0; 16]), epoch });
     if let Some(Err(error)) = marker.map(|marker| context.markers.given_up.add(marker)) {
         return Refusal::internal(format!("it cannot be noted that {} is given up: {error}", record.name));
@@ -558,7 +555,7 @@ async fn launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result
         return Err(space.full_error(&context.cluster.name));
     }
     if !record.interfaces.is_empty() && record.placement.is_some_and(|placement| placement.confirmed) {
-        // It may be in other networks than in its last run.
+        // Its networks may have changed since its last run.
         context.networks.wait_synced(record.revision).await;
     }
     if let Some(guest) = resumable_guest(context, record).await? {
@@ -569,7 +566,7 @@ async fn launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result
     // Kept until the machine has mounted them.
     let volumes = prepare::attach(context, record, &mut launch.spec).await?;
     guests::adapt_launch(context, record, &mut launch).await?;
-    // Determined again, since image and volumes may have taken long.
+    // Recompute the deadline, since the image and volumes may have taken a long time.
     launch.lease_deadline = lease_deadline(context, record, epoch)?;
     let (started, ()) = tokio::join!(context.hosting.runtime.start(&launch), logs::import(context, record));
     drop(volumes);
@@ -582,16 +579,16 @@ async fn launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result
     }
 }
 
-/// A guest in this node's memory that goes on instead of booting.
+/// A guest in this node's memory that can resume instead of booting.
 async fn resumable_guest(context: &Context, record: &MachineRecord) -> Result<Option<LocalMachine>, Refusal> {
     let Some(placement) = record.placement.filter(|_| record.spec.options.is_vm()) else { return Ok(None) };
     let guest = context.hosting.runtime.list().await?.iter().find(|machine| machine.id == record.id).map(local);
-    // A frozen one that has not left was stopped before this action.
+    // A frozen guest that never left was stopped before this action.
     Ok(guest.filter(|guest| super::can_resume(record, &placement, *guest, true)))
 }
 
-/// Lets a guest go on that is `here`. If one that has arrived cannot, it goes back to its source, which still has
-/// it. One that has come back boots then.
+/// Resumes a guest. On failure, an incoming guest returns to its source, which still has it, and a returning guest
+/// reboots.
 async fn resume_guest(
     context: &Context,
     record: &MachineRecord,
@@ -612,7 +609,7 @@ async fn resume_guest(
         }
         let (launch, prepared) = tokio::join!(build_launch(context, record, epoch), prepare::activate(context, record));
         let mut launch = prepared.and(launch)?;
-        // Restarts and limits that were asked for meanwhile follow.
+        // Restarts and limit changes requested meanwhile are applied afterwards.
         launch.requested_restarts = guest.restarts;
         launch.spec.resources = guest.limits.map_or(launch.spec.resources, |limits| limits.resources);
         let _volumes = prepare::attach(context, record, &mut launch.spec).await?;
@@ -642,7 +639,7 @@ fn lease_deadline(context: &Context, record: &MachineRecord, epoch: u64) -> Resu
     record.spec.exclusive.then(deadline).transpose()
 }
 
-/// The gateways of its first network: they resolve names in all of its networks.
+/// The gateways of the machine's first network, which resolve names in all its networks.
 fn resolvers(cluster: &Cluster, record: &MachineRecord) -> Vec<IpAddr> {
     let Some(first) = record.interfaces.first() else { return Vec::new() };
     cluster.ledger.read(|state| {

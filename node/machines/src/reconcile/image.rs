@@ -1,12 +1,10 @@
-//! Converts an image's configuration from the type of the image store to that of the runtime, which do not know each
-//! other.
+//! Converts the image store's configuration type to the runtime's. Neither crate depends on the other.
 
 use std::time::Duration;
 
 use fabric::model::{HealthCheck, ImageConfig};
 use smartnode_storage::images::config;
 
-/// The configuration as the runtime's type.
 pub(crate) fn to_runtime_config(image: config::ImageConfig) -> ImageConfig {
     ImageConfig {
         entrypoint: image.entrypoint,

@@ -1,10 +1,8 @@
-//! Locks machines that are worked on, and records how new the ledger replica must be before the next decision about
-//! them.
+//! Per-machine locks, which also record the ledger index that the next decision requires.
 //!
-//! Only one task works on a machine at a time: an action of the reconciler, or a move. When it is done, this node's
-//! ledger replica may still lack what it has written, and a reconciler that used the older replica would start a
-//! machine that was just given away. So the machine stays held until the replica includes that. There is no time-out
-//! for it.
+//! Only one task works on a machine at a time: a reconciler action or a move. When it finishes, the local replica may
+//! still lack its writes, and the reconciler could start a machine that was just handed over. So the machine stays
+//! locked, without a timeout, until the replica catches up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,9 +15,8 @@ use tokio::sync::watch;
 /// The kind of task that works on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Work {
-    /// An action of the reconciler, which is soon done.
+    /// A short reconciler action.
     Action,
-    /// A move.
     Move,
 }
 
@@ -30,7 +27,6 @@ struct LockEntry {
     min_index: u64,
 }
 
-/// Locks on the machines that are worked on. Clones share them.
 #[derive(Debug, Clone)]
 pub struct MachineLocks(Arc<Registry>);
 
@@ -78,20 +74,20 @@ impl MachineLocks {
         self.entries().get(&machine).is_some_and(|entry| entry.owner == Some(Work::Move))
     }
 
-    /// Holds a machine for an action that was decided on the ledger as of index `view`. None if the machine is held, or
-    /// was changed after that index.
+    /// Locks a machine for an action decided at ledger index `view`. `None` if it is locked or changed after that
+    /// index.
     pub fn lock_for_action(&self, machine: MachineId, view: u64) -> Option<MachineGuard> {
         self.try_lock(machine, Work::Action, view)
     }
 
-    /// Holds a machine for a move, or to end one. Any ledger replica will do, since the ledger checks the commands of
-    /// moves. None if the machine is held.
+    /// Locks a machine to run or finish a move. Any replica will do, since the ledger validates move commands. `None`
+    /// if it is locked.
     pub fn lock_for_move(&self, machine: MachineId) -> Option<MachineGuard> {
         self.try_lock(machine, Work::Move, u64::MAX)
     }
 
-    /// As [`Held::take_for_move`], once the current action is done. None if that takes longer than `patience`, or
-    /// another move holds the machine.
+    /// Like [`MachineLocks::lock_for_move`], but waits for the current action. `None` on timeout, or if another move
+    /// holds the lock.
     pub async fn wait_for_move(&self, machine: MachineId, timeout: Duration) -> Option<MachineGuard> {
         let mut released = self.released();
         let waiting = async {
@@ -109,7 +105,7 @@ impl MachineLocks {
     }
 }
 
-/// Holds a machine until it is dropped.
+/// Releases the lock when dropped.
 #[derive(Debug)]
 pub struct MachineGuard {
     locks: MachineLocks,
@@ -125,7 +121,7 @@ impl MachineGuard {
         }
     }
 
-    /// Keeps the machine held until the process ends: its owner is not known for sure here.
+    /// Keeps the machine locked until the process exits, because its owner is uncertain.
     pub fn leak(mut self) {
         self.leaked = true;
     }
@@ -143,7 +139,7 @@ impl Drop for MachineGuard {
     }
 }
 
-/// The outcome of a write, as far as its answer shows it.
+/// The outcome of a ledger write, as far as its response shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteOutcome {
     /// A ledger replica of this index shows the outcome.
@@ -156,7 +152,7 @@ pub enum WriteOutcome {
     Unknown,
 }
 
-/// Reads an answer to a write. `doubted`: the same write was proposed before, with unknown outcome.
+/// `in_doubt` means that the same write was proposed before with an unknown outcome.
 pub fn classify(result: &Result<Applied, LedgerError>, in_doubt: bool) -> WriteOutcome {
     match result {
         Ok(applied) => WriteOutcome::Committed(applied.index),

@@ -1,12 +1,12 @@
 //! Decides what a node does about its machines: a pure function from desired and observed state to actions.
 //!
-//! Wake-ups carry no data: each run compares everything, so that normal operation, a restart of the daemon and the
-//! recovery from a crash are one path. A machine is stopped or destroyed only on a positive record that names another
-//! owner or asks for it, never because a record is absent: if there is none, the node asks the ledger first.
+//! Wakeups carry no data. Each pass compares everything, so normal operation, daemon restarts and crash recovery share
+//! one path. A machine is stopped or destroyed only on an explicit record that names another owner or requests it. If
+//! the record is missing, the node first queries the ledger.
 //!
-//! The disk of a machine that this node does not own any more is destroyed only if this node itself moved the machine
-//! away, or if the machine is to be deleted. Any other such disk may hold data that its machine has lost: it is kept
-//! aside. A disk of unknown epoch (its launch record is damaged) is neither started nor taken for a new one.
+//! The disk of a machine that this node no longer owns is destroyed only if this node moved the machine away, or the
+//! machine is being deleted. Any other such disk may hold data that the machine has lost, so it is quarantined. A disk
+//! of unknown epoch (its launch record is damaged) is neither started nor treated as new.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,22 +24,21 @@ pub mod locks;
 /// The state of a machine on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// It has a disk here and no process.
+    /// A disk exists, but no process.
     Down,
-    /// Its supervisor lives: it runs, or waits for its next start by the restart policy.
+    /// The supervisor is alive; the machine runs or waits for a restart.
     Up,
-    /// Its supervisor lives and holds it frozen.
+    /// The supervisor is alive and keeps the machine frozen.
     Frozen,
-    /// Its program has ended with this exit code, and its restart policy does not start it again.
+    /// The process exited with this code, and the restart policy does not restart it.
     Exited(i32),
-    /// It could not be started, or ended with its lease or its host.
+    /// The machine failed to start, or was terminated by lease expiry or host shutdown.
     Failed,
-    /// Killed with its supervisor or its host: its program has not ended by itself, so its restart policy was not
-    /// applied.
+    /// Killed with its supervisor or host, so the restart policy has not been applied.
     Lost,
     /// Down, and its launch record is damaged: the epoch of its disk is unknown.
     Damaged,
-    /// Its supervisor lives, and its launch record is damaged: its epoch is unknown.
+    /// The supervisor is alive, but the launch record is damaged, so the epoch is unknown.
     Unrecorded,
 }
 
@@ -52,11 +51,10 @@ pub struct LocalMachine {
     pub restarts: u64,
     /// The limits in force; none when its launch record is damaged.
     pub limits: Option<Limits>,
-    /// Its state.
     pub phase: Phase,
 }
 
-/// How current the ledger replica is on which this node decides.
+/// How current the ledger replica behind a decision is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
     /// No linearizable read has succeeded since the daemon started: the replica may be older than the stop, deletion,
@@ -72,18 +70,17 @@ pub enum Freshness {
 /// Everything that the decision needs.
 #[derive(Debug)]
 pub struct Inputs<'a> {
-    /// This node.
     pub me: NodeId,
     /// Records that name this node as owner, former owner or destination, and those of other machines that the runtime
     /// has.
     pub records: &'a BTreeMap<MachineId, MachineRecord>,
     /// The machines that the runtime has.
     pub locals: &'a BTreeMap<MachineId, LocalMachine>,
-    /// Machines that an action or a move works on now: left alone.
+    /// Machines with an action or move in progress, which are skipped.
     pub busy: &'a BTreeSet<MachineId>,
     /// Machines without a record, as a linearizable read has confirmed.
     pub known_absent: &'a BTreeSet<MachineId>,
-    /// Machines that lost their supervisor and are to wait before their next start.
+    /// Machines in backoff after losing their supervisor.
     pub waiting: &'a BTreeSet<MachineId>,
     /// Machines with a volume that is being filled from another one: they start after that.
     pub filling: &'a BTreeSet<MachineId>,
@@ -102,29 +99,25 @@ pub struct Inputs<'a> {
     pub now_ms: u64,
 }
 
-/// One step. Each is idempotent: the next run looks again.
+/// One idempotent step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Prepare the disk and start at this epoch.
     Start {
-        /// The machine.
         machine: MachineId,
-        /// The epoch to start at.
         epoch: u64,
-        /// First keep aside the disk that is here from an earlier epoch.
+        /// First quarantine the local disk from an earlier epoch.
         clean: bool,
     },
-    /// Tell the ledger that it runs.
+    /// Confirm the placement in the ledger.
     Confirm(MachineId, u64),
-    /// Tell the ledger that its program has ended and is not to run again, wherever the machine goes.
+    /// Record in the ledger that the process has exited and must not run again on any node.
     RecordExit {
-        /// The machine.
         machine: MachineId,
         /// The epoch at which it ran.
         epoch: u64,
         /// The number of requested restarts as of that run.
         restarts: u64,
-        /// Its exit code.
         code: i32,
     },
     /// Stop and start again, on request.
@@ -133,21 +126,20 @@ pub enum Action {
     Resize(MachineId),
     /// Stop, keep the disk.
     Stop(MachineId),
-    /// Stop, destroy the disk, then tell the ledger so.
+    /// Stop, destroy the disk, then report that to the ledger.
     Destroy(MachineId, u64),
-    /// The user deleted it: nothing is left here, tell the ledger.
+    /// Report to the ledger that nothing of a deleted machine is left here.
     Forget(MachineId, u64),
-    /// Another node owns it: stop it, keep its disk aside.
+    /// Another node owns the machine: stop it and quarantine its disk.
     Quarantine(MachineId),
     /// It was moved away and runs elsewhere, or is to be deleted: destroy the disk here.
     Discard(MachineId),
-    /// No record names it: ask the ledger, linearizably.
+    /// The machine has no record: verify that with a linearizable read.
     VerifyAbsent(MachineId),
     /// This node has a lease again: let it run.
     Thaw(MachineId),
 }
 
-/// Compares and decides.
 pub fn decide(inputs: &Inputs<'_>) -> Vec<Action> {
     if inputs.view == Freshness::Unknown {
         return Vec::new();
@@ -159,8 +151,7 @@ pub fn decide(inputs: &Inputs<'_>) -> Vec<Action> {
 fn decide_one(inputs: &Inputs<'_>, id: MachineId) -> Option<Action> {
     let local = inputs.locals.get(&id);
     let Some(record) = inputs.records.get(&id) else {
-        // No record is known. The disk is given up only once a linearizable read has found none, and is then kept aside
-        // for a while.
+        // Without a record, the disk is quarantined only after a linearizable read confirms the absence.
         local?;
         return Some(if inputs.known_absent.contains(&id) { Action::Quarantine(id) } else { Action::VerifyAbsent(id) });
     };
@@ -200,7 +191,8 @@ fn decide_owned(
     let may_try = may_try(inputs, record);
     match (local, record.desired) {
         (Some(LocalMachine { phase: Phase::Damaged, .. }), _) => {
-            // It stays as it is, unless a move brings the machine's disk: this one is an old copy then, and is kept aside.
+            // Leave the disk alone, unless a move delivers the real one. This one is then an old copy and gets
+            // quarantined.
             let adopt = match record.desired {
                 Desired::Stopped => Action::Confirm(id, placement.epoch),
                 _ => Action::Start { machine: id, epoch: placement.epoch, clean: false },
@@ -235,8 +227,8 @@ fn is_moved_in(inputs: &Inputs<'_>, placement: &Placement) -> bool {
     !placement.confirmed && placement.previous.is_some_and(|previous| previous.node != inputs.me)
 }
 
-/// Whether a guest that is in this node's memory goes on in this placement: a live move has brought it, or it `has_left` by one
-/// and was given back before it ran there.
+/// Whether a guest in this node's memory can resume in this placement: it arrived by live migration, or it `has_left`
+/// by one and was returned before it ran there.
 pub fn can_resume(record: &MachineRecord, placement: &Placement, local: LocalMachine, has_left: bool) -> bool {
     let is_back = has_left && local.phase == Phase::Frozen && local.epoch + 2 == placement.epoch;
     let is_moved = !placement.fresh && !placement.confirmed && placement.previous.is_some();
@@ -254,17 +246,17 @@ fn decide_with_disk(
     let may_start = may_try(inputs, record) && !inputs.disk_space.full;
     let start = |clean| may_start.then_some(Action::Start { machine: id, epoch: placement.epoch, clean });
     if local.phase == Phase::Unrecorded {
-        // It goes on: what is not known of it is no reason to stop it.
+        // A damaged record is no reason to stop a running machine.
         return is_moved_in(inputs, placement).then_some(Action::Stop(id));
     }
     if local.epoch < placement.epoch {
         return match local.is_running() {
             true if can_resume(record, placement, local, inputs.moved.contains(&(id, local.epoch))) => {
-                // Even on a full disk: the guest stands until it goes on, or goes back.
+                // Even on a full disk, since the guest is paused until it resumes or is returned.
                 may_try(inputs, record).then_some(Action::Start { machine: id, epoch: placement.epoch, clean: false })
             }
             true => Some(Action::Stop(id)),
-            // The same for the disk that it would begin with.
+            // An isolated node creates no new disk: the machine may have been deleted.
             false if placement.fresh && inputs.view == Freshness::Isolated => None,
             false => start(placement.fresh),
         };
@@ -280,12 +272,11 @@ fn decide_with_disk(
         Phase::Up | Phase::Exited(_) | Phase::Failed | Phase::Lost if !placement.confirmed => {
             Some(Action::Confirm(id, placement.epoch))
         }
-        // It runs. The ledger still says that it waits, for its absent node or for another one: the confirmation ends
-        // that.
+        // The machine runs, but the ledger still shows it as waiting for a node. Confirming clears that.
         Phase::Up if record.wait_reason.is_some() || record.spec.options.history.abandoned_disk_in(placement.epoch) => {
             Some(Action::Confirm(id, placement.epoch))
         }
-        // Last, since it may be tried for long: memory that is in use is not taken away.
+        // Resize last, since it may be retried for a long time while the memory is in use.
         Phase::Up | Phase::Frozen
             if local.limits.is_some_and(|current| current != limits(&record.spec, inputs.offered)) =>
         {
@@ -314,8 +305,8 @@ fn restarts_when_lost(record: &MachineRecord) -> bool {
     record.spec.restart != Restart::Never
 }
 
-/// Machines that lost their supervisor, or ended with their host, and are to be started again here. Between failed
-/// starts, the ledger sets the pause.
+/// Machines that lost their supervisor or host and must be restarted here. After failed starts, the ledger sets the
+/// backoff instead.
 fn lost(inputs: &Inputs<'_>) -> BTreeSet<MachineId> {
     let is_lost = |id: &MachineId, local: &LocalMachine| {
         let record = inputs.records.get(id).filter(|record| record.desired == Desired::Running);
@@ -353,7 +344,7 @@ fn decide_foreign(
         return Some(Action::Stop(id));
     }
     match placement.previous {
-        // It has waited for a guest in vain, and has nothing of it.
+        // A monitor whose incoming guest never arrived has no data.
         _ if record.spec.options.is_vm() && local.epoch == INCOMING_EPOCH && local.limits.is_some() => {
             Some(Action::Discard(id))
         }

@@ -142,7 +142,7 @@ fn machine_starts_only_after_its_volumes_are_filled() {
     let cases = [
         (owned.clone(), None, start.clone()),
         (owned, Some(Phase::Down), start),
-        // It runs on until it can restart.
+        // It keeps running until it can restart.
         (restarted, Some(Phase::Up), Action::Restart(ID)),
     ];
     for (record, phase, action) in cases {
@@ -189,11 +189,11 @@ fn disk_not_moved_by_this_node_is_quarantined() {
 
 #[test]
 fn machine_moved_back_replaces_the_old_disk() {
-    // Taken over from here at epoch 2, moved back at 3: the start keeps the old disk aside and takes the new one.
+    // Taken over at epoch 2 and moved back at 3: the start quarantines the old disk and adopts the new one.
     let back = Placement { confirmed: false, previous: previous(OTHER, 2), ..placed(ME, 3) };
     let start = |clean| Action::Start { machine: ID, epoch: 3, clean };
     assert_eq!(actions(Some(record(Some(back))), Some(local(1, Phase::Down)), true), [start(false)]);
-    // Taken over from there, too: its disk is lost, and the old one must not pass for it.
+    // Taken over from there too: its disk is lost, and the old one must not be used in its place.
     let again = Placement { fresh: true, ..back };
     assert_eq!(actions(Some(record(Some(again))), Some(local(1, Phase::Down)), true), [start(true)]);
 }
@@ -204,8 +204,7 @@ fn deleted_machines_disk_is_discarded_and_unknown_one_quarantined() {
     deleted.desired = Desired::Deleted;
     assert_eq!(actions(Some(deleted.clone()), Some(local(2, Phase::Up)), true), [Action::Stop(ID)]);
     assert_eq!(actions(Some(deleted), Some(local(2, Phase::Down)), true), [Action::Discard(ID)]);
-    // A machine that is created again under the same name is another one. The first has no record, and its disk is kept
-    // aside.
+    // A recreated machine with the same name has a new ID. The old one has no record, so its disk is quarantined.
     let recreated = MachineRecord { id: MachineId([8; 16]), ..record(Some(placed(ME, 1))) };
     let (records, locals) =
         (BTreeMap::from([(recreated.id, recreated)]), BTreeMap::from([(ID, local(2, Phase::Down))]));
@@ -229,7 +228,7 @@ fn disk_of_unknown_epoch_is_neither_started_nor_reused() {
     let mut stopped = record(Some(Placement { confirmed: false, ..placed(ME, 3) }));
     stopped.desired = Desired::Stopped;
     assert_eq!(actions(Some(stopped), damaged, true), []);
-    // It makes way for the disk that a move brings, and is kept aside if another node owns the machine.
+    // A disk from a move replaces it. It is quarantined if another node owns the machine.
     let moved_in = Placement { confirmed: false, previous: previous(OTHER, 2), ..placed(ME, 3) };
     let start = Action::Start { machine: ID, epoch: 3, clean: false };
     assert_eq!(actions(Some(record(Some(moved_in))), damaged, true), [start]);
@@ -406,7 +405,7 @@ fn exit_is_reported_until_recorded_and_only_for_its_run() {
     assert_eq!(actions(Some(fresh), exited, true), [Action::Confirm(ID, 1)]);
     let start = |epoch| Action::Start { machine: ID, epoch, clean: false };
     assert_eq!(actions(Some(MachineRecord { restarts: 1, ..owned }), exited, true), [start(1)]);
-    // No end is told if it was that of an older placement, or if the machine runs, is restarted, or cannot run.
+    // No exit is reported for an older placement, or if the machine runs, restarts or cannot run.
     let again = Placement { previous: previous(OTHER, 2), ..placed(ME, 3) };
     assert_eq!(actions(Some(record(Some(again))), exited, true), [start(3)]);
     for phase in [Phase::Up, Phase::Frozen, Phase::Failed, Phase::Lost] {

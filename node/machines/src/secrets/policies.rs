@@ -1,4 +1,4 @@
-//! Encrypts the secrets of policies, such as the address of a sink, and the passes of front doors.
+//! Encrypts policy secrets, such as a sink's address, and ingress session cookies.
 
 use fabric::rpc::Refusal;
 use fabric::seams::Entropy;
@@ -8,19 +8,13 @@ use smartnode_storage::repository::seal;
 
 use super::keys::derive_keys;
 
-/// Encrypts a text for a purpose.
-///
-/// # Errors
-/// When this node has no key of the CA.
+/// Encrypts `content`, bound to `label`. Fails without a CA key.
 pub fn encrypt(state: &State, label: &str, content: Vec<u8>, entropy: &dyn Entropy) -> Result<Vec<u8>, Refusal> {
     let key = derive_keys(state, POLICIES_CONTEXT, &[]).into_iter().next().ok_or_else(no_key)?;
     Ok(seal::seal(&key, label, content, entropy))
 }
 
-/// Decrypts it; none if it was made for another purpose, or changed.
-///
-/// # Errors
-/// When this node has no key of the CA.
+/// Returns `None` if the data was tampered with or bound to another label. Fails without a CA key.
 pub fn decrypt(state: &State, label: &str, sealed: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
     let keys = derive_keys(state, POLICIES_CONTEXT, &[]);
     keys.first().ok_or_else(no_key)?;

@@ -1,5 +1,4 @@
-//! Logs of machines, from any node: read from the machine's owner, followed across moves, and taken along when the
-//! machine moves.
+//! Machine logs from any node: read from the owner, followed across moves, and copied along when a machine moves.
 
 use std::time::Duration;
 
@@ -23,24 +22,22 @@ use super::{acquire_share, is_unsupported};
 use crate::context::{Context, Starting, started};
 use crate::hosting::Hosting;
 
-/// A stream of parts of a machine's log.
+/// A stream of log chunks.
 pub const LOG: Kind = 357;
 
 /// How long an owner may take to open a log.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before a followed log that has ended is opened again.
+/// Delay before a followed log is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(300);
-/// Most bytes of its log that a machine takes along when it moves.
+/// Maximum log size that moves with a machine.
 const IMPORT_BYTES_MAX: u64 = 4 << 20;
-/// How long the former owner of a machine may take to begin sending its log, and to send all of it.
+/// Timeouts for the former owner to start and to finish sending the log.
 const IMPORT_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
 /// Header of [`LOG`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct LogRequestV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Which lines.
     pub selection: SelectionV1,
 }
 
@@ -61,7 +58,7 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
     let abandoned = stream.writer.abandoned();
     tokio::select! {
         biased;
-        // A machine that prints nothing must not hold the stream of a reader that is gone.
+        // A silent machine must not keep the stream of a disconnected reader open.
         () = abandoned => {}
         _ = send(&mut stream, &mut parts) => {}
     }
@@ -88,8 +85,8 @@ enum Source {
     Local(mpsc::Receiver<LogChunk>),
     Remote {
         stream: Box<Stream>,
-        /// Set if the node runs an earlier version, which sends single lines and does not select by time: the lines
-        /// that are wanted.
+        /// Set for an older node, which sends single lines and cannot select by time. The selection is then applied
+        /// here.
         legacy: Option<Selection>,
     },
 }
@@ -138,8 +135,8 @@ impl Source {
     }
 }
 
-/// The number of lines to request from an earlier version, which cannot select by time or position. None when reading
-/// resumes at a position, so that no line comes twice.
+/// The line count to request from an older node, which cannot select by time or position. Zero when resuming, so that
+/// no line repeats.
 fn tail_of(selection: &Selection) -> Option<u32> {
     let by_time = selection.since_ms.is_some() || selection.until_ms.is_some();
     if selection.after.is_some() { Some(0) } else { selection.tail.filter(|_| !by_time) }
@@ -156,15 +153,12 @@ pub struct Reader {
     source: Option<Source>,
     /// The node that sent the last lines, and where those end.
     last: Option<(NodeId, Position)>,
-    /// Lines to give next, in reverse order.
+    /// Buffered lines, in reverse order.
     lines: Vec<Line>,
 }
 
 impl Reader {
-    /// Begins to read.
-    ///
-    /// # Errors
-    /// When the owner cannot be reached, or has no such machine; a log that is followed may begin later.
+    /// Fails if the owner is unreachable or lacks the machine. When following, a missing machine is not an error.
     pub async fn open(
         context: &Context,
         owner: NodeId,
@@ -230,12 +224,12 @@ impl Reader {
     }
 }
 
-/// Whether more lines may come: a machine that is down, or has no node, is to run again.
+/// Whether the machine is meant to run, even if it is currently down or unplaced.
 fn expects_output(record: &MachineRecord) -> bool {
     record.desired == Desired::Running
 }
 
-/// The lines to read next at a node. Those that the machine has brought there from another node were read already.
+/// The selection for resuming at `owner`. Lines that moved there with the machine were already read.
 fn resume_selection(requested: Selection, last: Option<(NodeId, Position)>, owner: NodeId) -> Selection {
     match last {
         None => requested,
@@ -244,9 +238,8 @@ fn resume_selection(requested: Selection, last: Option<(NodeId, Position)>, owne
     }
 }
 
-/// Fetches the log of a machine that has just moved here from its former node. That node keeps its disk and log until
-/// the ledger knows that the machine runs here, so this is done before. A log is not worth failing a move: the rest is
-/// left behind on an error.
+/// Imports a moved machine's log from its former node. Must run before the placement is confirmed, after which that
+/// node deletes the log. Errors never fail the move.
 pub async fn import(context: &Context, record: &MachineRecord) {
     let Some(placement) = record.placement.filter(|placement| !placement.confirmed && !placement.fresh) else { return };
     let Some(from) = placement.previous.map(|previous| previous.node).filter(|node| *node != context.cluster.me) else {

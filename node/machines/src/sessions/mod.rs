@@ -1,8 +1,8 @@
-//! Sessions in machines, from any node: programs with and without terminals, consoles, copies of files, and logs.
+//! Machine sessions from any node: exec with or without a terminal, consoles, file copies and logs.
 //!
-//! The node that receives the request opens a stream to the machine's owner, which opens the session. Owners of earlier
-//! versions know only plain programs and plain logs: they get requests for these in the old form, and for all others
-//! the client gets an error that names what is missing.
+//! The node that receives the request opens a stream to the machine's owner, which opens the session. Older owners only
+//! support plain commands and logs, which are requested in the old format. Other requests fail with an error that names
+//! the missing feature.
 
 pub mod logs;
 mod relay;
@@ -31,13 +31,13 @@ use crate::reconcile::locks::MachineGuard;
 /// A stream that carries a session in a machine: frames of `api::frames`.
 pub const SESSION: Kind = 356;
 
-/// Most sessions in the machines of one node. A tenant gets half of those that others leave free.
+/// Maximum number of sessions per node. A tenant may use half of those that others leave free.
 const SESSIONS_MAX: usize = 256;
 /// How long an owner may take to open a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the buffer between the two ends of a session in a machine of this node.
 const PIPE_BYTES: usize = 64 * 1024;
-/// A file copy without progress for this long is ended: while it lasts, a stopped machine cannot be started.
+/// Idle timeout for a file copy, which blocks a stopped machine from starting.
 const COPY_IDLE: Duration = Duration::from_secs(30);
 /// How long a file copy waits for the reconciler's current action on its machine.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +45,6 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Header of [`SESSION`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct SessionRequestV1 {
-    /// The machine.
     pub machine: MachineId,
     /// The kind of session, with its parameters.
     pub request: RequestV1,
@@ -58,7 +57,7 @@ static SESSIONS: LazyLock<Arc<Shares<Option<Name>>>> = LazyLock::new(|| Shares::
 /// Consoles by machine.
 static CONSOLES: LazyLock<Arc<Shares<MachineId>>> = LazyLock::new(|| Shares::new(SESSIONS_MAX, CONSOLES_MAX));
 
-/// Serves what peers ask for here.
+/// Registers the session and log stream handlers.
 pub fn register(streams: &mut StreamRouter, starting: &Starting) {
     let handle = starting.clone();
     streams.on(SESSION, move |request| serve(handle.clone(), request));
@@ -76,29 +75,29 @@ pub struct OpenSession {
 }
 
 impl OpenSession {
-    /// Carries it until it has ended, or the client is gone.
+    /// Relays the session until it finishes or the client disconnects.
     async fn relay<S: AsyncRead + AsyncWrite + Send>(self, stream: S) {
         if let Err(error) = relay::relay(self.session, stream, self.idle).await {
             tracing::debug!(%error, "a session ended early");
         }
     }
 
-    /// Carries it over a peer's stream.
+    /// Relays the session over a peer's stream.
     pub async fn serve(self, stream: Stream) {
         let abandoned = stream.writer.abandoned();
         tokio::select! {
             biased;
             () = self.relay(stream) => {}
-            // The client is gone: a program that does not read its input would hide that.
+            // A process that does not read its input would not reveal that the client is gone.
             () = abandoned => {}
         }
     }
 }
 
-/// Begins a session in a machine of this node.
+/// Opens a session in a local machine.
 ///
 /// # Errors
-/// `busy` at a limit; when the machine does not run, or the program cannot be started.
+/// `busy` at a limit; also fails if the machine is not running or the command cannot start.
 pub async fn open_local(context: &Context, machine: MachineId, request: &Request) -> Result<OpenSession, Refusal> {
     let permits = acquire_permits(tenant_of(context, machine), machine, request)?;
     let (mut lock, mut idle) = (None, None);
@@ -129,7 +128,7 @@ pub fn acquire_share(
     let (ledger, tenant) = (&context.cluster.ledger, tenant_of(context, machine));
     let bounds =
         ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone())).and_then(|own| ledger.bounds_of(&own));
-    // Streams to published ports have a connection of their own, all of which a tenant that is not guarded may use.
+    // Streams to published ports use a separate connection, which unrestricted tenants may use without limit.
     if request.class != Class::Session && bounds.as_ref().is_none_or(|bounds| !bounds.is_restricted) {
         return Ok(None);
     }
@@ -174,7 +173,7 @@ async fn keep_down(context: &Context, machine: MachineId) -> Result<Option<Machi
     let lock = lock.ok_or_else(|| {
         Refusal::new("conflict", "the machine is being started, moved or copied").hint("try again in a moment")
     })?;
-    // It may have been started before it was held.
+    // It may have started before the lock was taken.
     Ok((!is_up().await?).then_some(lock))
 }
 
@@ -193,10 +192,10 @@ async fn serve(starting: Starting, request: StreamRequest) {
     }
 }
 
-/// Opens a session in a machine that `owner` has.
+/// Opens a session in a machine on `owner`.
 ///
 /// # Errors
-/// Those of [`begin`]; `unsupported` when the owner runs an earlier version that does not know such sessions.
+/// As [`open_local`]; `unsupported` if the owner is too old for this kind of session.
 pub async fn open(
     context: &Arc<Context>,
     owner: NodeId,
@@ -222,7 +221,7 @@ pub async fn open(
     }
 }
 
-/// Whether the error means that the peer does not know this kind of request.
+/// Whether the peer does not support this kind of request.
 fn is_unsupported(error: &CallError) -> bool {
     matches!(error, CallError::Refused(refusal) if refusal.code == "unknown-request")
 }
@@ -235,7 +234,7 @@ fn too_old(owner: &str) -> Refusal {
     Refusal::new("unsupported", message).hint("upgrade that node, or move the machine to an upgraded one")
 }
 
-/// The request of an earlier version: a program without a terminal, user, directory or variables.
+/// Converts a legacy request: a command without terminal, user, directory or variables.
 pub fn from_legacy(header: ExecRequestV1) -> Request {
     Request::Exec(session::ExecSpec { argv: header.argv, stdin: header.stdin, ..session::ExecSpec::default() })
 }

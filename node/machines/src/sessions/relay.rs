@@ -1,4 +1,4 @@
-//! Carries a session's input and output over a stream as [`ExecFrame`]s, until it has ended.
+//! Relays a session's input and output over a stream of [`ExecFrame`]s.
 
 use std::io;
 use std::time::Duration;
@@ -12,23 +12,21 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
-/// Bytes read from a program at once.
 const READ_BYTES: usize = 16 * 1024;
-/// How long a program may take to exit after its output has ended.
+/// How long a process may take to exit after closing its output.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3600 * 24);
-/// Once a program with a terminal has ended, output of processes that it left there is passed on until none comes for
-/// this long.
+/// After a terminal's process exits, output from its remaining children is relayed until it pauses for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Ctrl-D: ends the input of a terminal in line mode.
 const END_OF_INPUT: u8 = 4;
 
-/// The error for a client when the exit code of its program is unknown.
+/// The error for a client when the exit code is unknown.
 const NO_EXIT_CODE: &str = "the machine ended under the program";
 
-/// Carries a session. With `idle`, the session of a client that sends or takes nothing for this long is ended.
+/// Relays a session until it finishes.
 ///
 /// # Errors
-/// When the stream breaks, or the client is idle: the session ends then.
+/// Closes the session if the stream breaks, or if the client sends or reads nothing for `idle`.
 pub async fn relay<S: AsyncRead + AsyncWrite + Send>(
     session: Session,
     stream: S,
@@ -66,7 +64,7 @@ async fn with_timeout<T>(limit: Option<Duration>, work: impl Future<Output = io:
     }
 }
 
-/// Passes a client's input on to the program. Returns only when the client is gone, or sends something wrong.
+/// Forwards client input to the process. Returns only if the client disconnects or violates the protocol.
 async fn forward_input<R: AsyncRead + Unpin>(
     reader: &mut R,
     mut stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
@@ -75,14 +73,14 @@ async fn forward_input<R: AsyncRead + Unpin>(
     idle: Option<Duration>,
 ) -> io::Result<()> {
     loop {
-        // Once its input has ended, the client only waits for output.
+        // After EOF, the client only waits for output.
         let frame = with_timeout(idle.filter(|_| stdin.is_some()), ExecFrame::read(reader)).await?;
         let bytes = match frame {
             Some(ExecFrame::Stdin(bytes)) if bytes.is_empty() => match &terminal {
                 // Ends the input as if the user had typed Ctrl-D; but not on a console, which other clients use, too.
                 Some(terminal) if terminal.is_console() => continue,
                 Some(_) => vec![END_OF_INPUT],
-                // A pipe ends when it is dropped, not when it is shut down.
+                // A pipe signals EOF on drop, not on shutdown.
                 None => {
                     stdin = None;
                     continue;
@@ -90,7 +88,7 @@ async fn forward_input<R: AsyncRead + Unpin>(
             },
             Some(ExecFrame::Stdin(bytes)) => bytes,
             Some(ExecFrame::Resize { rows, columns }) => {
-                // This may fail when the program has just ended.
+                // This may fail if the process has just exited.
                 let _ = terminal.as_ref().map(|terminal| terminal.resize(WindowSize { rows, columns }));
                 continue;
             }
@@ -104,7 +102,7 @@ async fn forward_input<R: AsyncRead + Unpin>(
             Some(_) => return Err(io::Error::new(io::ErrorKind::InvalidData, "only input goes to a program")),
             None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client is gone")),
         };
-        // A program that reads no more input may still print something.
+        // A process that closed its input may still print.
         if let Some(pipe) = &mut stdin
             && pipe.write_all(&bytes).await.is_err()
         {
@@ -113,8 +111,8 @@ async fn forward_input<R: AsyncRead + Unpin>(
     }
 }
 
-/// The client, as the receiver of a program's output. While the program is silent, it gets empty frames: if the program
-/// does not read its input, only a failed write shows that the client is gone.
+/// Sends output to the client, and empty heartbeat frames while there is none. If the process does not read its input,
+/// only a failed write reveals a disconnect.
 struct Client<'a, W> {
     writer: &'a mut W,
     idle: Option<Duration>,
@@ -132,7 +130,7 @@ impl<W: AsyncWrite + Unpin> Client<'_, W> {
         self.writer.shutdown().await
     }
 
-    /// Passes on both outputs until they have ended, and then the exit code.
+    /// Relays both outputs until EOF, then the exit code.
     async fn relay_pipes(
         &mut self,
         mut stdout: impl AsyncRead + Unpin,
@@ -177,8 +175,8 @@ impl<W: AsyncWrite + Unpin> Client<'_, W> {
         self.finish(last).await
     }
 
-    /// Passes on the output of a terminal until the program has ended, or the client has detached from it. Other
-    /// processes that use the terminal do not keep the session open.
+    /// Relays terminal output until the process exits or the client detaches. Other processes on the terminal do not
+    /// keep the session open.
     async fn relay_terminal(
         &mut self,
         mut stdout: impl AsyncRead + Unpin,
@@ -227,13 +225,12 @@ mod tests {
     use smartnode_runtime::terminal;
     use tokio::io::duplex;
 
-    /// A program without a terminal.
+    /// A session without a terminal.
     fn session(process: ExecStream, has_input: bool) -> Session {
         Session { process, terminal: None, has_input }
     }
 
-    /// A program that reads no input, prints nothing and does not end; and the other ends of its pipes, which keep it
-    /// so.
+    /// A process that never reads, writes or exits, and the pipe ends that keep it so.
     fn stalled_session() -> (Session, impl Sized) {
         let (stdin, input) = duplex(64);
         let (stdout, output) = duplex(64);

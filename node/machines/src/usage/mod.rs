@@ -1,7 +1,8 @@
-//! Adds samples up to records of an hour, and keeps the closed ones until the ledger has them. Pure.
+//! Aggregates usage samples into hourly records, and keeps closed records until the ledger has them. No IO.
 //!
-//! Durations come from a steady clock, and the wall clock only chooses the hour, so a clock that jumps loses and doubles nothing.
-//! Closed records form numbered batches. A batch is on the disk before it is sent, and the ledger counts each number once.
+//! Durations come from a monotonic clock and the wall clock only selects the hour, so clock jumps neither lose nor
+//! double usage. Closed records form numbered batches. A batch is on disk before it is sent, and the ledger counts each
+//! number once.
 
 #[cfg(test)]
 mod tests;
@@ -15,63 +16,60 @@ use raft_store::state::USAGE_BATCH_MAX;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::Meters;
 
-/// Its file in the data directory.
+/// The meter's file in the data directory.
 pub const FILE: &str = "usage";
-/// Closed records that wait for the ledger. Beyond, no hour is closed: later usage counts for the hour that is open.
+/// Maximum number of unsent closed records. At the limit, the current hour stays open and absorbs later usage.
 const CLOSED_MAX: usize = 20_000;
-/// Open records. Further things are not counted in this hour.
+/// Maximum number of open records. Additional sources are not counted in this hour.
 const OPEN_MAX: usize = 40_000;
-/// A clock that goes back by less than this leaves the hour open, so that no id comes twice.
+/// A smaller backward clock jump leaves the hour open, so that no record ID repeats.
 const BACK_HOURS_MAX: u64 = 24;
-/// Longest pause of the daemon that counts for machines that ran through it.
+/// Longest daemon downtime that is billed to machines that kept running.
 const GAP_MS_MAX: u64 = 7 * 24 * HOUR_MS;
-/// A run that began so long before the last sample may have been missed by it.
+/// The last sample may have missed a run that started up to this long before it.
 const STARTING_MS: u64 = 10_000;
 
-/// Something that a record is about.
+/// The subject of a usage record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Billable {
     /// See [`UsageRecordV1::source`].
     pub source: String,
-    /// Who pays.
+    /// The tenant that is billed.
     pub tenant: Name,
-    /// The kind of its line in the bill.
+    /// Kind of the line item.
     pub kind: BilledKind,
-    /// The name of that line.
+    /// Name of the line item.
     pub name: String,
 }
 
 /// A machine that is up.
 #[derive(Debug, Clone)]
 pub struct RunningMachine {
-    /// The machine.
     pub id: MachineId,
-    /// Its record.
     pub billable: Billable,
-    /// Its guarantees: thousandths of a core, and bytes.
+    /// Guaranteed millicores and memory bytes.
     pub reserved: (u32, u64),
     /// A frozen machine is not charged for its time.
     pub is_frozen: bool,
     /// The start of its run, by the host's clock.
     pub started_ms: u64,
-    /// Its counters.
     pub meters: Meters,
 }
 
-/// What a node sees at one moment.
+/// A node's usage at one point in time.
 #[derive(Debug, Clone, Default)]
 pub struct Sample {
     /// The cluster's time.
     pub now_ms: u64,
     /// The ledger's stamp, which distinguishes a tenant from an earlier one with the same name.
     pub stamp_ms: u64,
-    /// The host's.
+    /// The host's wall clock.
     pub wall_ms: u64,
-    /// Since the last sample, by a steady clock; none for the first one of a daemon.
+    /// Monotonic time since the last sample. `None` for a daemon's first sample.
     pub elapsed_ms: Option<u64>,
     /// The machines that are up.
     pub running: Vec<RunningMachine>,
-    /// What else was counted since the last sample.
+    /// Other usage since the last sample.
     pub others: Vec<(Billable, Amounts)>,
 }
 
@@ -91,7 +89,7 @@ pub struct UsageBatchV1(pub u64, pub Vec<UsageRecordV1>);
 
 records!(MeterHeadV1 = (585, 1), UsageBatchV1 = (586, 1));
 
-/// What a node has counted and the ledger has not got.
+/// Usage that this node has counted but the ledger does not have yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UsageMeter {
     head: MeterHeadV1,
@@ -100,21 +98,21 @@ pub struct UsageMeter {
     pub closed: VecDeque<UsageBatchV1>,
 }
 
-/// Bytes that were held for a time, in the unit of meters.
+/// Converts bytes held for `ms` to MiB-milliseconds, the unit of meters.
 pub fn mib_ms(bytes: u64, ms: u64) -> u64 {
     u64::try_from((u128::from(bytes) * u128::from(ms)) >> 20).unwrap_or(u64::MAX)
 }
 
-/// What a machine has used since the counters `before`.
+/// A machine's usage since the counters `before`.
 fn usage_since(machine: &RunningMachine, before: Option<&[u64; 3]>, wall_ms: u64, elapsed_ms: u64) -> Amounts {
     let (Meters { cpu_micros, memory_bytes, network_bytes, .. }, age_ms) =
         (machine.meters, wall_ms.saturating_sub(machine.started_ms));
     let is_same_run = before.is_some_and(|before| before[0] == machine.started_ms);
     let delta = |now: u64, at: usize| match before {
         Some(before) if now >= before[at] => now - before[at],
-        // Its first process had ended at this sample, so the counter could not be read.
+        // PID 1 had exited at this sample, so the counter could not be read.
         Some(_) if is_same_run => 0,
-        // It ran before this node counted, as after an upgrade.
+        // The machine ran before metering started, e.g. before an upgrade.
         None if age_ms > elapsed_ms + STARTING_MS => 0,
         _ => now,
     };
@@ -150,7 +148,7 @@ impl UsageMeter {
         };
         let is_over = hour > self.head.hour || hour + BACK_HOURS_MAX < self.head.hour;
         let can_close = self.closed.iter().map(|batch| batch.1.len()).sum::<usize>() < CLOSED_MAX;
-        // What a new daemon finds does not belong to an hour that has long been over.
+        // A new daemon's first sample must not count towards a long-past hour.
         let mut has_closed = false;
         if is_over && can_close && (elapsed_ms.is_none() || self.head.hour == 0) {
             has_closed = self.close(now_ms, |_| true);
@@ -204,8 +202,8 @@ impl UsageMeter {
         self.open.is_empty() && self.closed.is_empty()
     }
 
-    /// All that the ledger may lack. Open records have the least number that their batch can get, so that a reader leaves them
-    /// out if the ledger has that batch by then.
+    /// All batches that the ledger may lack. Open records get the lowest number that their batch can have, so that a
+    /// reader skips them if the ledger has that batch by then.
     pub fn unsent(&self) -> impl Iterator<Item = UsageBatchV1> + '_ {
         self.closed
             .iter()
@@ -213,14 +211,13 @@ impl UsageMeter {
             .chain([UsageBatchV1(self.head.last_batch + 1, self.open.values().cloned().collect())])
     }
 
-    /// The content of its file.
     pub fn encode(&self) -> Vec<u8> {
         let open: Vec<UsageRecord> = self.open.values().cloned().collect();
         let open = open.chunks(USAGE_BATCH_MAX).flat_map(|records| wire::encode(&UsageBatchV1(0, records.to_vec())));
         wire::encode(&self.head).into_iter().chain(open).chain(self.closed.iter().flat_map(wire::encode)).collect()
     }
 
-    /// Reads its file; none if that is damaged.
+    /// Returns `None` if the file is damaged.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut frames = Vec::new();
         while !bytes.is_empty() {

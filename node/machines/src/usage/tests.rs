@@ -10,7 +10,7 @@ use super::*;
 /// 2026-12-01, midnight.
 const DECEMBER_MS: u64 = 1_796_083_200_000;
 
-/// A machine with its own count of all that it has used.
+/// A machine that tracks its true usage.
 #[derive(Clone)]
 struct Machine {
     node: usize,
@@ -73,7 +73,7 @@ fn send(state: &mut State, node: usize, UsageBatchV1(batch, records): UsageBatch
     state.apply(entry, &Envelope { actor, idempotency: None, at_ms, command }).unwrap();
 }
 
-/// Nodes are cut off for hours, lose answers of the ledger, and restart from their files; machines are taken over.
+/// Nodes are partitioned for hours, lose ledger responses and restart from their files; machines are taken over.
 #[test]
 fn month_of_billing_matches_actual_usage_despite_faults() {
     const STEP_MS: u64 = 4 * HOUR_MS;

@@ -1,8 +1,8 @@
-//! Backs up this node's volumes: on request, through any node, and by their schedules.
+//! Backs up this node's volumes, on request and on schedule.
 //!
-//! Only a volume's home backs it up. A backup has the content of one point in time, taken in the same way as for
-//! copies. Most data that the place of the backups lacks is sent before that, while the volume changes. So little has
-//! to wait on this node's disk, and no copy waits for a slow place.
+//! Only a volume's primary backs it up. A backup is a point-in-time capture, taken as for copies. Most data that the
+//! target lacks is uploaded beforehand while the volume is changing, so little is spooled on this node's disk and no
+//! copy waits for a slow target.
 
 pub mod hooks;
 pub mod remote;
@@ -42,25 +42,21 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_MS: u64 = 900_000;
 /// How much the clocks of nodes may differ.
 const CLOCK_SKEW_MS: u64 = 3_600_000;
-/// How often taking the content of one point in time is tried.
 const CAPTURE_ATTEMPTS: u32 = 5;
-/// Pause between two tries: a machine may be starting with the volume.
+/// Delay between capture attempts. A machine may be starting with the volume.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// File beside a volume in which blocks wait to be sent.
+/// File next to a volume that spools blocks before upload.
 const SPOOL_FILE: &str = "backup";
 /// From this feature level on, every node understands requests for group backups.
 const GROUP_LEVEL: u32 = 5;
 
 /// The commands that a client wants to run before and after a backup.
-///
-/// # Errors
-/// When they exceed a limit.
 pub fn hooks_of(before: &[String], after: &[String]) -> Result<Hooks, Refusal> {
     let hooks = Hooks { before: before.to_vec(), after: after.to_vec() };
     hooks.check().map(|()| hooks)
 }
 
-/// Serves what other nodes ask about backups.
+/// Registers the backup RPC handlers.
 pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting) {
     let handle = starting.clone();
     router.on(secrets::OPEN, move |peer, body| secrets::serve(handle.clone(), peer, body));
@@ -68,19 +64,13 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
     streams.on(remote::BACKUP, move |request| remote::serve(handle.clone(), request));
 }
 
-/// The key to write to a place.
-///
-/// # Errors
-/// When the client has sent invalid keys.
+/// Parses the key for writing to a backup target.
 pub fn write_key(target: &BackupTarget) -> Result<WriteKey, Refusal> {
     let refused = |_| Refusal::new("invalid", "these are no keys of backups").field("recipient", &target.recipient);
     WriteKey::from_parts(&target.recipient, &target.write_key).map_err(refused)
 }
 
-/// Opens a place as a client names it.
-///
-/// # Errors
-/// When the place is invalid.
+/// Opens the backup target that a client specified.
 pub fn open(target: &BackupTarget, clock: Arc<dyn Clock>) -> Result<Arc<dyn Store>, RepoError> {
     let BackupTarget { to, endpoint, region, access_key, secret_key, session_token, .. } = target.clone();
     let login = access_key.zip(secret_key);
@@ -135,10 +125,8 @@ struct Source {
     writer: Writer,
 }
 
-/// Backs up a volume of this node, or its group. Only the `first` backup may begin with an empty place.
-///
-/// # Errors
-/// When there is no new backup. Earlier ones are unchanged.
+/// Backs up a local volume or its group. Only the `first` backup may initialize an empty target. A failure leaves
+/// earlier backups unchanged.
 pub async fn create(
     context: &Context,
     id: VolumeId,
@@ -248,7 +236,7 @@ async fn open_writer(
     Ok(Writer::begin(repository, &holder).await?)
 }
 
-/// Sends the present content of a volume, while it changes.
+/// Uploads a volume's current content while it keeps changing.
 async fn pre_upload(writer: &mut Writer, path: &Path, progress: &Progress) -> Result<(), Refusal> {
     progress.phase("sending the volume", 20);
     let meter = progress.meter();
@@ -329,7 +317,7 @@ pub fn next_due_ms(plan: &BackupPlan, now_ms: u64) -> u64 {
     next.max(retry)
 }
 
-/// Makes backups by the schedules of this node's volumes, one after the other, until the node stops.
+/// Runs the scheduled backups of this node's volumes, one at a time, until shutdown.
 pub async fn run(context: &Context) {
     let cluster = &context.cluster;
     let mut ledger = cluster.ledger.changed();
@@ -357,7 +345,7 @@ pub async fn run(context: &Context) {
     }
 }
 
-/// Makes the backup that is due, and tells the ledger the result.
+/// Runs a due backup and records the result in the ledger.
 async fn run_scheduled(context: &Context, id: VolumeId) -> Result<(), Refusal> {
     let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
     let parts = volume.as_ref().and_then(|volume| Some((volume, volume.primary?, volume.backup.as_deref()?)));
@@ -385,7 +373,7 @@ async fn run_scheduled(context: &Context, id: VolumeId) -> Result<(), Refusal> {
     let problem = problem.map(|refusal| refusal.message);
     let entry = VolumeCommand::BackedUp { volume: id, epoch: home.epoch, created_ms, problem };
     let entry = context.cluster.propose(Command::Volume(Box::new(entry))).await?;
-    // Until its ledger replica shows the result, this node would take the same backup for due.
+    // Until the local replica shows the result, the same backup would still appear due.
     context.cluster.wait_for_index(entry.index).await;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Carries out what the ledger says about volumes, apart from the start of machines: makes clones and snapshots, lets
-//! volumes grow, and removes content that is not needed any more.
+//! Reconciles volumes with the ledger, apart from machine starts: creates clones and snapshots, grows volumes, and
+//! removes unused content.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,15 +24,13 @@ use super::{deletion, local_primary, retained};
 use crate::cleanup::driver::QUARANTINE;
 use crate::context::Context;
 
-/// Pause before a step that has failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Pause between two checks of the disk.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a copy is kept that is not needed any more: it may be needed again.
+/// How long an unused copy is kept in case it is needed again.
 const UNUSED_COPY_TTL: Duration = Duration::from_secs(600);
-/// Most volumes that are filled from others at the same time: up to 64 MiB of each wait in memory.
+/// Each concurrent fill buffers up to 64 MiB in memory.
 const CONCURRENT_FILLS: usize = 4;
-/// A volume of which this percentage is in use is reported as nearly full, until it is less than `FULL_STILL`.
+/// A volume is reported as nearly full from this usage until it drops below `FULL_CLEAR_PERCENT`.
 const FULL_PERCENT: u64 = 90;
 const FULL_CLEAR_PERCENT: u64 = 85;
 /// Size of the buffer between two volumes of this node.
@@ -41,11 +39,11 @@ pub const PIPE_BYTES: usize = 4 << 20;
 /// A step for one volume.
 #[derive(Debug)]
 enum Step {
-    /// Begin with it: no machine will do so.
+    /// Start the volume's epoch, since no machine will.
     Activate(VolumeRecord, VolumePrimary),
-    /// Let it grow: its size may have been raised.
+    /// Grow the volume, whose size may have been raised.
     Grow(VolumeRecord),
-    /// Remove it: it was deleted.
+    /// Remove a deleted volume.
     Remove(VolumeRecord),
 }
 
@@ -75,31 +73,30 @@ fn step(state: &State, me: NodeId, volume: &VolumeRecord, size: Option<u64>) -> 
         Some((placement.confirmed, user.spec.options.writes_to(Some(&volume.name))))
     });
     let users: Vec<(bool, bool)> = users.collect();
-    // What a machine writes here must not count as nothing because another one does not start.
+    // One machine's writes must count even if another machine fails to start.
     let is_written = users.contains(&(true, true));
     let activate = is_written || must_activate(primary.origin, users.iter().map(|(confirmed, _)| *confirmed));
     activate.then(|| Step::Activate(volume.clone(), primary))
 }
 
-/// Whether this node begins with a volume by itself; `machines` tells for each machine here that uses it whether its
-/// placement is confirmed.
+/// Whether this node must activate a volume itself. `machines` yields, for each local user, whether its placement is
+/// confirmed.
 ///
-/// A machine that is placed here begins with its volumes, and they settle with its confirmation. If the machine was
-/// confirmed before it got this volume, there is no further confirmation, and a volume that has not settled counts as
-/// empty when its node dies: so the node settles it. An empty volume without a machine does not settle anywhere, since
-/// it may be needed on another node.
+/// A newly placed machine activates its volumes, which settle with its confirmation. A machine that was confirmed
+/// before it got the volume is not confirmed again, and an unsettled volume counts as empty if its node dies, so the
+/// node settles it. An empty volume without a machine never settles, since it may be needed on another node.
 fn must_activate(begins: EpochOrigin, machines: impl Iterator<Item = bool>) -> bool {
     let confirmed: Vec<bool> = machines.collect();
     confirmed.iter().all(|confirmed| *confirmed) && (!confirmed.is_empty() || begins != EpochOrigin::Empty)
 }
 
-/// Works until the node stops.
+/// Runs until shutdown.
 pub async fn run(context: Arc<Context>) {
     let cluster = &context.cluster;
     let (mut ledger, mut sizes) = (cluster.ledger.changed(), BTreeMap::new());
     let (mut unneeded, mut due) = (BTreeMap::new(), Instant::now() + SWEEP_INTERVAL);
     let mut restarts = Restarts::default();
-    // Filling a volume may take hours, and nothing else waits for it.
+    // Filling a volume may take hours, so it runs in the background.
     let (mut filling, mut busy) = (JoinSet::new(), BTreeSet::new());
     loop {
         if due <= Instant::now() {
@@ -147,7 +144,7 @@ pub async fn run(context: Arc<Context>) {
     }
 }
 
-/// Fills a volume from the one that it is made of; gives its id when that is done, or may be tried again.
+/// Fills a volume from its source. Returns its ID when done or ready for a retry.
 async fn fill(context: Arc<Context>, id: VolumeId) -> VolumeId {
     let filled = async {
         if group_snapshot::fill(&context, id).await? {
@@ -157,8 +154,8 @@ async fn fill(context: Arc<Context>, id: VolumeId) -> VolumeId {
         let parts =
             volume.and_then(|volume| Some((volume.primary?, source(context.cluster.me, &volume)?, volume.size_bytes)));
         let Some((primary, source, size)) = parts else { return Ok(()) };
-        // An earlier try may have filled it without the ledger's knowledge. It must not be filled again then: a machine
-        // may have written to it since.
+        // An earlier attempt may have filled it without recording that. It must not be refilled then, since a machine
+        // may have written to it.
         let begin = || context.hosting.volumes.begin_epoch(id, primary.epoch, primary.origin, size);
         if begin().await.is_err() {
             if context.cluster.ledger.read(|state| state.volumes.contains_key(&source)) {
@@ -210,10 +207,10 @@ pub fn pipe(end: DuplexStream) -> Pipe {
     Pipe { reader: Box::new(reader), writer: Box::new(writer) }
 }
 
-/// Sends the content of a volume at one point in time to a receiver on this node, as long as it is `wanted`.
+/// Sends a point-in-time capture of a volume to a local receiver, as long as it is `wanted`.
 ///
 /// # Errors
-/// When the volume cannot be read now, or the receiver does not keep up.
+/// Fails if the volume cannot be read now or the receiver does not keep up.
 pub async fn send_capture(
     context: &Context,
     (from, epoch): (VolumeId, u64),
@@ -223,8 +220,7 @@ pub async fn send_capture(
     super::sets::export(context, vec![((from, epoch), to)], copy, wanted).await.map(drop)
 }
 
-/// Fills a volume with the content of another one of this node at one point in time, in the same way as a copy on
-/// another node.
+/// Fills a volume from a point-in-time capture of another local volume, using the copy protocol.
 async fn copy(context: &Context, to: VolumeId, from: VolumeId, epoch: u64) -> Result<(), Refusal> {
     let (volumes, source) =
         (&context.hosting.volumes, context.cluster.ledger.read(|state| state.volumes.get(&from).cloned()));
@@ -246,19 +242,19 @@ async fn copy(context: &Context, to: VolumeId, from: VolumeId, epoch: u64) -> Re
     Ok(volumes.promote_clone(to, epoch).await?)
 }
 
-/// How long content is kept that the ledger does not assign to this node, and that other nodes have, too.
+/// How long to keep unassigned content that other nodes also have.
 fn retention(stored: &LocalVolume) -> Duration {
-    // It is unknown what damaged content was, so it is kept longer.
+    // Damaged content cannot be identified, so it is kept longer.
     if stored.problem.is_none() { UNUSED_COPY_TTL } else { QUARANTINE }
 }
 
-/// The problem of a volume that is nearly full; `is_known` tells that it had a problem when it was checked before.
+/// The message for a nearly full volume. `was_reported` is whether it had a problem at the last check.
 fn fullness(volume: &VolumeRecord, percent: u64, was_reported: bool) -> Option<String> {
     let threshold = if was_reported { FULL_CLEAR_PERCENT } else { FULL_PERCENT };
     (percent >= threshold).then(|| format!("it is {percent} % full: smartnode volume grow {} SIZE", volume.name))
 }
 
-/// The volumes of these that are nearly full, each with its problem in words.
+/// The nearly full volumes, with a message for each.
 async fn nearly_full(context: &Context, volumes: &[VolumeRecord]) -> BTreeMap<VolumeId, String> {
     let (reported, mut full) = (context.hosting.replication.problems(), BTreeMap::new());
     for volume in volumes {
@@ -269,8 +265,8 @@ async fn nearly_full(context: &Context, volumes: &[VolumeRecord]) -> BTreeMap<Vo
     full
 }
 
-/// Checks the volumes whose home is this node: reports those with errors or little space, and lets those grow that could
-/// not while they were in use.
+/// Checks this node's primaries: reports errors and low space, and retries growth that failed while a volume was in
+/// use.
 async fn inspect(context: &Context, stored: &BTreeMap<VolumeId, LocalVolume>, sizes: &mut BTreeMap<VolumeId, u64>) {
     let cluster = &context.cluster;
     let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| {
@@ -298,7 +294,7 @@ async fn inspect(context: &Context, stored: &BTreeMap<VolumeId, LocalVolume>, si
     }
 }
 
-/// Has the file systems checked that were found to have errors.
+/// Restarts the machines of volumes with file system errors, which triggers a check.
 async fn restart_for_fsck(context: &Context, restarts: &mut Restarts) {
     for id in context.hosting.replication.problems().into_keys() {
         let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
@@ -308,7 +304,7 @@ async fn restart_for_fsck(context: &Context, restarts: &mut Restarts) {
     }
 }
 
-/// Garbage collection: removes the content of volumes that has not been needed for long.
+/// Removes volume content that has been unused for long enough.
 async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, sizes: &mut BTreeMap<VolumeId, u64>) {
     let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
     retained::sweep(context).await;
@@ -332,11 +328,11 @@ async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, si
         return;
     }
     for id in old {
-        // Removing the one before may have taken long: this one may be needed again.
+        // The previous removal may have been slow, so check again.
         if assigned().contains(&id) || retained::is_lost(context, id) {
             continue;
         }
-        // It may have changed since the check: content that only this node has is kept aside, and not removed.
+        // The content may have changed since the check. If only this node has it, retain it.
         if let Err(refusal) = retained::retain_unique(context, id).await {
             tracing::warn!(volume = %id.short(), reason = %refusal, "what nobody needs of a volume stays");
             continue;

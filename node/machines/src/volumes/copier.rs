@@ -1,7 +1,7 @@
 //! Keeps the copies of this node's volumes up to date.
 //!
-//! Each volume set has its own task: every few seconds, the copies of all members are updated to the same instant. Writers
-//! are paused during a part of the round; the longer the pause, the later the next round.
+//! Each volume set has its own task, which syncs the copies of all members to the same instant every few seconds.
+//! Writers are paused for part of a sync; the longer the pause, the later the next sync.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,35 +32,33 @@ mod listing;
 
 /// A stream that brings a copy of a volume up to date.
 pub const COPY: Kind = 365;
-/// Least time between two rounds.
+/// Minimum time between syncs.
 const SYNC_GAP_MIN: Duration = Duration::from_secs(1);
-/// Between two rounds, writers run this many times as long as they were paused.
+/// Between syncs, writers run this many times as long as they were paused.
 pub const RUN_TO_PAUSE_RATIO: u32 = 20;
 /// From this feature level on, all nodes can compare their copies with the volume.
 const COMPARE_LEVEL: u32 = 4;
-/// A bulk transfer pauses after this time, because a round blocks moves, snapshots and the volume's other copies.
+/// A bulk transfer yields after this time, because a sync blocks moves, snapshots and the volume's other copies.
 const PASS_TIME: Duration = Duration::from_secs(3);
 /// How long another node may take to open the stream of a copy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// [`COPY`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyRequestV1 {
-    /// The volume.
     pub volume: VolumeId,
-    /// Its home's epoch.
+    /// The primary's epoch.
     pub epoch: u64,
 }
 
 records!(CopyRequestV1 = (487, 1));
 
-/// Whether a volume has settled, and has copies or is to have some.
+/// Whether a volume has settled and has or needs copies.
 fn is_copied(volume: &VolumeRecord) -> bool {
     let is_settled = !volume.deleted && volume.primary.is_some_and(|primary| primary.settled);
     is_settled && (volume.copies_wanted > 0 || !volume.copies.is_empty())
 }
 
-/// The configuration of a set member. When it changes, the set's task ends, and a new one starts with a round.
+/// The configuration of a set member. A change restarts the set's task, which syncs immediately.
 #[derive(Debug, PartialEq, Eq)]
 struct Config {
     volume: VolumeId,
@@ -90,7 +88,7 @@ fn is_current(state: &State, set: &[Config], me: NodeId) -> bool {
     set.first().is_some_and(|first| configs(state, first.volume, me) == set)
 }
 
-/// Copies until the node stops.
+/// Syncs copies until shutdown.
 pub async fn run(context: Arc<Context>) {
     let cluster = &context.cluster;
     let (mut ledger, mut tasks) = (cluster.ledger.changed(), JoinSet::new());
@@ -111,7 +109,7 @@ pub async fn run(context: Arc<Context>) {
             if busy.contains(&id) {
                 continue;
             }
-            // When sets merge, their old tasks have to end first.
+            // When sets merge, their old tasks have to exit first.
             let set = cluster.ledger.read(|state| configs(state, id, cluster.me));
             if !set.iter().any(|member| busy.contains(&member.volume)) {
                 busy.extend(set.iter().map(|member| member.volume));
@@ -129,7 +127,7 @@ pub async fn run(context: Arc<Context>) {
     }
 }
 
-/// Runs the rounds of one set, until its configuration changes.
+/// Syncs one set until its configuration changes.
 async fn sync_set(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
     let cluster = &context.cluster;
     // A stranded machine can start on another node as soon as the copies there are complete.
@@ -156,8 +154,8 @@ async fn sync_set(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
     set
 }
 
-/// Whether the machines that are to write to the volume have no node, perhaps since they do not start at the volume's
-/// home. While one of them is there, the others can only join it.
+/// Whether all of the volume's writers are unplaced, perhaps because they fail to start on its primary. While one is
+/// placed, the others can only join it.
 fn is_stranded(state: &State, volume: &VolumeRecord) -> bool {
     let writes = |user: &&MachineRecord| user.spec.options.writes_to(Some(&volume.name));
     let writers: Vec<&MachineRecord> = state.users_of(volume).into_iter().filter(writes).collect();
@@ -177,10 +175,7 @@ fn destinations(context: &Context, set: &[Config]) -> BTreeSet<NodeId> {
     nodes
 }
 
-/// Lets a node take part in the rounds of one of this node's volumes, with its copy.
-///
-/// # Errors
-/// When it refuses, or does not answer.
+/// Adds a node's copy to the syncs of a local volume.
 pub async fn join(context: &Context, volume: VolumeId, epoch: u64, node: NodeId) -> Result<(), Refusal> {
     let header = wire::encode(&CopyRequestV1 { volume, epoch });
     let stream = context.cluster.open(node, Class::Bulk, COPY, header, OPEN_TIMEOUT).await?;
@@ -195,9 +190,9 @@ fn unfit(context: &Context, volume: &VolumeRecord, now_ms: u64) -> BTreeSet<Node
     group.iter().flat_map(unfit_for).collect()
 }
 
-/// How an update of a set has ended.
+/// The outcome of a set's update.
 enum Update {
-    /// All copies that keep up are current. Writers were paused for this long in the last round.
+    /// All copies that keep up are current. `pause` is how long writers were paused in the last sync.
     Done { pause: Duration },
     /// Other work needed a volume, so the update should be retried soon.
     Interrupted,
@@ -208,7 +203,7 @@ struct Plan {
     volumes: Vec<VolumeRecord>,
     /// One for each volume.
     members: Vec<Member>,
-    /// The nodes that are to have copies, best first.
+    /// The nodes that should have copies, best first.
     chosen: Vec<NodeId>,
 }
 
@@ -289,7 +284,7 @@ async fn check(context: &Context, all: &[VolumeRecord], plan: &mut Plan) -> Resu
     Ok(())
 }
 
-/// Adds a copy to the rounds, or records why that failed.
+/// Adds a copy to the syncs, or records why that failed.
 async fn connect(context: &Context, member: &Member, node: NodeId) {
     let joined = match holders::check_up(&context.cluster, node) {
         Ok(()) => join(context, member.volume, member.epoch, node).await,
@@ -304,7 +299,7 @@ async fn connect(context: &Context, member: &Member, node: NodeId) {
     }
 }
 
-/// Updates all copies of a set to one instant; those that lack much take several rounds.
+/// Updates all copies of a set to one instant. Copies that are far behind take several syncs.
 async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
     let (cluster, now_ms) = (&context.cluster, context.cluster.ledger.stamp_ms());
     let is_unchanged = || cluster.ledger.read(|state| is_current(state, set, cluster.me));
@@ -348,7 +343,7 @@ async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
     done
 }
 
-/// Runs rounds until no copy is behind.
+/// Syncs until no copy is behind.
 async fn catch_up(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool + Sync)) -> Result<Update, Refusal> {
     while is_current() {
         let (at_ms, results) = match sets::sync(context, &plan.members, Some(PASS_TIME), is_current).await {
@@ -392,7 +387,7 @@ async fn needs_repair(context: &Context, plan: &Plan) -> bool {
     is_needed
 }
 
-/// Compares some of the copies' content with the volume. Gives whether a copy has to be repaired.
+/// Compares a sample of the copies' content with the volume. Returns whether a copy needs repair.
 async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
     let cluster = &context.cluster;
     if cluster.ledger.read(|state| state.settings.feature_level < COMPARE_LEVEL) {
@@ -422,7 +417,7 @@ async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
     !compared.damaged.is_empty()
 }
 
-/// Updates the ledger's lists of copies after a round.
+/// Updates the ledger's lists of copies after a sync.
 async fn publish_all(context: &Context, plan: &Plan, results: &[SyncResult]) -> Result<(), Refusal> {
     let members = |(volume, result): (&VolumeRecord, &SyncResult)| listing::MemberCopies {
         wanted: volume.copies_wanted as usize,

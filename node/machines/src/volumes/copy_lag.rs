@@ -1,4 +1,4 @@
-//! Tracks how well the copies of a volume keep up, at its home, and finds out which copies are missing or old. Pure.
+//! Tracks on the primary how well a volume's copies keep up, and detects missing or stale ones. No IO.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,30 +11,30 @@ use smartnode_storage::volumes::SyncResult;
 
 /// Number of updates in a row that a copy may miss.
 const MISSED_SYNCS_MAX: u64 = 5;
-/// Bounds for the time of these updates, milliseconds: a short pause does not count, and a problem shows within an hour
-/// even if updates are rare.
+/// Bounds of the lag tolerance: a short pause does not count, and a problem shows within an hour even if syncs are
+/// rare.
 const LAG_TOLERANCE_MS: std::ops::RangeInclusive<u64> = 30_000..=3_600_000;
-/// How long a node on which a copy could not keep up gets none, if another one can have it.
+/// How long a node whose copy lagged is avoided, if another node is available.
 const AVOID_MS: u64 = 3_600_000;
-/// The same for a node that is slow, or whose disk damages its content: that does not pass by itself.
+/// How long a slow node or one that corrupts data is avoided, since those problems persist.
 const AVOID_LONG_MS: u64 = 86_400_000;
-/// A node that has damaged copies of a volume this often gets none.
+/// A node is avoided after corrupting a volume's copy this many times.
 const DAMAGED_MAX: u32 = 2;
 
-/// Codes of a copy whose node cannot be reached.
+/// Lag codes for an unreachable node.
 const UNREACHABLE_CODES: [&str; 2] = ["unreachable", "timeout"];
-/// Code of a copy whose node is too slow for what it is sent.
+/// Lag code: the node receives data too slowly.
 pub const SLOW: &str = "slow";
-/// Code of a copy that cannot keep up since too much is written to the volume: no other node would do better.
+/// Lag code: the volume's write rate is too high, so no other node would do better.
 pub const BUSY: &str = "busy";
-/// Code of a copy that is kept as it is, since the file system of the volume has errors.
+/// Lag code: the copy is not updated because the volume's file system has errors.
 pub const ERRORS: &str = "errors";
-/// Code of a copy whose node is down. The downtime does not count against the node once it returns.
+/// Lag code: the node is down. The downtime does not count against it once it returns.
 pub const NODE_DOWN: &str = "node-down";
-/// Code of a copy whose node has a full disk.
+/// Lag code: the node's disk is full.
 const FULL: &str = "disk-full";
 
-/// How long a copy may fail to keep up before that is reported, and another node with space gets a copy.
+/// How long a copy may lag before it is reported and replaced on another node.
 pub(super) fn lag_tolerance_ms(every_ms: u64) -> u64 {
     every_ms.saturating_mul(MISSED_SYNCS_MAX).clamp(*LAG_TOLERANCE_MS.start(), *LAG_TOLERANCE_MS.end())
 }
@@ -44,14 +44,12 @@ pub(super) fn lag_tolerance_ms(every_ms: u64) -> u64 {
 pub struct LagV1 {
     /// Since when, Unix milliseconds.
     pub since_ms: u64,
-    /// When it was last tried.
+    /// Time of the last attempt.
     pub last_ms: u64,
     /// A stable code.
     pub code: String,
-    /// The reason in words.
     pub reason: String,
 }
-/// Current version of a lag.
 pub type Lag = LagV1;
 
 /// Whether another node would do better.
@@ -65,23 +63,21 @@ impl LagV1 {
     }
 }
 
-/// A copy, as the volume's home knows it.
+/// The state of a copy, as tracked by the primary.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct CopyStatusV2 {
-    /// The node that has it.
     pub node: NodeId,
-    /// The time as of which it is complete, Unix milliseconds; none before it was complete once.
+    /// The time as of which the copy is complete, in Unix milliseconds. `None` until the first sync finishes.
     pub at_ms: Option<u64>,
-    /// Bytes that it may lack since then.
+    /// Bytes that the copy may be missing.
     pub behind: u64,
-    /// How long writers were paused in its last round, microseconds.
+    /// How long writers were paused in the last sync.
     pub pause_us: u64,
     /// Bytes that were read during the pause.
     pub bytes: u64,
-    /// Why it does not keep up; none while it does, or is being made.
+    /// `None` while the copy keeps up or is being created.
     pub lag: Option<LagV1>,
 }
-/// Current version of a copy.
 pub type CopyStatus = CopyStatusV2;
 
 impl CopyStatusV2 {
@@ -95,7 +91,7 @@ impl CopyStatusV2 {
         self.lag = Some(Lag { since_ms, last_ms: now_ms, code: code.to_owned(), reason: reason.to_owned() });
     }
 
-    /// Whether it is to be made elsewhere.
+    /// Whether the copy should be replaced on another node.
     fn is_unfit(&self, now_ms: u64, every_ms: u64) -> bool {
         let Some(lag) = self.lag.as_ref().filter(|lag| lag.is_node_fault()) else { return false };
         let avoided_ms = if lag.code == SLOW { AVOID_LONG_MS } else { AVOID_MS };
@@ -104,10 +100,10 @@ impl CopyStatusV2 {
     }
 }
 
-/// The copies of one volume, as its home knows them.
+/// The copies of one volume, as tracked by its primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Copies {
-    /// Those that keep up or should, and those that were given up lately.
+    /// Active copies and recently abandoned ones.
     pub all: Vec<CopyStatus>,
     /// Since when there are fewer than wanted, Unix milliseconds.
     pub short_since_ms: Option<u64>,
@@ -129,12 +125,12 @@ impl Copies {
         self.entry(node);
     }
 
-    /// Notes that a node does not take part in a round, and why.
+    /// Records why a node could not join a sync.
     pub fn record_error(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
         self.entry(node).set_lag(&refusal.code, &refusal.message, now_ms);
     }
 
-    /// Notes the result of a round in which these nodes were to take part.
+    /// Records the result of a sync that `nodes` were meant to join.
     pub fn record_sync(&mut self, nodes: &[NodeId], at_ms: u64, sync: &SyncResult) {
         self.all.retain(|copy| {
             let is_avoided = copy.lag.as_ref().is_some_and(|lag| at_ms.saturating_sub(lag.last_ms) < AVOID_LONG_MS);
@@ -162,13 +158,12 @@ impl Copies {
         }
     }
 
-    /// Compares the number of complete copies in the ledger with the number wanted, and notes since when they are too
-    /// few.
+    /// Tracks since when the ledger has had fewer complete copies than wanted.
     pub fn record_count(&mut self, complete: usize, wanted: usize, now_ms: u64) {
         self.short_since_ms = (complete < wanted).then(|| self.short_since_ms.unwrap_or(now_ms));
     }
 
-    /// Notes that a node's copy differs from what was written to it.
+    /// Records that a node's copy differs from the data written to it.
     pub fn record_damage(&mut self, node: NodeId, now_ms: u64) {
         let times = self.damaged.get(&node).map_or(0, |(times, _)| *times);
         self.damaged.insert(node, (times + 1, now_ms));
@@ -179,7 +174,7 @@ impl Copies {
         self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == SLOW))
     }
 
-    /// The nodes that get no copy if others can have it.
+    /// The nodes to avoid if others are available.
     pub fn unfit(&self, now_ms: u64, every_ms: u64) -> BTreeSet<NodeId> {
         let lagging = self.all.iter().filter(|copy| copy.is_unfit(now_ms, every_ms)).map(|copy| copy.node);
         let damaged = self.damaged.iter().filter(|(_, (times, last_ms))| {
@@ -189,21 +184,19 @@ impl Copies {
     }
 }
 
-/// The missing and old copies of a volume.
+/// The missing and stale copies of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortfall {
-    /// Number of copies that there should be.
+    /// Configured number of copies.
     pub wanted: u32,
-    /// Number of copies with which its machine could continue.
+    /// Number of copies that a machine could fail over to.
     pub complete: u32,
-    /// Each complete copy that is older than it should be: its node, and the time of its content in Unix milliseconds.
+    /// Stale complete copies: node and content time in Unix milliseconds.
     pub stale: Vec<(NodeId, u64)>,
-    /// Why, in words.
     pub reason: String,
 }
 
-/// Compares the copies wanted with those that exist: `copies` and `short_since_ms` come from the volume's home. None
-/// while all is as it should be, or may be soon.
+/// Compares the wanted copies with the primary's state. `None` if all are healthy or still within the tolerance.
 pub fn shortfall(
     volume: &VolumeRecord,
     (copies, short_since_ms): (&[CopyStatus], Option<u64>),
@@ -231,7 +224,7 @@ pub fn shortfall(
     Some(Shortfall { wanted, complete, stale, reason: reasons.join("; ") })
 }
 
-/// Why a copy is not as it should be, in words; none while it is.
+/// Describes a copy's problem. `None` if it is healthy.
 pub fn reason(copy: &CopyStatus, name_of: impl Fn(NodeId) -> String) -> Option<String> {
     let name = name_of(copy.node);
     let Some(lag) = &copy.lag else {
@@ -320,7 +313,7 @@ mod tests {
         assert_eq!((found.complete, found.stale.as_slice()), (1, &[(NEAR, 1_000)][..]));
         assert_eq!(found.message(40_000, name_of), "1 of 1 copy, on n2 as of 39s ago: the disk of n2 is full");
 
-        // It is remembered while another node gets a copy, and keeps up again once there is space.
+        // The lag is remembered while another node gets a copy, and clears once there is space.
         copies.record_sync(&[FAR], 41_000, &SyncResult { lagging: [(FAR, 1 << 20)].into(), ..SyncResult::default() });
         assert_eq!(copies.unfit(41_000, 1_000), [NEAR].into());
         copies.record_sync(&[NEAR], 42_000, &good);

@@ -49,7 +49,7 @@ pub async fn run(context: &Context) {
     }
 }
 
-/// Carries out a requested repair, and returns the remaining damage after reporting it.
+/// Runs a requested repair, then reports and returns the remaining damage.
 async fn refresh(context: &Context, volume: &VolumeRecord, primary: VolumePrimary) -> Result<Option<Damage>, Refusal> {
     let (ledger, volumes) = (&context.cluster.ledger, &context.hosting.volumes);
     if volume.repair() == Some(VolumeRepair::AcceptDamage) {

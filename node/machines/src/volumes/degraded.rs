@@ -1,5 +1,5 @@
-//! Finds volumes with problems: fewer or older copies than wanted, or errors in their file systems. Their homes answer
-//! from memory, so that this can be asked again and again.
+//! Finds degraded volumes: too few copies, stale copies or file system errors. Primaries respond from memory, so
+//! frequent polling is cheap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +17,18 @@ use super::local_primary;
 use super::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
 use crate::hosting::Hosting;
 
-/// Ask a node which of the volumes whose home it is have problems.
+/// Requests the degraded volumes for which a node is the primary.
 pub const LIST_DEGRADED: Kind = 374;
 
-/// [`WANTING`]; the answer is a [`VolumesAnswerV2`].
+/// Request for [`LIST_DEGRADED`]. The response is a [`VolumesResponseV2`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DegradedRequestV1 {
-    /// Most volumes to report.
     pub limit: u32,
 }
 
 records!(DegradedRequestV1 = (520, 1));
 
-/// This node's volumes that have problems, `most` at most.
+/// Up to `limit` of this node's degraded volumes.
 pub fn local(cluster: &Cluster, hosting: &Hosting, limit: usize) -> Vec<VolumeStatus> {
     let mut problems = hosting.replication.problems();
     let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| {
@@ -56,8 +55,8 @@ pub fn local(cluster: &Cluster, hosting: &Hosting, limit: usize) -> Vec<VolumeSt
     reports.take(limit).collect()
 }
 
-/// The volumes of these homes that have problems, each with the reason in words. Homes that are down, or run earlier
-/// versions, report nothing.
+/// The degraded volumes on the given primaries, each with a message. Nodes that are down or run an older version report
+/// nothing.
 pub async fn query(cluster: &Cluster, hosting: &Hosting, primaries: BTreeSet<NodeId>) -> BTreeMap<VolumeId, String> {
     let own = if primaries.contains(&cluster.me) { local(cluster, hosting, VOLUMES_MAX) } else { Vec::new() };
     let active = cluster.membership.active();

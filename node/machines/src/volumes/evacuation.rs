@@ -1,8 +1,7 @@
-//! Moves volumes that no machine takes along: away from a node that is drained, and to a new home if theirs was
-//! removed.
+//! Moves volumes that no machine takes along: off a drained node, or to a new primary if theirs was removed.
 //!
-//! A drain is done only when no volume would be lost with the node. This module decides which volumes have to leave,
-//! and where they go; [`carry`] brings them there.
+//! A drain finishes only when no volume would be lost with the node. This module decides which volumes move and where;
+//! [`move_volume`] moves them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,21 +25,19 @@ use super::volume_move::{move_volume, promote_copy, wait_settled};
 use crate::context::{Context, Starting, started};
 use crate::operations::Progress;
 
-/// Ask a voter where a volume could go: a worker does not know the other nodes.
+/// Requests destinations for a volume from a voter, since workers have no records of other nodes.
 pub const VOLUME_TARGETS: Kind = 325;
 /// From this feature level on, volumes move without machines.
 const VOLUME_MOVE_LEVEL: u32 = 4;
-/// Most nodes that are tried for one volume: a disk may turn out to be full.
+/// Maximum number of nodes tried per volume, since a disk may turn out to be full.
 const ATTEMPTS_MAX: usize = 3;
-/// How often the leader looks for volumes without a home.
+/// How often the leader checks for volumes without a primary.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// [`HOMES`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumeTargetsRequestV1 {
-    /// The volume.
     pub volume: VolumeId,
-    /// The node that it is to leave.
+    /// The node to move the volume off.
     pub from: NodeId,
 }
 
@@ -55,8 +52,8 @@ pub enum Selection {
     Misplaced,
 }
 
-/// The volumes that would be lost with a node, or whose home it is, and that no machine there takes along. Only copies
-/// on nodes that are there count.
+/// The volumes that have their primary or only good copy on `node`, and that no machine there takes along. Only copies
+/// on available nodes count.
 fn to_evacuate<'a>(
     state: &'a State,
     node: NodeId,
@@ -88,8 +85,7 @@ fn available_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
     })
 }
 
-/// A made-up machine for a volume that no machine uses, so that the scheduler can place it. It needs nothing but a node
-/// that runs machines.
+/// A machine without resources, so that the scheduler can place an unused volume.
 fn placeholder_machine(volume: &VolumeRecord) -> MachineRecord {
     let (id, image) = (MachineId(volume.id.0), volume.name.clone());
     let resources = Resources { cpu_millis: 0, memory_bytes: 0, ..Resources::default() };
@@ -97,13 +93,13 @@ fn placeholder_machine(volume: &VolumeRecord) -> MachineRecord {
     MachineRecord::new((id, volume.tenant.clone(), volume.name.clone()), spec, Digest::default(), 0)
 }
 
-/// The nodes on which a leaving volume belongs because of other volumes.
+/// Placement constraints from related volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Affinity {
-    /// Homes of the other volumes of a machine that uses it: all are to be on one node.
+    /// Primaries of its machines' other volumes, which must all be on one node.
     required: BTreeSet<NodeId>,
-    /// The home of the volume that it is a snapshot of: there, that volume can be restored from it.
-    /// Otherwise the primary of a volume that a deleted machine used with it.
+    /// For a snapshot, the primary of its source, which can be restored from it there. Otherwise the primary of a
+    /// volume that a deleted machine used with it.
     preferred: Option<NodeId>,
 }
 
@@ -116,7 +112,7 @@ fn affinity_of(state: &State, volume: &VolumeRecord, from: NodeId) -> Affinity {
     Affinity { required, preferred }
 }
 
-/// The nodes to which a volume can go, best first: those that have a good copy, then where its machine could run.
+/// Destinations for a volume, best first: nodes with a good copy, then nodes where its machine could run.
 fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
     let (user, affinity, good, workers) = cluster.ledger.read(|state| {
         let user = state.users_of(volume).first().copied().cloned();
@@ -139,7 +135,7 @@ fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Resu
             && (affinity.required.is_empty() || affinity.required.contains(id))
     });
     let fitting = user.and_then(|user| schedule::plan(user.id, &user.spec, &inventory).ok());
-    // If no node has resources for its machine now, the volume must be saved all the same.
+    // Save the volume even if no node has capacity for its machine.
     let mut ranked = match fitting {
         Some(ranked) => ranked,
         None => schedule::plan(placeholder.id, &placeholder.spec, &inventory).map_err(|why| {
@@ -150,10 +146,7 @@ fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Resu
     Ok(ranked)
 }
 
-/// Serves [`HOMES`].
-///
-/// # Errors
-/// For a worker that is not the volume's home.
+/// Serves [`VOLUME_TARGETS`]. A worker may only query volumes whose primary it is.
 pub async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let context = started(&starting)?;
     let request: VolumeTargetsRequestV1 = rpc::read(&body)?;
@@ -164,10 +157,7 @@ pub async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<
     Ok(wire::encode(&HoldersResponseV1 { nodes: targets_local(&context.cluster, &volume, request.from)? }))
 }
 
-/// The nodes to which a volume can go, best first.
-///
-/// # Errors
-/// When there is none, with the reason.
+/// Destinations for a volume, best first. Fails if there are none.
 pub async fn targets(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
     if cluster.role == Role::Worker {
         let request = wire::encode(&VolumeTargetsRequestV1 { volume: volume.id, from });
@@ -183,7 +173,7 @@ async fn evacuate_one(context: &Arc<Context>, volume: &VolumeRecord, node: NodeI
     let candidates = targets(cluster, volume, node).await?;
     let mut volume = volume.clone();
     if volume.primary.is_some_and(|primary| primary.node != node) {
-        // Its home is gone, and the copy on this node is the only one within reach.
+        // The primary is gone, and this node has the only reachable copy.
         promote_copy(cluster, &volume, node).await?;
         volume = cluster.ledger.read(|state| state.volumes.get(&volume.id).cloned()).unwrap_or(volume);
     }
@@ -201,10 +191,10 @@ async fn evacuate_one(context: &Arc<Context>, volume: &VolumeRecord, node: NodeI
     Err(failed.unwrap_or_else(|| Refusal::new(codes::NO_NODE, "no other node can take it")))
 }
 
-/// Moves away the volumes that would be lost with a node, one after the other. Gives those that stay, and why.
+/// Moves the volumes that would be lost with a node, one at a time. Returns those that failed, with the errors.
 ///
 /// # Errors
-/// When the ledger cannot be read: nothing is known then.
+/// Fails if the ledger cannot be read.
 pub async fn evacuate(
     context: &Arc<Context>,
     node: NodeId,
@@ -263,8 +253,8 @@ pub fn dry_run(cluster: &Cluster, node: NodeId, selection: Selection) -> Vec<Vol
     moves.collect()
 }
 
-/// The volumes whose home was removed from the cluster, and that no machine is to run with: nothing else would notice
-/// that they lack copies.
+/// Volumes whose primary was removed from the cluster and that no running machine needs. Nothing else would notice that
+/// they lack copies.
 fn orphans(state: &State) -> impl Iterator<Item = &VolumeRecord> + '_ {
     state.volumes.values().filter(|volume| {
         let is_gone = volume.primary.is_some_and(|primary| !state.nodes.contains_key(&primary.node));
@@ -274,7 +264,7 @@ fn orphans(state: &State) -> impl Iterator<Item = &VolumeRecord> + '_ {
     })
 }
 
-/// Gives volumes whose home was removed a new one: the node with the newest copy. Returns when the node stops.
+/// Promotes the newest copy of each volume whose primary was removed. Runs until shutdown.
 pub async fn run(context: &Arc<Context>) {
     let cluster = &context.cluster;
     loop {

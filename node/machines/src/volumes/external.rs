@@ -1,5 +1,4 @@
-//! Volumes whose content no node keeps: folders of hosts, and exports of NFS servers. A machine gets them as they are,
-//! without a device, an epoch or copies.
+//! External volumes: host directories and NFS exports. They are mounted directly and have no device, epoch or copies.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,24 +17,22 @@ use tokio::time::timeout;
 use crate::context::{Context, Starting, started};
 use crate::hosting::Hosting;
 
-/// Ask a node for the real path of a folder of its host.
+/// Requests the canonical path of a directory on a node's host.
 const FOLDER: Kind = 375;
 /// The port of NFS servers.
 const NFS_PORT: u16 = 2049;
-/// How long an NFS server may take to answer: the kernel would wait for minutes.
+/// Connect timeout for an NFS server. The kernel would wait for minutes.
 const NFS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// [`FOLDER`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct FolderRequestV1 {
-    /// Its path as an operator wrote it.
+    /// As given by the operator.
     pub path: String,
 }
 
-/// The answer to [`FOLDER`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct FolderResponseV1 {
-    /// Its path without links.
+    /// With symlinks resolved.
     pub path: String,
 }
 
@@ -54,10 +51,10 @@ async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>,
     Ok(wire::encode(&FolderResponseV1 { path: context.hosting.volumes.resolve_folder(&request.path).await? }))
 }
 
-/// The real path of a folder of a node that is to become a volume.
+/// Resolves a host directory that is to become a volume.
 ///
 /// # Errors
-/// When the folder does not exist, or would open the host to machines.
+/// Fails if it does not exist or would expose the host to machines.
 pub async fn resolve_folder(cluster: &Cluster, hosting: &Hosting, node: NodeId, path: &str) -> Result<String, Refusal> {
     if node == cluster.me {
         return hosting.volumes.resolve_folder(path).await;
@@ -67,8 +64,8 @@ pub async fn resolve_folder(cluster: &Cluster, hosting: &Hosting, node: NodeId, 
     Ok(rpc::read::<FolderResponseV1>(&response)?.path)
 }
 
-/// The folder of a volume, of which `found` is the real path now. Another one is refused: a machine that can write to the
-/// folder above may have put a link in its place, which could lead anywhere in the host.
+/// Rejects a directory that now resolves elsewhere: a machine with write access to its parent may have replaced it with
+/// a symlink to anywhere on the host.
 fn check_unchanged(path: &str, resolved: String) -> Result<String, String> {
     if resolved == path {
         return Ok(resolved);
@@ -76,7 +73,7 @@ fn check_unchanged(path: &str, resolved: String) -> Result<String, String> {
     Err(format!("by a link, {path} now leads to {resolved}: if that is meant, delete the volume and create it anew"))
 }
 
-/// An address at which an NFS server answers.
+/// Finds an address at which an NFS server accepts connections.
 async fn reachable_address(server: &str) -> Result<SocketAddr, String> {
     let resolved = lookup_host(format!("{server}:{NFS_PORT}")).await.map_err(|error| error.to_string())?;
     let mut why = "it has no address".to_owned();
@@ -90,7 +87,7 @@ async fn reachable_address(server: &str) -> Result<SocketAddr, String> {
     Err(why)
 }
 
-/// What the runtime mounts as such a volume; none for a volume that a node keeps.
+/// The mount source of an external volume. `None` for other volumes.
 pub(super) async fn source(context: &Context, volume: &VolumeRecord) -> Result<Option<MountSource>, Refusal> {
     let refuse = |message: String| Refusal::new("volume", format!("its volume {}: {message}", volume.name));
     let source = match &volume.options.outside {
@@ -104,7 +101,7 @@ pub(super) async fn source(context: &Context, volume: &VolumeRecord) -> Result<O
             let (server, path) = split_nfs_export(export).unwrap_or_default();
             let address = reachable_address(server).await;
             let address = address.map_err(|why| refuse(format!("no NFS server answers at {server} ({why})")))?;
-            // The kernel does not look up names.
+            // The kernel does not resolve host names.
             let host = match address {
                 SocketAddr::V4(address) => address.ip().to_string(),
                 SocketAddr::V6(address) => format!("[{}]", address.ip()),

@@ -1,5 +1,5 @@
-//! Starts the machines of a volume anew whose file system has errors, as after its host's disk was full. The kernel lets nobody
-//! write to it any more, and its copies stand still, until it is checked at a start.
+//! Restarts the machines of a volume whose file system has errors, e.g. after the host's disk filled up. The volume
+//! stays read-only and its copies stop syncing until it is checked at the next start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::context::Context;
 
-/// Errors that come back sooner are not those of a full disk, and are left to people.
+/// Errors that recur sooner are not caused by a full disk, and are left to operators.
 const COOLDOWN: Duration = Duration::from_secs(600);
-/// SIGTERM to SIGKILL.
+/// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// When the machines of each volume were last stopped for its errors.
@@ -21,8 +21,8 @@ const GRACE: Duration = Duration::from_secs(10);
 pub struct Restarts(BTreeMap<VolumeId, Instant>);
 
 impl Restarts {
-    /// Stops all machines of the volume; the reconciler starts them. Nothing happens while the disk is full, or one of them must
-    /// not be started again, or is being worked on.
+    /// Stops all of the volume's machines, which the reconciler then restarts. Does nothing if the disk is full, or if
+    /// any of them is locked or must not be restarted.
     pub async fn restart_users(&mut self, context: &Context, volume: &VolumeRecord) {
         self.0.retain(|_, at| at.elapsed() < COOLDOWN);
         if self.0.contains_key(&volume.id) || context.hosting.disk_space.borrow().full {

@@ -1,8 +1,8 @@
-//! Chooses the nodes that are to have copies of a volume.
+//! Chooses the nodes that should have copies of a volume.
 //!
-//! A machine can continue only on a node that has all of its volumes, and those of the machines that share one with it.
-//! So volumes that are used together, directly or through others, have one order of nodes, from which each takes as many
-//! as it wants copies.
+//! A machine can only fail over to a node that has all its volumes, and those of the machines that share one with it.
+//! So volumes that are used together, directly or transitively, share one node ranking, from which each takes as many
+//! nodes as it wants copies.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,37 +23,32 @@ use smartnode_member::schedule::inventory::image_fit;
 
 use super::copy_lag::{NODE_DOWN, lag_tolerance_ms};
 
-/// Ask a voter which nodes are to have copies of a volume: a worker does not know the other nodes.
+/// Requests the nodes for a volume's copies from a voter, since workers have no records of other nodes.
 pub const HOLDERS: Kind = 348;
 
-/// [`HOLDERS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldersRequestV1 {
-    /// The volume.
     pub volume: VolumeId,
 }
 
 /// [`HOLDERS`], from feature level 4 on.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct HoldersRequestV2 {
-    /// The volume.
     pub volume: VolumeId,
-    /// Nodes on which a copy of it, or of a volume that is used with it, does not keep up.
+    /// Nodes on which a copy of any volume in the group lags.
     pub unfit: Vec<NodeId>,
 }
 
-/// The answer to [`HOLDERS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct HoldersResponseV1 {
-    /// Those nodes.
     pub nodes: Vec<NodeId>,
 }
 
 records!(HoldersRequestV1 = (490, 1), HoldersRequestV2 = (490, 2), HoldersResponseV1 = (491, 1));
 
-/// From this feature level on all voters read [`HoldersAskV2`].
+/// The feature level from which all voters accept [`HoldersRequestV2`].
 const UNFIT_LEVEL: u32 = 4;
-/// Most volumes that are searched for those that are used together.
+/// Limits the search for volumes that are used together.
 const GROUP_MAX: usize = 256;
 
 /// The value of a copy on a node, best first.
@@ -72,28 +67,27 @@ pub enum Suitability {
 /// A node that could have a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyCandidate {
-    /// Its id.
     pub id: NodeId,
     /// Failure domain.
     pub zone: String,
     /// Whether a failover could use the copy.
     pub suitability: Suitability,
-    /// It can take no new copy, and no machine can continue there: its disk is nearly full, no node can connect to it,
-    /// or its version is older than the cluster's feature level.
+    /// The node can take neither a new copy nor a failover: its disk is nearly full, it accepts no connections, or it
+    /// is older than the cluster's feature level.
     pub unusable: bool,
     /// A copy does not keep up there.
     pub unfit: bool,
-    /// Its disk may have no room for the images of the machines that use the volume.
+    /// The node may lack disk space for the images of the volume's machines.
     pub low_on_space: bool,
-    /// The volume was there before it moved to its present home: little has to be sent.
+    /// The node was the volume's previous primary, so little has to be sent.
     pub was_primary: bool,
 }
 
-/// Chooses nodes for the copies of the first of these volumes, which are used together. Nodes that already have most of
-/// the group's copies come first, so that copies stay, and the others join them. New copies go to nodes on which their
-/// machines can start, and to zones with the fewest other copies. Of equal nodes, the last home comes first, since its
-/// copy is complete soonest. A node that is full or unfit keeps its copies only while no other one can have them. Each
-/// group of volumes has its own order of nodes, so that copies spread evenly.
+/// Chooses nodes for the copies of the first of `volumes`, which are used together. Nodes that already have most of the
+/// group's copies come first, so that copies stay put and the rest join them. New copies go to nodes where their
+/// machines can start, and to zones with the fewest copies. On a tie the previous primary wins, since its copy
+/// completes soonest. An unusable or unfit node keeps its copies only while there is no alternative. Each group has its
+/// own node order, so that copies spread evenly.
 ///
 /// Suitability outranks existing copies, so a copy that no failover could use moves to an eligible node.
 pub fn choose(volumes: &[VolumeRecord], mut candidates: Vec<CopyCandidate>) -> Vec<NodeId> {
@@ -137,8 +131,7 @@ pub fn choose(volumes: &[VolumeRecord], mut candidates: Vec<CopyCandidate>) -> V
     chosen
 }
 
-/// The nodes that take part in a round: those that are to have copies. While one of them has none yet, other nodes
-/// whose copies keep up take part, too.
+/// The nodes to sync: the chosen ones and, until all of those have a copy, other nodes whose copies keep up.
 pub(crate) fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let has_copy = |node: &NodeId| volume.copies.iter().any(|copy| copy.node == *node);
     let are_complete = chosen.iter().all(has_copy);
@@ -147,8 +140,8 @@ pub(crate) fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTr
     chosen.iter().copied().chain(others).collect()
 }
 
-/// A volume, followed by the volumes with copies that machines use together with it, directly or through others. What no
-/// node keeps, such as an export of an NFS server, does not join volumes: machines can share it from different nodes.
+/// A volume, followed by the replicated volumes that are used with it, directly or transitively. External volumes such
+/// as NFS exports do not link volumes, since machines on different nodes can share them.
 pub fn volume_group(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
     let mut group = vec![volume];
     let mut at = 0;
@@ -165,10 +158,10 @@ pub fn volume_group(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
     std::iter::once(volume).chain(others.copied()).cloned().collect()
 }
 
-/// The nodes that are to have copies of a volume. `unfit` are those on which a copy does not keep up.
+/// The nodes that should have copies of a volume. `unfit` are those where a copy lags.
 ///
 /// # Errors
-/// On a worker or spare when no voter answers.
+/// Fails on a worker or spare if no voter responds.
 pub async fn select(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<NodeId>) -> Result<Vec<NodeId>, Refusal> {
     if volume.copies_wanted == 0 {
         return Ok(Vec::new());
@@ -184,7 +177,7 @@ pub async fn select(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<No
     Ok(choose_locally(cluster, volume, &unfit))
 }
 
-/// Like [`of`], but always decides from this node's ledger replica.
+/// Like [`select`], but always decides from this node's ledger replica.
 pub fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let volumes = cluster.ledger.read(|state| volume_group(state, volume));
     choose(&volumes, candidates(cluster, &volumes, unfit))
@@ -381,7 +374,7 @@ mod tests {
             .collect();
         assert_eq!(chosen[0], [NodeId([3; 32])], "where most of them is");
         assert_eq!((chosen[1].as_slice(), &chosen[2][..1]), (&chosen[0][..], &chosen[0][..]));
-        // New copies come together, too.
+        // New copies share nodes, too.
         let new = [with_id(1, volume(2, &[])), with_id(2, volume(2, &[]))];
         let mut other = new.clone();
         other.reverse();
@@ -401,7 +394,7 @@ mod tests {
             machine.spec.options.volumes = volumes.map(str::to_owned).to_vec();
             state.machines.insert(machine.id, machine);
         }
-        // Reading the records makes the index of who uses what.
+        // Reloading the records builds the index of volume users.
         let state = from_records(to_records(&state, CaKeys::With)).unwrap();
         let group_of = |name: &str| -> Vec<String> {
             let volume = &state.volumes[&fixtures::volume(name, None).id];

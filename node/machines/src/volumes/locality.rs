@@ -1,4 +1,4 @@
-//! Finds the nodes on which a machine has its volumes, and those of the machines that get a node together with it.
+//! Finds the nodes that have the volumes of a machine's placement group.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,13 +16,12 @@ use super::group_volumes;
 use super::status::{self, VolumeStatus};
 use crate::hosting::Hosting;
 
-/// Most nodes for which a message says why they do not take a machine.
+/// Maximum number of nodes listed in a waiting reason.
 const LISTED_MAX: usize = 3;
-/// How often nodes are asked for the age of their copies: one that does not answer may have the newest, and others much
-/// older ones.
+/// Attempts to query the age of copies. An unresponsive node may have by far the newest.
 const QUERY_ATTEMPTS: usize = 2;
 
-/// The nodes that have a machine's volumes, or copies of those whose home is dead.
+/// The nodes that have a machine's volumes, or copies of those whose primary is dead.
 pub fn nodes_with_volumes(cluster: &Cluster, record: &MachineRecord, inventory: &Inventory) -> Inventory {
     filter_nodes(cluster, record, inventory, |_, _| false)
 }
@@ -32,7 +31,7 @@ fn booting(cluster: &Cluster, owners: &BTreeMap<NodeId, OwnerState>) -> BTreeSet
     owners.keys().copied().filter(|node| is_booting(cluster, *node)).collect()
 }
 
-/// As [`having`]; `follows(home, node)` tells whether a node may stand in for a home that is up.
+/// Like [`nodes_with_volumes`]. `in_sync(primary, node)` is whether `node` may replace a live primary.
 fn filter_nodes(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -53,8 +52,8 @@ fn filter_nodes(
     })
 }
 
-/// As [`having`], and also nodes whose copies equal the volumes at their homes, since nothing was written there after
-/// the last round. A machine that does not start at its volumes' home may start there.
+/// Like [`nodes_with_volumes`], plus nodes whose copies equal the primary because nothing was written since the last
+/// sync. A machine that fails to start on the primary may start there.
 pub async fn nodes_in_sync(
     cluster: &Cluster,
     hosting: &Hosting,
@@ -77,8 +76,8 @@ pub async fn nodes_in_sync(
     })
 }
 
-/// Whether two nodes have the content of a volume as of the same time. A volume that was used after the last round has
-/// no such time.
+/// Whether two nodes have a volume's content from the same instant. A volume used since the last sync has no such
+/// timestamp.
 fn is_equal(status: &BTreeMap<NodeId, Vec<VolumeStatus>>, volume: VolumeId, (primary, copy): (NodeId, NodeId)) -> bool {
     let stamp = |node: NodeId| {
         let status = status.get(&node)?.iter().find(|status| status.volume == volume)?;
@@ -87,15 +86,15 @@ fn is_equal(status: &BTreeMap<NodeId, Vec<VolumeStatus>>, volume: VolumeId, (pri
     stamp(primary).is_some_and(|at| stamp(copy) == Some(at))
 }
 
-/// Why a machine with volumes finds no node; `near` are the nodes that have its volumes. None for a machine without
-/// volumes.
+/// Why a machine with volumes cannot be placed. `holders` are the nodes that have its volumes. `None` for a machine
+/// without volumes.
 pub fn waiting_reason(cluster: &Cluster, record: &MachineRecord, holders: &Inventory) -> Option<String> {
     let owners = owners(cluster);
     let booting = booting(cluster, &owners);
     let is_up = |node: &NodeId| matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
     cluster.ledger.read(|state| {
         let group = state.scheduling_group(record);
-        // The ledger's message, which names the home of a volume.
+        // The ledger's message, which names a volume's primary.
         let base = group.missing_volume(NodeId::default(), |_| true)?;
         let is_delayed =
             group.volumes().filter_map(|volume| volume.primary).any(|primary| booting.contains(&primary.node));
@@ -119,7 +118,7 @@ pub fn waiting_reason(cluster: &Cluster, record: &MachineRecord, holders: &Inven
     })
 }
 
-/// Why machines wait whose volumes are on several nodes that are up: nothing but a command brings these together.
+/// The reason when volumes are split across live nodes, which only a command resolves.
 fn split_reason(
     volumes: &[&VolumeRecord],
     is_up: impl Fn(&NodeId) -> bool,
@@ -136,7 +135,7 @@ fn split_reason(
     Some(format!("its volumes {first} and {other} are on {node} and {at}: smartnode volume move {other} --to {node}"))
 }
 
-/// Why none of the nodes that are up and have a machine's volumes can take it; none if there is no such node.
+/// Why no live node with the machine's volumes can take it. `None` if there is no such node.
 fn obstacles(volumes: &[String], spec: &MachineSpec, holders: &Inventory) -> Option<String> {
     let up = holders.values().filter(|node| node.alive).take(LISTED_MAX);
     let told: Vec<(String, String)> =
@@ -155,10 +154,7 @@ fn obstacles(volumes: &[String], spec: &MachineSpec, holders: &Inventory) -> Opt
     }
 }
 
-/// Keeps only the nodes to which a machine can take its volumes along.
-///
-/// # Errors
-/// When there is none, with the reason.
+/// Keeps only the nodes that a machine's volumes can move to. Fails if there are none.
 pub(crate) fn retain_reachable(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -180,7 +176,7 @@ pub(crate) fn retain_reachable(
     refused.filter(|_| inventory.is_empty()).map_or(Ok(()), Err)
 }
 
-/// Sorts nodes by the age of their copies, newest first. Only volumes whose home is none of these nodes count.
+/// Sorts nodes by the age of their copies, newest first. Only volumes whose primary is not a candidate count.
 pub async fn newest_first(
     cluster: &Cluster,
     hosting: &Hosting,
@@ -205,12 +201,12 @@ pub async fn newest_first(
         }
     }
     rank(&mut candidates, &status, lost.len());
-    // Nodes on which it has failed to start come last: after a second death, a third node may be able to start it.
+    // Nodes where the machine failed to start come last, so that another node gets tried.
     candidates.sort_by_key(|node| record.spec.options.history.failure_recency(*node));
     candidates
 }
 
-/// The node that has the newest copy of a volume; none while one of the nodes does not answer.
+/// The node with the newest copy of a volume. `None` if any node does not respond.
 pub async fn newest(cluster: &Cluster, hosting: &Hosting, volume: VolumeId, nodes: BTreeSet<NodeId>) -> Option<NodeId> {
     let status = status::query_all(cluster, hosting, nodes.iter().map(|node| (*node, vec![volume])).collect()).await;
     if status.len() < nodes.len() {
@@ -221,8 +217,8 @@ pub async fn newest(cluster: &Cluster, hosting: &Hosting, volume: VolumeId, node
     candidates.into_iter().next()
 }
 
-/// Sorts nodes by the oldest of the copies that each has, newest first. Those that have fewer than `needed`, or do not
-/// answer, come last. Equal ones stay in their order.
+/// Stably sorts nodes by their oldest copy, newest first. Nodes with fewer than `needed` copies or no response come
+/// last.
 fn rank(candidates: &mut [NodeId], status: &BTreeMap<NodeId, Vec<VolumeStatus>>, needed: usize) {
     let age = |status: &VolumeStatus| (status.epoch, status.at_ms);
     let oldest = |node: &NodeId| {

@@ -1,4 +1,4 @@
-//! Takes the volumes of machines along when these move.
+//! Transfers a machine's volumes when the machine moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use super::sets::{self, Member};
 use super::{copier, local_primary, new_stamp, used_by};
 use crate::context::Context;
 
-/// How often a stream that breaks is opened again.
+/// How many times a broken stream is reopened.
 const RETRIES_MAX: u32 = 5;
-/// After this many rounds in a row without progress, the machine is stopped, and the rest is sent.
+/// After this many consecutive syncs without progress, the machine is stopped and the rest is sent.
 const STALLED_SYNCS_MAX: u32 = 3;
 
 /// Volumes of one set that are being sent to another node. They are committed together, because a failover may use the
@@ -27,18 +27,17 @@ const STALLED_SYNCS_MAX: u32 = 3;
 struct SetTransfer {
     context: Arc<Context>,
     members: Vec<Member>,
-    /// How many of the first members move. The others only have their copies updated.
+    /// The first `moving` members move. The others only have their copies updated.
     moving: usize,
     to: NodeId,
-    /// Tries that are left.
     retries_left: u32,
     /// The members that have a stream to the destination.
     joined: BTreeSet<VolumeId>,
     sent_bytes: u64,
 }
 
-/// The volumes whose home is this node, of machines that move together, as parts of their move. Those whose content this
-/// node has lost are left out: the ledger only allows destinations that have a copy of them.
+/// Creates the transfers for a group of moving machines, covering the volumes whose primary is this node. Volumes whose
+/// data this node has lost are skipped: the ledger only allows destinations that have a copy of them.
 pub async fn transfers(context: &Arc<Context>, machines: &[MachineRecord], to: NodeId) -> Vec<Box<dyn LayerSender>> {
     let used = machines.iter().flat_map(|record| used_by(&context.cluster, record));
     let mut volumes: Vec<VolumeRecord> = used.map(|(_, volume)| volume).collect();
@@ -56,13 +55,14 @@ pub async fn transfers(context: &Arc<Context>, machines: &[MachineRecord], to: N
     by_set.into_values().map(|members| set_transfer(context, members, to)).collect()
 }
 
-/// The volumes of a machine whose home is this node, with their epochs.
+/// A machine's volumes whose primary is this node, with their epochs.
 pub fn local_primaries(context: &Context, record: &MachineRecord) -> Vec<(VolumeId, u64)> {
     let used = used_by(&context.cluster, record);
     used.iter().filter_map(|(_, volume)| Some((volume.id, local_primary(&context.cluster, volume)?.epoch))).collect()
 }
 
-/// Notes that volumes which a frozen guest has mounted here are copies: it has gone on elsewhere with all that they have.
+/// Marks the volumes that a frozen guest has mounted here as copies: the guest has resumed elsewhere with all their
+/// data.
 pub async fn demote_to_copies(context: &Context, volumes: &[(VolumeId, u64)]) {
     for (volume, epoch) in volumes {
         if let Err(error) = context.hosting.volumes.demote_to_copy(*volume, new_stamp(context, *epoch)).await {
@@ -71,7 +71,7 @@ pub async fn demote_to_copies(context: &Context, volumes: &[(VolumeId, u64)]) {
     }
 }
 
-/// A volume of this node that is sent to another one, with or without a machine.
+/// Creates the transfer of one local volume to another node, with or without a machine.
 pub fn volume_transfer(context: &Arc<Context>, volume: VolumeId, epoch: u64, to: NodeId) -> Box<dyn LayerSender> {
     set_transfer(context, vec![Member { volume, epoch, nodes: vec![to] }], to)
 }
@@ -94,7 +94,7 @@ fn send_error(refusal: Refusal) -> SendError {
 }
 
 impl Drop for SetTransfer {
-    /// Takes the destination's copy out of the rounds, whether or not the move has succeeded.
+    /// Stops syncing to the destination's copy, whether or not the move succeeded.
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for volume in std::mem::take(&mut self.joined) {
@@ -122,8 +122,8 @@ impl SetTransfer {
         }
     }
 
-    /// Runs one round with the destination. Gives the bytes that it may lack, and how long writers were paused; none
-    /// when it has all volumes as of a time in the round.
+    /// Runs one sync to the destination. Returns the bytes that it may still lack and how long writers were paused, or
+    /// `None` if it has all volumes as of one instant during the sync.
     async fn sync_once(&mut self) -> Result<Option<(u64, Duration)>, SendError> {
         loop {
             for member in &self.members {
@@ -139,7 +139,7 @@ impl SetTransfer {
             };
             self.sent_bytes += syncs.iter().map(|round| round.bytes).sum::<u64>();
             for (member, round) in self.members.iter().zip(&syncs) {
-                // The stream has broken, or it was that of an ordinary copy, whose round has just ended.
+                // The stream broke, or it belonged to an ordinary copy whose sync has just finished.
                 if round.copies.is_empty() && round.lagging.is_empty() {
                     self.joined.remove(&member.volume);
                 }
@@ -187,8 +187,8 @@ impl SetTransfer {
         }
     }
 
-    /// Runs rounds while the machine runs: until the destination has everything as of one point in time, or more is
-    /// written than the rounds can send. Gives how long the last one took.
+    /// Syncs while the machine runs, until the destination has a consistent checkpoint or writes outpace the syncs.
+    /// Returns the duration of the last sync.
     async fn catch_up(&mut self) -> Result<Duration, SendError> {
         let (mut min_lag, mut stalled) = (u64::MAX, 0);
         loop {
@@ -242,7 +242,7 @@ impl LayerSender for SetTransfer {
 
     async fn finish_paused(mut self: Box<Self>) -> Result<PreparedLayer, SendError> {
         while self.sync_once().await?.is_some() {}
-        // The copy leaves the rounds when this is dropped: the machine, which is down, does not wait for that.
+        // Dropping `self` detaches the copy in the background, so the stopped machine does not wait for that.
         Ok(PreparedLayer { digest: Digest::default(), sent_bytes: self.sent_bytes, passes: Vec::new() })
     }
 }

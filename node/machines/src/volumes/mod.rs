@@ -1,23 +1,22 @@
-//! Volumes of this node: gives each the content that the ledger names, copies it to other nodes while it is used, and
-//! removes it when it is not needed any more. The home of a volume is the node that has its writable content; other
-//! nodes have copies.
+//! This node's volumes: gives each the content that the ledger names, replicates it while in use, and removes it when
+//! no longer needed. A volume's primary is the node with its writable content; other nodes have copies.
 //!
-//! | when | what | where |
+//! | event | action | module |
 //! |---|---|---|
-//! | a machine is placed | it gets a node that has its volumes, or the newest copies if their home is dead | [`near`] |
-//! | it starts | each volume begins its epoch, and its device is given to the machine | [`ready`] |
-//! | one of its volumes is a folder of the host, or on an NFS server | it gets that instead of a device | [`outside`] |
-//! | it runs | the copies of its volumes are updated every few seconds, all at one instant | [`copier`], [`sets`], [`holders`], [`following`] |
-//! | it moves | its volumes go along | [`travel`] |
-//! | a volume is damaged | the ledger records that, and nothing is sent or started until it is repaired | [`damage`] |
-//! | its node has lost one of its volumes | it moves to the newest copy | [`astray`] |
-//! | a volume's node is drained, and no machine takes the volume along | it is sent to another node | [`leaving`], [`carry`] |
-//! | a volume is deleted, or continues elsewhere with a copy | its old content is kept for seven days | [`kept`] |
-//! | a volume is backed up | its content at one point in time is sent to a place outside of the cluster | [`backup`] |
-//! | a client asks for problems | volumes with missing or old copies are listed | [`wanting`] |
-//! | always | snapshots and clones are made, volumes grow, unneeded content is removed | [`keeper`] |
+//! | a machine is placed | pick a node with its volumes, or the newest copies if the primary is dead | [`locality`] |
+//! | it starts | start each volume's epoch and attach its device | [`prepare`] |
+//! | it uses a host directory or NFS export | mount that instead of a device | [`external`] |
+//! | it runs | sync all copies to one instant every few seconds | [`copier`], [`sets`], [`holders`], [`copy_lag`] |
+//! | it moves | move its volumes along | [`machine_move`] |
+//! | a volume is damaged | record that; send and start nothing until it is repaired | [`damage`] |
+//! | a node loses a machine's volume | move the machine to the newest copy | [`stranded`] |
+//! | a node is drained | move the volumes that no machine takes along | [`evacuation`], [`volume_move`] |
+//! | a volume is deleted or fails over | retain its old content for seven days | [`retained`] |
+//! | a volume is backed up | send a point-in-time capture to an external target | [`backup`] |
+//! | a client lists problems | report volumes with missing or stale copies | [`degraded`] |
+//! | always | create snapshots and clones, grow volumes, remove unused content | [`controller`] |
 //!
-//! `smartnode_storage::volumes` manages the files on disk. Only the ledger decides which node is the home of a volume.
+//! `smartnode_storage::volumes` manages the files on disk. Only the ledger decides which node is a volume's primary.
 
 use std::sync::Arc;
 
@@ -54,7 +53,7 @@ pub mod status;
 pub mod stranded;
 pub mod volume_move;
 
-/// Takes care of this node's volumes until the node stops.
+/// Runs all volume tasks until shutdown.
 pub async fn run(context: Arc<Context>) {
     let work = async {
         tokio::join!(
@@ -82,7 +81,7 @@ pub fn used_by(cluster: &Cluster, record: &MachineRecord) -> Vec<(VolumeMount, V
     cluster.ledger.read(|state| state.mounts_of(record).map(|(mount, volume)| (mount, volume.clone())).collect())
 }
 
-/// The volumes that a machine uses, and those of the machines that get a node together with it.
+/// The volumes of a machine's placement group.
 pub fn group_volumes(cluster: &Cluster, record: &MachineRecord) -> Vec<VolumeRecord> {
     cluster.ledger.read(|state| state.scheduling_group(record).volumes().cloned().collect())
 }
@@ -98,12 +97,11 @@ pub fn filling_reason(state: &State, record: &MachineRecord) -> Option<String> {
     })
 }
 
-/// The volume's home if that is this node.
+/// The volume's primary, if it is this node.
 fn local_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumePrimary> {
     volume.primary.filter(|primary| primary.node == cluster.me && !volume.deleted)
 }
 
-/// A stamp of the present time, in an epoch.
 fn new_stamp(context: &Context, epoch: u64) -> Stamp {
     let nonce = u64::from_le_bytes(random_bytes(&*context.seams.entropy));
     Stamp { epoch, at_ms: context.cluster.ledger.stamp_ms(), nonce }

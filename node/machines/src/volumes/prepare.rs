@@ -25,11 +25,11 @@ fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(Vo
     Ok(volumes)
 }
 
-/// Makes the content of a machine's volumes the one that the ledger names: content that is here, or an empty file
+/// Activates the content that the ledger names for each of a machine's volumes: existing local content or an empty file
 /// system.
 ///
 /// # Errors
-/// When the content is not here. A volume is never replaced by an empty one.
+/// Fails if the content is not here. A volume is never replaced by an empty one.
 pub async fn activate(context: &Context, record: &MachineRecord) -> Result<(), Refusal> {
     let mut volumes = required_volumes(&context.cluster, record)?;
     volumes.retain(|(_, volume)| volume.options.outside.is_none());
@@ -40,7 +40,7 @@ pub async fn activate(context: &Context, record: &MachineRecord) -> Result<(), R
         mounts.map(|(_, volume)| volume.clone()).collect()
     });
     damage::verify_all(context, group, &|primary| !is_moved(record, primary)).await?;
-    // All are checked, even if one fails: where the machine can continue depends on all that are lost.
+    // Check all volumes even if one fails, since the failover target depends on all lost ones.
     let results = join_all(volumes.iter().map(|(_, volume)| activate_one(context, record, volume))).await;
     let mut failed: Vec<Refusal> = results.into_iter().filter_map(Result::err).collect();
     let first = failed.iter().position(|refusal| refusal.code == FILLING).unwrap_or_default();
@@ -64,7 +64,7 @@ async fn activate_one(context: &Context, record: &MachineRecord, volume: &Volume
     let Some(primary) = local_primary(&context.cluster, volume) else {
         return Err(Refusal::new("volume", format!("its volume {} is not on this node", volume.name)));
     };
-    // Content that has settled was here, so it is required: else the volume would start empty, and its copies after it.
+    // Settled content must exist here. Otherwise the volume would start empty, and so would its copies.
     let begins = if primary.settled { EpochOrigin::Epoch(primary.epoch) } else { primary.origin };
     if !primary.settled && is_rolled_back(&context.cluster, record, primary) && matches!(begins, EpochOrigin::Epoch(_))
     {
@@ -96,7 +96,7 @@ async fn activate_one(context: &Context, record: &MachineRecord, volume: &Volume
     })
 }
 
-/// Tells the ledger how old the content of a volume is, if the volume continues here with a copy.
+/// Records the age of a copy that a volume resumes from.
 async fn report_copy_age(context: &Context, volume: &VolumeRecord, primary: VolumePrimary) {
     let stored = context.hosting.volumes.list_local().await.unwrap_or_default();
     let copy = stored.get(&volume.id).filter(|stored| stored.epoch != primary.epoch);
@@ -107,7 +107,7 @@ async fn report_copy_age(context: &Context, volume: &VolumeRecord, primary: Volu
         epoch: primary.epoch,
         as_of_ms: context.cluster.ledger.time_of(stamp.at_ms),
     };
-    // The machine does not wait for that.
+    // Do not delay the machine's start.
     tokio::spawn(async move {
         if let Err(refusal) = cluster.submit(Command::Volume(Box::new(command))).await {
             tracing::info!(volume = %name, reason = %refusal, "nobody was told how old a volume's copy is");
@@ -135,18 +135,15 @@ async fn attach_one(context: &Context, volume: &VolumeRecord) -> Result<Attached
     Ok(attached)
 }
 
-/// Attaches the volumes of a machine that is about to start, and puts their devices in place of their names in its
-/// spec, or what else is to be mounted. No other machine can mount them until the result is dropped.
-///
-/// # Errors
-/// When the host has no device for one.
+/// Attaches a starting machine's volumes and replaces their names in `spec` with their devices or external sources. No
+/// other machine can mount them until the result is dropped.
 pub async fn attach(
     context: &Context,
     record: &MachineRecord,
     spec: &mut MachineSpec,
 ) -> Result<Vec<AttachedVolume>, Refusal> {
     let mut volumes = required_volumes(&context.cluster, record)?;
-    // Always in the same order, since two machines may share several volumes and must not wait for each other.
+    // Attach in a fixed order, so that machines that share several volumes cannot deadlock.
     volumes.sort_by_key(|(_, volume)| volume.id);
     let (mut devices, mut guards) = (Vec::new(), Vec::<(VolumeId, AttachedVolume)>::new());
     for (mount, volume) in volumes {

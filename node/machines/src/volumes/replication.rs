@@ -1,5 +1,4 @@
-//! This node's notes about volumes, in memory: the state of their copies, which copies are arriving, which volumes are
-//! being sent away, and errors of their file systems.
+//! In-memory replication state: copy progress, incoming copies, outgoing volumes and file system errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,16 +7,16 @@ use fabric::ids::{NodeId, VolumeId};
 
 use super::copy_lag::Copies;
 
-/// The notes about this node's volumes and their copies. Clones share them.
+/// Shared between clones.
 #[derive(Debug, Clone, Default)]
 pub struct ReplicationState(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
     copies: BTreeMap<VolumeId, Copies>,
-    /// Volumes of which copies are arriving here, each with the number of its streams.
+    /// Number of incoming copy streams per volume.
     incoming: BTreeMap<VolumeId, u32>,
-    /// Errors in the file systems of volumes, in words.
+    /// File system error message per volume.
     problems: BTreeMap<VolumeId, String>,
     /// Volumes that are being sent to another node, with that node.
     outgoing: BTreeMap<VolumeId, NodeId>,
@@ -62,18 +61,16 @@ impl ReplicationState {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks a copy of this volume as arriving.
     pub fn mark_incoming(&self, volume: VolumeId) -> IncomingGuard {
         *self.lock().incoming.entry(volume).or_default() += 1;
         IncomingGuard { state: self.clone(), volume }
     }
 
-    /// Volumes of which copies are arriving here.
+    /// Volumes with an incoming copy.
     pub fn incoming(&self) -> BTreeSet<VolumeId> {
         self.lock().incoming.keys().copied().collect()
     }
 
-    /// Marks a volume as being sent to another node.
     pub fn mark_outgoing(&self, volume: VolumeId, to: NodeId) -> OutgoingGuard {
         self.lock().outgoing.insert(volume, to);
         OutgoingGuard { state: self.clone(), volume }
@@ -84,17 +81,16 @@ impl ReplicationState {
         self.lock().outgoing.get(&volume).copied()
     }
 
-    /// The copies of a volume.
     pub fn copies_of(&self, volume: VolumeId) -> Copies {
         self.lock().copies.get(&volume).cloned().unwrap_or_default()
     }
 
-    /// Changes the notes about the copies of a volume.
+    /// Updates the copy state of a volume.
     pub fn update<T>(&self, volume: VolumeId, note: impl FnOnce(&mut Copies) -> T) -> T {
         note(self.lock().copies.entry(volume).or_default())
     }
 
-    /// Drops the notes about a volume that has no copies any more, or another home.
+    /// Drops the state of a volume that has no more copies, or another primary.
     pub fn forget(&self, volume: VolumeId) {
         self.lock().copies.remove(&volume);
         self.confirm(volume);
@@ -120,7 +116,7 @@ impl ReplicationState {
         self.lock().problems.clone()
     }
 
-    /// Replaces the known errors after a check of the disk. Gives the volumes that had none before.
+    /// Replaces the errors after a disk check. Returns the volumes that had none before.
     pub fn set_problems(&self, problems: BTreeMap<VolumeId, String>) -> Vec<VolumeId> {
         let before = std::mem::replace(&mut self.lock().problems, problems);
         self.lock().problems.keys().filter(|volume| !before.contains_key(volume)).copied().collect()

@@ -1,8 +1,8 @@
-//! Contents of volumes that this node keeps aside for seven days: those of deleted volumes, its last writes as the
-//! former home of a volume, and the earlier content of volumes that were given another one.
+//! Volume contents that this node retains for seven days: deleted volumes, its last writes as a former primary, and
+//! content that was replaced.
 //!
-//! Only this node knows them, as with disks that are kept aside: the ledger learns of one only when a volume is
-//! restored from it. When the disk is nearly full, the oldest are removed first.
+//! Like quarantined disks, they are tracked only by this node; the ledger sees one only when a volume is restored from
+//! it. When the disk is nearly full, the oldest are removed first.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,9 +28,9 @@ use crate::cleanup::driver::{QUARANTINE, quarantine_time};
 use crate::context::{Context, Starting, started};
 use crate::hosting::Hosting;
 
-/// Ask a node which contents it keeps aside.
+/// Lists a node's retained contents.
 pub const LIST_RETAINED: Kind = 326;
-/// Ask a node to remove one.
+/// Removes one retained content.
 pub const REMOVE_RETAINED: Kind = 327;
 /// Requests the record saved with retained content. The response is that record, or empty.
 pub const RETAINED_RECORD: Kind = 387;
@@ -42,39 +42,34 @@ const ORPHANS_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The volume was deleted.
 pub const DELETED: &str = "deleted";
-/// The volume continued on another node, with a copy, while this one was down.
+/// The volume failed over to another node while this one was down.
 pub const LEFT_BEHIND: &str = "left-behind";
-/// The volume was given another content.
+/// The volume's content was replaced.
 pub const REPLACED: &str = "replaced";
-/// It was in the data directory of a node that is no member any more.
+/// Found in the data directory of a former member.
 pub const ADOPTED: &str = "adopted";
-/// It comes out of a backup.
+/// Restored from a backup.
 pub const RESTORED: &str = "restored";
 
-/// The answer to [`KEPT`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ListRetainedResponseV1 {
-    /// All of them, oldest first.
+    /// Oldest first.
     pub retained: Vec<RetainedVolumeV1>,
 }
 
-/// [`REMOVE_KEPT`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoveRetainedRequestV1 {
-    /// The content.
     pub retained: VolumeId,
 }
 
-/// [`KEPT_RECORD`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetainedRecordRequestV1 {
-    /// The retained content.
     pub retained: VolumeId,
 }
 
 records!(ListRetainedResponseV1 = (536, 1), RemoveRetainedRequestV1 = (537, 1), RetainedRecordRequestV1 = (611, 1));
 
-/// Serves peers' requests about them.
+/// Registers the RPC handlers for retained content.
 pub fn register(router: &mut Router, starting: &Starting) {
     let handle = starting.clone();
     router.on(LIST_RETAINED, move |peer, _| serve_list(handle.clone(), peer));
@@ -106,23 +101,22 @@ async fn serve_remove(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<V
     Ok(Vec::new())
 }
 
-/// The note for content that is kept aside from now on, with the reason.
+/// Creates the metadata for content that is retained from now on.
 pub fn new_retention(context: &Context, reason: &str) -> RetentionInfo {
     let DualTimestamp { host, ledger } = quarantine_time(&context.cluster);
     let [host_ms, since_ms] = [host, ledger].map(|clock| clock.as_millis() as u64);
     RetentionInfo { id: VolumeId(random_bytes(&*context.seams.entropy)), reason: reason.to_owned(), since_ms, host_ms }
 }
 
-/// A volume's tenant and name, to be noted beside its content.
+/// A volume's tenant and name, stored next to its content.
 pub fn label(volume: &VolumeRecord) -> VolumeIdentity {
     VolumeIdentity { tenant: volume.tenant.clone(), name: volume.name.clone() }
 }
 
-/// Keeps aside the content of a volume that only this node has: another node is the volume's home by now, and is about
-/// to send a copy.
+/// Retains content that only this node has, before the new primary overwrites it with a copy.
 ///
 /// # Errors
-/// When the disk refuses: the copy must not begin then.
+/// After an error the copy must not start.
 pub(crate) async fn retain_unique(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
     if context.hosting.volumes.retain(volume, new_retention(context, LEFT_BEHIND), true).await? {
         tracing::info!(volume = %volume.short(), "what was written here last is kept aside: a copy comes in its place");
@@ -139,12 +133,12 @@ pub(crate) fn assigned(context: &Context) -> BTreeSet<VolumeId> {
     ids
 }
 
-/// Whether only this node has the content: that is what a home wrote last before it was taken for dead.
+/// Whether only this node has the content: a primary's last writes before it was declared dead.
 pub(crate) fn is_unique(stored: &LocalVolume) -> bool {
     stored.epoch > 0 && stored.stamp.is_none()
 }
 
-/// Whether the ledger knows no good copy of the volume.
+/// Whether the ledger lists no good copy of the volume.
 pub(crate) fn is_lost(context: &Context, id: VolumeId) -> bool {
     context.cluster.ledger.read(|state| state.volumes.get(&id).is_some_and(|volume| state.is_lost(volume)))
 }
@@ -208,11 +202,10 @@ pub async fn saved_record(
     Ok(extension::decode(&response).ok())
 }
 
-/// Restores a volume from content that its home keeps aside. If that was removed meanwhile, the volume continues with
-/// its own.
+/// Restores a volume from content retained on its primary. If that was removed meanwhile, the volume keeps its own.
 ///
 /// # Errors
-/// When it has neither, or the disk refuses.
+/// Fails on disk errors or if neither exists.
 pub(crate) async fn restore(
     context: &Context,
     volume: VolumeId,
@@ -245,7 +238,7 @@ fn name_of(retained: &RetainedVolume) -> String {
     retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
 }
 
-/// Removes the contents whose time is over.
+/// Removes expired contents.
 pub async fn sweep(context: &Context) {
     let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
     let (now, Ok(retained)) = (quarantine_time(cluster), volumes.list_retained().await) else { return };
@@ -267,7 +260,7 @@ pub async fn sweep(context: &Context) {
     }
 }
 
-/// Removes the oldest content to free disk space; gives the event to record, or none if nothing was removed.
+/// Removes the oldest content to free disk space. Returns the event to record, if anything was removed.
 pub(crate) async fn evict_oldest(cluster: &Cluster, hosting: &Hosting) -> Option<NewEvent> {
     let all = hosting.volumes.list_retained().await.ok()?;
     let is_evictable =

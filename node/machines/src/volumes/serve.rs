@@ -25,7 +25,7 @@ use super::status::{
 use super::volume_move::{self, MOVE_VOLUME};
 use crate::context::{Context, Starting, started};
 
-/// How long this node waits for its ledger replica to show a volume's home.
+/// How long to wait for the local replica to show a volume's primary.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves requests and streams about volumes.
@@ -80,7 +80,7 @@ async fn serve_holders(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<
         Err(_) => (rpc::read::<HoldersRequestV1>(&body)?.volume, BTreeSet::new()),
     };
     let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
-    // A worker may ask only about volumes whose home it is.
+    // A worker may only query volumes whose primary it is.
     let is_primary = |primary: VolumePrimary| primary.node == peer.id;
     let volume = volume.filter(|volume| peer.role == Role::Voter || volume.primary.is_some_and(is_primary));
     let volume = volume.ok_or_else(|| Refusal::new("not-ready", "this node does not know the volume yet"))?;
@@ -107,8 +107,8 @@ async fn serve_copy(starting: Starting, request: StreamRequest) {
     }
 }
 
-/// Checks that the peer is the volume's home: no other node may write here. If the volume has just left this node, the
-/// content here stays until the new home has everything.
+/// Checks that the peer is the volume's primary, the only node that may write here. If the volume has just left this
+/// node, the local content stays until the new primary has everything.
 async fn check_primary(context: &Context, peer: NodeId, params: CopyRequestV1) -> Result<(), Refusal> {
     let me = context.cluster.me;
     let is_primary = move |state: &State| {

@@ -55,7 +55,7 @@ pub(super) fn listed_copies(context: &Context, id: VolumeId) -> BTreeSet<NodeId>
     &context.hosting.replication.proposed(id) | &recorded_copies(context, id)
 }
 
-/// A volume and the copies that a round updates.
+/// A volume and the copies that a sync updates.
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub volume: VolumeId,
@@ -79,7 +79,7 @@ fn stamp_members(
     (now.at_ms, members.iter().map(stamp).collect())
 }
 
-/// Runs one round with copies on other nodes. Returns the time of its checkpoint, and a result for each member.
+/// Runs one sync to the copies on other nodes. Returns the checkpoint time and a result for each member.
 pub(super) async fn sync(
     context: &Context,
     members: &[Member],
@@ -147,7 +147,7 @@ async fn send_locally(
     Err(Refusal::new("cancelled", "the copy was cancelled"))
 }
 
-/// How long a round has paused the writers of its set.
+/// How long a sync paused the writers of its set.
 pub(super) fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
     syncs.iter().map(|round| round.pause).max().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The present sizes of volumes: a volume whose size was raised may not be able to grow while its machine uses it.
+//! Queries the actual size of a volume. A resized volume may be unable to grow while its machine uses it.
 
 use std::time::Duration;
 
@@ -13,26 +13,21 @@ use smartnode_member::rpc;
 use crate::context::{Starting, started};
 use crate::hosting::Hosting;
 
-/// Ask the home of a volume how large it is.
+/// Requests a volume's size from its primary.
 const SIZE: Kind = 329;
-/// How long the home may take to answer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a file system to grow: if its host allows that, it happens at once.
 const GROW_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// [`SIZE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SizeRequestV1 {
-    /// The volume.
     pub volume: VolumeId,
 }
 
-/// The answer to [`SIZE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SizeResponseV1 {
-    /// Bytes of its file system; none if that is unknown.
+    /// File system size, if known.
     pub bytes: Option<u64>,
 }
 
@@ -64,7 +59,7 @@ async fn size_if_too_small(cluster: &Cluster, hosting: &Hosting, volume: &Volume
     bytes.filter(|bytes| *bytes < volume.size_bytes)
 }
 
-/// Gives a volume time to grow; then the size of its file system in bytes, if it is still smaller than it should be.
+/// Waits for a volume to grow. Returns its file system size in bytes if it is still too small after the timeout.
 pub async fn wait_for_growth(cluster: &Cluster, hosting: &Hosting, volume: &VolumeRecord) -> Option<u64> {
     let grown = async {
         while size_if_too_small(cluster, hosting, volume).await.is_some() {

@@ -1,4 +1,4 @@
-//! Asks nodes for the state of the volumes that they have, and of their copies.
+//! Queries nodes for the state of their volumes and copies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,32 +16,29 @@ use smartnode_storage::volumes::LocalVolume;
 use super::copy_lag::{Copies, CopyStatus};
 use crate::hosting::Hosting;
 
-/// Ask a node for the state of some volumes there.
+/// Requests the state of some volumes from a node.
 pub const VOLUMES: Kind = 347;
-/// Most volumes in one question.
+/// Maximum number of volumes per request.
 pub const VOLUMES_MAX: usize = 4096;
-/// From this feature level on, nodes read the second version of these messages.
+/// The feature level from which nodes accept the V2 messages.
 const V2_LEVEL: u32 = 4;
-/// How long other nodes may take to answer.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// [`VOLUMES`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesRequestV1 {
     /// At most [`VOLUMES_MAX`].
     pub volumes: Vec<VolumeId>,
 }
 
-/// A copy, as the volume's home knows it.
+/// The state of a copy, as tracked by the primary.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyStatusV1 {
-    /// The node that has it.
     pub node: NodeId,
-    /// The time as of which it is complete, Unix milliseconds; none before it was complete once.
+    /// The time as of which the copy is complete, in Unix milliseconds. `None` until the first sync finishes.
     pub at_ms: Option<u64>,
-    /// Bytes that it may lack since then.
+    /// Bytes that the copy may be missing.
     pub behind: u64,
-    /// How long writers were paused in its last round, microseconds.
+    /// How long writers were paused in the last sync.
     pub pause_us: u64,
     /// Bytes that were read during the pause.
     pub bytes: u64,
@@ -50,26 +47,24 @@ pub struct CopyStatusV1 {
 /// The state of a volume on a node.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumeStatusV1 {
-    /// The volume.
     pub volume: VolumeId,
     /// The epoch of its content; 0 while the content is not complete.
     pub epoch: u64,
     /// The time of its content, Unix milliseconds; none while a machine writes to it.
     pub at_ms: Option<u64>,
-    /// Bytes that it takes on the disk.
+    /// Disk usage.
     pub bytes: u64,
-    /// Its copies, if this node is its home.
+    /// Only set on the primary.
     pub copies: Vec<CopyStatusV1>,
 }
 
-/// The answer to [`VOLUMES`]: the volumes of which the node has content.
+/// The response to [`VOLUMES`]. Omits volumes without content on the node.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesResponseV1 {
-    /// One for each.
     pub statuses: Vec<VolumeStatusV1>,
 }
 
-/// [`VOLUMES`] of a node that reads [`VolumesAnswerV2`].
+/// Sent by nodes that accept [`VolumesResponseV2`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesRequestV2 {
     /// At most [`VOLUMES_MAX`].
@@ -79,30 +74,26 @@ pub struct VolumesRequestV2 {
 /// The state of a volume on a node.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumeStatusV2 {
-    /// The volume.
     pub volume: VolumeId,
     /// The epoch of its content; 0 while the content is not complete.
     pub epoch: u64,
     /// The time of its content, Unix milliseconds; none while a machine writes to it.
     pub at_ms: Option<u64>,
-    /// Bytes that it takes on the disk.
+    /// Disk usage.
     pub bytes: u64,
-    /// Bytes that its file system has now: fewer than asked for until it has grown; none when that is not known.
+    /// Current file system size, if known. Smaller than requested until the volume has grown.
     pub size_bytes: Option<u64>,
-    /// The errors of its file system, in words.
+    /// File system errors.
     pub problem: Option<String>,
-    /// Its copies, if this node is its home.
+    /// Only set on the primary.
     pub copies: Vec<CopyStatus>,
     /// Since when it has fewer copies than wanted, Unix milliseconds.
     pub short_since_ms: Option<u64>,
 }
-/// Current version of a volume's state.
 pub type VolumeStatus = VolumeStatusV2;
 
-/// The answer to [`VolumesAskV2`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesResponseV2 {
-    /// One for each.
     pub statuses: Vec<VolumeStatusV2>,
 }
 
@@ -160,7 +151,6 @@ pub async fn local(hosting: &Hosting, ids: &[VolumeId]) -> Vec<VolumeStatus> {
     statuses.collect()
 }
 
-/// Whether a node reads the second version of these messages.
 pub fn supports_v2(cluster: &Cluster, node: NodeId) -> bool {
     cluster
         .gossip_states()
@@ -180,7 +170,7 @@ async fn query(cluster: &Cluster, node: NodeId, volumes: Vec<VolumeId>) -> Resul
     Ok(rpc::read::<VolumesResponseV1>(&response)?.statuses.into_iter().map(Into::into).collect())
 }
 
-/// The state of volumes on several nodes, without nodes that do not answer in time.
+/// Queries several nodes, omitting those that time out.
 pub async fn query_all(
     cluster: &Cluster,
     hosting: &Hosting,

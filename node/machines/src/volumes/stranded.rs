@@ -1,6 +1,5 @@
-//! Moves machines to their volumes if these are only on other nodes: this node has lost the content and others have
-//! copies, or another machine has taken the volumes along. Such a machine does not run here, and its disk moves with
-//! it.
+//! Moves machines to their volumes when those exist only on other nodes, because this node lost the content or another
+//! machine took the volumes along. Such a machine is not running, and its disk moves with it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +9,11 @@ use fabric::rpc::Refusal;
 use crate::context::Context;
 use crate::migration::batch::{self, Eviction};
 
-/// First and longest pause before machines that found no node are tried again. Often that node is only away for a moment.
+/// Initial and maximum retry delay for machines that found no node, which is often only briefly unavailable.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Works until the node stops.
+/// Runs until shutdown.
 pub async fn run(context: &Arc<Context>) {
     let (mut ledger, mut pause) = (context.cluster.ledger.changed(), RETRY_FIRST);
     loop {

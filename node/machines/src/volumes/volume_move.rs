@@ -1,8 +1,8 @@
-//! Moves a volume that no machine uses to another node: for drains, and on request.
+//! Moves an unused volume to another node, for drains and on request.
 //!
-//! Its home sends it in the same way as the move of a machine, and makes the destination the new home once that has
-//! everything. If the home is gone, a node with a good copy takes its place; the former home keeps its last writes
-//! aside when it returns.
+//! The primary sends it as in a machine's move, and makes the destination the new primary once it has all data. If the
+//! primary is gone, a node with a good copy is promoted; the former primary quarantines its last writes when it
+//! returns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,25 +26,20 @@ use tokio::time::timeout;
 use super::{local_primary, machine_move};
 use crate::context::{Context, Starting, started};
 
-/// A stream that asks a volume's home to carry it to another node.
+/// Requests that a volume's primary move it to another node.
 pub const MOVE_VOLUME: Kind = 368;
-/// How long the home may take to begin.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the new home may take to confirm the volume.
+/// How long the new primary may take to confirm the volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// [`CARRY`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumeMoveRequestV1 {
-    /// The volume.
     pub volume: VolumeId,
-    /// The epoch of its home.
+    /// The primary's epoch.
     pub epoch: u64,
-    /// Where it is to go.
     pub to: NodeId,
 }
 
-/// The result on that stream.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumeMoveResponseV1 {
     /// Why the volume did not move; none if it did.
@@ -58,10 +53,7 @@ fn change_primary(params: VolumeMoveRequestV1) -> Command {
     Command::Volume(Box::new(VolumeCommand::SetPrimary { volume, epoch, to }))
 }
 
-/// Returns once a volume has settled at its home.
-///
-/// # Errors
-/// When that takes too long.
+/// Waits, with a timeout, until a volume has settled on its primary.
 pub async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
     let is_settled = |state: &State| {
         let primary = state.volumes.get(&volume.id).and_then(|volume| volume.primary);
@@ -73,10 +65,7 @@ pub async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<()
     })
 }
 
-/// Moves a volume to another node. Dropping the future cancels that.
-///
-/// # Errors
-/// When it stays where it is, with the reason.
+/// Moves a volume to another node. Dropping the future cancels the move. On error the volume stays in place.
 pub async fn move_volume(context: &Arc<Context>, volume: &VolumeRecord, to: NodeId) -> Result<(), Refusal> {
     let cluster = &context.cluster;
     let Some(primary) = volume.primary else { return Ok(()) };
@@ -84,7 +73,7 @@ pub async fn move_volume(context: &Arc<Context>, volume: &VolumeRecord, to: Node
         return Ok(());
     }
     let params = VolumeMoveRequestV1 { volume: volume.id, epoch: primary.epoch, to };
-    // Checked now, and not only after everything was sent.
+    // Check before sending any data.
     cluster.ledger.read(|state| state.check_level(&change_primary(params)))?;
     if cluster.role == Role::Voter {
         cluster.ledger.read(|state| state.check_volume_node(&volume.tenant, to))?;
@@ -103,17 +92,14 @@ pub async fn move_volume(context: &Arc<Context>, volume: &VolumeRecord, to: Node
     wait_settled(cluster, volume).await
 }
 
-/// Makes a node with a good copy the home of a volume whose home is gone.
-///
-/// # Errors
-/// The ledger's refusal.
+/// Promotes a good copy of a volume whose primary is gone.
 pub async fn promote_copy(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
     let epoch = volume.primary.map_or(0, |primary| primary.epoch);
     cluster.submit(change_primary(VolumeMoveRequestV1 { volume: volume.id, epoch, to: node })).await?;
     wait_settled(cluster, volume).await
 }
 
-/// Serves [`CARRY`]: the volume is here.
+/// Serves [`MOVE_VOLUME`] on the primary.
 pub async fn serve(starting: Starting, request: StreamRequest) {
     let prepared = async {
         rpc::require_voter(request.peer)?;
@@ -152,7 +138,7 @@ async fn move_local(context: &Arc<Context>, params: VolumeMoveRequestV1) -> Resu
         return Err(Refusal::new(codes::IN_USE, format!("machine {user} uses the volume {}", volume.name))
             .hint(format!("smartnode machine move {user}")));
     }
-    // No machine gets the volume meanwhile: its writes would stay behind.
+    // No machine may get the volume meanwhile, or its writes would be left behind.
     let _guard = context.hosting.replication.mark_outgoing(params.volume, params.to);
     let to_refusal = |error: SendError| match error {
         SendError::Stream(smartnode_storage::stream::StreamError::Refused(refusal)) => refusal,

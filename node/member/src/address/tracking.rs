@@ -1,4 +1,4 @@
-//! Follows addresses that change while this node runs: its own and those of its peers.
+//! Tracks changes to this node's address and its peers' addresses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,10 +10,9 @@ use fabric::seams::Udp;
 use super::{detect, sources};
 use crate::cluster::{Cluster, pause};
 
-/// The routes are looked at this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Follows the host's address until the node stops.
+/// Tracks the host's address until shutdown.
 pub async fn track_host(cluster: Cluster, udp: Arc<dyn Udp>, listen: SocketAddr) {
     while pause(&cluster, POLL_INTERVAL).await {
         let members = cluster.membership.members().borrow().clone();
@@ -29,7 +28,7 @@ pub async fn track_host(cluster: Cluster, udp: Arc<dyn Udp>, listen: SocketAddr)
     }
 }
 
-/// Follows peers that have moved, until the node stops.
+/// Passes peers' address changes to the transport until shutdown.
 pub async fn track_peers(cluster: Cluster) {
     let (mut members, mut addresses) = (cluster.membership.members(), BTreeMap::new());
     loop {

@@ -1,5 +1,4 @@
-//! Looks for copies of this node while it runs: answers questions about lives, and asks peers from time to time how
-//! they see this node.
+//! Detects clones while the node runs: serves the probe RPCs, and periodically has peers probe this node.
 
 use std::time::Duration;
 
@@ -19,21 +18,20 @@ use crate::cluster::Cluster;
 use crate::rpc;
 use crate::starting::{Starting, started};
 
-/// Peers that are asked in a regular look.
+/// Number of peers queried in a regular check.
 const PEERS: usize = 3;
-/// Time of the first look after a start. A copy that started in the same moment takes part by then.
+/// Delay before the first check. A clone that started simultaneously is active by then.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
-/// Time between two looks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// The same while peers do not reach this node, and once after something was wrong.
+/// Check interval while this node is unreachable, and once after an anomaly.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Pause after each look, whatever happens.
+/// Minimum pause between checks.
 const COOLDOWN: Duration = Duration::from_millis(250);
-/// After so many looks in a row without a peer that reaches this node, it counts as out of reach.
+/// Consecutive failed checks after which this node counts as unreachable.
 const MISSES_MAX: u32 = 3;
 
 impl CloneDetector {
-    /// Answers other lives and peers from now on.
+    /// Registers the clone detection RPC handlers.
     pub fn register(&self, transport: &Transport, starting: &Starting<Cluster>) {
         let mut router = Router::default();
         let (detector, me) = (self.clone(), transport.id());
@@ -46,7 +44,7 @@ impl CloneDetector {
     }
 }
 
-/// Serves [`SIGHT`]: asks which life answers at the address that this node knows for the peer.
+/// Serves [`PROBE`]: identifies the incarnation at the address that this node has for the peer.
 async fn serve_probe(starting: Starting<Cluster>, peer: Peer, request: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let requester: Incarnation = rpc::read(&request)?;
@@ -87,9 +85,9 @@ fn report_clone(cluster: &Cluster, node: NodeId, one: &Incarnation, other: &Inca
 #[derive(Debug, Default, PartialEq, Eq)]
 struct PeersView {
     other: Option<Incarnation>,
-    /// Whether a peer reached this node; none when no peer could tell.
+    /// Whether any peer reached this node. `None` if no probe was conclusive.
     reachable: Option<bool>,
-    /// The latest incarnation by which a peer knows it.
+    /// The highest membership incarnation number that a peer has for this node.
     incarnation: u64,
 }
 
@@ -107,7 +105,7 @@ fn summarize(results: &[(Occupant, u64)]) -> PeersView {
     view
 }
 
-/// Asks peers from time to time how they see this node, until it stops or gives way to another life.
+/// Periodically has peers probe this node, until it stops or yields to another incarnation.
 pub async fn watch(cluster: Cluster) {
     let detector = cluster.clone_detector.clone();
     let (mut revivals, mut address_changes) = (cluster.membership.rejoins(), cluster.advertise.subscribe());
@@ -116,21 +114,20 @@ pub async fn watch(cluster: Cluster) {
         let fanout = tokio::select! {
             biased;
             () = cluster.shutdown.cancelled() => return,
-            // This life must send nothing more in the node's name.
+            // This incarnation must send nothing more in the node's name.
             _ = detector.replaced() => return cluster.transport.close().await,
             changed = revivals.changed() => if changed.is_err() { return } else { PEERS_MAX },
             changed = address_changes.changed() => if changed.is_err() { return } else { PEERS },
             () = sleep(delay) => if cursor == 0 { PEERS_MAX } else { PEERS },
         };
         let mut members: Vec<_> = cluster.membership.active().into_iter().collect();
-        // These questions take no relay, so peers behind NAT would not get them.
+        // Probes are not relayed, so they would not reach peers behind NAT.
         let supplements = cluster.gossip.supplements();
         let is_public = |node| supplements.host(node).is_none_or(|host| host.nat.is_none());
         if members.iter().any(|(node, _)| *node != cluster.me && is_public(*node)) {
             members.retain(|(node, _)| is_public(*node));
         }
-        // When something is wrong, the look begins at the first peer: lives that hide each other have to ask the same
-        // ones.
+        // After an anomaly, start at the first peer, so that clones with the same address query the same peers.
         let first = if fanout == PEERS_MAX { 0 } else { cursor % members.len().max(1) };
         let targets = members.iter().cycle().skip(first).take(fanout.min(members.len()));
         let results = join_all(targets.map(|member| detector.probe_via(&cluster.transport, *member))).await;
@@ -138,7 +135,7 @@ pub async fn watch(cluster: Cluster) {
         let view = summarize(&results);
         if let Some(other) = view.other {
             detector.resolve_conflict(&other);
-            // By this question, the other life learns of this one, and decides, too.
+            // This request lets the other incarnation detect the conflict, too.
             detector.identify(&cluster.transport, other.address).await;
             if detector.winner().is_some() {
                 continue;

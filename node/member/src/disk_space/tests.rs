@@ -44,7 +44,7 @@ fn full_state_has_hysteresis() {
     let normal = DiskSpaceState::default();
     assert!(!is_full(&normal, &sample(1024, true, false)) && is_full(&normal, &sample(1023, true, false)));
     assert!(is_full(&full(&[]), &sample(2175, true, false)) && !is_full(&full(&[]), &sample(2176, true, false)));
-    // Making or giving up a reserve crosses no mark.
+    // Allocating or releasing the reserve crosses no mark.
     for total in [64 * MIB, 128 * MIB, TOTAL, 1 << 45] {
         let marks = watermarks(total);
         assert!(marks.high - marks.reserve >= marks.low && marks.low + marks.reserve < marks.high, "{marks:?}");
@@ -74,7 +74,7 @@ fn concurrent_claims_share_the_free_space() {
     assert_eq!(one.try_reserve(70, 100), 100);
     assert_eq!(two.try_reserve(40, 100), 30, "it has none");
     assert_eq!(one.try_reserve(70, 100), 100, "and takes none from who has");
-    // Bytes that are written are on the disk, and no longer arriving.
+    // Written bytes count against the disk instead of the claim.
     assert_eq!((one.try_reserve(50, 80), two.try_reserve(30, 80)), (80, 30));
     assert_eq!(one.try_reserve(50, 79), 49, "a machine has written, too: it is given up");
     assert_eq!(two.try_reserve(30, 79), 79);

@@ -1,10 +1,11 @@
-//! Balances the load of nodes: decides which machines move, and where. Pure.
+//! Plans moves that balance the load across nodes. No IO.
 //!
-//! A node's load is the larger of two shares: of its CPU and of its memory that its machines take. Each move costs an outage, so
-//! nothing moves before two nodes are far apart ([`BEGIN`]), and then as few machines as bring them close ([`END`]). Between the
-//! two marks nothing happens, so that loads which go up and down move no machine to and fro.
+//! A node's load is the larger of its machines' CPU share and memory share. Each move causes an outage, so nothing
+//! moves until two nodes differ by [`START_GAP`], and then only as many machines as bring them within [`TARGET_GAP`].
+//! This hysteresis keeps fluctuating loads from moving machines back and forth.
 //!
-//! A move leaves both of its nodes between their loads of before: the fullest node gets no fuller, and the emptiest no emptier.
+//! A move leaves both nodes between their previous loads, so the fullest node gets no fuller and the emptiest no
+//! emptier.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,42 +16,40 @@ use fabric::model::{Capacity, Desired, MachineRecord, MachineStatus, Name};
 
 use super::{Candidate, Inventory, obstruction};
 
-/// A whole node, in the unit of loads.
+/// The load of a fully used node.
 const FULL_LOAD: u128 = 1_000_000;
-/// Nodes whose loads differ by less are left alone.
+/// Load difference above which rebalancing starts.
 pub const START_GAP: u64 = 200_000;
-/// Once begun, nodes are brought as close as this.
+/// Load difference at which rebalancing stops.
 pub const TARGET_GAP: u64 = 100_000;
-/// A hundredth of a node.
+/// One percent of a node, in load units.
 pub const PERCENT: u64 = 10_000;
-/// Most moves of one plan: the loads are looked at anew after them.
+/// Maximum moves per plan, after which the loads are measured again.
 pub const MOVES_MAX: usize = 64;
 
 /// The load of a machine on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineLoad {
-    /// The machine.
     pub machine: MachineId,
-    /// Its owner.
     pub node: NodeId,
-    /// Thousandths of a core that it is guaranteed, or has used on average if that is more.
+    /// The larger of the CPU guarantee and the average usage, in millicores.
     pub cpu_millis: u64,
-    /// Bytes that it is guaranteed, or uses if that is more.
+    /// The larger of the memory guarantee and the current usage.
     pub memory_bytes: u64,
-    /// Resources that a node must have free for it.
+    /// Resources that must be free on the destination.
     pub guaranteed: Capacity,
-    /// Its tenant and service, whose machines are spread over nodes and zones.
+    /// Tenant and service. A service's machines are spread over nodes and zones.
     pub service: Option<(Name, String)>,
-    /// It is moved only when no other machine would do, since an outage costs it more.
+    /// Exclusive machines move last, since their outage is more costly.
     pub exclusive: bool,
-    /// It is a virtual machine, which goes only where it need not boot.
+    /// VMs only move to nodes where they need no reboot.
     pub is_vm: bool,
-    /// It stays where it is.
+    /// The machine must not move.
     pub fixed: bool,
 }
 
 impl MachineLoad {
-    /// The load of a machine, by its record and the status that its owner observes; none without an owner.
+    /// Computes the load from a machine's record and observed status. `None` if it is not placed.
     pub fn of(record: &MachineRecord, status: Option<&MachineStatus>, now_ms: u64) -> Option<Self> {
         let placement = record.placement?;
         let (spec, resources) = (&record.spec, &record.spec.resources);
@@ -73,13 +72,13 @@ impl MachineLoad {
             service: spec.service().map(|service| (record.tenant.clone(), service.to_owned())),
             exclusive: spec.exclusive,
             is_vm: spec.options.is_vm(),
-            // An owner that does not answer cannot move it.
+            // An unresponsive owner cannot move the machine.
             fixed: stays || !settled || status.is_none(),
         })
     }
 }
 
-/// The load of machines that can only move together, as that of the first one; none if there are none.
+/// Sums the loads of machines that must move together, under the first machine's ID.
 pub fn combine(machines: impl Iterator<Item = MachineLoad>) -> Option<MachineLoad> {
     machines.reduce(|sum, next| MachineLoad {
         cpu_millis: sum.cpu_millis.saturating_add(next.cpu_millis),
@@ -97,25 +96,21 @@ pub fn combine(machines: impl Iterator<Item = MachineLoad>) -> Option<MachineLoa
     })
 }
 
-/// A machine that is to move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedMove {
-    /// The machine.
     pub machine: MachineId,
-    /// Its present owner.
     pub from: NodeId,
-    /// Its next owner.
     pub to: NodeId,
 }
 
-/// Since when the nodes have been uneven.
+/// Tracks how long the nodes have been imbalanced.
 #[derive(Debug, Default)]
 pub struct ImbalanceTimer {
     since: Option<Duration>,
 }
 
 impl ImbalanceTimer {
-    /// Notes a look at the nodes. Returns whether they have been uneven for the time `after`, without a break.
+    /// Records a sample. Returns whether the imbalance has lasted for `after` without interruption.
     pub fn observe(&mut self, is_uneven: bool, now: Duration, after: Duration) -> bool {
         self.since = is_uneven.then(|| self.since.unwrap_or(now));
         self.since.is_some_and(|since| now.saturating_sub(since) >= after)
@@ -155,14 +150,14 @@ impl NodeLoad<'_> {
 
 struct Layout<'a> {
     inventory: &'a Inventory,
-    /// Nodes that take machines: the others are neither filled nor emptied.
+    /// Nodes that accept machines. Others are neither sources nor destinations.
     nodes: BTreeMap<NodeId, NodeLoad<'a>>,
     machines: Vec<MachineLoad>,
     /// Indexes of the machines of each service.
     services: BTreeMap<(Name, String), Vec<usize>>,
 }
 
-/// Loads of the nodes that take part, by the loads of their machines.
+/// The load of each eligible node.
 pub fn loads(inventory: &Inventory, machines: &[MachineLoad]) -> BTreeMap<NodeId, u64> {
     let layout = Layout::new(inventory, machines);
     layout.nodes.iter().map(|(node, entry)| (*node, entry.load())).collect()
@@ -199,8 +194,8 @@ impl<'a> Layout<'a> {
         layout
     }
 
-    /// The best next move between nodes whose loads differ by more than `apart`, from the fullest node that has one. An
-    /// exclusive machine moves only when no other one on its node would do.
+    /// The best move between nodes whose loads differ by more than `min_gap`, from the fullest node that has one. An
+    /// exclusive machine moves only if no other machine on its node can.
     fn best_move(&self, min_gap: u64) -> Option<(usize, NodeId)> {
         let mut fullest: Vec<_> = self.nodes.iter().map(|(node, entry)| (Reverse(entry.load()), *node)).collect();
         fullest.sort_unstable();
@@ -217,7 +212,7 @@ impl<'a> Layout<'a> {
         })
     }
 
-    /// The load of the fuller one of the two nodes after a move; none when it may not be made, or would be no gain.
+    /// The higher of the two loads after a move. `None` if the move is not allowed or does not help.
     fn peak_after(&self, machine: &MachineLoad, to: NodeId, min_gap: u64) -> Option<u64> {
         let (source, destination) = (self.nodes.get(&machine.node)?, self.nodes.get(&to)?);
         let (high, low) = (source.load(), destination.load());
@@ -236,7 +231,7 @@ impl<'a> Layout<'a> {
         (fits && improves && stays_spread()).then(|| source_load.max(target_load))
     }
 
-    /// Other machines of its service in the zone of a node, and on the node itself.
+    /// Counts the service's other machines in a node's zone and on the node.
     fn siblings(&self, machine: &MachineLoad, node: NodeId) -> (usize, usize) {
         let Some(service) = &machine.service else { return (0, 0) };
         let zone = |node: &NodeId| self.inventory.get(node).map(|node| node.zone.as_str());
@@ -247,7 +242,7 @@ impl<'a> Layout<'a> {
         })
     }
 
-    /// Carries a move out; the machine stays there for the rest of the plan.
+    /// Applies a move and fixes the machine for the rest of the plan.
     fn apply_move(&mut self, index: usize, to: NodeId) -> PlannedMove {
         let machine = &mut self.machines[index];
         let from = std::mem::replace(&mut machine.node, to);

@@ -1,9 +1,8 @@
-//! Estimates whether the image of a machine fits on a node, by what ledger and gossip tell. Pure.
+//! Estimates from ledger and gossip whether a machine's image fits on a node. No IO.
 //!
-//! A node that lacks an image needs space for it twice: for the chunks that it gives to other nodes, and for the files
-//! that it unpacks for its machines. This is an upper bound: the node may have some of the chunks from other images,
-//! which no other node knows, and sparse files take less than their size. So a node that has space for one copy, but
-//! not for two, is tried after the others.
+//! A node needs space for an image twice: for the chunks that it serves to peers, and for the unpacked files. This is
+//! an upper bound, since other images on the node may share chunks, and files may be sparse. So a node with space for
+//! one copy but not two is tried after the others.
 
 use fabric::human;
 use fabric::model::Name;
@@ -11,14 +10,14 @@ use fabric::model::Name;
 /// Whether a node's disk has space for an image.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ImageFit {
-    /// The image is there or fits, or it is not known whether it does.
+    /// The image is present or fits, or this is unknown.
     #[default]
     Enough,
-    /// It fits only if some of it is there already.
+    /// The image fits only if part of it is already present.
     Scarce,
-    /// Its files take more than is left.
+    /// The image's files exceed the free space.
     TooLarge {
-        /// Bytes of its files.
+        /// Size of the image's files in bytes.
         needed: u64,
     },
 }
@@ -33,7 +32,7 @@ impl ImageFit {
         }
     }
 
-    /// Whether other nodes are better.
+    /// Whether other nodes should be preferred.
     pub fn is_scarce(self) -> bool {
         self != ImageFit::Enough
     }

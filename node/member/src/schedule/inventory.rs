@@ -10,7 +10,7 @@ use crate::address::reports_unreachable;
 use crate::cluster::{Cluster, GOSSIPED_IMAGES_MAX};
 use crate::disk_space;
 
-/// Whether a node has space for the image of a machine, by what it gossips.
+/// Whether a machine's image fits on a node, according to the node's gossip.
 pub fn image_fit(state: &State, reported: &NodeState, machine: &MachineRecord) -> ImageFit {
     let image = state.images.get(&(machine.tenant.clone(), machine.spec.image.clone()));
     let Some(image) = image.filter(|image| image.digest == machine.image) else { return ImageFit::Enough };

@@ -1,8 +1,7 @@
-//! Where a machine could go: a pure function from a spec and an inventory to ranked nodes.
+//! The scheduler: a pure function that filters and then scores an inventory of nodes for a spec.
 //!
-//! The node that receives a request schedules it. It only proposes candidates: the ledger takes the first that still
-//! fits when it applies the command. So two nodes that schedule at once cannot overbook a third. Filter first, then
-//! score. Everything that a decision needs is in its arguments.
+//! The node that receives a request schedules it, but only proposes candidates. The ledger picks the first that still
+//! fits when it applies the command, so concurrent schedulers cannot overcommit a node.
 
 pub mod balance;
 mod image;
@@ -22,7 +21,7 @@ pub use image::ImageFit;
 
 /// Pressure counts in steps of this many percent, so that small changes do not affect placement.
 const PRESSURE_STEP: u8 = 20;
-/// Points that a step costs: a node under full pressure counts as if a quarter less of it were free.
+/// Score penalty per pressure step. Full pressure costs as much as a quarter of the node's capacity.
 const PRESSURE_STEP_POINTS: i64 = 50;
 
 /// The maximum number of nodes that a refusal names.
@@ -45,43 +44,40 @@ pub enum Unschedulable {
 /// A node as the scheduler sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its id.
     pub id: NodeId,
-    /// Its name, for reasons.
     pub name: Name,
     /// Failure domain.
     pub zone: String,
-    /// Resources that it offers to machines.
+    /// Resources offered to machines.
     pub declared: Capacity,
-    /// Resources that are not guaranteed to any machine, by the ledger.
+    /// Resources not guaranteed to any machine, according to the ledger.
     pub free: Capacity,
-    /// Membership has it as alive.
+    /// According to membership.
     pub alive: bool,
-    /// Its disk is nearly full, as it gossips itself.
+    /// The node gossips that its disk is nearly full.
     pub disk_full: bool,
     /// Set if the node takes no new machines of the tenant.
     pub unschedulable: Option<Unschedulable>,
-    /// Its program is older than the cluster's feature level.
+    /// The node's binary is older than the cluster's feature level.
     pub outdated: bool,
-    /// How it runs virtual machines, from gossip.
+    /// VM support, from gossip.
     pub hypervisor: Option<Hypervisor>,
-    /// It holds the image already.
     pub has_image: bool,
-    /// Whether its disk has space for the image, from gossip.
+    /// From gossip.
     pub image_fit: ImageFit,
-    /// How lately the machine has failed to start there: 0 for never.
+    /// How recently the machine failed to start there. Higher is more recent; 0 is never.
     pub failure_rank: usize,
-    /// It has copies of the machine's volumes: little of them has to be sent there.
+    /// The node has copies of the machine's volumes, so little data has to be sent.
     pub has_copies: bool,
     /// Runnable tasks in thousandths per core, from gossip: a hint.
     pub load_millis: u32,
-    /// How much the tasks of its host wait, from gossip: a hint. Zero when not known.
+    /// Pressure stall information, a hint from gossip. Zero if unknown.
     pub pressure: Pressure,
-    /// Memory that nothing uses, from gossip: a hint. None when not known.
+    /// Unused memory, a hint from gossip.
     pub available_bytes: Option<u64>,
-    /// Machines of the same tenant and service on it, which are to be spread.
+    /// Number of the same service's machines on this node, used for spreading.
     pub siblings: u32,
-    /// The same in its whole zone, by [`count_zones`].
+    /// Siblings in the node's zone, set by [`count_zones`].
     pub zone_siblings: u32,
 }
 
@@ -91,76 +87,62 @@ pub type Inventory = BTreeMap<NodeId, Candidate>;
 /// Why no node can take a machine.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 pub enum ScheduleError {
-    /// The node that the spec names cannot take it.
+    /// The pinned node cannot take the machine.
     #[error("pinned to {node}: {why}")]
     Pinned {
         /// The node's name or short id.
         node: String,
-        /// The obstacle.
         why: String,
     },
-    /// No node is open at all.
+    /// No node is schedulable.
     #[error("no node takes new machines: {reasons}")]
     Unschedulable {
         /// The reasons of the first few nodes.
         reasons: String,
     },
-    /// No open node runs machines.
+    /// No schedulable node is able to run machines.
     #[error("no node that takes new machines can run any: its log says what its host lacks ({})", nodes.join(", "))]
-    NoRuntime {
-        /// Their names.
-        nodes: Vec<String>,
-    },
-    /// Nodes with room have another obstacle each.
+    NoRuntime { nodes: Vec<String> },
+    /// Every node with enough capacity has some other obstacle.
     #[error("{}", why.join(", "))]
     Obstructed {
-        /// Node by node.
+        /// One reason per node.
         why: Vec<String>,
     },
     /// No node has the memory.
     #[error("needs {need} guaranteed, the freest node {node} has {have}")]
     Memory {
-        /// Memory that the machine needs.
         need: String,
         /// The node with most free memory.
         node: Name,
-        /// Its free memory.
         have: String,
     },
     /// No node has the CPU.
     #[error("needs {need} guaranteed, the freest node {node} has {have}")]
     Cpu {
-        /// CPU that the machine needs.
         need: String,
         /// The node with most free CPU.
         node: Name,
-        /// Its free CPU.
         have: String,
     },
-    /// No node has a resource for all machines that have to be on one node.
+    /// No node has enough of a resource for a whole placement group.
     #[error("needs {need} for {machines}; the freest node {node} has {have}")]
     Shared {
-        /// What all of them need.
+        /// The group's total requirement.
         need: String,
         /// The machines: `3 machines that share the volume uploads`.
         machines: String,
-        /// The node with most of it.
+        /// The node with most of the resource free.
         node: Name,
-        /// What is free there.
         have: String,
     },
     /// Each resource is free on some node, but not all on one.
     #[error("no single node has both {cpu} and {memory} free")]
-    NoSingleNode {
-        /// CPU needed.
-        cpu: String,
-        /// Memory needed.
-        memory: String,
-    },
+    NoSingleNode { cpu: String, memory: String },
 }
 
 impl ScheduleError {
-    /// The same reason if it is about several machines, given in words: see [`NoPlace::Shared`].
+    /// Rephrases a resource error for a placement group; see [`ScheduleError::Shared`].
     pub fn for_group(self, machines: Option<&str>) -> Self {
         match (self, machines) {
             (ScheduleError::Memory { need, node, have } | ScheduleError::Cpu { need, node, have }, Some(machines)) => {
@@ -183,13 +165,9 @@ pub fn count_zones(inventory: &mut Inventory) {
     }
 }
 
-/// Ranks the nodes that can take the machine, best first, at most [`PLACE_CANDIDATES_MAX`]. Nodes on which the machine
-/// has failed to start come last, and before them those whose disks may be too small for its image. Among the others,
-/// the zone with the fewest siblings comes first, and within it the node with the fewest: it matters more how many
-/// siblings fail together than how much is free. Then the score decides.
-///
-/// # Errors
-/// Why no node can take the machine, in the user's words.
+/// Ranks the nodes that can take the machine, best first, at most [`PLACE_CANDIDATES_MAX`]. Nodes where it failed to
+/// start come last, preceded by those whose disk may be too small for its image. The rest are ordered by siblings in
+/// the zone, then siblings on the node, then score: shared failures matter more than free capacity.
 pub fn plan(machine: MachineId, spec: &MachineSpec, inventory: &Inventory) -> Result<Vec<NodeId>, ScheduleError> {
     if let Some(pinned) = spec.pinned {
         return match inventory.get(&pinned) {
@@ -226,14 +204,14 @@ fn fits(node: &Candidate, spec: &MachineSpec) -> bool {
     spec.resources.memory_bytes <= node.free.memory_bytes && spec.resources.cpu_millis <= node.free.cpu_millis
 }
 
-/// As [`obstacle`], but the size of the image only counts after the machine has failed to start there: sparse files
-/// take less than their size.
+/// Like [`obstacle`], but ignores the image size until the machine has failed to start there, since files may be
+/// sparse.
 fn hard_obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     let image_fit = if node.failure_rank == 0 { ImageFit::Enough } else { node.image_fit };
     obstacle(&Candidate { image_fit, ..node.clone() }, spec)
 }
 
-/// The obstacle for a machine on a node, in words that follow the node's name; none when there is none.
+/// Why a node cannot take the machine, phrased to follow the node's name.
 pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     if !node.alive {
         Some("it is not reachable".into())
@@ -254,12 +232,12 @@ pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     }
 }
 
-/// What a node lacks for a virtual machine, in the ledger's words.
+/// The VM support that a node lacks, worded as in the ledger.
 fn missing_feature(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     spec.options.unmet_requirement(node.hypervisor.as_ref()).map(|lack| format!("{} {lack}", node.name))
 }
 
-/// An obstacle other than lack of CPU or memory, in the ledger's words.
+/// An obstacle other than CPU or memory, worded as in the ledger.
 fn obstruction(node: &Candidate) -> Option<String> {
     if node.outdated {
         return Some(format!("{} runs an earlier version of smartnode than the cluster needs: upgrade it", node.name));
@@ -271,9 +249,9 @@ fn obstruction(node: &Candidate) -> Option<String> {
     }
 }
 
-/// Points of a node that fits: the share of its scarcer resource that stays free (0 to 1000), less its load, its pressure and
-/// the cost of fetching the image. Memory that machines use beyond their guarantees is not free, though they would have to give it
-/// back. Copies of volumes outweigh all of that: to send a volume may take hours.
+/// Scores a node that fits: the remaining share of its scarcer resource (0 to 1000), minus load, pressure and the cost
+/// of fetching the image. Memory used beyond guarantees does not count as free, although it is reclaimable. Volume
+/// copies outweigh everything else, since sending a volume may take hours.
 fn score(node: &Candidate, spec: &MachineSpec) -> i64 {
     let free_share =
         |free: u64, need: u64, all: u64| ((free.saturating_sub(need)) as f64 / all.max(1) as f64 * 1000.0) as i64;
@@ -287,11 +265,11 @@ fn score(node: &Candidate, spec: &MachineSpec) -> i64 {
     memory.min(cpu) + image + copies - load - i64::from(pressure_steps(node)) * PRESSURE_STEP_POINTS
 }
 
-/// Steps of pressure, by the resource that the tasks of the node's host wait for most.
+/// The pressure of the node's most contended resource, in steps.
 fn pressure_steps(node: &Candidate) -> u8 {
     let Pressure { cpu_percent, memory_percent, io_percent } = node.pressure;
-    // Tasks that are throttled by the CPU limit of their machine count as waiting, too, while cores are idle. The load
-    // leaves them out.
+    // CPU pressure includes tasks throttled by their machine's limit even while cores are idle. The load average does
+    // not.
     let cpu_percent = if node.load_millis > 1000 { cpu_percent } else { 0 };
     cpu_percent.max(memory_percent).max(io_percent) / PRESSURE_STEP
 }

@@ -1,5 +1,4 @@
-//! Checks before a machine moves to a node, each with its reason. All are made, so that a user sees all obstacles at
-//! once. Pure.
+//! Checks before a move to a node. All of them run, so that the user sees every obstacle at once. No IO.
 
 use fabric::human;
 use fabric::model::MachineSpec;
@@ -9,16 +8,13 @@ use super::{Candidate, ImageFit, fits, image::too_large};
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// Its name: `pinned`, `node`, `version`, `disk`, `room`, `image`, `qemu`; stable.
+    /// Stable name: `pinned`, `node`, `version`, `disk`, `room`, `image` or `qemu`.
     pub name: &'static str,
-    /// Whether it passed.
     pub passed: bool,
-    /// The result in words.
     pub message: String,
 }
 
-/// Makes all checks that the ledger and gossip allow. `image_bytes` is the size of the machine's image, where it is
-/// known.
+/// Runs all checks that need only the ledger and gossip. `image_bytes` is the size of the machine's image, if known.
 pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) -> Vec<Check> {
     let check = |name, passed, if_passed: String, if_failed: String| Check {
         name,

@@ -113,7 +113,7 @@ fn nodes_with_failed_starts_rank_last_in_any_zone() {
     let mut nodes = inventory([failed(zoned(1, "a", 8, 0), 2), failed(zoned(2, "b", 8, 0), 1), zoned(3, "c", 1, 4)]);
     count_zones(&mut nodes);
     assert_eq!(plan(MACHINE, &spec(1 << 30), &nodes).unwrap(), [3, 2, 1].map(|n| NodeId([n; 32])));
-    // More nodes than are proposed at once: each has its turn.
+    // With more nodes than candidates, each one is tried eventually.
     let many = (0..40).map(|number| failed(node(number, 8), if number < 39 { number as usize + 1 } else { 0 }));
     assert_eq!(plan(MACHINE, &spec(1 << 30), &inventory(many)).unwrap()[0], NodeId([39; 32]));
 }
@@ -159,7 +159,7 @@ fn zone_spread_outranks_score() {
     count_zones(&mut nodes);
     let ranked = plan(MACHINE, &spec(1 << 30), &nodes).unwrap();
     assert_eq!(ranked, [3, 4, 1, 2].map(|n| NodeId([n; 32])));
-    // A zone without room is no reason to wait.
+    // A full zone does not block placement.
     nodes.retain(|_, node| node.zone == "a");
     assert_eq!(plan(MACHINE, &spec(1 << 30), &nodes).unwrap()[0], NodeId([1; 32]));
 }
@@ -189,7 +189,7 @@ fn spread_ignores_dead_nodes_and_works_without_zones() {
 }
 
 proptest! {
-    /// Whatever the inventory: at most eight candidates, each distinct, each with room; the same question, the same answer.
+    /// For any inventory, the result is deterministic and has at most eight distinct candidates that all fit.
     #[test]
     fn candidates_always_fit(frees in proptest::collection::vec((0u64..16, any::<bool>(), any::<bool>()), 0..40), need in 0u64..16) {
         let nodes = inventory(frees.iter().enumerate().map(|(at, (free, alive, closed))| Candidate {

@@ -16,7 +16,7 @@ pub struct Person {
     pub name: String,
     /// Present only if the provider has verified it.
     pub email: Option<String>,
-    /// As the provider names them.
+    /// Group names as the provider reports them.
     pub groups: Vec<String>,
     /// Describes the claims that were present and missing, for a login that matches no grant.
     pub claims_summary: String,

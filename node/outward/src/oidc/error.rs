@@ -2,13 +2,12 @@
 
 use std::fmt;
 
-/// Most characters of a provider's text in a message.
+/// Maximum length of provider text quoted in a message.
 const QUOTE_CHARS_MAX: usize = 300;
 
 /// Why a login did not complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LoginError {
-    /// The provider is unavailable.
     Unavailable(String),
     /// The provider rejected the request, or its ID token is invalid.
     Refused(String),

@@ -16,7 +16,7 @@ use crate::web;
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Concurrent requests. Unauthenticated clients can cause them.
 const REQUESTS_MAX: usize = 32;
-/// How long a further request waits.
+/// How long a request waits for a free slot.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Characters that are escaped in Basic credentials (RFC 6749, 2.3.1).
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

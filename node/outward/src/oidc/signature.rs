@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::error::{LoginError, quoted};
 
-/// Most keys that are tried for one token.
+/// Maximum keys tried per token.
 const KEYS_MAX: usize = 16;
 
 static RING: CryptoProvider = CryptoProvider {

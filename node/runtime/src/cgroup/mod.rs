@@ -1,9 +1,9 @@
-//! Control groups: limits of a machine, freezing it, and counting what it used.
+//! Control groups: a machine's limits, freezing and usage accounting.
 //!
-//! One group per machine, `smartnode-<NodeId, short>/<machine id>`; groups without that prefix are never touched. Machines
-//! of a guarded tenant have `tenant-<name>` in between, which caps their processes and their memory together.
-//! Guaranteed memory is reclaimed only when the kernel finds no other. With a hard floor (`memory.min`),
-//! machines would keep their caches while their neighbours are killed for lack of memory.
+//! There is one group per machine, `smartnode-<NodeId, short>/<machine id>`; groups without that prefix are never
+//! touched. Machines of a restricted tenant have `tenant-<name>` in between, which caps their combined processes and
+//! memory. Guaranteed memory is reclaimed only as a last resort. With a hard floor (`memory.min`), machines would keep
+//! their caches while their neighbours are OOM-killed.
 #![expect(clippy::disallowed_methods, reason = "control group files are the kernel and not the data directory")]
 
 mod pool;
@@ -31,15 +31,14 @@ pub struct Usage {
     pub memory_bytes: u64,
 }
 
-/// The beginning of the name of a tenant's group.
 const TENANT_PREFIX: &str = "tenant-";
 
-/// The name of a machine's group below the prefix: within that of `tenant`, if it has one.
+/// A machine's group name below the prefix, nested in the group of `tenant` if given.
 pub fn name(machine: MachineId, tenant: Option<&Name>) -> String {
     tenant.map_or_else(|| machine.to_string(), |tenant| format!("{TENANT_PREFIX}{tenant}/{machine}"))
 }
 
-/// The last part of a group's name: its machine.
+/// The machine id in a group name: its last component.
 pub fn machine_of(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
@@ -48,7 +47,7 @@ fn is_tenant_group(group: &Path) -> bool {
     group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(TENANT_PREFIX.as_bytes()))
 }
 
-/// The groups above that of a machine: its tenant's if it has one, and that of all machines.
+/// A machine group's ancestors: its tenant's group, if any, and the group of all machines.
 fn parents(group: &Path) -> (Option<&Path>, &Path) {
     let parent = group.parent().unwrap_or(group);
     match parent.parent().filter(|_| is_tenant_group(parent)) {
@@ -59,10 +58,7 @@ fn parents(group: &Path) -> (Option<&Path>, &Path) {
 
 /// The control group of one machine.
 pub trait Group: Debug + Send + Sync {
-    /// Makes the group if there is none, and sets its limits.
-    ///
-    /// # Errors
-    /// Names the file that was refused.
+    /// Creates the group if necessary, and sets its limits.
     fn create(&self, limits: &Resources) -> io::Result<()>;
     /// Changes the memory cap of a group that is in use. If the group uses more than the new cap, the kernel reclaims
     /// memory and kills no process.
@@ -70,30 +66,24 @@ pub trait Group: Debug + Send + Sync {
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] when the group uses more than can be reclaimed: it keeps its old cap.
     fn resize_memory(&self, cap_bytes: u64) -> io::Result<()>;
-    /// The files by which a process with one thread joins the group: it writes `0` to each.
+    /// The files to which a single-threaded process writes `0` to join the group.
     ///
-    /// The process has to join by itself, with no other thread: then the kernel skips a lock whose first taker waits
-    /// for every processor (measured: 0.3 ms instead of 16 ms).
+    /// The process must join by itself, with no other thread: the kernel then skips a lock whose first acquisition
+    /// waits for every CPU (measured: 0.3 ms instead of 16 ms).
     fn join_files(&self) -> Vec<PathBuf>;
     /// The directory by which `clone3` starts a process within the group. None if a process can only join after its start.
     fn clone_dir(&self) -> Option<File>;
     /// Asks the kernel to freeze the group, or to thaw it.
-    ///
-    /// # Errors
-    /// When there is no such group.
     fn set_frozen(&self, frozen: bool) -> io::Result<()>;
-    /// Whether no process in the group runs, after a freeze was asked for. With version 1, asks for the freeze again if one does.
-    ///
-    /// # Errors
-    /// When there is no such group.
+    /// Whether a requested freeze has completed. With version 1, requests the freeze again if it has not.
     fn is_frozen(&self) -> io::Result<bool>;
     /// Pids in the group.
     fn processes(&self) -> Vec<u32>;
-    /// Use so far; zero when there is no group.
+    /// Usage so far; zero if the group does not exist.
     fn usage(&self) -> Usage;
     /// Number of times that the kernel killed a process in the group for lack of memory.
     fn oom_kills(&self) -> u64;
-    /// Whether the group has ever met its own cap of memory. Processes are also killed at the caps of groups above.
+    /// Whether the group has ever hit its own memory cap. Processes are also killed at the caps of parent groups.
     fn has_hit_cap(&self) -> bool;
     /// Removes the group if there is one.
     ///
@@ -102,9 +92,6 @@ pub trait Group: Debug + Send + Sync {
     fn remove(&self) -> io::Result<()>;
 
     /// Moves the calling process into the group; it has one thread.
-    ///
-    /// # Errors
-    /// Names the file that was refused.
     fn join(&self) -> io::Result<()> {
         self.join_files().iter().try_for_each(|file| write(file, "0"))
     }
@@ -130,10 +117,7 @@ pub enum Host {
 }
 
 impl Host {
-    /// Finds them among the mounts of this process.
-    ///
-    /// # Errors
-    /// Says which controllers are missing.
+    /// Detects the cgroup version from this process's mounts. The error lists the missing controllers.
     pub fn detect() -> Result<Self, String> {
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").map_err(|error| format!("no /proc: {error}"))?;
         if let Some(mount) = v2::mount(&mounts) {
@@ -172,7 +156,7 @@ impl Host {
         "best-effort"
     }
 
-    /// The version as people read it.
+    /// The version, for display.
     pub fn describe(&self) -> &'static str {
         match self {
             Host::V1(_) => "version 1",
@@ -181,8 +165,7 @@ impl Host {
     }
 }
 
-/// Maximum number of passes of [`sum_up`] while other supervisors change the sum all the time. Each of them makes
-/// passes of its own.
+/// Maximum passes of [`write_sum`] while other supervisors keep changing the sum. Each of them runs its own passes.
 const PASSES_MAX: usize = 64;
 
 fn with_path(path: &Path, error: &io::Error) -> io::Error {
@@ -204,7 +187,7 @@ fn read_field(path: &Path, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.split_once(' ').filter(|(k, _)| *k == key)?.1.trim().parse().ok())
 }
 
-/// Pids in a group, from its file with them, and pids in the groups that the machine has made below it.
+/// Reads the pids in a group's process list, and in all subgroups that the machine created.
 fn read_pids(path: &Path) -> Vec<u32> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let mut pids: Vec<u32> = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid != 0).collect();
@@ -218,7 +201,7 @@ fn groups_in(directory: &Path) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
 }
 
-/// Removes the groups that a machine has made below its own; those with processes in them stay.
+/// Removes the subgroups that a machine created, except those that still have processes.
 fn remove_subgroups(directory: &Path) {
     for group in groups_in(directory) {
         remove_subgroups(&group);
@@ -226,17 +209,15 @@ fn remove_subgroups(directory: &Path) {
     }
 }
 
-/// Limits for the groups that a machine may make below its own: their number and their depth.
+/// Limits on the number and depth of a machine's subgroups.
 const SUBGROUP_LIMITS: [(&str, &str); 2] = [("cgroup.max.descendants", "1000"), ("cgroup.max.depth", "16")];
 /// Files of a delegated group that its owner may write, as `/sys/kernel/cgroup/delegate` lists them. The group's own
 /// limits and its freezer are not among them.
 const DELEGATED_FILES: [&str; 3] = ["cgroup.procs", "cgroup.subtree_control", "cgroup.threads"];
 
-/// Delegates the group to the machine's root, whose user id on the host is `owner`, so that systemd in the machine can
-/// make groups for its services. Called before each run, when the groups are empty.
-///
-/// # Errors
-/// With version 1, which cannot delegate groups; or names the file that was refused.
+/// Delegates the group to the machine's root, whose host user id is `owner`, so that systemd in the machine can create
+/// groups for its services. Called before each run, while the groups are empty. Fails with version 1, which cannot
+/// delegate.
 pub fn delegate_to(group: &dyn Group, owner: u32) -> io::Result<()> {
     let files = group.join_files();
     let Some(dir) = files.first().and_then(|file| file.parent()).filter(|_| group.clone_dir().is_some()) else {
@@ -262,8 +243,8 @@ pub fn contains_pid(prefix: &str, name: &str, pid: u32) -> bool {
     is_in(&std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default(), prefix, name)
 }
 
-/// The same by the text of `/proc/PID/cgroup`. The path behind the machine's name does not count, since the machine may
-/// have chosen it.
+/// Checks the text of `/proc/PID/cgroup`. The path after the machine's name is ignored, since the machine may have
+/// chosen it.
 fn is_in(groups: &str, prefix: &str, name: &str) -> bool {
     let parent = format!("/{prefix}/");
     groups.lines().filter_map(|line| line.split_once(&parent)).any(|(_, rest)| rest.starts_with(name))
@@ -285,7 +266,7 @@ pub fn join_files_of(group: &dyn Group, pid: u32) -> Vec<PathBuf> {
     }
 }
 
-/// Makes `directory` and its parent. Another supervisor may remove the empty parent in between, so it is tried again.
+/// Creates `directory` and its parent. Retries, since another supervisor may remove the empty parent in between.
 fn create_group(directory: &Path) -> io::Result<()> {
     let mut result = Ok(());
     for _ in 0..8 {
@@ -311,7 +292,7 @@ fn remove_group(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds up `file` of all groups in the group `above`, and writes `of` that sum to the same file of `above`.
+/// Sums `file` over the children of `parent`, and writes `map(sum)` to the same file of `parent`.
 fn write_sum(parent: &Path, file: &str, map: impl Fn(u64) -> u64) -> io::Result<()> {
     let mut written = None;
     // Several supervisors may do this at the same time. Each checks the sum again after writing it, so the last writer

@@ -1,8 +1,8 @@
-//! The groups above machines, that of all and those of guarded tenants: their caps, their weights, and what they use.
+//! Caps, weights and usage of the parent groups: the pool of all machines, and the groups of restricted tenants.
 //!
-//! They weigh as much as all machines in them are guaranteed, so that the guarantees hold against the rest of the host,
-//! too. But a machine that runs while the others rest has that whole weight, and would outweigh the daemon with it. So
-//! the daemon lowers the weight of all while guarded tenants borrow: see [`Loans`].
+//! A parent's weight is the sum of its machines' guarantees, so that the guarantees also hold against the rest of the
+//! host. But a machine that runs while the others are idle gets that whole weight, and would outweigh the daemon. The
+//! daemon therefore lowers the pool's weight while restricted tenants burst: see [`BurstLimits`].
 #![expect(clippy::disallowed_methods, reason = "control group files are the kernel and not the data directory")]
 
 use std::collections::BTreeMap;
@@ -14,65 +14,64 @@ use nix::unistd::{Pid, SysconfVar, sysconf};
 
 use super::{Host, TENANT_PREFIX, groups_in, parents, read_field, read_number, write, write_sum};
 
-/// What all machines use together, and how much they may.
+/// Combined usage and limits of all machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pool {
     /// Memory in use, caches included.
     pub memory_bytes: u64,
     /// Processes and threads.
     pub processes: u64,
-    /// The most of them.
     pub processes_max: u64,
-    /// Processes and threads of the guarded tenant that has most.
+    /// The highest process and thread count of any restricted tenant.
     pub tenant_processes: u64,
-    /// The guarded tenants that have machines here.
+    /// The restricted tenants that have machines here.
     pub tenants: BTreeMap<Name, CpuUse>,
-    /// Time in which the node's cores have been idle, in microseconds. Read only while there are such tenants.
+    /// Idle time of the node's cores. Read only while there are restricted tenants.
     pub idle_micros: u64,
 }
 
 impl Pool {
-    /// The most processes and threads of one guarded tenant.
+    /// Maximum processes and threads of one restricted tenant.
     pub fn tenant_processes_max(&self) -> u64 {
         self.processes_max / TENANT_DIVISOR
     }
 }
 
-/// The CPU of a guarded tenant's machines together.
+/// Combined CPU figures of a restricted tenant's machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CpuUse {
-    /// What they are guaranteed, in thousandths of a core.
+    /// In thousandths of a core.
     pub guaranteed_millis: u64,
     /// CPU time so far, in microseconds.
     pub used_micros: u64,
 }
 
-/// Bounds of what guarded tenants take beyond their guarantees.
+/// Limits on what restricted tenants use beyond their guarantees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BurstLimits {
-    /// Beside the host's own programs, all machines together weigh at most as much as this guarantee, in thousandths of a core.
+    /// Caps the combined weight of all machines against the host's own processes, in thousandths of a core.
     pub cpu_millis: Option<u64>,
     /// The memory that each tenant's machines may use together.
     pub memory_bytes: BTreeMap<Name, u64>,
 }
 
-/// The part of all machines' processes that a guarded tenant may have, as a divisor.
+/// A restricted tenant's share of the pool's process limit, as a divisor.
 const TENANT_DIVISOR: u64 = 2;
 
 /// How a version of control groups weighs CPU time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Weights {
     pub file: &'static str,
-    /// The weight of one core, and that which a service has by default.
+    /// The weight of one core, which is also a service's default.
     pub per_core: u64,
-    /// The range that the kernel takes.
+    /// `min..=max` is the range that the kernel accepts.
     pub min: u64,
     pub max: u64,
 }
 
 impl Weights {
-    /// Sets the weight of the group above that of a machine. With a guarded machine, the weight of all is left to the
-    /// daemon: a tenant could otherwise undo [`Loans`] by restarts.
+    /// Updates the weight of a machine's parent group. For a restricted machine, the pool's weight is left to the
+    /// daemon: a tenant could otherwise undo [`BurstLimits`] by restarting.
     pub fn update_parent(self, group: &Path) -> io::Result<()> {
         match parents(group) {
             (Some(tenant), _) => write_sum(tenant, self.file, |sum| sum.clamp(self.min, self.max)),
@@ -103,7 +102,8 @@ impl Host {
         }
     }
 
-    /// Caps the memory of a group, and returns what it uses. One that uses more already keeps it: its cap follows it down.
+    /// Caps a group's memory, and returns its usage. A group already above the cap keeps its memory, and its cap
+    /// follows its usage down.
     fn cap_memory(&self, group: &Path, bytes: u64) -> Option<u64> {
         let [used, cap] = match self {
             Host::V1(_) => ["memory.usage_in_bytes", "memory.limit_in_bytes"],
@@ -161,14 +161,15 @@ impl Host {
     }
 }
 
-/// Writes a number that a control file lacks. Its group may have gone with its last machine.
+/// Writes `number` unless the file already has it. Ignores errors: the group may have been removed with its last
+/// machine.
 fn set(file: &Path, number: u64) {
     if read_number(file) != Some(number) {
         let _ = write(file, number.to_string());
     }
 }
 
-/// Raises a tenant's cap of memory to `least`: a new machine does not wait for the daemon to make room for its guarantee.
+/// Raises a tenant's memory cap to `min`, so that a new machine need not wait for the daemon to cover its guarantee.
 pub(super) fn raise_cap(cap: &Path, min: u64) -> io::Result<()> {
     if read_number(cap).is_some_and(|current| current < min) { write(cap, min.to_string()) } else { Ok(()) }
 }
@@ -195,7 +196,7 @@ pub(super) fn cap_processes(group: &Path, max: u32) -> io::Result<()> {
     write(&group.join("pids.max"), max.to_string())
 }
 
-/// Processes that all machines may have: a quarter of the host's are left to the node and all else.
+/// Process limit for all machines together. A quarter of the host's limit is left for the node and everything else.
 fn processes_max() -> u64 {
     let rlimit = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NPROC).ok().map(|(max, _)| max);
     let sysctls = ["pid_max", "threads-max"].map(|name| read_number(&Path::new("/proc/sys/kernel").join(name)));
@@ -207,12 +208,12 @@ fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// Weight of the parent group of all machines. `sum` is the weight that they are guaranteed, and `usual` is that of one
-/// core. The rest of the host competes as one service does, with the weight `usual`.
+/// Weight of the parent group of all machines, whose guaranteed weights add up to `sum`. The rest of the host competes
+/// like one service, with the weight `per_core`.
 ///
-/// The weight is so high that machines get what they are guaranteed beside a busy service, but at least a tenth of the
-/// host is left to services, since the fabric itself is one. It is never below that of one service, since machines may
-/// use more than they are guaranteed.
+/// The weight is high enough for machines to get their guarantees beside a busy service, but leaves at least a tenth of
+/// the host to services, since the daemon is one. It is never below one service's weight, since machines may exceed
+/// their guarantees.
 fn pool_weight(sum: u64, per_core: u64, cores: u64) -> u64 {
     let host = per_core * cores;
     let left = host.saturating_sub(sum).max(host / 10).clamp(1, per_core);
@@ -245,7 +246,7 @@ mod tests {
         let mount = tempfile::tempdir().unwrap();
         let (all, acme) = (mount.path().join("all"), "acme".parse().unwrap());
         let names = [name(MachineId([1; 16]), None), name(MachineId([2; 16]), Some(&acme))];
-        // A machine may make groups of any name within its own.
+        // A machine may create subgroups with any name.
         names.iter().for_each(|name| create_group(&all.join(name).join("tenant-own")).unwrap());
         write(&all.join("pids.max"), "900").unwrap();
         names.iter().for_each(|name| cap_processes(&all.join(name), 1_024).unwrap());

@@ -21,7 +21,7 @@ pub struct Mounts {
 }
 
 impl Mounts {
-    /// Finds them in the text of `/proc/self/mountinfo`.
+    /// Parses `/proc/self/mountinfo`.
     pub(super) fn find(mountinfo: &str) -> Result<Self, String> {
         let mut missing = vec![];
         let mut find = |controller: &'static str| {
@@ -101,7 +101,7 @@ impl Group for V1 {
         }
         write(&self.memory.join("memory.soft_limit_in_bytes"), limits.memory_bytes.to_string())?;
         if let (Some(tenant), _) = parents(&self.memory) {
-            // The guarantees of its other machines cannot be read: newer kernels do not keep soft limits.
+            // The guarantees of the tenant's other machines cannot be read: newer kernels do not keep soft limits.
             let used = read_number(&tenant.join("memory.usage_in_bytes")).unwrap_or(0);
             raise_cap(&tenant.join("memory.limit_in_bytes"), used + limits.memory_bytes)?;
         }
@@ -139,7 +139,7 @@ impl Group for V1 {
         // FREEZING becomes FROZEN when it is read and the last process has stopped.
         let frozen = std::fs::read_to_string(self.freezer.join("freezer.state"))?.trim() == "FROZEN";
         if !frozen {
-            // A process that was just being forked may have missed the freeze; asking again reaches it.
+            // A process in the middle of a fork may have missed the freeze; repeating it catches that process.
             self.set_frozen(true)?;
         }
         Ok(frozen)

@@ -69,7 +69,7 @@ fn set_io_weight(group: &Path, weight: u64) {
     let _ = write(&group.join("io.bfq.weight"), weight.min(BFQ_WEIGHT_MAX).to_string());
 }
 
-/// Gives the group of a tenant, which has its weight, what else its machines are guaranteed together.
+/// Sets the I/O and memory guarantees of a tenant's group from its machines. Its CPU weight must already be set.
 fn guarantee_tenant(group: &Path) -> io::Result<()> {
     set_io_weight(group, read_number(&group.join(WEIGHTS.file)).unwrap_or(WEIGHTS.per_core));
     write_sum(group, "memory.low", |sum| sum)?;
@@ -77,16 +77,16 @@ fn guarantee_tenant(group: &Path) -> io::Result<()> {
 }
 
 impl V2 {
-    /// Makes the group and enables its controllers. Its directory comes first: while it exists, no other machine that
-    /// ends can remove the groups above it, in which the controllers are enabled.
+    /// Creates the group and enables its controllers. The directory comes first: while it exists, no exiting machine
+    /// can remove the parent groups, in which the controllers are enabled.
     fn init(&self) -> io::Result<()> {
         create_group(&self.dir)?;
         let (tenant, all) = parents(&self.dir);
         [&self.mount, all].into_iter().chain(tenant).try_for_each(delegate)
     }
 
-    /// Sets the guarantees of the groups above, since those of machines hold only as far as these have as much. They
-    /// get no more memory than their sum: with `memory_recursiveprot`, the rest would protect the caches of machines.
+    /// Updates the parents' guarantees, since a machine's guarantee holds only as far as theirs do. Parents get no more
+    /// memory than the sum: with `memory_recursiveprot`, any surplus would protect machines' caches.
     fn update_parents(&self) -> io::Result<()> {
         self.convert_floors();
         let (tenant, all) = parents(&self.dir);
@@ -94,14 +94,15 @@ impl V2 {
         write_sum(all, "memory.low", |sum| sum).and(result)
     }
 
-    /// Machines that earlier versions have started have a floor in place of a guarantee. This gives them a guarantee,
-    /// as all others have, while they run on.
+    /// Machines started by earlier versions have `memory.min` instead of `memory.low`. Converts them while they keep
+    /// running.
     fn convert_floors(&self) {
         let (_, all) = parents(&self.dir);
         for group in groups_in(all) {
             let (guarantee, floor) = (group.join("memory.low"), group.join("memory.min"));
             let Some(bytes) = read_number(&floor).filter(|bytes| *bytes > 0) else { continue };
-            // A machine that got another guarantee since keeps that. Errors do not matter, since the machine may just have ended.
+            // A machine that has since received another guarantee keeps it. Errors are ignored, since the machine may
+            // just have exited.
             if read_number(&guarantee) == Some(0) {
                 let _ = write(&guarantee, bytes.to_string());
             }

@@ -1,17 +1,15 @@
-//! The user and the groups of a machine's program, by the machine's own `passwd(5)` and `group(5)`. Pure.
+//! Resolves the user and groups of a machine's process from the machine's own `passwd(5)` and `group(5)`. Pure.
 
 use crate::limits::UIDS_PER_MACHINE;
 
 /// A user with its groups, as numbers inside the machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// User id.
     pub uid: u32,
-    /// Id of the first group.
+    /// The primary group.
     pub gid: u32,
     /// Ids of all groups.
     pub groups: Vec<u32>,
-    /// Home directory.
     pub home: String,
 }
 
@@ -47,11 +45,8 @@ impl<'a> Group<'a> {
 }
 
 impl Identity {
-    /// The identity for `wish`: `USER` or `USER:GROUP`, names or numbers, empty for root. As with Docker, a named group
-    /// is the only one, and a number needs no entry.
-    ///
-    /// # Errors
-    /// Names the missing entry, and what to do.
+    /// Resolves `spec`: `USER` or `USER:GROUP`, by name or number; empty means root. As in Docker, an explicit group is
+    /// the only group, and a number needs no entry.
     pub fn find(spec: &str, passwd: &str, group: &str) -> Result<Self, String> {
         let (user, explicit_group) = spec.split_once(':').map_or((spec, None), |(user, group)| (user, Some(group)));
         let user = if user.is_empty() { "0" } else { user };

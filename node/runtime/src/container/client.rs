@@ -22,11 +22,10 @@ use crate::record::SOCKET;
 pub enum ClientError {
     /// The supervisor is gone.
     Gone(io::Error),
-    /// The supervisor has refused it, for this reason.
+    /// The supervisor rejected the request, for this reason.
     Refused(String),
-    /// The supervisor is of an earlier version, which does not know the request.
+    /// The supervisor is an older version that does not support the request.
     Unsupported,
-    /// No answer in time.
     Timeout,
 }
 
@@ -37,9 +36,6 @@ impl From<io::Error> for ClientError {
 }
 
 /// Connects to the supervisor of a directory, however long the directory's path is.
-///
-/// # Errors
-/// When no supervisor listens.
 pub async fn dial(dir: &Path) -> io::Result<UnixStream> {
     // The address of a socket has at most 107 bytes, so a descriptor stands for the directory.
     let dir = File::options().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(dir)?;
@@ -47,9 +43,6 @@ pub async fn dial(dir: &Path) -> io::Result<UnixStream> {
 }
 
 /// Sends a request and waits for `ok`. Returns the descriptor that came with it, if any.
-///
-/// # Errors
-/// See [`ClientError`].
 pub async fn send_request(dir: &Path, request: Request, limit: Duration) -> Result<Option<OwnedFd>, ClientError> {
     let exchange = async {
         let mut stream = dial(dir).await?;
@@ -70,9 +63,6 @@ pub async fn send_request(dir: &Path, request: Request, limit: Duration) -> Resu
 }
 
 /// The next line from the supervisor, with the descriptor that came with it, if any.
-///
-/// # Errors
-/// When the other side is gone.
 pub async fn read_response(stream: &UnixStream) -> io::Result<(String, Option<OwnedFd>)> {
     let mut bytes = Vec::new();
     let mut passed = None;
@@ -100,10 +90,7 @@ pub struct StatusFeed {
 }
 
 impl StatusFeed {
-    /// Asks the supervisor at the other end for a feed.
-    ///
-    /// # Errors
-    /// When it is gone.
+    /// Subscribes to the supervisor's status.
     pub async fn subscribe(mut stream: UnixStream) -> io::Result<Self> {
         stream.write_all(format!("{}\n", Request::Watch).as_bytes()).await?;
         Ok(StatusFeed { stream, buffer: Vec::new() })
@@ -114,7 +101,7 @@ impl StatusFeed {
         self.stream.peer_cred().ok()?.pid().and_then(|pid| u32::try_from(pid).ok())
     }
 
-    /// The next line; none at the end, or when the other side does not keep the protocol.
+    /// The next line; `None` at the end of the stream or on a protocol violation.
     pub async fn next(&mut self) -> Option<String> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {

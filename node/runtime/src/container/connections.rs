@@ -1,25 +1,22 @@
-//! Finds out whether clients have connections to a machine open, from the kernel's list of its sockets.
+//! Detects open client connections to a machine from the kernel's socket table.
 //!
-//! The list has the connections of clients by any way: through published ports and front doors, which end at the machine's
-//! loopback address, and within its networks. Connections that its own programs opened to others do not count.
+//! The table covers all inbound connections: through published ports and the ingress, which end at the machine's
+//! loopback address, and within its networks. Outbound connections do not count.
 #![expect(clippy::disallowed_methods, reason = "reads the kernel's list of sockets")]
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
-/// Most sockets that are looked at. A machine with more counts as in use.
+/// Maximum sockets to examine. A machine with more counts as in use.
 const SOCKETS_MAX: usize = 4_096;
-/// The kernel's number for a socket that waits for clients (`include/net/tcp_states.h`).
+/// `TCP_LISTEN` in `include/net/tcp_states.h`.
 const LISTEN_STATE: &str = "0A";
-/// Its numbers for connections on which the machine may still receive or send: established, about to be, closed by the
-/// machine with data under way, and closed by the client, which may wait for an answer.
+/// States in which the machine may still send or receive: `ESTABLISHED`, `SYN_RECV`, `FIN_WAIT1` (data in flight) and
+/// `CLOSE_WAIT` (the client may await a response).
 const OPEN_STATES: [&str; 4] = ["01", "03", "04", "08"];
 
-/// Whether clients have connections to the machine of this process open.
-///
-/// # Errors
-/// When the process has ended.
+/// Whether the machine with this pid has open client connections. Fails if the process has exited.
 pub fn are_open(pid: u32) -> io::Result<bool> {
     let list = |name: &str| File::open(format!("/proc/{pid}/net/{name}")).map(BufReader::new);
     if has_client(list("tcp")?)? {
@@ -33,7 +30,7 @@ pub fn are_open(pid: u32) -> io::Result<bool> {
     }
 }
 
-/// Whether a list has a connection to a port at which a program waits for clients. The kernel lists waiting sockets first.
+/// Whether the table has a connection to a listening port. The kernel lists listening sockets first.
 fn has_client(sockets: impl BufRead) -> io::Result<bool> {
     let mut ports = BTreeSet::new();
     for (at, line) in sockets.lines().skip(1).enumerate() {

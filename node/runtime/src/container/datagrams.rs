@@ -1,5 +1,5 @@
-//! UDP ports of machines: each client has a socket in the machine's network, so that answers find their way back. The program
-//! sees the address of the client where that is possible.
+//! Machines' UDP ports. Each client gets its own socket in the machine's network, so that replies reach it. The
+//! client's address is preserved where possible.
 #![expect(clippy::disallowed_methods, reason = "tables of the kernel in a machine's network namespace")]
 
 use std::fs;
@@ -48,8 +48,8 @@ impl ContainerRuntime {
         let socket = socket.map_err(refused)?;
         let (near, far) = tokio::io::duplex(FRAME_BYTES_MAX);
         tokio::spawn(async move {
-            // A client that only listens does not notice that the machine has ended, and its socket would keep the
-            // network of the machine.
+            // A receive-only client does not notice that the machine has exited, and its socket would keep the
+            // machine's network alive.
             let exited = async {
                 let _ = updates.wait_for(|status| !status.up || status.line.pid != pid).await;
             };
@@ -63,16 +63,14 @@ impl ContainerRuntime {
     }
 }
 
-/// A socket that is connected to the program at a UDP port of a network namespace.
-///
-/// # Errors
-/// [`io::ErrorKind::ConnectionRefused`] when no program listens there.
+/// Connects a socket to a UDP port in a network namespace. Fails with [`io::ErrorKind::ConnectionRefused`] if nothing
+/// listens there.
 fn connect_in(namespace: &OwnedFd, port: u16, client: Option<SocketAddr>) -> io::Result<tokio::net::UdpSocket> {
     let inside = || {
         let tables = ["udp", "udp6"].map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")));
         let tables: String = tables.into_iter().flatten().collect();
         let bound = listening(&tables, port);
-        // A program at `::` may take IPv6 alone. Then its port is free for IPv4.
+        // A server bound to `::` may be IPv6-only, in which case its port is free for IPv4.
         let is_free = || !bound.iter().any(IpAddr::is_ipv4) && UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok();
         let accepted = client.filter(|client| client.is_ipv6() || !is_free());
         let preserved = accepted.and_then(|client| Some((client, source(client)?)));
@@ -88,7 +86,7 @@ fn into_async(socket: UdpSocket) -> io::Result<tokio::net::UdpSocket> {
     tokio::net::UdpSocket::from_std(socket)
 }
 
-/// A socket with a program as its peer, which has the address of a client if one is given.
+/// A socket connected to `to`, and bound to the client's address if given.
 fn connected(to: SocketAddr, client: Option<SocketAddr>) -> io::Result<UdpSocket> {
     let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let fd = socket(family, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
@@ -100,14 +98,13 @@ fn connected(to: SocketAddr, client: Option<SocketAddr>) -> io::Result<UdpSocket
     Ok(fd)
 }
 
-/// The address from which a program answers a client, unless it is bound to one. None if it has no way to the client: then
-/// it could not answer.
+/// The source address of replies to `client` from a wildcard socket; `None` if there is no route to the client.
 fn source(client: SocketAddr) -> Option<IpAddr> {
     Some(connected(client, None).ok()?.local_addr().ok()?.ip())
 }
 
-/// Addresses at which to reach a program that is bound to these, each with the client's address if the program sees it there.
-/// `shown` is the client, with the address from which it expects answers.
+/// The addresses to try for a server bound to `bound`, each with the client's address if it can be preserved there.
+/// `preserved` is the client and the address from which it expects replies.
 fn attempts(bound: &[IpAddr], preserved: Option<(SocketAddr, IpAddr)>) -> Vec<(IpAddr, Option<SocketAddr>)> {
     let by_client = preserved.into_iter().flat_map(|(client, local)| {
         let targets = bound.iter().filter_map(move |ip| match ip {
@@ -131,7 +128,7 @@ fn attempts(bound: &[IpAddr], preserved: Option<(SocketAddr, IpAddr)>) -> Vec<(I
     by_client.chain(plain.into_iter().map(|ip| (ip, None))).collect()
 }
 
-/// The addresses to which programs are bound at a UDP port, by the kernel's tables (`/proc/net/udp`, `/proc/net/udp6`).
+/// The addresses bound to a UDP port, from `/proc/net/udp` and `/proc/net/udp6`.
 fn listening(tables: &str, port: u16) -> Vec<IpAddr> {
     let bound = tables.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
@@ -143,7 +140,7 @@ fn listening(tables: &str, port: u16) -> Vec<IpAddr> {
     bound.collect()
 }
 
-/// An address as the kernel prints it: words of four bytes, each a number of this host.
+/// Parses an address as the kernel prints it: 32-bit words in host byte order.
 fn address(digits: &str) -> Option<IpAddr> {
     let word = |at: usize| Some(u32::from_str_radix(digits.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     match digits.len() {
@@ -157,8 +154,8 @@ fn address(digits: &str) -> Option<IpAddr> {
     }
 }
 
-/// Passes datagrams on, each behind its length on the stream, until either end breaks. The socket returns an error when
-/// the program no longer listens.
+/// Relays datagrams, length-prefixed on the stream, until either side fails. The socket fails once nothing listens on
+/// the port.
 async fn relay(stream: DuplexStream, socket: tokio::net::UdpSocket) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(stream);
     tokio::try_join!(to_machine(reader, &socket), to_client(&socket, writer)).map(drop)
@@ -209,7 +206,7 @@ mod tests {
         let ports = [0x35, 0x36, 0x37, 0x38, 0x39];
         assert_eq!(ports.map(|port| found(port, None)), all.map(str::to_owned));
 
-        // With the client's address, a program is reached at the address from which it answers.
+        // With a preserved client address, the server is reached at its reply address.
         let client = |client: &str, own: &str| -> Option<(SocketAddr, IpAddr)> {
             Some((client.parse().unwrap(), own.parse().unwrap()))
         };

@@ -1,5 +1,4 @@
-//! TCP ports of machines: connections from this node to their programs, which see the address of the client where that is
-//! possible.
+//! Connects from this node to machines' TCP ports, preserving the client's address where possible.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,10 +17,10 @@ use crate::limits::{CLIENT_TIMEOUT, CONNECT_TIMEOUT, CONTROL_TIMEOUT};
 use crate::protocol::Request;
 use crate::{Duplex, RuntimeError};
 
-/// Addresses at which a program may listen, in the order in which they are tried, each with the address of the client if the
-/// program can be shown it there. `own` are those of the machine in its networks.
+/// The addresses to try, in order, each with the client's address if it can be preserved there. `own` are the machine's
+/// network addresses.
 fn attempts(own: &[IpAddr], client: Option<SocketAddr>) -> Vec<(IpAddr, Option<SocketAddr>)> {
-    // A program may listen on IPv6 alone, or at its own address in a network.
+    // A server may listen only on IPv6, or only on its network address.
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)];
     let with_client = |ip: IpAddr| (ip, client.filter(|client| client.is_ipv4() == ip.is_ipv4()));
     let mut attempts: Vec<_> = loopback.into_iter().chain(own.iter().copied()).map(with_client).collect();
@@ -54,7 +53,7 @@ impl ContainerRuntime {
         Err(RuntimeError::Connect { id, port, source })
     }
 
-    /// Connects by the client's address, or else by this node's.
+    /// Connects from the client's address, falling back to this node's.
     async fn dial(
         &self,
         id: MachineId,
@@ -65,7 +64,7 @@ impl ContainerRuntime {
         let failure = |dialled: &io::Result<TcpStream>| dialled.as_ref().err().map(io::Error::kind);
         let mut dialled = self.dial_as(id, to, Some(client), CLIENT_TIMEOUT).await?;
         if failure(&dialled) == Some(io::ErrorKind::AddrNotAvailable) {
-            // The client uses the same port for a connection to the program by way of another node.
+            // The client already uses this port for a connection through another node.
             let client = SocketAddr::new(client.ip(), 0);
             dialled = self.dial_as(id, to, Some(client), CLIENT_TIMEOUT).await?;
         }
@@ -93,7 +92,7 @@ impl ContainerRuntime {
         };
         let socket = TcpSocket::from_std_stream(std::net::TcpStream::from(socket));
         if let Some(client) = client {
-            // The program may have the same port open at another address.
+            // The machine may have the same port open on another address.
             let bound = socket.set_reuseaddr(true).and_then(|()| clients::bind_as(&socket, client));
             if let Err(error) = bound {
                 return Ok(Err(error));
@@ -104,8 +103,8 @@ impl ContainerRuntime {
     }
 }
 
-/// A connection to a program. If the program closes it before it has read everything, the kernel resets it. By then, all that
-/// the program has said is here, so the reset is only the end of that.
+/// A connection to a machine. If the machine closes it with unread data, the kernel resets it. Everything that the
+/// machine sent has arrived by then, so the reset is treated as end of stream.
 struct MachineStream(TcpStream);
 
 impl MachineStream {

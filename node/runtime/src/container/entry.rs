@@ -27,22 +27,21 @@ use crate::{Limits, Observed, RuntimeError};
 const NO_RECORD_REASON: &str =
     "its launch record is missing or damaged: it runs on, and is not started again once it has ended";
 
-/// The last status of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastStatus {
     /// The supervisor's status line.
     pub line: StatusLine,
-    /// Its supervisor is alive.
+    /// Whether the supervisor is alive.
     pub up: bool,
-    /// Its supervisor was killed: how the machine ended says nothing about its program.
+    /// The supervisor was killed, so the exit status does not reflect the machine's process.
     pub lost: bool,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// None when its record is damaged.
+    /// `None` if the record is damaged.
     launch: Option<LaunchRecord>,
-    /// This daemon has written the record, so that it is on the disk for sure.
+    /// This daemon wrote the record, so it is known to be on disk.
     is_saved: bool,
     status: watch::Sender<LastStatus>,
 }
@@ -51,7 +50,7 @@ struct Entry {
 #[derive(Debug)]
 pub struct Shared {
     data: PathBuf,
-    /// Prefix of everything that this node makes on the host.
+    /// Prefix of everything that this node creates on the host.
     pub prefix: String,
     /// Control groups of this host.
     pub host: Host,
@@ -64,7 +63,6 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Knows no machine yet.
     pub fn new(data: PathBuf, prefix: String, host: Host) -> Arc<Self> {
         let (changed, adopted) = (watch::Sender::new(0), OnceCell::new());
         Arc::new(Shared { data, prefix, host, changed, entries: Mutex::default(), roots: Mutex::default(), adopted })
@@ -120,7 +118,7 @@ impl Shared {
         is_saved && dir == self.dir(launch.id) && is_same()
     }
 
-    /// Replaces the launch record of a machine that got other limits.
+    /// Replaces a machine's launch record after its limits changed.
     pub fn set_launch(&self, launch: LaunchRecord) {
         if let Some(entry) = self.entries().get_mut(&launch.id) {
             (entry.launch, entry.is_saved) = (Some(launch), true);
@@ -128,7 +126,7 @@ impl Shared {
         self.bump();
     }
 
-    /// The same for one that goes on with another launch.
+    /// Replaces the launch record, lease deadline and frozen state of a machine that continues under a new launch.
     pub fn apply_reload(&self, launch: LaunchRecord) {
         let deadline = launch.lease_deadline_ns.map(Duration::from_nanos);
         self.update(launch.id, |status| {
@@ -137,7 +135,7 @@ impl Shared {
         self.set_launch(launch);
     }
 
-    /// The program of a virtual machine's monitor, and the address of its guest. None for other machines.
+    /// A virtual machine's monitor binary and guest address. `None` for other machines.
     pub fn guest(&self, id: MachineId) -> Option<(String, Option<std::net::IpAddr>)> {
         let entries = self.entries();
         let launch = entries.get(&id)?.launch.as_ref().filter(|launch| launch.spec.options.is_vm())?;
@@ -155,7 +153,6 @@ impl Shared {
         self.entries().get(&id).map(|entry| entry.status.subscribe()).ok_or(RuntimeError::NotFound(id))
     }
 
-    /// The last status of a machine.
     pub fn last_status(&self, id: MachineId) -> Result<LastStatus, RuntimeError> {
         self.entries().get(&id).map(|entry| entry.status.borrow().clone()).ok_or(RuntimeError::NotFound(id))
     }
@@ -165,7 +162,7 @@ impl Shared {
         self.launch_counters(id).map(|(epoch, _)| epoch)
     }
 
-    /// The same, with the number of requested restarts at that time.
+    /// The epoch and requested restart count of the last launch.
     fn launch_counters(&self, id: MachineId) -> Option<(u64, u64)> {
         self.entries().get(&id)?.launch.as_ref().map(|launch| (launch.epoch, launch.requested_restarts))
     }
@@ -188,7 +185,7 @@ impl Shared {
         self.host.group(&self.prefix, &self.group_name(id))
     }
 
-    /// An error that says what the machine is doing instead.
+    /// An error that reports the machine's actual state.
     pub fn wrong_state(&self, id: MachineId, hint: &str) -> RuntimeError {
         match self.last_status(id) {
             Ok(status) => {
@@ -199,7 +196,7 @@ impl Shared {
         }
     }
 
-    /// Changes the noted deadline as the supervisor has changed its own, without waking tasks that follow the status.
+    /// Mirrors a deadline change in the supervisor, without waking status watchers.
     pub fn set_deadline(&self, id: MachineId, change: impl FnOnce(Duration) -> Duration) {
         if let Some(entry) = self.entries().get(&id) {
             entry.status.send_if_modified(|status| {
@@ -209,7 +206,7 @@ impl Shared {
         }
     }
 
-    /// Follows the status lines of a supervisor until it ends, then looks at what it left.
+    /// Follows a supervisor's status lines until it exits, then records its final status.
     pub fn listen(self: &Arc<Self>, id: MachineId, mut feed: StatusFeed) {
         let shared = Arc::clone(self);
         tokio::spawn(async move {
@@ -236,13 +233,13 @@ impl Shared {
         self.bump();
     }
 
-    /// Notes that a supervisor could not be executed.
+    /// Records that a supervisor could not be executed.
     pub fn on_spawn_error(&self, id: MachineId, error: &std::io::Error) {
         let line = StatusLine::down(MachineState::Failed, Some(error.to_string()));
         self.update(id, |status| *status = LastStatus { line, up: false, lost: false });
     }
 
-    /// Notes that a supervisor is gone. If it left no last status, it was killed, and its machine with it.
+    /// Handles a supervisor's exit. If it left no final status, it was killed along with its machine.
     async fn on_exit(&self, id: MachineId) {
         self.kill_supervisor(id);
         let last = self.last_line(id);
@@ -255,7 +252,8 @@ impl Shared {
             if let Some(last) = last {
                 status.line = last;
             } else if !matches!(status.line.state, Failed | Stopped | Exited) {
-                // It has not reported the machine's end either. If it had, there may only have been no room to write that down.
+                // The supervisor did not report the machine's exit either. If it had, the file might be missing only
+                // because the disk was full.
                 status.line = killed_status(status.line.restarts);
                 status.lost = true;
             }
@@ -266,13 +264,13 @@ impl Shared {
         fs::read_to_string(self.dir(id).join(FINAL_STATUS)).ok()?.trim_end().parse().ok()
     }
 
-    /// Kills and removes what a dead supervisor left. The machine's pid 1 has got its parent-death signal, but a frozen
-    /// process dies only when it is thawed.
+    /// Kills leftover processes of a dead supervisor, and removes their control group. The machine's pid 1 has received
+    /// its parent-death signal, but a frozen process dies only when thawed.
     pub async fn reap(&self, id: MachineId) -> Result<(), RuntimeError> {
         self.reap_group(&self.group_name(id)).await
     }
 
-    /// See [`Shared::bury`]; by the name of the control group.
+    /// Like [`Shared::reap`], by control group name.
     pub async fn reap_group(&self, name: &str) -> Result<(), RuntimeError> {
         let group = self.host.group(&self.prefix, name);
         let remove = async {
@@ -291,8 +289,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Finds the machines of an earlier daemon, once and before anything else. Directories that appear later are this
-    /// daemon's own, and must not be taken for remains while they are being made.
+    /// Adopts the machines of a previous daemon, once and before anything else. Directories that appear later are this
+    /// daemon's own, and must not be mistaken for leftovers while they are being created.
     pub async fn adopt(self: &Arc<Self>) -> Result<(), RuntimeError> {
         self.adopted.get_or_try_init(|| self.adopt_all()).await.copied()
     }
@@ -324,7 +322,8 @@ impl Shared {
             tracing::warn!(machine = ?id, %error, "remains of a machine");
         }
         if launch.is_none() && super::usage::is_empty(&self.dir(id).join(UPPER)).unwrap_or(false) {
-            // A start was interrupted before the disk existed, or had any content: the machine begins anew and loses nothing.
+            // A start was interrupted before the disk had any content, so the machine can start from scratch without
+            // loss.
             tracing::info!(machine = ?id, "a machine's directory without a launch record and without a disk is no machine");
             return;
         }
@@ -350,8 +349,8 @@ impl Shared {
         )
     }
 
-    /// Kills a supervisor that is alive and does not answer, so that it cannot wake up later beside its successor. If
-    /// it is just exiting, it has done its work already.
+    /// Kills an unresponsive supervisor, so that it cannot resume later beside its successor. One that is just exiting
+    /// has already done its work.
     fn kill_supervisor(&self, id: MachineId) {
         if let Some(process) = self.supervisor(id).filter(|process| process.is_alive()) {
             let _ = nix::sys::signal::kill(process.nix_pid(), nix::sys::signal::Signal::SIGKILL);
@@ -370,9 +369,9 @@ impl Shared {
         let LastStatus { line, up, .. } = self.last_status(id)?;
         let held = line.frozen.by_lease || line.frozen.by_request;
         let group = self.group(id);
-        // A machine that waits for its next start has no process that could be frozen. That is checked first: with version 1,
-        // the question whether a group is frozen freezes it, and the next start would be caught in it. Otherwise the kernel's
-        // answer counts and not the last status: the supervisor may have been stopped before it could report the freeze.
+        // A machine waiting for its next start has no process to freeze. Check that first: with version 1, `is_frozen`
+        // freezes the group, which would trap the next start. Otherwise trust the kernel rather than the last status:
+        // the supervisor may have been stopped before it could report the freeze.
         let is_halted = || (held && group.processes().is_empty()) || group.is_frozen().unwrap_or(false);
         if !up || is_halted() {
             return Ok(false);
@@ -400,12 +399,11 @@ impl Shared {
         timeout(CONTROL_TIMEOUT, reach).await.ok()?
     }
 
-    /// Names of machines whose supervisors live.
+    /// Ids of the machines whose supervisors are alive.
     pub fn up(&self) -> Vec<String> {
         self.entries().iter().filter(|(_, entry)| entry.status.borrow().up).map(|(id, _)| id.to_string()).collect()
     }
 
-    /// Every machine.
     pub fn observed(&self) -> Vec<Observed> {
         let ids: Vec<MachineId> = self.entries().keys().copied().collect();
         ids.into_iter().filter_map(|id| self.observe(id)).collect()
@@ -456,12 +454,12 @@ impl Shared {
         })
     }
 
-    /// How the last runs of a machine ended.
+    /// How a machine's recent runs exited.
     pub fn past_runs(&self, id: MachineId) -> Vec<PastRun> {
         PastRun::read(&fs::read(self.dir(id).join(RUNS)).unwrap_or_default())
     }
 
-    /// The signal that stops a machine's program, and the machine's own grace period for that.
+    /// A machine's stop signal and its own grace period.
     pub fn stop_settings(&self, id: MachineId) -> (i32, Option<Duration>) {
         let entries = self.entries();
         let launch = entries.get(&id).and_then(|entry| entry.launch.as_ref());
@@ -476,7 +474,7 @@ pub fn read_launch(dir: &Path) -> Option<LaunchRecord> {
     fabric::extension::decode::<LaunchRecord>(&record).ok()
 }
 
-/// A machine whose supervisor was killed.
+/// The status of a machine whose supervisor was killed.
 fn killed_status(restarts: u32) -> StatusLine {
     let mut line = StatusLine::down(MachineState::Failed, Some(fabric::model::SUPERVISOR_KILLED.into()));
     line.exit_code = Some(128 + libc::SIGKILL);

@@ -1,6 +1,6 @@
-//! Programs beside a machine's own: a child of the daemon enters the machine (`supervisor::inside`) and relays no data.
-//! The program has the pipes of that child, or a terminal whose other end is passed to the daemon. Files are copied in
-//! the same way, by a program of ours (`supervisor::copying`).
+//! Runs additional commands in a machine. A child of the daemon enters the machine (`supervisor::exec_helper`) and
+//! relays no data: the command inherits that child's pipes, or gets a terminal whose other end is passed to the daemon.
+//! File copies work the same way, with a built-in helper (`supervisor::copy_helper`).
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,7 +20,7 @@ use crate::process::Process;
 use crate::session::{CopySpec, ExecSpec, PtyMaster, Session, Terminal};
 use crate::supervisor::{ARGV0_COPY, ARGV0_EXEC, copy_helper, exec_helper};
 
-/// The command that starts a program inside the machine whose pid 1 is `process`.
+/// Builds the command that runs `program` in the machine whose pid 1 is `process`.
 fn command(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> Command {
     let mut command = Command::new(exe);
     command.arg0(ARGV0_EXEC).arg(process.pid.to_string()).arg(process.start.to_string()).arg(dir);
@@ -30,18 +30,12 @@ fn command(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> Comm
     command
 }
 
-/// Starts a program with pipes.
-///
-/// # Errors
-/// When this binary cannot be executed.
+/// Starts a command with pipes.
 pub fn start(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<ExecStream> {
     with_pipes(command(exe, process, dir, program))
 }
 
 /// Starts a child of the daemon, which is killed when the returned stream is dropped.
-///
-/// # Errors
-/// When it cannot be executed.
 pub fn with_pipes(mut command: Command) -> io::Result<ExecStream> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn()?;
@@ -56,17 +50,17 @@ pub fn with_pipes(mut command: Command) -> io::Result<ExecStream> {
             status = child.wait() => {
                 let _ = exit_tx.send(status.ok().map_or(1, exit_code));
             }
-            // The client is gone: dropping the child kills it, and the program dies with it.
+            // The client is gone: dropping the child kills it, and the command with it.
             () = exit_tx.closed() => {}
         }
     });
     Ok(ExecStream { stdin: Box::new(stdin), stdout: Box::new(stdout), stderr: Box::new(stderr), exit })
 }
 
-/// Starts a program with a terminal.
+/// Starts a command with a terminal.
 ///
 /// # Errors
-/// When the machine has ended or has no terminals, or this binary cannot be executed.
+/// When the machine has exited or has no terminals, or this binary cannot be executed.
 pub async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<Session> {
     let (control, theirs) = UnixStream::pair()?;
     let theirs: OwnedFd = theirs.into_std()?.into();
@@ -87,17 +81,14 @@ pub async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &Exe
     let program = ExecStream {
         stdin: Box::new(pty.clone()),
         stdout: Box::new(pty.clone()),
-        // The program's own errors come by its terminal.
+        // The command's own errors arrive through its terminal.
         stderr: Box::new(errors),
         exit,
     };
     Ok(Session { process: program, terminal: Some(Terminal::new(pty, Some(control))), has_input: true })
 }
 
-/// Begins to copy files out of a machine or into it, whether it runs or is down.
-///
-/// # Errors
-/// When this binary cannot be executed.
+/// Starts copying files out of or into a machine, running or not.
 pub fn copy(exe: &Path, process: Option<Process>, dir: &Path, files: &CopySpec) -> io::Result<Session> {
     let mut command = Command::new(exe);
     let process = process.map(|process| process.to_string()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The daemon's connection to the process from which supervisors are forked. That is started when the first one is needed.
+//! The daemon's connection to the fork server, the process that forks supervisors. It is started on first use.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -12,13 +12,12 @@ use tokio::process::Command;
 use crate::fd_passing;
 use crate::supervisor::{ARGV0, ARGV0_FORK_SERVER};
 
-/// The connection to the process, if there is one. The process ends when this is dropped.
+/// The connection to the fork server, if it is running. The server exits when this is dropped.
 #[derive(Debug, Default)]
 pub struct ForkServer(Mutex<Option<OwnedFd>>);
 
 impl ForkServer {
-    /// Starts the process if there is none, before a machine waits for it. If that fails, the next call of
-    /// [`Nursery::fork`] reports it.
+    /// Starts the server ahead of need. A failure is reported by the next [`ForkServer::fork`].
     pub fn warm(&self, exe: &Path, dir: &Path) {
         let mut socket = self.0.lock().expect("no holder of this lock panics");
         if socket.is_none() {
@@ -26,10 +25,8 @@ impl ForkServer {
         }
     }
 
-    /// Makes the process fork a supervisor for a machine's directory, with `given` as its standard input and outputs.
-    ///
-    /// # Errors
-    /// When there is no such process and none can be started.
+    /// Forks a supervisor for a machine's directory, with `stdio` as its standard streams. Starts the server if
+    /// necessary.
     pub fn fork(&self, exe: &Path, dir: &Path, stdio: [BorrowedFd<'_>; 3]) -> io::Result<()> {
         use std::os::unix::ffi::OsStrExt;
         let mut socket = self.0.lock().expect("no holder of this lock panics");
@@ -44,8 +41,8 @@ impl ForkServer {
     }
 }
 
-/// Starts the process. Its argument is as long as the directory of a machine, since each supervisor later shows its own
-/// directory in that place.
+/// Starts the server. Its argument is as long as a machine's directory path, since each supervisor later overwrites it
+/// with its own.
 fn start(exe: &Path, dir: &Path) -> io::Result<OwnedFd> {
     let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
     let mut command = Command::new(exe);

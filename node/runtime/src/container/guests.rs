@@ -1,4 +1,4 @@
-//! What is different for the container of a virtual machine: sessions go through its guest agent, and its monitor takes orders.
+//! Virtual machine specifics: sessions go through the guest agent, and the monitor accepts commands.
 #![expect(clippy::disallowed_methods, reason = "writes in the machine's own directory")]
 
 use std::io;
@@ -19,15 +19,15 @@ use crate::record::START;
 use crate::session::{self, CopySpec, ExecSpec};
 use crate::{Duplex, Launch, Monitor, RuntimeError, fd_passing};
 
-/// Pause between two tries to reach a monitor that starts.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// Packs `$1` by the guest's `tar`, as [`crate::files`] would; `$2` follows links.
+/// Packs `$1` with the guest's `tar`, as [`crate::files`] would; `$2` follows links.
 const PACK: &str = r#"cd "$(dirname "$1")" && exec tar c$2f - -- "$(basename "$1")""#;
-/// Unpacks into the directory `$1`, or else makes `$1` of the archive's first entry; `$2` ignores owners.
+/// Unpacks into the directory `$1`, or else creates `$1` from the archive's first entry; `$2` ignores owners.
 const UNPACK: &str = r#"[ -d "$1" ] && exec tar x$2f - -C "$1"
     new="$(mktemp -d "$1.XXXXXX")" && tar x$2f - -C "$new" && mv "$new/$(ls -A "$new")" "$1"; code=$?; rm -rf "$new"; exit $code"#;
 
-/// The session in the container that does in the guest what is asked for. `monitor` is this program there.
+/// Translates a session request into a container session that performs it in the guest. `monitor` is the smartnode
+/// binary in the container.
 pub fn session(id: MachineId, monitor: String, request: &session::Request) -> Result<session::Request, RuntimeError> {
     let strings = |strings: &[&str]| strings.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let refuse = |hint: &str| Err(RuntimeError::State { id, state: "a virtual machine".into(), hint: hint.into() });
@@ -57,7 +57,7 @@ pub fn session(id: MachineId, monitor: String, request: &session::Request) -> Re
             }
         }
     };
-    // These would be variables of the monitor's own program, too.
+    // These variables would also affect the monitor binary.
     if program.env.iter().any(|(name, _)| name.starts_with("LD_") || name.starts_with("GLIBC_") || name == "--") {
         return refuse("variables of the loader do not reach its guest: use env NAME=VALUE PROGRAM");
     }
@@ -72,7 +72,7 @@ impl ContainerRuntime {
         passed.ok_or_else(|| RuntimeError::Supervisor { id, reason: "it passed no network".into() })
     }
 
-    /// Sends the monitor an order with a descriptor.
+    /// Sends the monitor a command with a descriptor.
     async fn command(&self, id: MachineId, command: &str, passed: OwnedFd) -> Result<Box<dyn Duplex>, RuntimeError> {
         let (namespace, started) = (self.namespace(id).await?, Instant::now());
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
@@ -108,7 +108,7 @@ impl ContainerRuntime {
     ) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
         let (id, dir) = (launch.id, self.shared.dir(launch.id));
         let namespace = self.namespace(id).await?;
-        // This comes first: a daemon that finds the new launch takes the guest for running.
+        // Connect the network first: a daemon that finds the new launch record assumes that the guest is running.
         let plugged = self.plugs.attach(id, launch.epoch, namespace).await;
         plugged.map_err(|reason| RuntimeError::Start { id, reason })?;
         let record = self.write_launch(&dir, launch)?;

@@ -1,7 +1,7 @@
-//! Reads the captured output of a machine: the two files of its log, then what is added.
+//! Reads a machine's captured output: its two log files, then new lines.
 //!
-//! The older file may be the log from another node, from which the machine was moved. It begins with a line that says
-//! so, and is replaced by a rotation like any other.
+//! After a move, the older file may be the log imported from the previous node. It starts with a marker line, and is
+//! rotated out like any other.
 #![expect(clippy::disallowed_methods, reason = "reads the machine's own directory, which its supervisor stamps")]
 
 use std::fs::{self, File, OpenOptions};
@@ -22,7 +22,7 @@ use crate::{LogLine, LogQuery, LogSource};
 
 /// First line of a file that came from another node. It is not part of the machine's output.
 const IMPORT_MARKER: &str = "0 m ";
-/// Name of such a file until it is complete.
+/// Temporary name of a log that is being imported.
 const LOG_IMPORTING: &str = "log.coming";
 
 /// Reads `<unix ms> <o|e|O|E> <text>`.
@@ -65,7 +65,7 @@ struct Tail {
     is_imported: bool,
     /// Offset at which the next line begins.
     offset: u64,
-    /// Reading began within a line, which is left out.
+    /// Reading started mid-line; that line is skipped.
     is_mid_line: bool,
     buffer: Vec<u8>,
 }
@@ -135,7 +135,7 @@ impl Tail {
     }
 }
 
-/// The two files, each at the place where reading begins.
+/// Opens both files at the selection's start position.
 fn open(dir: &Path, selection: &Selection) -> io::Result<[Tail; 2]> {
     // The current file first: if it is rotated in between, both names lead to the same file.
     let mut current = Tail::open(&dir.join(LOG))?;
@@ -150,7 +150,7 @@ fn open(dir: &Path, selection: &Selection) -> io::Result<[Tail; 2]> {
             old = Tail::default();
             current.seek(position.offset)?;
         }
-        // Otherwise the file of that position is gone, and all that is there came after it.
+        // Otherwise that position's file was rotated out, and all remaining lines are newer.
     }
     if let Some(bytes) = selection.last_bytes {
         let excess = (old.length() + current.length()).saturating_sub(bytes);
@@ -164,12 +164,9 @@ fn open(dir: &Path, selection: &Selection) -> io::Result<[Tail; 2]> {
     Ok([old, current])
 }
 
-/// Starts to read a machine's log; the task ends with its receiver. Little of the log is in memory at any time, since
-/// readers may be slow, and there may be many. A reader that follows the log gets new lines until the machine is down
-/// or, without `seen`, until the machine's directory is gone.
-///
-/// # Errors
-/// When a file is there and cannot be read.
+/// Streams a machine's log from a task that exits when the receiver is dropped. Little is buffered, since readers may
+/// be slow and numerous. A following reader gets new lines until the machine is down or, without `status`, until its
+/// directory is gone.
 pub fn read(
     dir: PathBuf,
     selection: Selection,
@@ -188,10 +185,7 @@ pub fn read(
     Ok(receiver)
 }
 
-/// The same line by line. A reader that follows the log gets new lines until the machine's directory is gone.
-///
-/// # Errors
-/// As those of [`read`].
+/// Like [`read`], but line by line. A following reader gets new lines until the machine's directory is gone.
 pub fn lines(dir: PathBuf, query: LogQuery) -> io::Result<mpsc::Receiver<LogLine>> {
     let tail = query.tail.map(|tail| u32::try_from(tail).unwrap_or(u32::MAX));
     let mut parts = read(dir, Selection { tail, follow: query.follow, ..Selection::default() }, None)?;
@@ -256,7 +250,7 @@ impl LogSender {
         !is_skipped
     }
 
-    /// Whether no more lines can come that are selected.
+    /// Whether no more selected lines can arrive.
     fn is_done(&self, dir: &Path, status: Option<&watch::Receiver<LastStatus>>) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         !self.selection.follow
@@ -300,7 +294,7 @@ async fn feed(
             && inode != current.inode()
             && let Ok(reopened) = Tail::open(&dir.join(LOG))
         {
-            // What was added before the rotation comes first.
+            // Send the lines written before the rotation first.
             to.send_all(&mut current).await?;
             current = reopened;
         }
@@ -309,9 +303,6 @@ async fn feed(
 
 /// Stores the log that a machine has left on another node as the older file of its log. If this node has written an
 /// older file in the meantime, that one is newer and stays.
-///
-/// # Errors
-/// When the disk refuses.
 pub async fn import(dir: &Path, from: &str, mut parts: mpsc::Receiver<LogChunk>) -> io::Result<()> {
     let temporary = dir.join(LOG_IMPORTING);
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;

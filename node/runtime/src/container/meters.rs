@@ -1,4 +1,4 @@
-//! Reads what a machine has used so far: from its control group, and from the counters of its processes and its network.
+//! Reads a machine's resource usage from its control group and its process and network counters.
 #![expect(clippy::disallowed_methods, reason = "reads /proc, below the runtime's seam")]
 
 use std::fs::File;
@@ -7,9 +7,9 @@ use std::io::Read;
 use crate::Meters;
 use crate::cgroup::Group;
 
-/// Processes of a machine whose use of disks is read, the oldest first. That of others counts when they end, for their parents.
+/// Maximum processes whose disk I/O is read, oldest first. Other processes count towards their parents when they exit.
 const PROCESSES_MAX: usize = 64;
-/// Bytes that are read of a file: a machine may make many interfaces.
+/// Read limit per file: a machine may create many interfaces.
 const FILE_BYTES_MAX: u64 = 16 << 10;
 
 /// The meters of the machine in a group.
@@ -18,7 +18,7 @@ pub fn collect(group: &dyn Group) -> Meters {
     processes.sort_unstable();
     let read = |pid: &u32, name: &str| {
         let mut text = String::new();
-        // The process may have ended.
+        // The process may have exited.
         let _ = File::open(format!("/proc/{pid}/{name}")).map(|it| it.take(FILE_BYTES_MAX).read_to_string(&mut text));
         text
     };
@@ -36,7 +36,7 @@ fn disk_bytes(text: &str) -> u64 {
     counts.filter(|(key, _)| matches!(*key, "read_bytes" | "write_bytes")).flat_map(|(_, n)| n.parse::<u64>()).sum()
 }
 
-/// Bytes that were received and sent, by `/proc/PID/net/dev`. Published ports lead to the loopback interface, which counts each
+/// Bytes received and sent, from `/proc/PID/net/dev`. Published ports use the loopback interface, which counts each
 /// byte in both directions.
 fn network_bytes(text: &str) -> u64 {
     let total = |(name, counts): (&str, &str)| {

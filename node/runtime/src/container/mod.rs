@@ -1,7 +1,7 @@
-//! The container runtime: the daemon's side.
+//! The daemon's side of the container runtime.
 //!
-//! It has no state of its own: supervisors report what runs, and directories show what exists, so a daemon that is restarted
-//! finds everything again. It starts supervisors, listens to each over a connection of its own, and cleans up after dead ones.
+//! It has no state of its own: supervisors report what runs, and directories show what exists, so a restarted daemon
+//! finds everything again. It starts supervisors, follows each over its own connection, and cleans up after dead ones.
 #![expect(clippy::disallowed_methods, reason = "machines' directories hold mounts and sockets: no seam fits them")]
 
 mod client;
@@ -55,12 +55,11 @@ use super::{
     Observed, QuarantinedDisk, Runtime, RuntimeError, SecretFiles, clients, tables,
 };
 
-/// The configuration of the container runtime.
 #[derive(Debug, Clone)]
 pub struct ContainerConfig {
     /// The node's data directory.
     pub data: PathBuf,
-    /// The node: its id is in the name of everything that is made on the host.
+    /// Part of the name of everything that is created on the host.
     pub node: NodeId,
     /// The binary for supervisors. None means the running one, even if its file has been replaced.
     pub exe: Option<PathBuf>,
@@ -79,7 +78,7 @@ pub struct ContainerRuntime {
     udp_rules: Arc<UdpReplyRules>,
 }
 
-/// Adds to an error what was being done.
+/// Wraps an I/O error with the failed operation.
 pub(crate) fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> RuntimeError {
     let what = what.into();
     move |source| RuntimeError::Io { what, source }
@@ -110,7 +109,7 @@ impl ContainerRuntime {
         Ok(ContainerRuntime { shared, exe, fork_server, plugs: config.plugs, plain_ports, udp_rules })
     }
 
-    /// Makes `dir` a machine's directory, ready for this launch.
+    /// Prepares `dir` as the machine's directory for this launch.
     fn write_launch(&self, dir: &Path, launch: &Launch) -> Result<LaunchRecord, RuntimeError> {
         let start_error = |reason: &str| RuntimeError::Start { id: launch.id, reason: reason.into() };
         if launch.command().is_empty() {
@@ -130,13 +129,13 @@ impl ContainerRuntime {
                     "systemd needs control groups version 2, and this host has version 1: choose another node",
                 ));
             }
-            // The program may only have the same name as systemd.
+            // The binary may merely share systemd's name.
             record.spec.options.init = Init::Program;
         }
         let create = || -> io::Result<()> {
             let directory = |dir: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(dir);
             directory(dir, 0o700)?;
-            // The end of the last run must not be taken for that of the next one.
+            // The previous run's exit status must not be mistaken for the next one's.
             let _ = fs::remove_file(dir.join(FINAL_STATUS));
             if !self.shared.has_saved(dir, &record) {
                 record::replace(dir, LAUNCH, &fabric::extension::encode(&record))?;
@@ -151,9 +150,9 @@ impl ContainerRuntime {
         Ok(record)
     }
 
-    /// The same for a machine that stays down until it is started.
+    /// Like `write_launch`, for a machine that stays down until it is started.
     fn write_stopped(&self, dir: &Path, launch: &Launch) -> Result<(LaunchRecord, StatusLine), RuntimeError> {
-        // A move may bring a disk on which a program has run already.
+        // A move may bring a disk that has already been used.
         record::mark_used(dir).map_err(io_error(format!("prepare {}", dir.display())))?;
         let record = self.write_launch(dir, launch)?;
         let stopped = StatusLine::down(MachineState::Stopped, None);
@@ -163,15 +162,15 @@ impl ContainerRuntime {
         Ok((record, stopped))
     }
 
-    /// Starts a supervisor and listens to it.
+    /// Starts a supervisor and follows its status.
     async fn spawn(
         &self,
         record: LaunchRecord,
         secrets: &SecretFiles,
     ) -> Result<watch::Receiver<entry::LastStatus>, RuntimeError> {
         let id = record.id;
-        // The machine counts as up before anything of it exists, so that a sweep does not take its control group for a
-        // left-over. It has its deadline from the beginning, even before its supervisor reports one.
+        // Mark the machine as up before anything exists, so that a sweep does not mistake its control group for a
+        // leftover. It has its deadline from the start, before its supervisor reports one.
         let deadline = record.lease_deadline_ns.map(Duration::from_nanos);
         let line = StatusLine { deadline, ..StatusLine::down(MachineState::Preparing, None) };
         let status = self.shared.insert(record, line, true);
@@ -234,7 +233,7 @@ impl ContainerRuntime {
         Ok(feed)
     }
 
-    /// Asks the supervisor; `what` names the request in errors.
+    /// Sends a request to the supervisor; `what` names it in errors.
     async fn call(
         &self,
         id: MachineId,
@@ -263,7 +262,7 @@ impl ContainerRuntime {
             let limit = grace + KILL_TIMEOUT;
             match self.call(id, Request::Stop { signal, grace }, "stop", limit).await {
                 Ok(root) => root.into_iter().for_each(|root| self.shared.hold_root(id, root)),
-                // The machine has ended in the meantime; its remains are waited for below.
+                // The machine has exited meanwhile; its cleanup is awaited below.
                 Err(RuntimeError::Io { .. } | RuntimeError::State { .. }) => {}
                 Err(RuntimeError::Timeout { .. }) => self.kill_hung(id),
                 Err(error) => return Err(error),
@@ -285,7 +284,7 @@ impl ContainerRuntime {
         self.shared.kill(id);
     }
 
-    /// Waits for the supervisor of a machine that has ended by itself. The machine counts as up until its supervisor
+    /// Waits for the supervisor of a machine that has exited on its own. The machine counts as up until its supervisor
     /// has cleaned up.
     async fn wait_if_exiting(&self, id: MachineId) -> Result<(), RuntimeError> {
         use MachineState::{Exited, Failed, Stopped};
@@ -297,7 +296,7 @@ impl ContainerRuntime {
         exited.map(drop).map_err(|_| RuntimeError::Timeout { id, what: "end", after: KILL_TIMEOUT })
     }
 
-    /// Waits until the supervisor's status shows a change that the supervisor has confirmed, which may take a moment.
+    /// Waits until the status feed reflects a change that the supervisor has acknowledged.
     async fn wait_for_status(&self, id: MachineId, check: impl Fn(&StatusLine) -> bool) {
         if let Ok(mut updates) = self.shared.watch(id) {
             let _timed_out =
@@ -389,8 +388,8 @@ impl Runtime for ContainerRuntime {
         let settled = |status: &entry::LastStatus| !status.up || status.line.state != MachineState::Preparing;
         let waited = timeout(START_TIMEOUT, updates.wait_for(settled)).await;
         let Ok(settled) = waited else {
-            // The machine's pid 1 may still be copying files of the image into a new volume. If it were stopped, that
-            // would start anew each time.
+            // The machine's pid 1 may still be copying image files into a new volume. Stopping it would restart that
+            // copy every time.
             let is_populating = launch.spec.options.writes_to(None) && self.shared.last_status(id)?.line.pid.is_some();
             return if is_populating {
                 Ok(())
@@ -412,7 +411,7 @@ impl Runtime for ContainerRuntime {
     async fn stop(&self, id: MachineId, grace: Duration) -> Result<(), RuntimeError> {
         self.shared.adopt().await?;
         let (signal, own_grace) = self.shared.stop_settings(id);
-        // No grace at all means that the machine is to end at once, so its own grace period does not count.
+        // A zero grace period means an immediate stop, and overrides the machine's own.
         let grace = if grace.is_zero() { grace } else { own_grace.unwrap_or(grace) };
         self.shut_down(id, signal, grace).await
     }
@@ -443,7 +442,8 @@ impl Runtime for ContainerRuntime {
             Err(error) => return Err(error),
         }
         if record::is_unused(&self.shared.dir(id)) || self.shared.guest(id).is_some() {
-            // Otherwise each failed start would leave another disk in quarantine, without any data. Guests have theirs in volumes.
+            // Otherwise each failed start would quarantine another empty disk. Virtual machines keep their disks in
+            // volumes.
             return self.destroy(id).await;
         }
         self.shared.release_root(id);
@@ -466,7 +466,8 @@ impl Runtime for ContainerRuntime {
         self.shared.release_root(id);
         self.shared.reap(id).await?;
         let restored = self.shared.quarantined_dir(disk)?;
-        // All changes are made in quarantine, since the disk is the machine's as soon as it is in its place.
+        // Make all changes while the disk is in quarantine, since it belongs to the machine as soon as it is moved into
+        // place.
         let (record, stopped) = self.write_stopped(&restored, launch)?;
         self.shared.shift_layer(&restored, record.uid_base()).await?;
         self.shared.exchange(id, &restored, now)?;
@@ -629,7 +630,7 @@ impl Runtime for ContainerRuntime {
     }
 }
 
-/// The path of a machine's directory below a data directory, for tools that look from outside.
+/// A machine's directory within a data directory, for external tools.
 pub fn machine_dir(data: &Path, id: MachineId) -> PathBuf {
     data.join("machines").join(id.to_string())
 }

@@ -1,7 +1,7 @@
-//! Quarantined disks: finding them, measuring them, and giving them back to machines.
+//! Lists, measures and restores quarantined disks.
 //!
-//! Each is a machine's whole directory below `quarantine/`, so nothing of it is copied. A restore exchanges two directories
-//! in one system call: at any moment the machine has one of the two disks, and no disk belongs to two machines.
+//! Each is a machine's whole directory below `quarantine/`, so nothing is copied. A restore swaps two directories in
+//! one system call: the machine always has one of the two disks, and no disk belongs to two machines.
 #![expect(clippy::disallowed_methods, reason = "machines' directories hold mounts and sockets: no seam fits them")]
 
 use std::fs;
@@ -22,14 +22,14 @@ use crate::{DualTimestamp, QuarantinedDisk, RuntimeError};
 
 /// Maximum number of disks in a list.
 const LISTED_MAX: usize = 1_000;
-/// File of a quarantined disk: its size in bytes.
+/// Caches a quarantined disk's size in bytes.
 const SIZE_FILE: &str = "bytes";
 
 fn id_of(name: &str) -> String {
     Digest::of(name.as_bytes()).short()
 }
 
-/// A quarantined disk by the name and the launch record of its directory. None if there is no disk in it.
+/// Describes a quarantined disk from its directory name and launch record. `None` if the directory holds no disk.
 fn read(dir: &Path) -> Option<QuarantinedDisk> {
     let name = dir.file_name()?.to_str()?;
     let mut parts = name.split('-');
@@ -43,7 +43,7 @@ fn read(dir: &Path) -> Option<QuarantinedDisk> {
     }
     let launch = launch.map(|launch| (launch.tenant, launch.name, launch.spec.image));
     let bytes = fs::read_to_string(dir.join(SIZE_FILE)).ok().and_then(|text| text.parse::<u64>().ok());
-    // The largest number stands for a disk that could not be measured.
+    // `u64::MAX` marks a disk that could not be measured.
     let bytes = bytes.filter(|bytes| *bytes < u64::MAX);
     // Some file systems record no creation time, and a copy of the data directory resets it.
     let created = fs::metadata(dir).and_then(|metadata| metadata.created());
@@ -53,10 +53,8 @@ fn read(dir: &Path) -> Option<QuarantinedDisk> {
     Some(QuarantinedDisk { id: id_of(name), machine, epoch, launch, since_ms: since, bytes, created_host_ms })
 }
 
-/// Gives the files of a layer to the user ids of another machine, which begin at `base`. After an interruption, it starts anew.
-///
-/// # Errors
-/// When the file system refuses.
+/// Shifts a layer's file owners to another machine's user ids, which start at `base`. Starts over after an
+/// interruption.
 pub fn shift_owners(upper: &Path, base: u32) -> io::Result<()> {
     if fs::symlink_metadata(upper)?.uid() == base {
         return Ok(());
@@ -80,7 +78,7 @@ pub fn shift_owners(upper: &Path, base: u32) -> io::Result<()> {
     lchown(upper, Some(base), Some(base))
 }
 
-/// Gives one file to another machine. True if it is a directory.
+/// Shifts one file's owner. Returns true for a directory.
 fn shift_owner(path: &Path, base: u32) -> io::Result<bool> {
     let meta = fs::symlink_metadata(path)?;
     // The ranges of all machines begin at multiples of their length.
@@ -101,7 +99,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 }
 
 impl Shared {
-    /// See [`crate::Runtime::kept_disks`].
+    /// See [`crate::Runtime::quarantined_disks`].
     pub fn quarantined_disks(&self) -> Vec<QuarantinedDisk> {
         let mut dirs = list_matching(&self.quarantine(), |name| quarantined_since(name).is_some());
         dirs.sort_unstable();
@@ -114,7 +112,7 @@ impl Shared {
         found.into_iter().next().ok_or_else(|| RuntimeError::NoDisk(id.to_owned()))
     }
 
-    /// Gives the layer in a quarantined directory to the machine whose user ids begin at `base`.
+    /// Shifts the owners of a quarantined layer to the user ids that start at `base`.
     pub async fn shift_layer(&self, dir: &Path, base: u32) -> Result<(), RuntimeError> {
         // The size is no longer valid once the machine uses the disk.
         let _ = fs::remove_file(dir.join(SIZE_FILE));
@@ -123,11 +121,11 @@ impl Shared {
         result.map_err(io_error(format!("change the owners of the files in {}", dir.display())))
     }
 
-    /// Puts a quarantined directory in the place of the machine's own, which is in quarantine from `now` on.
+    /// Swaps a quarantined directory with the machine's own, which is quarantined as of `now`.
     pub fn exchange(&self, id: MachineId, restored: &Path, now: DualTimestamp) -> Result<(), RuntimeError> {
         let (dir, staged) = (self.dir(id), self.quarantine_path(id, now));
-        // The quarantined directory first gets the name that the machine's own one is to have in quarantine. Under the old
-        // name, with its older time, the machine's own one would be removed too soon.
+        // First give the restored directory the name that the machine's own will have in quarantine. Under the old
+        // name, with its older timestamp, the machine's own would be removed too soon.
         rename(restored, &staged)?;
         if dir.exists() {
             // File systems for overlayfs have this exchange, since overlayfs needs it, too.

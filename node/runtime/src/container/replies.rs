@@ -1,5 +1,4 @@
-//! How machines answer clients that are shown to them by their own addresses: the rules for answers to datagrams, and ports
-//! whose answers get lost.
+//! Reply routing for preserved client addresses: the UDP reply rules, and a cache of ports where replies get lost.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,8 +18,8 @@ use tokio::time::{Instant, timeout};
 use crate::clients;
 use crate::limits::{CLIENT_FALLBACK_TTL, REPLY_RULES_TIMEOUT, REPLY_RULES_TTL};
 
-/// Ports of machines at which no connection by a client's address succeeded, though others did: the machine leads them on
-/// by rules of its own. Each has the time when that was found out.
+/// Machine ports that accept connections only without the client's address, because the machine forwards them with its
+/// own rules. Each has the time of detection.
 #[derive(Debug, Default)]
 pub struct PlainPorts(Mutex<BTreeMap<(MachineId, u16), Instant>>);
 
@@ -29,12 +28,11 @@ impl PlainPorts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it is known to be one.
+    /// Whether the port has an unexpired entry.
     pub fn has(&self, id: MachineId, port: u16) -> bool {
         self.entries().get(&(id, port)).is_some_and(|at| at.elapsed() < CLIENT_FALLBACK_TTL)
     }
 
-    /// Adds a port.
     pub fn add(&self, id: MachineId, port: u16) {
         let mut entries = self.entries();
         entries.retain(|_, at| at.elapsed() < CLIENT_FALLBACK_TTL);
@@ -42,13 +40,13 @@ impl PlainPorts {
     }
 }
 
-/// Whether a machine has the rules for answers to datagrams, once that is known.
+/// Whether loading a machine's UDP reply rules succeeded, once known.
 type Loaded = Arc<OnceCell<bool>>;
 
-/// The run of a machine that was to get those rules, and the time.
+/// The pid of the run that the rules were loaded for, the time, and the result.
 type LoadAttempt = (Option<u32>, Instant, Loaded);
 
-/// Machines that were to get those rules.
+/// Tracks which machines have the UDP reply rules.
 #[derive(Debug, Default)]
 pub struct UdpReplyRules(Mutex<BTreeMap<MachineId, LoadAttempt>>);
 
@@ -62,8 +60,8 @@ impl UdpReplyRules {
         entries.entry(id).or_insert_with(|| (run, Instant::now(), Loaded::default())).2.clone()
     }
 
-    /// Loads the rules into the network namespace of a machine, unless that was done a moment ago. Returns whether they are
-    /// there. Other clients of the machine wait meanwhile, since its answers to them would get lost.
+    /// Loads the rules into a machine's network namespace, unless that was done recently. Returns whether they are
+    /// loaded. Other clients of the machine wait meanwhile, since replies to them would be lost.
     pub async fn load(&self, id: MachineId, run: Option<u32>, namespace: &OwnedFd) -> bool {
         let loading = async {
             let loaded = load_rules(namespace).await;

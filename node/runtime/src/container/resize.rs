@@ -1,9 +1,10 @@
-//! Changes of a running machine: other limits, and its place among those that the kernel kills when the host is out of memory.
+//! Changes a running machine's limits and OOM score.
 //!
-//! The control group is changed first, then the launch record, by which the next daemon knows the limits. After an
-//! interruption in between, the record has the old limits, and the reconciler, which compares it with the ledger, sets
-//! the new ones again. The supervisor is told last: it names the caps in its reasons, and uses the restart policy. One
-//! of an earlier version does not understand that, and uses the old restart policy until the machine's next start.
+//! The control group is changed first, then the launch record, from which the next daemon reads the limits. After an
+//! interruption in between, the record has the old limits, and the reconciler, which compares it with the ledger,
+//! applies the new ones again. The supervisor is notified last: it quotes the caps in its status reasons, and applies
+//! the restart policy. An older supervisor does not support that request, and keeps the old restart policy until the
+//! machine's next start.
 #![expect(clippy::disallowed_methods, reason = "the kernel's files of processes: no seam fits them")]
 
 use std::fs;
@@ -48,7 +49,7 @@ impl ContainerRuntime {
         Ok(())
     }
 
-    /// See [`crate::Runtime::expose`].
+    /// See [`crate::Runtime::set_oom_score`].
     pub(super) fn write_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
         let group = self.shared.group(id);
         for pid in group.processes() {
@@ -61,7 +62,7 @@ impl ContainerRuntime {
     }
 }
 
-/// Whether the error means that the process has ended.
+/// Whether the error means that the process has exited.
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
 }

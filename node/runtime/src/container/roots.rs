@@ -9,7 +9,6 @@ use fabric::ids::MachineId;
 
 use super::entry::Shared;
 
-/// Time for which a root stays open.
 const HOLD_TIME: Duration = Duration::from_secs(5);
 
 impl Shared {

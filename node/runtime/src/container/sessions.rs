@@ -1,4 +1,4 @@
-//! Opens sessions: programs beside a machine's own, copies of files, and consoles of the machine's own program.
+//! Opens exec, file copy and console sessions.
 
 use std::io::{self, IsTerminal};
 use std::os::fd::OwnedFd;
@@ -18,7 +18,7 @@ use crate::session::{self, PtyMaster, Session, Terminal};
 use crate::sys::async_fd;
 use crate::{ExecStream, RuntimeError, fd_passing};
 
-/// A console ends with the log writer that shows it. If the machine does not end within this time, only its log writer has ended.
+/// A console closes when its log writer exits. If the machine does not exit within this time, only the log writer has.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
 
 impl ContainerRuntime {
@@ -92,7 +92,7 @@ impl ContainerRuntime {
         passed.ok_or_else(|| RuntimeError::Supervisor { id, reason: "it passed no console".into() })
     }
 
-    /// Passes on the machine's output until the machine is down. Returns the exit code of its program.
+    /// Forwards the machine's output until it is down. Returns its exit code.
     async fn forward_output(&self, id: MachineId, mut socket: AsyncFd<OwnedFd>, mut outputs: [DuplexStream; 2]) -> i32 {
         while relay(&socket, &mut outputs).await.is_ok() {
             let Ok(mut updates) = self.shared.watch(id) else { break };
@@ -123,11 +123,11 @@ fn input_of(input: Option<OwnedFd>) -> io::Result<(Box<dyn AsyncWrite + Send + U
     }
 }
 
-/// Passes on the output from a log writer, until that ends.
+/// Forwards output from a log writer until it exits.
 async fn relay(socket: &AsyncFd<OwnedFd>, [out, err]: &mut [DuplexStream; 2]) -> io::Result<()> {
     loop {
         let mut ready = socket.readable().await?;
-        // A message is a mark, and at most `OUTPUT_BYTES` of output.
+        // A message is a stream tag followed by at most `OUTPUT_BYTES` of output.
         let received = ready.try_io(|socket| fd_passing::receive(socket.get_ref(), OUTPUT_BYTES + 1));
         let Ok(received) = received else { continue };
         let (message, _) = received?;

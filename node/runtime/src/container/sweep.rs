@@ -52,7 +52,7 @@ impl Shared {
         rename(&self.dir(id), &self.quarantine_path(id, now)).map(drop)
     }
 
-    /// The path in quarantine for a machine's directory from `now` on. Nothing is there yet.
+    /// An unused path for a machine's directory that is quarantined at `now`.
     pub fn quarantine_path(&self, id: MachineId, now: DualTimestamp) -> PathBuf {
         let epoch = self.epoch(id).unwrap_or(0);
         let base = format!("{id}-{epoch}-{}-{}", now.host.as_secs(), now.ledger.as_secs());
@@ -100,7 +100,6 @@ impl Shared {
     }
 }
 
-/// The entries of a directory whose names are wanted.
 pub fn list_matching(dir: &Path, filter: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name().to_str().is_some_and(&filter)).map(|entry| entry.path()).collect()

@@ -22,12 +22,12 @@ const BLOCK_BYTES: u64 = 512;
 /// Maximum bytes of the paths of directories that wait to be counted.
 pub const NAMES_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes that a tree takes on its disk. A file with several names counts once; files that vanish meanwhile are skipped,
-/// and no link is followed.
+/// Disk usage of a tree. A hard-linked file counts once, files that vanish meanwhile are skipped, and no link is
+/// followed.
 ///
-/// A tree counts as endless if it has more than [`LAYER_ENTRIES_MAX`] entries, directories whose paths take more than
-/// [`NAMES_BYTES_MAX`], or one that no path can name. Otherwise a program could fill the disk beyond these limits, and
-/// others would be stopped for it.
+/// Returns `u64::MAX` if the tree has more than [`LAYER_ENTRIES_MAX`] entries, directory paths of more than
+/// [`NAMES_BYTES_MAX`], or a directory too deep for any path. Otherwise a machine could fill the disk beyond these
+/// limits, and others would be stopped for it.
 pub fn tree_bytes(root: &Path) -> io::Result<u64> {
     let Some(tree) = if_found(fs::File::open(root))? else { return Ok(0) };
     let min_bytes = min_file_bytes(root);
@@ -72,8 +72,8 @@ pub fn tree_bytes(root: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// Opens a directory of a tree that a program may be changing. None if it is gone. Links are not followed, since they
-/// would lead to the host.
+/// Opens a directory in a tree that a machine may be changing. `None` if it is gone. Links are not followed, since they
+/// would resolve on the host.
 fn open_in(tree: &fs::File, path: &Path) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     match openat2(tree, path, flags, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS) {
@@ -82,8 +82,8 @@ fn open_in(tree: &fs::File, path: &Path) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// Minimum number of bytes that a file counts for. It is 0 unless the file system runs out of files before it runs out
-/// of space, as ext4 may: then many empty files fill it.
+/// The minimum size charged per file. 0 unless the file system runs out of inodes before space, as ext4 may: many empty
+/// files can then fill it.
 fn min_file_bytes(root: &Path) -> u64 {
     let Ok(fs) = nix::sys::statvfs::statvfs(root) else { return 0 };
     let share = |left: u64, all: u64| u128::from(left) * 1_000_000 / u128::from(all.max(1));
@@ -107,7 +107,6 @@ pub fn unlinked_bytes(pids: &[u32]) -> u64 {
     bytes
 }
 
-/// Whether there is anything in a directory.
 pub fn is_empty(dir: &Path) -> io::Result<bool> {
     Ok(if_found(fs::read_dir(dir))?.is_none_or(|mut listing| listing.next().is_none()))
 }

@@ -1,4 +1,4 @@
-//! From a tree to an archive.
+//! Packs a directory tree into a tar archive.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use tar::{Builder, EntryType, Header};
 
 use super::{CopyStats, DEPTH_MAX, Tree, with_path};
 
-/// Files with several names that are remembered; further ones are copied once for each name.
+/// Maximum hard-linked files to track; further ones are copied once per name.
 const LINKS_MAX: usize = 65_536;
 
 /// Flags for reading a file. They do not block if it turns out to be a fifo or a device.
@@ -27,17 +27,11 @@ const READ_FLAGS: OFlags =
 /// path ends with `.`, that is the name, and stands for the content of the directory. With `follow`, a link at `path` is followed.
 ///
 /// Other file systems below `path` are left out: those are /proc and /sys if `path` is the root of a machine.
-///
-/// # Errors
-/// Names what could not be read.
 pub fn pack(tree: &Tree, path: &str, follow: bool, to: impl Write) -> io::Result<CopyStats> {
     pack_filtered(tree, path, follow, &|_| true, to)
 }
 
-/// The same for a part of the files: `wanted` is asked for each, by its name in the archive, but not for directories.
-///
-/// # Errors
-/// As of [`pack`].
+/// Like [`pack`], but only includes files whose archive name passes `filter`. Directories are always included.
 pub fn pack_filtered(
     tree: &Tree,
     path: &str,
@@ -58,7 +52,7 @@ pub fn pack_filtered(
 /// An archive that is being written.
 struct Packer<'a, W: Write> {
     archive: Builder<W>,
-    /// First names of files with several ones, by device and inode.
+    /// The first name of each hard-linked file, by device and inode.
     links: BTreeMap<(u64, u64), PathBuf>,
     filter: &'a dyn Fn(&Path) -> bool,
     copied: CopyStats,
@@ -82,7 +76,7 @@ impl<W: Write> Packer<'_, W> {
         let is_content = trimmed.is_empty() || trimmed == "." || trimmed.ends_with("/.");
         let name = if is_content { "." } else { trimmed.rsplit('/').next().unwrap_or(trimmed) };
         let tar_path = PathBuf::from(name);
-        // A slash behind a link asks for the directory that it leads to.
+        // A trailing slash after a link selects the directory that it points to.
         let follows = follow || is_content || trimmed != path;
         let nofollow = if follows { OFlags::empty() } else { OFlags::NOFOLLOW };
         match tree.open(path.as_bytes(), OFlags::RDONLY | OFlags::DIRECTORY | nofollow, Mode::empty()) {
@@ -104,7 +98,7 @@ impl<W: Write> Packer<'_, W> {
         Ok((tar_path, None))
     }
 
-    /// Adds the content of a directory, whose name in the archive is `shown`.
+    /// Adds the content of a directory whose archive name is `tar_path`.
     fn add_children(&mut self, directory: &OwnedFd, tar_path: &Path, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
             return Err(with_path(tar_path, io::Error::other(format!("more than {DEPTH_MAX} nested directories"))));
@@ -175,7 +169,7 @@ impl<W: Write> Packer<'_, W> {
         let size = u64::try_from(stat.st_size).unwrap_or(0);
         let mut header = header_of(&stat, EntryType::Regular);
         header.set_size(size);
-        // The file may change while it is read, but its size is in the archive already: the content is cut or filled up
+        // The file may change while it is read, but its size is already in the archive, so truncate or pad the content
         // to that size.
         let content = File::from(file).take(size).chain(io::repeat(0)).take(size);
         self.archive.append_data(&mut header, tar_path, content)?;

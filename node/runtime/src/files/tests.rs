@@ -9,7 +9,7 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// A directory `etc` with a file, one with two names, a link that leads elsewhere, and a script.
+/// Creates a directory `etc` with a file, a hard link, a dangling symlink and a script.
 fn sample(parent: &Path) {
     let etc = parent.join("etc");
     fs::create_dir_all(etc.join("deep")).unwrap();

@@ -1,4 +1,4 @@
-//! A directory tree for programs that must not be led out of it.
+//! A directory tree that path lookups cannot escape.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -7,21 +7,19 @@ use std::path::Path;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-/// Maximum number of tries to open a path. The kernel gives up when a directory on the way is renamed.
+/// Maximum attempts to open a path. The kernel gives up when one of its directories is renamed meanwhile.
 const ATTEMPTS_MAX: usize = 64;
 
 /// The kind of file at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Nothing.
     Nothing,
-    /// A directory.
     Directory,
     /// Anything else.
     File,
 }
 
-/// A directory with all that is below it. No path leads out of it, whatever links there are.
+/// A directory and its subtree. No path can escape it, whatever links it contains.
 #[derive(Debug)]
 pub struct Tree {
     root: OwnedFd,
@@ -29,24 +27,18 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// A tree whose links are resolved as for programs that have it as their root directory, such as a machine's.
+    /// A tree whose links resolve as if it were the root directory, as in a machine.
     pub fn rooted(root: OwnedFd) -> Self {
         Tree { root, resolve: ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS }
     }
 
     /// The root directory of this process.
-    ///
-    /// # Errors
-    /// When there are too many open files.
     pub fn process_root() -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(Tree::rooted(rustix::fs::open("/", flags, Mode::empty())?))
     }
 
     /// A directory in which no link is followed, since the files that are put there may include links.
-    ///
-    /// # Errors
-    /// When it is no directory.
     pub fn no_symlinks(directory: &Path) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(directory, flags, Mode::empty())?;
@@ -72,10 +64,7 @@ impl Tree {
         Err(io::Error::other("its directories were renamed while it was opened"))
     }
 
-    /// The directory above a path, open, and the last component.
-    ///
-    /// # Errors
-    /// As those of [`Tree::open`].
+    /// Opens a path's parent directory, and returns it with the last component.
     pub(super) fn parent<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p [u8])> {
         let (above, name) = match path.iter().rposition(|byte| *byte == b'/') {
             // The root directory is above the first component of an absolute path.
@@ -89,9 +78,6 @@ impl Tree {
     }
 
     /// The kind of file at a path. If links are followed, that of the last link's target.
-    ///
-    /// # Errors
-    /// When it cannot be looked at.
     pub fn kind(&self, path: &[u8]) -> io::Result<Kind> {
         match self.open(path, OFlags::PATH, Mode::empty()) {
             Ok(found) => Ok(match FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode) {

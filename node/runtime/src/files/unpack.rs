@@ -1,4 +1,4 @@
-//! From an archive to a tree.
+//! Unpacks a tar archive into a directory tree.
 
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -39,7 +39,6 @@ impl<R: Read> Read for HeaderLimit<'_, R> {
     }
 }
 
-/// Options for unpacking an archive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UnpackOptions {
     /// The target is a directory, and files get their names in the archive below it. Otherwise the first entry is
@@ -70,21 +69,21 @@ pub fn unpack(tree: &Tree, target: &str, options: UnpackOptions, from: impl Read
     if unpacker.rule.is_none() && !options.keep_names {
         return Err(io::Error::other("the archive is empty"));
     }
-    // An archive has further zeros behind its end. They are read, since its writer would wait for that.
+    // Drain the padding after the archive's end, since its writer would block otherwise.
     io::copy(&mut archive.into_inner().inner, &mut io::sink())?;
     Ok(unpacker.copied)
 }
 
-/// The rule by which the entries of an archive get their paths.
+/// Maps archive entry names to destination paths.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PathRule {
-    /// It replaces the first part of a name, or is put before the whole name.
+    /// Replaces the first component of a name, or is prepended to the whole name.
     top: Vec<u8>,
     /// Number of parts at the beginning of a name that `top` replaces: 0 or 1.
     replaced: usize,
 }
 
-/// The parts of a name in an archive. None if the name leads out of it.
+/// The components of an archive name; `None` if it contains `..`.
 fn parts(name: &[u8]) -> Option<Vec<&[u8]>> {
     let parts: Vec<&[u8]> = name.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
     (!parts.contains(&&b".."[..])).then_some(parts)
@@ -243,7 +242,7 @@ impl Unpacker<'_> {
     fn directory(&mut self, path: &[u8], meta: Meta) -> io::Result<()> {
         match self.tree.kind(path)? {
             Kind::Directory if self.stands_for_source(path)? => {
-                // It gets them at once, too: if the copy is interrupted, the next one finds files there.
+                // Also apply the metadata now: after an interrupted copy, the next one finds the directory non-empty.
                 let opened = self.tree.open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())?;
                 apply_meta(&opened, &Meta { mode: meta.mode | Mode::RWXU, ..meta })?;
                 self.open_dirs.push((path.to_vec(), meta));
@@ -297,7 +296,8 @@ impl Unpacker<'_> {
         Ok(openat(&parent, name, flags, Mode::RUSR | Mode::WUSR)?)
     }
 
-    /// The place for an entry that cannot overwrite a file. An existing file is removed; an existing directory is an error.
+    /// Removes any file at `path`, for an entry that cannot overwrite it. Returns the parent and the name. An existing
+    /// directory is an error.
     fn clear_path<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p [u8])> {
         let (parent, name) = self.tree.parent(path)?;
         match unlinkat(&parent, name, AtFlags::empty()) {

@@ -1,6 +1,6 @@
-//! The machine's own control groups, where programs look for their limits: JVM, Go, Node.js and others size themselves by them.
+//! Mounts the machine's cgroups, from which the JVM, Go, Node.js and other runtimes read their limits.
 //!
-//! The process is in a control group namespace of its own, so that each hierarchy begins at the machine's group.
+//! The process has its own cgroup namespace, so each hierarchy is rooted at the machine's cgroup.
 #![expect(clippy::disallowed_methods, reason = "control groups are the kernel and not the data directory")]
 
 use std::ffi::{CStr, CString};
@@ -16,10 +16,11 @@ use super::system_mounts::HARDENED;
 use super::{attr, io_context, sys};
 
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
-/// Controllers of version 1 for which each machine has a group of its own.
+/// The cgroup v1 controllers in which each machine has its own cgroup.
 const PER_MACHINE: [&str; 4] = ["cpu", "cpuacct", "memory", "pids"];
 
-/// Shows the machine's groups, read-only. If groups of version 2 are `lent` to systemd, it can make groups for its services there.
+/// Mounts the machine's cgroups read-only. With `delegate`, mounts cgroup v2 writable, so that systemd can create
+/// cgroups for its services.
 pub fn mount_cgroups(delegate: bool) -> io::Result<()> {
     if !Path::new(MOUNT_POINT).is_dir() {
         return Err(io::Error::other("this host's /sys is hidden"));
@@ -36,7 +37,7 @@ pub fn mount_cgroups(delegate: bool) -> io::Result<()> {
     sys::set_mount_attr(&tmpfs, attr::RDONLY, None)
 }
 
-/// Hierarchies of version 1 that are of use to programs, each by its controllers, from the text of `/proc/self/cgroup`.
+/// Parses `/proc/self/cgroup` and returns the controller list of each relevant v1 hierarchy.
 fn v1_hierarchies(groups: &str) -> Vec<&str> {
     let all = groups.lines().filter_map(|line| line.split(':').nth(1));
     all.filter(|controllers| controllers.split(',').any(|name| name == "cpuset" || PER_MACHINE.contains(&name)))
@@ -51,8 +52,8 @@ fn mount_hierarchy(controllers: &str) -> io::Result<()> {
     let hierarchy = io_context(controllers, sys::new_mount(c"cgroup", &flags, HARDENED | attr::RDONLY))?;
     sys::attach(&hierarchy, &CString::new(dir.as_str())?)?;
     if !controllers.split(',').any(|name| PER_MACHINE.contains(&name)) {
-        // The machine has no group of its own in this hierarchy, where it would also see the groups of others. Java
-        // must find the hierarchy before it accepts any other, so the machine gets one file of it.
+        // The machine has no cgroup in this hierarchy and would see those of others. Java ignores all other hierarchies
+        // unless it finds this one, so expose a single file.
         let path = format!("{dir}/cpuset.cpus");
         let cpus = sys::clone_mount(&CString::new(path.as_str())?, false)?;
         umount2(dir.as_str(), MntFlags::MNT_DETACH)?;

@@ -1,4 +1,4 @@
-//! Volumes whose content the node does not keep: folders of its host, and exports of NFS servers.
+//! External volumes: host directories and NFS exports.
 #![expect(clippy::disallowed_methods, reason = "reads what the kernel of the host can do")]
 
 use std::ffi::CString;
@@ -14,7 +14,7 @@ use super::{attr, io_context, sys};
 /// Versions of the protocol, newest first.
 const NFS_VERSIONS: [&str; 3] = ["4.2", "4.1", "4.0"];
 
-/// Opens such a volume; none if it has a device. `read_only` is an attribute of the mount, or 0.
+/// Returns `None` for a device-backed volume. `read_only` is a mount attribute, or 0.
 pub(super) fn open(source: &str, read_only: u64, users: &OwnedFd) -> Option<io::Result<OwnedFd>> {
     match MountSource::parse(source)? {
         MountSource::Device(_) => None,
@@ -23,20 +23,20 @@ pub(super) fn open(source: &str, read_only: u64, users: &OwnedFd) -> Option<io::
     }
 }
 
-/// A folder of the host. Its files belong to the machine's users as to those of the host with the same ids.
+/// Mounts a host directory. Its owners map to the machine's users with the same IDs.
 fn open_host_dir(path: &str, read_only: u64, users: &OwnedFd) -> io::Result<OwnedFd> {
-    // The node has checked this very path, so a link that has taken its place since must not be followed.
+    // The node validated this exact path, so a symlink swapped in since then must not be followed.
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let folder = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
     let mount = sys::clone_mount(&CString::new(format!("/proc/self/fd/{}", folder.as_raw_fd()))?, false)?;
     let attributes = attr::NODEV | attr::NOSUID | read_only;
-    // Some file systems, such as most of FUSE, cannot map owners. There, all files belong to nobody.
+    // Some file systems, including most FUSE ones, lack idmapped mounts. Their files are owned by `nobody`.
     sys::set_mount_attr(&mount, attributes | attr::IDMAP, Some(users))
         .or_else(|_| sys::set_mount_attr(&mount, attributes, None))?;
     Ok(mount)
 }
 
-/// An export of a server. The kernel maps no owners here, so all files belong to nobody.
+/// NFS has no idmapped mounts, so all files are owned by `nobody`.
 fn open_nfs(export: &str, read_only: u64) -> io::Result<OwnedFd> {
     let (host, _) = split_nfs_export(export).unwrap_or_default();
     let (source, address) = (CString::new(export)?, CString::new(host.trim_matches(['[', ']']))?);

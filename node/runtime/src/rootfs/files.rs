@@ -1,4 +1,4 @@
-//! Files that programs expect of any host and an image may lack, or have from the host on which it was made.
+//! Standard files such as `/etc/hosts`, which an image may lack or have inherited from its build host.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 use std::fs;
@@ -16,10 +16,9 @@ use crate::supervisor::net;
 
 const HOSTS: &str = "/etc/hosts";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Begins and ends the part of `/etc/hosts` that is written here.
+/// Delimit the generated section of `/etc/hosts`.
 const MARKERS: (&str, &str) = ("# Written by smartnode at every start; lines outside of this part stay.\n", "# End.\n");
 
-/// Makes a directory if there is none.
 pub fn ensure_dir(path: &str, mode: u32) -> io::Result<()> {
     if Path::new(path).is_dir() {
         return Ok(());
@@ -27,7 +26,7 @@ pub fn ensure_dir(path: &str, mode: u32) -> io::Result<()> {
     io_context(path, fs::create_dir(path).and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode))))
 }
 
-/// Makes a file if there is none.
+/// Creates the file unless it exists.
 pub fn ensure_file(path: &str, content: &str) -> io::Result<()> {
     match fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(path) {
         Ok(mut file) => file.write_all(content.as_bytes()),
@@ -36,8 +35,8 @@ pub fn ensure_file(path: &str, content: &str) -> io::Result<()> {
     }
 }
 
-/// The text of a machine's file; empty if it is no regular file. The machine's programs may have put anything there, so
-/// this never blocks, and reads a bounded part only.
+/// Reads a machine's file, or returns an empty string if it is not a regular file. The machine controls the path, so
+/// the read is bounded and never blocks.
 pub fn read_text(path: &str) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let file = fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
@@ -62,7 +61,7 @@ fn replace(path: &str, content: &str) -> io::Result<()> {
     io_context(path, replaced)
 }
 
-/// Makes missing files, and writes the machine's name and the hosts that it knows.
+/// Creates missing standard files and writes the host name and host entries.
 pub fn populate(launch: &LaunchRecord, resolv_conf: Option<String>) -> io::Result<()> {
     ensure_dir("/etc", 0o755)?;
     ensure_dir("/tmp", 0o1777)?;
@@ -80,8 +79,8 @@ pub fn populate(launch: &LaunchRecord, resolv_conf: Option<String>) -> io::Resul
     ensure_dir("/root", 0o700)
 }
 
-/// The new content of `/etc/hosts`: the machine's host name with its own addresses, if it has any, and the `known` hosts.
-/// Other lines of the `present` file stay. A name with a domain is also known without it, as on other hosts.
+/// Renders `/etc/hosts` with the machine's own addresses and the `extra` hosts, preserving the other lines of
+/// `current`. A qualified host name also gets its short form.
 fn render_hosts(current: &str, name: &str, addresses: &[IpAddr], extra: &[HostEntry]) -> String {
     let (begin, end) = MARKERS;
     let rest = match current.split_once(begin) {

@@ -1,4 +1,4 @@
-//! Files from a machine's spec, and its secrets: each is in memory, and covers the image's file at the same path.
+//! Injects spec files and secrets. Each lives in memory and is mounted over the image's file at its path.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 use std::collections::BTreeMap;
@@ -15,20 +15,20 @@ use nix::unistd::{Gid, Uid, chown};
 use super::files::{ensure_dir, ensure_file};
 use super::{SecretFiles, attr, io_context, sys};
 
-/// Directory in which they are written before each is mounted at its path. `/dev` is in memory, too.
+/// Staging directory for the files before they are mounted. `/dev` is in memory, too.
 const STAGING_DIR: &str = "/dev/.given";
 
-/// Mounts them at their paths.
+/// Mounts each file and secret at its path.
 pub fn mount_files(files: &BTreeMap<String, String>, secrets: &SecretFiles) -> io::Result<()> {
     if files.is_empty() && secrets.files.is_empty() {
         return Ok(());
     }
     ensure_dir(STAGING_DIR, 0o700)?;
-    // Programs are allowed, since some files are scripts.
+    // No `NOEXEC`, since some files are scripts.
     let flags = attr::NOSUID | attr::NODEV;
     let tmpfs = sys::new_mount(c"tmpfs", &[(c"mode", c"700"), (c"size", c"8388608")], flags)?;
     io_context(STAGING_DIR, sys::attach(&tmpfs, c"/dev/.given"))?;
-    // The ledger only accepts files that can be read, so none is skipped here.
+    // The ledger only accepts entries that parse, so none is skipped here.
     let files = files.iter().filter_map(|(target, text)| {
         let spec = InlineFile::parse(target)?;
         spec.content(text).map(|content| (spec, content))

@@ -1,4 +1,4 @@
-//! What a machine has at paths of its own: volumes, and directories in memory. Some may be inside of others.
+//! Mounts a machine's volumes and tmpfs directories, which may be nested.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ impl NestedMount<'_> {
     }
 }
 
-/// Names the mount that lacks a directory for another one.
+/// Explains the error for a mount point that is missing from a read-only volume.
 fn explain_read_only(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {
@@ -33,14 +33,14 @@ fn explain_read_only(error: io::Error) -> io::Error {
     }
 }
 
-/// Mounts them. Outer ones come first, since they would hide inner ones.
+/// Mounts parents first, since they would hide nested mounts.
 pub(super) fn mount(options: &MachineOptions, volumes: &[(VolumeMount, OwnedFd)]) -> io::Result<()> {
     let tmpfs = system_mounts::tmpfs_mounts(options).map(NestedMount::Tmpfs);
     let mut all = Vec::new();
     for entry in tmpfs.chain(volumes.iter().map(|(spec, volume)| NestedMount::Volume(spec, volume))) {
         let path = entry.path();
         io_context(path, fs::create_dir_all(path))?;
-        // Opened before anything covers it: an inner volume begins with what the image has there, too.
+        // Open before any mount hides it: a nested volume is also populated from the image.
         let image_dir = io_context(path, File::open(path))?;
         all.push((io_context(path, fs::canonicalize(path))?, image_dir, entry));
     }

@@ -1,4 +1,4 @@
-//! Kernel settings of a machine's own namespaces.
+//! Namespaced sysctls of a machine.
 #![expect(clippy::disallowed_methods, reason = "kernel settings are not the data directory")]
 
 use std::collections::BTreeMap;
@@ -14,20 +14,17 @@ fn path(name: &str) -> String {
     format!("/proc/sys/{}", name.replace('.', "/"))
 }
 
-/// Sets the settings of shared memory, semaphores and messages. The process must still be the host's root, in the machine's
-/// namespaces: kernels before 6.10 allow no other. Later ones only allow the machine's root, so errors are ignored here.
+/// Sets the IPC sysctls while the process is still the host's root, inside the machine's namespaces, as kernels before
+/// 6.10 require. Later kernels only allow the machine's root, so errors are ignored.
 pub fn set_early(sysctls: &BTreeMap<String, String>) {
     for (name, value) in sysctls.iter().filter(|(name, _)| sysctl_namespace(name) == Some(SysctlNamespace::Ipc)) {
         let _ = fs::write(path(name), value);
     }
 }
 
-/// Sets defaults and the settings that the machine asks for. The process must be the machine's root.
-///
-/// # Errors
-/// Names the setting that the kernel refuses.
+/// Sets the default and configured sysctls. The process must be the machine's root.
 pub fn set(sysctls: &BTreeMap<String, String>) -> io::Result<()> {
-    // As in containers elsewhere: any program may listen at port 80 and send a ping.
+    // Like other container runtimes, let any process bind low ports and send pings.
     let defaults = [
         ("net.ipv4.ip_unprivileged_port_start", "0".to_owned()),
         ("net.ipv4.ping_group_range", format!("0 {}", UIDS_PER_MACHINE - 1)),

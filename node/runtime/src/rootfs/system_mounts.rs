@@ -1,4 +1,4 @@
-//! File systems of the kernel and in memory that a machine has: /proc, /sys, /dev, and what it asks for.
+//! A machine's virtual file systems: /proc, /sys, /dev and tmpfs mounts.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 use std::ffi::{CStr, CString};
@@ -14,10 +14,10 @@ use super::files::{ensure_dir, ensure_file};
 use super::{attr, io_context, sys};
 use crate::limits::SHM_BYTES;
 
-/// Attributes of file systems that hold no programs.
+/// Mount attributes for file systems without executables.
 pub const HARDENED: u64 = attr::NOSUID | attr::NODEV | attr::NOEXEC;
 
-/// File systems and devices that are made while those of the host are still visible, and attached after the root has changed.
+/// Mounts that are created while the host's are still visible, and attached after `pivot_root`.
 pub struct SystemMounts {
     proc: OwnedFd,
     sysfs: Option<OwnedFd>,
@@ -29,9 +29,9 @@ pub struct SystemMounts {
 }
 
 impl SystemMounts {
-    /// Makes them; `shm_bytes` is the size of /dev/shm. A host has 4,096 terminals, of which a guarded machine gets few.
+    /// `shm_bytes` is the size of /dev/shm. A host has only 4,096 PTYs, so a restricted machine gets few.
     pub fn create(shm_bytes: Option<u64>, restricted: bool) -> io::Result<Self> {
-        // The kernel gives a new proc or sysfs to a user namespace only while it can see a whole one.
+        // The kernel lets a user namespace mount proc or sysfs only while an unmasked one is visible.
         let size = CString::new(shm_bytes.unwrap_or(SHM_BYTES).to_string())?;
         let terminals = if restricted { c"64" } else { c"1048576" };
         Ok(SystemMounts {
@@ -59,7 +59,6 @@ impl SystemMounts {
         })
     }
 
-    /// Attaches them at their paths.
     pub fn attach(&self) -> io::Result<()> {
         for dir in ["/proc", "/sys", "/dev"] {
             ensure_dir(dir, 0o755)?;
@@ -91,7 +90,7 @@ impl SystemMounts {
     }
 }
 
-/// Attaches devices of the host at the paths that the machine asks for.
+/// Attaches host devices at their configured paths.
 pub fn attach_devices(devices: &[(String, OwnedFd)]) -> io::Result<()> {
     for (path, device) in devices {
         let parent = Path::new(path).parent().unwrap_or(Path::new("/dev"));
@@ -101,17 +100,16 @@ pub fn attach_devices(devices: &[(String, OwnedFd)]) -> io::Result<()> {
     Ok(())
 }
 
-/// Attaches the sockets of the node at their path in the machine. It can connect to them, but change nothing there.
+/// Mounts the node's socket directory read-only, which still allows connecting.
 pub fn attach_sockets(sockets: &OwnedFd) -> io::Result<()> {
     io_context(NODE_SOCKETS, sys::set_mount_attr(sockets, HARDENED | attr::RDONLY, None))?;
     io_context(NODE_SOCKETS, fs::create_dir_all(NODE_SOCKETS))?;
     io_context(NODE_SOCKETS, sys::attach(sockets, &CString::new(NODE_SOCKETS)?))
 }
 
-/// Directories that systemd needs in memory, with their modes.
+/// The tmpfs mounts that systemd requires, with their modes.
 const SYSTEMD_TMPFS: [(&str, &str); 3] = [("/run", "755"), ("/run/lock", "1777"), ("/tmp", "1777")];
 
-/// The directories that the machine has in memory.
 pub fn tmpfs_mounts(options: &MachineOptions) -> impl Iterator<Item = TmpfsMount> + '_ {
     let systemd =
         SYSTEMD_TMPFS.into_iter().filter(move |_| options.init == Init::Systemd).map(|(path, mode)| TmpfsMount {
@@ -124,7 +122,7 @@ pub fn tmpfs_mounts(options: &MachineOptions) -> impl Iterator<Item = TmpfsMount
     systemd.chain(options.tmpfs.iter().filter_map(|spec| TmpfsMount::parse(spec)))
 }
 
-/// Mounts one of them at its path, which exists.
+/// The mount point must exist.
 pub fn mount_tmpfs(mount: &TmpfsMount) -> io::Result<()> {
     let text = |text: &String| CString::new(text.as_str());
     let pair = |(key, value): &(String, String)| -> io::Result<_> { Ok((text(key)?, text(value)?)) };
@@ -152,7 +150,7 @@ const MASKED: [&CStr; 12] = [
     c"/sys/devices/virtual/powercap",
 ];
 
-/// The same for guarded machines: the disks of the host, which tell of the volumes of others, and its hardware.
+/// Also masked for restricted machines: the host's hardware, and its disks, which reveal other machines' volumes.
 const MASKED_IF_RESTRICTED: [&CStr; 8] = [
     c"/proc/diskstats",
     c"/proc/partitions",
@@ -189,12 +187,12 @@ pub fn mask(restricted: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Shows the program's input and outputs as those of pid 1, whose own descriptors are closed to the machine. Programs
-/// assume that pid 1 is the machine's program, and that writing to `/proc/1/fd/1` reaches its log.
+/// Links `/proc/1/fd` to the main process's stdio, since the machine cannot access init's descriptors. Applications
+/// assume that PID 1 is the main process and that `/proc/1/fd/1` reaches the log.
 pub fn link_pid1_stdio() -> io::Result<()> {
     let tmpfs = sys::new_mount(c"tmpfs", &[(c"mode", c"755"), (c"size", c"4096")], HARDENED)?;
     sys::attach(&tmpfs, c"/proc/1/fd")?;
-    // The program is the first child of pid 1, and so has pid 2.
+    // The main process is the first child of PID 1, so it has PID 2.
     (0..3).try_for_each(|fd| symlink(format!("/proc/2/fd/{fd}"), format!("/proc/1/fd/{fd}")))?;
     sys::set_mount_attr(&tmpfs, attr::RDONLY, None)
 }

@@ -1,8 +1,8 @@
-//! Volumes in a machine: file systems of their own, which outlive the machine's disk.
+//! Mounts a machine's volumes: separate file systems that outlive its disk.
 //!
-//! The supervisor mounts each volume once, from its device and with the machine's owners, and the machine's pid 1 takes
-//! copies of these mounts along. So a volume is in use from the machine's first run until its supervisor ends. Instead of a
-//! device, a volume may be a folder of the host or an export of an NFS server: these are in `outside.rs`.
+//! The supervisor mounts each volume once, idmapped, and the machine's PID 1 clones these mounts. A volume is therefore
+//! in use from the machine's first run until its supervisor exits. Host directories and NFS exports are handled in
+//! `external.rs`.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 use std::ffi::{CStr, CString};
@@ -22,12 +22,11 @@ use super::{attr, external, io_context, subpath, sys};
 use crate::container::shift_owners;
 use crate::record::{DISK, UPPER, VOLUMES};
 
-/// Directory in a volume that gets the image's files. Earlier versions copied them beside a file of this name.
+/// Staging directory for the image's files. Older versions used a marker file of this name and copied in place.
 const STAGING_DIR: &str = ".smartnode-filling";
-/// Its name once it has all of them, until they are in their places.
+/// Name of the staging directory from the end of the copy until its files are moved into place.
 const STAGED_DIR: &str = ".smartnode-filled";
 
-/// Makes a directory, unless it is there.
 fn ensure_dir(path: &str) -> io::Result<()> {
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => io_context(path, Err(error)),
@@ -43,11 +42,8 @@ fn open(device: &str) -> io::Result<OwnedFd> {
     io_context(device, sys::new_mount(c"ext4", &options, attr::NODEV))
 }
 
-/// Mounts the volume that is the machine's disk, if there is one, and gives its files to the machine's users, since it may
-/// have been another machine's. Returns the directory, below the current one, in which the machine's writable layer is.
-///
-/// # Errors
-/// Names the device that cannot be mounted.
+/// Mounts the root disk volume, if any, and chowns its files to the machine's users, since another machine may have
+/// used it. Returns the relative directory that contains the writable layer.
 pub fn mount_disk(options: &MachineOptions, uid_base: u32) -> io::Result<&'static str> {
     let Some(spec) = options.disk() else { return Ok(".") };
     ensure_dir(DISK)?;
@@ -59,16 +55,12 @@ pub fn mount_disk(options: &MachineOptions, uid_base: u32) -> io::Result<&'stati
     Ok(DISK)
 }
 
-/// The volumes beside the machine's disk, each with its number.
+/// All volumes except the root disk, with their indexes.
 fn data_volumes(options: &MachineOptions) -> impl Iterator<Item = (usize, VolumeMount)> + '_ {
     options.mounts().filter(|mount| !mount.is_disk()).enumerate()
 }
 
-/// Mounts the other volumes in `volumes` of the current directory, each under its number. Their owners are mapped by
-/// `users`, as those of the image are.
-///
-/// # Errors
-/// Names the device that cannot be mounted.
+/// Mounts the data volumes at `./volumes/<index>`, idmapped through `users` like the image.
 pub fn mount(options: &MachineOptions, users: &OwnedFd) -> io::Result<()> {
     for (number, spec) in data_volumes(options) {
         ensure_dir(VOLUMES)?;
@@ -92,7 +84,7 @@ pub fn mount(options: &MachineOptions, users: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies their mounts, for the machine's own mount namespace.
+/// Clones the data volume mounts for the machine's mount namespace.
 pub(super) fn clone_mounts(options: &MachineOptions) -> io::Result<Vec<(VolumeMount, OwnedFd)>> {
     let volumes = data_volumes(options).map(|(number, spec)| -> io::Result<_> {
         let target = CString::new(format!("{VOLUMES}/{number}"))?;
@@ -111,7 +103,7 @@ fn clone_volume(target: &CStr, directory: &str) -> io::Result<OwnedFd> {
     sys::clone_directory(&subpath::open(&root, directory)?)
 }
 
-/// Attaches one at its path in the machine. `covered` is the image's directory there.
+/// Attaches a volume at its path in the machine. `image_dir` is the directory that the mount hides.
 pub(super) fn attach(spec: &VolumeMount, volume: &OwnedFd, image_dir: &File) -> io::Result<()> {
     io_context(&spec.path, sys::attach(volume, &CString::new(spec.path.as_str())?))?;
     let is_managed = matches!(MountSource::parse(&spec.source), Some(MountSource::Device(_)));
@@ -121,12 +113,11 @@ pub(super) fn attach(spec: &VolumeMount, volume: &OwnedFd, image_dir: &File) -> 
     Ok(())
 }
 
-/// Copies the image's files into an empty volume, as Docker does, so that programs find their initial files and a
-/// directory that they own. After an interruption the copy starts anew. A volume that was given an owner or a mode keeps
-/// these: it was filled with a folder that is empty.
+/// Copies the image's files into an empty volume, as Docker does, so that applications find their initial files and a
+/// directory that they own. An interrupted copy starts over. A volume that already has a custom owner or mode, from
+/// importing an empty directory, keeps it.
 ///
-/// Another machine may start on the same volume at this time, or write to it already: nothing that it has written is
-/// replaced or removed.
+/// Another machine may be starting on the volume or writing to it; its files are never replaced or removed.
 fn populate(image_dir: &File, volume: &Path) -> io::Result<()> {
     let root = File::open(volume)?;
     rustix::fs::flock(&root, rustix::fs::FlockOperation::LockExclusive)?;
@@ -141,7 +132,7 @@ fn populate(image_dir: &File, volume: &Path) -> io::Result<()> {
         if fs::read_dir(volume)?.next().is_some() {
             return Ok(());
         }
-        // The image's directory lies below the mount now, and can only be reached by the descriptor from before.
+        // The mount now hides the image's directory, so use the descriptor opened earlier.
         let image = PathBuf::from(format!("/proc/self/fd/{}", image_dir.as_raw_fd()));
         if fs::read_dir(&image)?.next().is_none() {
             return if is_new(&fs::metadata(volume)?) {
@@ -169,12 +160,12 @@ fn populate(image_dir: &File, volume: &Path) -> io::Result<()> {
     fs::remove_dir_all(&staged)
 }
 
-/// Whether a volume's root directory still is as it was made.
+/// Whether a volume's root directory still has its initial owner and mode.
 fn is_new(root: &fs::Metadata) -> bool {
     (root.uid(), root.gid(), root.mode() & 0o7777) == (geteuid().as_raw(), getegid().as_raw(), 0o755)
 }
 
-/// Removes all but the mark of an earlier version.
+/// Removes everything except the legacy marker file.
 fn clear(volume: &Path) -> io::Result<()> {
     for entry in fs::read_dir(volume)? {
         let entry = entry?;
@@ -212,7 +203,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
         } else if meta.is_file() {
             fs::copy(&source, &target)?;
         } else {
-            // Sockets and pipes are useless without the program that listens there.
+            // Sockets and pipes are useless without their process.
             continue;
         }
         copy_owner_and_mode(&meta, &target)?;
@@ -220,7 +211,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives a file its owner and mode. The owner comes first, since its change clears the set-user-ID bit.
+/// Sets the owner first, because chown clears the setuid bit.
 fn copy_owner_and_mode(source: &fs::Metadata, target: &Path) -> io::Result<()> {
     lchown(target, Some(source.uid()), Some(source.gid()))?;
     fs::set_permissions(target, source.permissions())
@@ -250,7 +241,7 @@ mod tests {
         populate(&image_dir, &volume).unwrap();
         assert_eq!(fs::read_to_string(volume.join("link")).unwrap(), "1", "it is filled once");
 
-        // The volume was too small for an earlier version, or its host has died.
+        // An older version left a partial copy after running out of space or crashing.
         fs::write(volume.join(STAGING_DIR), "").unwrap();
         fs::remove_file(volume.join("link")).unwrap();
         populate(&image_dir, &volume).unwrap();
@@ -264,7 +255,7 @@ mod tests {
         let (image, volume) = (directory.path().join("image"), directory.path().join("volume"));
         fs::create_dir(&image).unwrap();
         fs::write(image.join("settings"), "initial").unwrap();
-        // Its host died before the last files of the image were in their places, and another machine went on first.
+        // The host crashed before all staged files were moved, and another machine then wrote to the volume.
         fs::create_dir_all(volume.join(STAGED_DIR)).unwrap();
         fs::write(volume.join(STAGED_DIR).join("settings"), "initial").unwrap();
         fs::write(volume.join(STAGED_DIR).join("more"), "initial").unwrap();
@@ -273,7 +264,7 @@ mod tests {
         let read = |name| fs::read_to_string(volume.join(name)).unwrap();
         assert_eq!((read("settings"), read("more")), ("changed".to_owned(), "initial".to_owned()));
         assert_eq!(fs::read_dir(&volume).unwrap().count(), 2);
-        // One that was interrupted while it copied leaves nothing behind.
+        // An interrupted copy is cleaned up.
         fs::create_dir(volume.join(STAGING_DIR)).unwrap();
         populate(&File::open(&image).unwrap(), &volume).unwrap();
         assert_eq!(fs::read_dir(&volume).unwrap().count(), 2);

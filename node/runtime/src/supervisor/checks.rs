@@ -1,5 +1,5 @@
-//! Runs the health checks of a machine, one at a time, each in a child of the supervisor, so that no check can delay
-//! the freeze that a lease demands.
+//! Runs a machine's health checks one at a time. Each runs in a child process, so that it cannot delay a freeze on
+//! lease expiry.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,30 +21,28 @@ use crate::process::Process;
 use crate::record::LaunchRecord;
 use crate::sys;
 
-/// Pause between the start of a program and its first check.
+/// Delay between process start and the first check.
 const INITIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Time of the next check.
 pub enum NextCheck {
-    /// Now: see [`Checks::fork`].
+    /// Now; see [`HealthChecker::fork`].
     Now,
-    /// Look again at this time.
+    /// Poll again at this time.
     At(Duration),
-    /// After the check under way has ended.
+    /// After the running check exits.
     AfterExit,
 }
 
-/// A check under way.
 struct RunningCheck {
     pid: Pid,
-    /// Its output, until it closes that.
+    /// `None` after EOF.
     output: Option<OwnedFd>,
     text: Vec<u8>,
-    /// None once it was killed for taking too long.
+    /// `None` once the check was killed for timing out.
     deadline: Option<Duration>,
 }
 
-/// The health checks of a machine.
 pub struct HealthChecker {
     check: HealthCheck,
     probe: Probe,
@@ -52,40 +50,38 @@ pub struct HealthChecker {
     tracker: Option<HealthTracker>,
     next_at: Duration,
     running: Option<RunningCheck>,
-    /// The reason why the last one failed.
     last_error: String,
 }
 
 impl HealthChecker {
-    /// The checks that a machine asks for; none when it asks for none.
+    /// Returns `None` if no probe is configured.
     pub fn new(check: &HealthCheck) -> Option<Self> {
         let probe = check.probe().ok().flatten()?;
         let (tracker, next_at, running, last_error) = (None, Duration::ZERO, None, String::new());
         Some(HealthChecker { check: check.clone(), probe, tracker, next_at, running, last_error })
     }
 
-    /// The result of the checks.
     pub fn health(&self) -> Health {
         self.tracker.as_ref().map_or(Health::Starting, |tracker| tracker.health)
     }
 
-    /// Whether the program has to be restarted, since it is unhealthy.
+    /// Whether the process must be restarted because it is unhealthy.
     pub fn needs_restart(&self, now: Duration) -> bool {
         !self.check.report_only && self.tracker.as_ref().is_some_and(|tracker| tracker.is_stuck(now))
     }
 
-    /// The reason for users why the program is unhealthy.
+    /// User-facing reason why the process is unhealthy.
     pub fn failure_reason(&self) -> String {
         format!("its health check failed {} times: {}", self.check.retries, self.last_error)
     }
 
-    /// A run begins.
+    /// Resets the health state for a new run.
     pub fn start_run(&mut self, now: Duration) {
         self.tracker = Some(HealthTracker::new(&self.check, now));
         self.next_at = now + INITIAL_DELAY;
     }
 
-    /// Stops checking a program that has ended, or is frozen and cannot answer. A check under way does not count.
+    /// Suspends checks while the process is down or frozen. A running check is discarded.
     pub fn pause(&mut self, now: Duration) {
         if let Some(running) = self.running.take() {
             let _ = sys::signal(running.pid, libc::SIGKILL);
@@ -93,7 +89,7 @@ impl HealthChecker {
         self.next_at = self.next_at.max(now + INITIAL_DELAY);
     }
 
-    /// The next step at `now`. Kills a check that takes too long.
+    /// Returns when the next check is due. Kills a check that has timed out.
     pub fn due(&mut self, now: Duration) -> NextCheck {
         let Some(running) = &mut self.running else {
             return if self.next_at > now { NextCheck::At(self.next_at) } else { NextCheck::Now };
@@ -107,10 +103,7 @@ impl HealthChecker {
         NextCheck::AfterExit
     }
 
-    /// Begins a check of the machine whose pid 1 is `machine`.
-    ///
-    /// # Errors
-    /// When there are too many processes or open files.
+    /// Starts a check of the machine whose PID 1 is `machine`.
     pub fn fork(&mut self, now: Duration, launch: &LaunchRecord, machine: Pid, network: &OwnedFd) -> io::Result<()> {
         let timeout = Duration::from_millis(self.check.timeout_ms);
         self.next_at = now + timeout;
@@ -126,19 +119,19 @@ impl HealthChecker {
         Ok(())
     }
 
-    /// The output of the check under way, to be polled.
+    /// The running check's output, for polling.
     pub fn output(&self) -> Option<BorrowedFd<'_>> {
         self.running.as_ref()?.output.as_ref().map(AsFd::as_fd)
     }
 
-    /// Reads that output. If the pipe filled up, the check would wait for ever.
+    /// Drains the output, so that the check never blocks on a full pipe.
     pub fn read(&mut self) {
         if let Some(running) = &mut self.running {
             running.read();
         }
     }
 
-    /// Notes the end of a child. True if it was a check, which may have changed the result.
+    /// Handles a child's exit. Returns true if it was a check, in which case the health may have changed.
     pub fn on_child_exit(&mut self, now: Duration, pid: Pid, status: WaitStatus) -> bool {
         let Some(mut running) = self.running.take_if(|running| running.pid == pid) else { return false };
         running.read();
@@ -170,7 +163,7 @@ impl RunningCheck {
     }
 }
 
-/// The child process of a check. Returns its exit code; its output is the reason of a failure.
+/// Runs in the check's child process. Returns the exit code and prints the reason for a failure.
 fn run_probe(
     probe: &Probe,
     launch: &LaunchRecord,

@@ -1,4 +1,4 @@
-//! The clocks of a supervisor and of its children: that of leases, and the calendar.
+//! The lease clock and wall clock used by a supervisor and its children.
 #![expect(clippy::disallowed_methods, reason = "the supervisor's processes have no seams")]
 
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,4 @@
-//! Connections to the supervisor's socket: lines in both directions, all bounded. No function here blocks.
+//! Non-blocking, bounded line connections to the supervisor's control socket.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -17,9 +17,8 @@ use crate::record::SOCKET;
 /// The event for which a connection waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitingFor {
-    /// Nothing.
     Nothing,
-    /// The end of the machine.
+    /// The machine's exit.
     Stop,
     /// The confirmation of a freeze, until this time.
     Freeze(Duration),
@@ -30,18 +29,17 @@ pub enum WaitingFor {
 pub struct Connection {
     socket: OwnedFd,
     partial_line: Vec<u8>,
-    /// It belongs to the daemon that started the supervisor.
+    /// Whether this is the connection of the daemon that started the supervisor.
     pub is_initial: bool,
-    /// It gets every change of the status.
+    /// Subscribed to status changes.
     pub is_watching: bool,
-    /// Its unanswered request.
+    /// The pending request, if any.
     pub waiting_for: WaitingFor,
-    /// To be closed: the peer is gone, too slow, or does not keep the protocol.
+    /// The peer disconnected, is too slow, or violated the protocol.
     pub should_close: bool,
 }
 
 impl Connection {
-    /// Wraps a socket.
     pub fn new(socket: OwnedFd) -> Self {
         Connection {
             socket,
@@ -53,12 +51,11 @@ impl Connection {
         }
     }
 
-    /// The descriptor to poll.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Reads what has arrived. Returns the whole lines.
+    /// Reads the available data and returns the complete lines.
     pub fn read_lines(&mut self) -> Vec<String> {
         let mut chunk = [0; CONTROL_LINE_BYTES_MAX];
         match recv(self.socket.as_raw_fd(), &mut chunk, MsgFlags::MSG_DONTWAIT) {
@@ -101,10 +98,7 @@ impl Connection {
 pub struct Listener(OwnedFd);
 
 impl Listener {
-    /// Makes the socket, in place of one that an earlier supervisor has left.
-    ///
-    /// # Errors
-    /// When the directory cannot be written.
+    /// Creates the socket, replacing one left by an earlier supervisor.
     pub fn bind() -> io::Result<Self> {
         let _ = nix::unistd::unlink(SOCKET);
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
@@ -114,22 +108,22 @@ impl Listener {
         let bound = bind(listener.as_raw_fd(), &UnixAddr::new(SOCKET)?);
         nix::sys::stat::umask(old_umask);
         bound?;
-        // Each connection to a published port asks for a socket here. If the queue were full, the machine would seem to be gone.
+        // Each connection to a published port requests a socket here. With a full backlog, the machine would appear to
+        // be gone.
         listen(&listener, Backlog::MAXCONN)?;
         Ok(Listener(listener))
     }
 
-    /// The descriptor to poll.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 
-    /// Takes one waiting connection; beyond the bound it is closed at once.
+    /// Accepts one connection, and closes it immediately if the limit is reached.
     pub fn accept(&self, connections: &mut Vec<Connection>) {
         use std::os::fd::FromRawFd;
         let Ok(fd) = accept4(self.0.as_raw_fd(), SockFlag::SOCK_CLOEXEC) else { return };
         #[expect(unsafe_code, reason = "nix gives a bare number here")]
-        // SAFETY: just made by accept4, known to nobody else.
+        // SAFETY: accept4 just created the descriptor, so it has no other owner.
         let socket = unsafe { OwnedFd::from_raw_fd(fd) };
         if connections.len() < CONTROL_CONNECTIONS_MAX {
             connections.push(Connection::new(socket));
@@ -137,13 +131,11 @@ impl Listener {
     }
 }
 
-/// A TCP socket of another network namespace, not connected yet: a socket belongs to the namespace it was made in.
-///
-/// # Errors
-/// When there are too many open files.
+/// Creates an unconnected TCP socket in another network namespace. A socket stays in the namespace where it was
+/// created.
 ///
 /// # Panics
-/// When the way back to the own namespace fails: a supervisor must not live on in a machine's network.
+/// Panics if switching back fails: a supervisor must not keep running in a machine's network.
 pub fn socket_in(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>, v6: bool) -> io::Result<OwnedFd> {
     let family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
     setns(namespace, CloneFlags::CLONE_NEWNET)?;

@@ -1,10 +1,10 @@
-//! Copies files out of a machine or into it: a short-lived process of the daemon, `smartnode-copy PROCESS DIR SWITCHES PATH`, with
-//! the archive on its standard output or input. Without a process the machine is down.
+//! The file copy helper, `smartnode-copy PROCESS DIR SWITCHES PATH`: a short-lived child of the daemon that streams an
+//! archive on stdin or stdout. `PROCESS` is empty if the machine is down.
 //!
-//! It needs no programs in the machine. In a machine that runs, it sees the files as the machine does and is in its
-//! control group. So it is frozen and ends with the machine, and writes nothing that a move or a lease would miss. If
-//! the machine is down, it mounts the disk as a supervisor does, and holds the machine's lock, so that no supervisor
-//! does the same. Either way it has no more rights than the machine's own root.
+//! It needs no binaries in the machine. For a running machine, it joins the mount namespace and cgroup, so it is frozen
+//! and killed with the machine and cannot write after a move or lease expiry. For a stopped machine, it mounts the disk
+//! as a supervisor would, and holds the machine's lock to keep supervisors out. In both cases it has no more privileges
+//! than the machine's root.
 #![expect(clippy::disallowed_methods, reason = "works in the machine's own directory, and maps the users of a process")]
 
 use std::ffi::{CString, OsString};
@@ -29,7 +29,7 @@ use crate::record::{self, LaunchRecord, MERGED, PID};
 use crate::session::CopySpec;
 use crate::{rootfs, sys};
 
-/// The options of a copy as one argument.
+/// Encodes the copy options as one argument.
 pub fn encode_switches(files: &CopySpec) -> String {
     let all = [(files.upload, 'i'), (files.follow, 'f'), (files.unpack, 'u'), (files.keep_owners, 'o')];
     all.into_iter().filter(|(is_on, _)| *is_on).map(|(_, letter)| letter).collect()
@@ -68,7 +68,7 @@ fn run(args: &[OsString]) -> io::Result<()> {
             (Tree::rooted(mount(&launch)?), Some(lock))
         }
     };
-    // The default rights of a machine's root, since archives are not trusted.
+    // Drop to the default privileges of a machine's root, since archives are untrusted.
     confine(&MachineOptions::default(), &Identity::find("", "", "").map_err(io::Error::other)?)?;
     if files.upload {
         let options = UnpackOptions { keep_names: files.unpack, owners: files.keep_owners, set_ids: true };
@@ -77,7 +77,7 @@ fn run(args: &[OsString]) -> io::Result<()> {
     pack(&tree, &files.path, files.follow, io::stdout().lock()).map(drop)
 }
 
-/// The files of a machine that runs, as the machine sees them.
+/// Enters a running machine's file system.
 fn enter(process: Process, launch: &LaunchRecord) -> io::Result<Tree> {
     let cgroup_files = exec_helper::enter(process, launch, CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
     exec_helper::join_groups(cgroup_files)?;
@@ -85,7 +85,7 @@ fn enter(process: Process, launch: &LaunchRecord) -> io::Result<Tree> {
     Tree::process_root()
 }
 
-/// Refuses a path on a volume of a machine that is down: the files that the disk has there are hidden from its programs.
+/// Rejects a path on a volume of a stopped machine, since the volume will hide the disk's files there.
 fn reject_volume_path(options: &MachineOptions, path: &str) -> io::Result<()> {
     let path = Path::new("/").join(path);
     match options.mounts().find(|mount| path.starts_with(&mount.path)) {
@@ -98,7 +98,7 @@ fn reject_volume_path(options: &MachineOptions, path: &str) -> io::Result<()> {
     }
 }
 
-/// Goes to the directory of a machine that is down, and locks it, so that the machine stays down.
+/// Changes into a stopped machine's directory and locks it, so that the machine cannot start.
 fn lock_machine_dir(dir: &Path) -> io::Result<Flock<File>> {
     nix::unistd::chdir(dir)?;
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(PID)?;
@@ -106,7 +106,7 @@ fn lock_machine_dir(dir: &Path) -> io::Result<Flock<File>> {
     locked.map_err(|_| io::Error::other("the machine is being started: try again"))
 }
 
-/// Mounts the disk of the machine in whose directory this process is, for this process alone. Returns its root directory.
+/// Privately mounts the disk of the machine in the current directory. Returns its root.
 fn mount(launch: &LaunchRecord) -> io::Result<OwnedFd> {
     rootfs::unshare_mounts()?;
     let (pipe_rx, pipe_tx) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;

@@ -1,10 +1,10 @@
-//! Executes a program beside a machine's own: a short-lived process of the daemon,
-//! `smartnode-exec PID START DIR USER WORKDIR WINDOW PROGRAM...`. Empty arguments stand for the machine's own values.
+//! The exec helper, `smartnode-exec PID START DIR USER WORKDIR WINDOW PROGRAM...`: a short-lived child of the daemon
+//! that runs a command in a machine. Empty arguments default to the machine's values.
 //!
-//! It enters the machine's namespaces and stays outside its control group. Its child is in both, confined like the machine's
-//! program, and dies with this process. Standard input and output are the daemon's pipes. With a window, the program has a
-//! terminal of the machine's own, whose other end goes to the daemon, and this process keeps the program: it hangs up the
-//! terminal when the daemon closes the connection, unless the user at the terminal has left the program running.
+//! The helper enters the machine's namespaces but not its cgroup. Its child joins both, is confined like the main
+//! process, and dies with the helper. Stdio uses the daemon's pipes. With a window size, the command gets a PTY inside
+//! the machine, whose master is sent to the daemon. The helper then hangs up the terminal when the daemon disconnects,
+//! unless the user has detached.
 #![expect(clippy::disallowed_methods, reason = "reads the machine's own directory and opens control group files")]
 
 use std::ffi::OsString;
@@ -32,14 +32,14 @@ use crate::session::DETACH;
 use crate::sys;
 use crate::terminal::{self, WindowSize};
 
-/// Exit code if the program could not be executed, as in shells.
+/// Exit code if the command could not be executed, as in shells.
 const EXEC_FAILED: i32 = 127;
 
-/// Prefix of the program's variables in the environment of this process. They are not among its arguments, which other
-/// users of the host may read; and with the prefix, none of them has an effect on this process.
+/// Prefix of the command's variables in the helper's environment. Arguments would be visible to other host users, and
+/// the prefix keeps the variables from affecting the helper.
 pub const ENV_PREFIX: &str = "SMARTNODE_GIVES_";
 
-/// Runs the program, and returns its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
     match run(args) {
         Ok(code) => code,
@@ -68,15 +68,12 @@ fn run(args: &[OsString]) -> io::Result<i32> {
     }
 }
 
-/// The launch record in a machine's directory.
-///
-/// # Errors
-/// When it is missing or damaged.
+/// Reads the launch record in a machine's directory.
 pub fn read_launch(dir: &Path) -> io::Result<LaunchRecord> {
     fabric::extension::decode(&std::fs::read(dir.join(LAUNCH))?).map_err(io::Error::other)
 }
 
-/// Replaces values of the machine's own program by those for this one.
+/// Overrides the main process's user, working directory and environment.
 fn apply_overrides(
     launch: &mut LaunchRecord,
     user: &str,
@@ -97,10 +94,11 @@ fn apply_overrides(
     }
 }
 
-/// Runs a program in the machine whose pid 1 is `process`, as its user. Returns its exit code. The caller has one thread.
+/// Runs a command as the machine's user and returns its exit code. `process` is the machine's PID 1. The caller must be
+/// single-threaded.
 ///
 /// # Errors
-/// When the machine has ended, or has no room for another process.
+/// Fails if the machine has exited or reached its process limit.
 pub fn run_command(process: Process, launch: &LaunchRecord, command: &[String]) -> io::Result<i32> {
     writer::share_pipe(io::stdin(), launch.uid_base())?;
     writer::share_pipe(io::stdout(), launch.uid_base())?;
@@ -111,7 +109,7 @@ pub fn run_command(process: Process, launch: &LaunchRecord, command: &[String]) 
     Ok(sys::exit_code(waitpid(child, None)?).unwrap_or(EXEC_FAILED))
 }
 
-/// Namespaces of a machine that each of its programs is in, besides the one for pids.
+/// The namespaces shared by all of a machine's processes, except the PID namespace.
 const EXEC_NAMESPACES: CloneFlags = CloneFlags::CLONE_NEWUSER
     .union(CloneFlags::CLONE_NEWNS)
     .union(CloneFlags::CLONE_NEWNET)
@@ -119,11 +117,8 @@ const EXEC_NAMESPACES: CloneFlags = CloneFlags::CLONE_NEWUSER
     .union(CloneFlags::CLONE_NEWIPC)
     .union(CloneFlags::CLONE_NEWCGROUP);
 
-/// Enters namespaces of the machine whose pid 1 is `process`. Returns the files by which a process joins its control
-/// groups. The caller has one thread.
-///
-/// # Errors
-/// When the machine has ended.
+/// Enters namespaces of the machine whose PID 1 is `process`, and returns the files for joining its cgroups. The caller
+/// must be single-threaded.
 pub fn enter(process: Process, launch: &LaunchRecord, namespaces: CloneFlags) -> io::Result<Vec<File>> {
     let host = cgroup::Host::detect().map_err(io::Error::other)?;
     let group = host.group(&launch.prefix, &launch.group_name());
@@ -132,21 +127,21 @@ pub fn enter(process: Process, launch: &LaunchRecord, namespaces: CloneFlags) ->
         .map(|path| OpenOptions::new().write(true).open(path))
         .collect::<io::Result<Vec<File>>>()?;
     let target = sys::pidfd(process.nix_pid())?;
-    // The daemon may not know yet that the machine has ended, and its pid may belong to another machine already.
+    // The machine may have exited unnoticed by the daemon, and another machine may have reused its PID.
     let in_cgroup = cgroup::contains_pid(&launch.prefix, &launch.group_name(), process.pid);
-    // The descriptor stands for the process that has the pid now. If that is still the machine's, it stays the machine's.
+    // The pidfd pins the process that has the PID now, so this check cannot race with PID reuse.
     if !in_cgroup || !process.is_alive() {
         return Err(io::Error::other("the machine has ended"));
     }
     raise_oom_score("self");
-    // Until it executes another program, this process and its child have more rights than the machine, whose programs may have been
-    // given the right to trace each other (`SYS_PTRACE`).
+    // Until exec, this process and its child are more privileged than the machine's processes, which may have
+    // `SYS_PTRACE`.
     prctl::set_dumpable(false)?;
     setns(&target, namespaces)?;
     Ok(cgroup_files)
 }
 
-/// The child, which becomes the program.
+/// Runs in the child and execs the command.
 fn execute(cgroup_files: Vec<File>, terminal: Option<&OwnedFd>, command: &[String], launch: &LaunchRecord) -> ! {
     let ready = join(cgroup_files).and_then(|()| terminal.map_or(Ok(()), terminal::claim));
     let error = match ready {
@@ -162,26 +157,23 @@ fn join(groups: Vec<File>) -> io::Result<()> {
     join_groups(groups)?;
     nix::unistd::setsid()?;
     init::become_root()?;
-    // The change of user ids has cleared it.
+    // Changing UIDs cleared the parent-death signal.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     // A parent in an outer pid namespace is 0 here; 1 means that it has died already.
     if nix::unistd::getppid().as_raw() == 1 { Err(io::Error::other("the caller is gone")) } else { Ok(()) }
 }
 
-/// Puts this process into the control groups of [`enter`].
-///
-/// # Errors
-/// When they are gone, or full.
+/// Joins the cgroups returned by [`enter`].
 pub fn join_groups(groups: Vec<File>) -> io::Result<()> {
-    // "0" stands for the process that writes. Its right to do so was checked when the file was opened.
+    // "0" means the writing process. Permissions were checked when the file was opened.
     groups.into_iter().try_for_each(|mut group| group.write_all(b"0"))
 }
 
-/// The same as [`beside`] in a terminal, whose other end goes to the daemon by standard input.
+/// Like [`run_command`], with a PTY whose master is sent to the daemon over stdin.
 fn run_in_terminal(process: Process, launch: &LaunchRecord, command: &[String], window: WindowSize) -> io::Result<i32> {
     let mut daemon = Connection::new(sys::first_connection());
     let cgroup_files = enter(process, launch, CloneFlags::CLONE_NEWPID | EXEC_NAMESPACES)?;
-    // The terminal is to belong to the machine's root.
+    // The machine's root must own the terminal.
     init::become_root()?;
     let (master, terminal) = terminal::open(window)?;
     let Some(child) = sys::fork()? else { execute(cgroup_files, Some(&terminal), command, launch) };
@@ -190,7 +182,7 @@ fn run_in_terminal(process: Process, launch: &LaunchRecord, command: &[String], 
     wait_for_exit(child, daemon, master)
 }
 
-/// Waits for the end of a program in a terminal. Returns its exit code.
+/// Waits for a terminal command to exit and returns its exit code.
 fn wait_for_exit(child: Pid, mut daemon: Connection, master: OwnedFd) -> io::Result<i32> {
     let pidfd = sys::pidfd(child)?;
     let mut detached = false;
@@ -209,14 +201,14 @@ fn wait_for_exit(child: Pid, mut daemon: Connection, master: OwnedFd) -> io::Res
             continue;
         }
         if detached {
-            // The program's output has no reader any more. It is read here, so that it does not block the program.
+            // Discard the output of a detached process so that it does not block.
             if matches!(read(&master, &mut [0; 4_096]), Ok(0) | Err(Errno::EIO)) {
                 break;
             }
         } else if daemon.read_lines().iter().any(|line| line == DETACH) {
             detached = true;
         } else if daemon.should_close {
-            // This hangs up the terminal, which its programs notice. Those that are to go on have detached themselves from it.
+            // Hangs up the terminal. Processes that are meant to survive have detached from it.
             drop(master);
             let grace = PollTimeout::try_from(HANG_UP_GRACE).unwrap_or(PollTimeout::MAX);
             if poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], grace) == Ok(0) {

@@ -1,8 +1,7 @@
-//! The process from which supervisors are forked. The daemon executes this binary for it once, and all supervisors
-//! share the memory with what they need.
+//! The process that forks supervisors. The daemon starts it once, so that all supervisors share its memory pages.
 //!
-//! It ends with the daemon, and supervisors outlive both. They are its children only for a moment: see
-//! [`supervise`](super::supervise).
+//! It exits with the daemon; supervisors outlive both, and are its children only briefly (see
+//! [`supervise`](super::supervise)).
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,10 +14,9 @@ use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
 use super::{ARGV0, supervisor_main};
 use crate::{fd_passing, process, sys};
 
-/// Bytes of a directory's path.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// Forks a supervisor for each directory that comes through standard input, with the descriptors of its standard input and outputs.
+/// Forks a supervisor for each request on stdin. A request is a directory with three stdio descriptors.
 pub fn main() -> i32 {
     match serve(&sys::first_connection()) {
         Ok(()) => 0,
@@ -30,7 +28,7 @@ pub fn main() -> i32 {
 }
 
 fn serve(requests: &OwnedFd) -> io::Result<()> {
-    // A signal from the daemon's terminal is for the daemon.
+    // Do not receive signals from the daemon's terminal.
     nix::unistd::setsid()?;
     loop {
         poll(&mut [PollFd::new(requests.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE)?;
@@ -43,8 +41,8 @@ fn serve(requests: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Turns this process into a supervisor. Never returns: the descriptors that it held have other meanings by then, and
-/// must not be dropped.
+/// Turns this process into a supervisor. Never returns, because the caller's descriptor numbers get reused and must not
+/// be closed on drop.
 fn become_supervisor(dir: &[u8], stdio: &[OwnedFd]) -> ! {
     use std::os::unix::ffi::OsStrExt;
     let prepare = || -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! The result of a machine's health checks: pure, so that every pace can be tested.
+//! Derives a machine's health from its check results. Pure, so that any timing can be tested.
 
 use std::time::Duration;
 
@@ -6,15 +6,14 @@ use fabric::model::{Health, HealthCheck};
 
 use crate::limits::{HEALTH_START_GRACE, HEALTH_START_INTERVAL};
 
-/// The checks of one run.
+/// Health state of one run.
 #[derive(Debug, Clone)]
 pub struct HealthTracker {
-    /// Their result.
     pub health: Health,
     interval: Duration,
     start_period: Duration,
     retries: u64,
-    /// Failures in a row that count.
+    /// Consecutive counted failures.
     failures: u64,
     has_passed: bool,
     started_at: Duration,
@@ -23,7 +22,6 @@ pub struct HealthTracker {
 }
 
 impl HealthTracker {
-    /// A run that begins at `now`.
     pub fn new(check: &HealthCheck, now: Duration) -> Self {
         HealthTracker {
             health: Health::Starting,
@@ -37,11 +35,10 @@ impl HealthTracker {
         }
     }
 
-    /// Notes a check that ended at `now`. Returns the time of the next one.
+    /// Records a check that finished at `now` and returns the time of the next one.
     ///
-    /// A program is ready as soon as a check passes, so the first checks follow each other quickly. A failure only
-    /// counts if the last check that counted was an interval ago: so a program that starts slowly is not unhealthy
-    /// earlier than with Docker's checks.
+    /// The first checks run in quick succession, so that readiness is detected early. At most one failure per interval
+    /// counts, so a slow starter becomes unhealthy no sooner than under Docker.
     pub fn record(&mut self, now: Duration, passed: bool) -> Duration {
         if passed {
             (self.health, self.failures, self.last_counted) = (Health::Healthy, 0, now);
@@ -54,14 +51,13 @@ impl HealthTracker {
                 self.health = Health::Unhealthy;
             }
         }
-        // Each pause is no longer than the start has taken so far, so readiness is noticed after at most twice the time
-        // that it takes.
+        // The delay never exceeds the uptime, so readiness is detected within twice the startup time.
         let start_delay = HEALTH_START_INTERVAL.min(now.saturating_sub(self.started_at));
         now + if self.health == Health::Starting { self.interval.min(start_delay) } else { self.interval }
     }
 
-    /// Whether the program has to be restarted. One that has passed no check yet gets more time: a database that
-    /// creates or recovers its files answers no check, and would never finish if it were stopped meanwhile.
+    /// Whether the process must be restarted. It gets more time until its first check passes: a database that is
+    /// initializing or recovering fails all checks, and would never finish if it were restarted.
     pub fn is_stuck(&self, now: Duration) -> bool {
         self.health == Health::Unhealthy && (self.has_passed || now >= self.started_at + HEALTH_START_GRACE)
     }
@@ -75,7 +71,7 @@ mod tests {
         Duration::from_secs(number)
     }
 
-    /// Checks at every time that the tally asks for, until the result is `wanted`. Returns the time of that.
+    /// Runs checks on schedule and returns the time at which the health becomes `wanted`.
     fn time_until(wanted: Health, check: &HealthCheck, passes: impl Fn(Duration) -> bool) -> Duration {
         let (mut tracker, mut now) = (HealthTracker::new(check, Duration::ZERO), HEALTH_START_INTERVAL);
         while tracker.health != wanted {
@@ -105,9 +101,9 @@ mod tests {
         assert_eq!(time_until(Health::Unhealthy, &check(), |_| false), secs(90));
         let slow_start = HealthCheck { start_period_ms: 100_000, ..check() };
         assert_eq!(time_until(Health::Unhealthy, &slow_start, |_| false), secs(160));
-        // A program that has answered before gets as much time.
+        // A process that has passed a check gets the same time.
         assert!(time_until(Health::Unhealthy, &check(), |now| now < secs(2)) >= secs(90));
-        // Its first answer ends the start period.
+        // The first passing check ends the start period.
         assert!(time_until(Health::Unhealthy, &slow_start, |now| now < secs(2)) < secs(100));
     }
 

@@ -1,5 +1,4 @@
-//! How the last runs of a machine ended: kept in a file beside its disk, so that the reason of a crash is still there when the
-//! machine runs again.
+//! The history of a machine's recent runs, stored next to its disk so that the reason for a crash survives a restart.
 #![expect(clippy::disallowed_methods, reason = "the supervisor works in the machine's own directory")]
 
 use std::fs::{self, File};
@@ -11,25 +10,24 @@ use crate::limits::{LAST_LINES_MAX, PAST_RUNS_MAX};
 use crate::protocol::one_line;
 use crate::record::{LOG, RUNS};
 
-/// Bytes at the end of the log in which the last lines are looked for.
+/// Size of the log tail that is searched for a run's last lines.
 const TAIL_BYTES: u64 = 16 * 1024;
 
-/// The runs that are over.
 pub struct RunHistory {
     runs: Vec<PastRun>,
-    /// The newest one is not written yet: its last lines may not be in the log.
+    /// The newest run is not saved yet, since its last lines may not have reached the log.
     unsaved: bool,
-    /// Lines of the log from this time on are of that run. Its program may print before the supervisor learns that it runs.
+    /// Log lines from this time on belong to the newest run. A process may print before the supervisor sees it start.
     since_ms: u64,
 }
 
 impl RunHistory {
-    /// Loads those of earlier supervisors.
+    /// Loads the history written by earlier supervisors.
     pub fn load(now_ms: u64) -> Self {
         RunHistory { runs: PastRun::read(&fs::read(RUNS).unwrap_or_default()), unsaved: false, since_ms: now_ms }
     }
 
-    /// Adds a run, which [`Past::settle`] completes.
+    /// Adds a run, which [`RunHistory::save`] completes.
     pub fn add(&mut self, run: PastRun) {
         self.runs.push(run);
         let excess = self.runs.len().saturating_sub(PAST_RUNS_MAX);
@@ -37,10 +35,8 @@ impl RunHistory {
         self.unsaved = true;
     }
 
-    /// Completes the newest run by its last lines of output, and writes all runs. Must be called while nothing of the machine runs.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Attaches the last log lines to the newest run and writes the history. Must be called while the machine has no
+    /// processes.
     pub fn save(&mut self, now_ms: u64) -> io::Result<()> {
         if !std::mem::take(&mut self.unsaved) {
             return Ok(());

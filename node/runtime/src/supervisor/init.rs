@@ -1,10 +1,11 @@
-//! Pid 1 of a machine: enters the root, starts the program, reaps, passes signals on, reports how it ended.
+//! PID 1 of a machine: enters the root, starts the main process, reaps children, forwards signals and reports the exit
+//! code.
 //!
-//! It runs in all the machine's namespaces with the rights of the machine's root there, and holds nothing of the host but
-//! the output pipes and a socket to the supervisor. When that socket closes, the supervisor is dead and it exits, which
-//! kills every process of the machine.
+//! It runs as the machine's root in all its namespaces, and holds no host resources but the output pipes and a socket
+//! to the supervisor. If that socket closes, the supervisor is dead and init exits, which kills all of the machine's
+//! processes.
 //!
-//! A program that has to be pid 1 itself takes its place at the last step, and the socket closes with that.
+//! If the main process must be PID 1, init execs it as the last step, which closes the socket.
 
 use std::ffi::CStr;
 use std::io;
@@ -27,40 +28,36 @@ use crate::{SecretFiles, process, rootfs, sys, tables, terminal};
 
 /// From the supervisor: namespaces are mapped and the overlay is mounted.
 pub const PROCEED: u8 = b'G';
-/// From the supervisor: a signal for the program, in the next byte.
+/// From the supervisor: forward the signal in the next byte to the main process.
 pub const SIGNAL: u8 = b'S';
-/// From pid 1: the program runs.
+/// From PID 1: the main process is running.
 pub const RUNNING: u8 = b'R';
-/// From pid 1: it could not be started; the rest of the message says why.
+/// From PID 1: the start failed; the reason follows.
 pub const FAILED: u8 = b'F';
-/// From pid 1: the program ended; four bytes of exit code follow.
+/// From PID 1: the main process exited; a four-byte exit code follows.
 pub const EXITED: u8 = b'X';
-/// From pid 1: the program takes its place. It runs once the socket is closed, unless [`FAILED`] comes before.
+/// From PID 1: about to exec the main process. It is running once the socket closes, unless [`FAILED`] arrives first.
 pub const WILL_EXEC: u8 = b'Y';
 
-/// Name of pid 1, in place of the supervisor's own name and arguments, which contain a path of the host.
+/// Process title of PID 1. Replaces the supervisor's arguments, which contain a host path.
 const NAME: &CStr = c"init";
 
-/// The arguments of pid 1.
 pub struct InitArguments<'a> {
-    /// The launch.
     pub launch: &'a LaunchRecord,
     /// Files whose content is not in the launch record.
     pub secrets: &'a SecretFiles,
-    /// The control group that it has to join. None if it was started in it.
+    /// The cgroup to join. `None` if the process was cloned into it.
     pub join_cgroup: Option<&'a dyn Group>,
     /// Sequenced packets to and from the supervisor.
     pub supervisor: OwnedFd,
-    /// Standard input; none when that is empty.
+    /// `None` means /dev/null.
     pub stdin: Option<OwnedFd>,
-    /// Standard output.
     pub stdout: OwnedFd,
-    /// Standard error.
     pub stderr: OwnedFd,
 }
 
 impl InitArguments<'_> {
-    /// The terminal of the machine's program, if it is to have one.
+    /// The main process's terminal, if configured.
     fn terminal(&self) -> Option<&OwnedFd> {
         self.stdin.as_ref().filter(|_| self.launch.spec.options.tty)
     }
@@ -94,7 +91,7 @@ fn run(args: &InitArguments<'_>) -> io::Result<()> {
     }
     let options = &args.launch.spec.options;
     rootfs::sysctl::set_early(&options.sysctls);
-    // Only now, so that the new namespaces have the control group and the mounted root.
+    // Unshare only now, so that the new namespaces capture the cgroup and the mounted root.
     let flags = nix::sched::CloneFlags::CLONE_NEWNS | nix::sched::CloneFlags::CLONE_NEWCGROUP;
     nix::sched::unshare(flags)?;
     let mut root = rootfs::open_root(options)?;
@@ -102,7 +99,7 @@ fn run(args: &InitArguments<'_>) -> io::Result<()> {
         root.add_console(terminal)?;
     }
     become_root()?;
-    // The change of user ids has cleared it.
+    // Changing UIDs cleared the parent-death signal.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     tables::set_machine_limits();
     rootfs::enter(root, args.launch, args.secrets, args.launch.resolv_conf())?;
@@ -128,7 +125,7 @@ pub fn become_root() -> io::Result<()> {
     Ok(())
 }
 
-/// Forks the program and waits until it executes.
+/// Forks the main process and waits for its exec.
 fn start(args: &InitArguments<'_>) -> io::Result<Pid> {
     let (error_rx, error_tx) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
     let Some(child) = sys::fork()? else {
@@ -151,7 +148,7 @@ fn exec_main_process(args: &InitArguments<'_>) -> io::Error {
         if let Some(terminal) = args.terminal() {
             return terminal::take_over(terminal);
         }
-        // This is the machine's own /dev/null, so that the program holds no file of the host.
+        // Use the machine's /dev/null, so that the process holds no host file.
         let dev_null = nix::fcntl::open("/dev/null", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?;
         dup2_stdin(args.stdin.as_ref().unwrap_or(&dev_null))?;
         dup2_stdout(&args.stdout)?;
@@ -164,7 +161,7 @@ fn exec_main_process(args: &InitArguments<'_>) -> io::Error {
     }
 }
 
-/// Reaps all processes and passes signals on until the program has ended. Returns its exit code.
+/// Reaps children and forwards signals until the main process exits. Returns its exit code.
 fn reap(args: &InitArguments<'_>, main_pid: Pid) -> io::Result<i32> {
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGCHLD);

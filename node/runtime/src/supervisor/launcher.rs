@@ -1,5 +1,5 @@
-//! The step from pid 1, or a process beside it, to the machine's program: its user, its path, and a check that this
-//! host can run it.
+//! The last steps before exec in a machine: switches user, resolves the path, and checks that this host can run the
+//! binary.
 #![expect(clippy::disallowed_methods, reason = "reads programs inside the machine's root")]
 
 use std::convert::Infallible;
@@ -21,10 +21,10 @@ use crate::record::LaunchRecord;
 use crate::rootfs::files::read_text;
 use crate::terminal;
 
-/// Maximum depth of scripts whose interpreters are scripts: that of the kernel.
+/// Maximum nesting of script interpreters, as in the kernel.
 const INTERPRETERS_MAX: u32 = 4;
 
-/// Becomes the machine's user, confined, and executes the program. Returns only if that fails, with the error.
+/// Switches to the machine's user, applies confinement and execs the command. Returns only on failure.
 pub fn execute(command: &[String], launch: &LaunchRecord) -> io::Error {
     let attempt = || -> io::Result<Infallible> {
         let options = &launch.spec.options;
@@ -72,7 +72,8 @@ fn with_context(what: &str, error: io::Error) -> io::Error {
 }
 
 fn reset_signals() -> io::Result<()> {
-    // SAFETY: no handler is installed; the default is what a new program expects, Rust's start-up ignores SIGPIPE.
+    // SAFETY: no handler is installed. This restores the default that a new process expects, since Rust ignores SIGPIPE
+    // at startup.
     #[expect(unsafe_code, reason = "calls the kernel")]
     unsafe {
         signal(Signal::SIGPIPE, SigHandler::SigDfl)?;
@@ -81,7 +82,7 @@ fn reset_signals() -> io::Result<()> {
     Ok(())
 }
 
-/// Possible paths of a program: its own path, or one in every directory of PATH.
+/// The paths to try: `program` itself if it has a slash, otherwise one per PATH entry.
 fn candidates(program: &str, env: &[(String, String)]) -> io::Result<Vec<CString>> {
     if program.contains('/') {
         return Ok(vec![CString::new(program)?]);
@@ -90,14 +91,15 @@ fn candidates(program: &str, env: &[(String, String)]) -> io::Result<Vec<CString
     path.split(':').map(|dir| Ok(CString::new(format!("{dir}/{program}"))?)).collect()
 }
 
-/// The format of a program, by its first bytes.
+/// The format of an executable, detected from its first bytes.
 #[derive(Debug, PartialEq, Eq)]
 enum Format {
     /// A script, with its interpreter.
     Script(Vec<u8>),
-    /// A program for a processor, in 32 or 64 bits.
-    Elf { bits: u8, machine: u16 },
-    /// Neither.
+    Elf {
+        bits: u8,
+        machine: u16,
+    },
     Other,
 }
 
@@ -118,11 +120,11 @@ impl Format {
     }
 }
 
-/// Processors by their numbers in programs (`e_machine`).
+/// Architecture names by ELF `e_machine`.
 const ARCHITECTURES: [(u16, &str); 7] =
     [(3, "i386"), (21, "ppc64"), (22, "s390x"), (40, "arm"), (62, "x86_64"), (183, "aarch64"), (243, "riscv64")];
 
-/// Processors for which this one can run 32-bit programs, if the kernel allows them.
+/// Architectures whose 32-bit binaries this CPU can run, if the kernel allows it.
 const COMPAT_ARCHITECTURES: &[u16] = if cfg!(target_arch = "x86_64") { &[3, 62] } else { &[40] };
 
 fn format_of(path: &CString) -> Option<Format> {
@@ -135,8 +137,8 @@ fn format_of(path: &CString) -> Option<Format> {
     Some(Format::detect(&head))
 }
 
-/// Why a program cannot run here although the kernel would execute it: the filter of system calls only knows 64-bit
-/// calls, and kills a 32-bit program at its first one. None if the program may run.
+/// Explains why a binary that the kernel would execute cannot run: the seccomp filter only allows 64-bit system calls
+/// and would kill a 32-bit process. `None` if it can run.
 fn unsupported_reason(path: &CString, depth: u32) -> Option<String> {
     match format_of(path)? {
         Format::Script(interpreter) if depth > 0 => unsupported_reason(&CString::new(interpreter).ok()?, depth - 1),
@@ -149,7 +151,7 @@ fn unsupported_reason(path: &CString, depth: u32) -> Option<String> {
     }
 }
 
-/// Names what the kernel has not found: the program, its interpreter or its loader. `there` is the program's path, if it exists.
+/// Reports whether the binary, its interpreter or its loader is missing. `path` is set if the binary exists.
 fn explain_enoent(program: &str, path: Option<&CString>) -> String {
     match path.and_then(format_of) {
         None => format!("{NO_EXECUTABLE} {program}"),
@@ -160,7 +162,6 @@ fn explain_enoent(program: &str, path: Option<&CString>) -> String {
     }
 }
 
-/// Why the kernel did not know what to do with a program.
 fn explain_enoexec(candidates: &[CString]) -> String {
     let machine = candidates.iter().find_map(|path| match format_of(path) {
         Some(Format::Elf { machine, .. }) => Some(machine),

@@ -1,4 +1,4 @@
-//! The lock of a machine's directory: a machine has one supervisor at a time.
+//! The directory lock that limits a machine to one supervisor.
 
 use std::fs::File;
 use std::io;
@@ -10,14 +10,10 @@ use nix::poll::{PollTimeout, poll};
 
 use super::clock::boottime;
 
-/// How long a supervisor waits for the lock of its machine's directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Locks the machine's directory for this process. Waits a moment, since a dead supervisor, or the process that cleans
-/// up after it, may still have the lock.
-///
-/// # Errors
-/// When another supervisor keeps it.
+/// Locks the machine's directory. Waits briefly, since a dying supervisor or its cleanup process may still hold the
+/// lock.
 pub fn lock(file: File) -> io::Result<Flock<File>> {
     let deadline = boottime() + LOCK_TIMEOUT;
     let mut file = file;

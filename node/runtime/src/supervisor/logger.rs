@@ -1,14 +1,14 @@
-//! The log writer: a child of the supervisor that reads the machine's output, writes stamped lines to two files, and
-//! passes the output on to consoles.
+//! The log writer: a child of the supervisor that writes the machine's output to two rotating files and forwards it to
+//! consoles.
 //!
-//! It is a process of its own so that a full, slow or stuck disk holds up the machine's output and nothing else. It takes a
-//! bounded number of bytes per second; beyond that, the machine's own writes wait. Lines that cannot be written are dropped,
-//! since the machine matters more than its log. A console that is too slow misses a part, and gets a notice of that.
+//! It is a separate process, so that a full, slow or stuck disk blocks only the machine's output. Above a rate limit,
+//! the machine's writes block. Lines that cannot be written are dropped, since the machine matters more than its log. A
+//! slow console loses output and gets a notice.
 //!
-//! A line is `<unix ms> <o|e> <text>`. The letter is a capital if the line was too long, and continues in the next one
-//! of that letter.
+//! The line format is `<unix ms> <o|e> <text>`. An uppercase letter marks an overlong line that continues in the next
+//! line of the same stream.
 //!
-//! It outlives its supervisor, so it also ends the machine of a supervisor that was killed: see [`run`].
+//! The writer outlives its supervisor, so it also kills the machine if the supervisor is killed; see [`run`].
 #![expect(clippy::disallowed_methods, reason = "the supervisor writes the machine's own directory")]
 
 use std::fs::{File, OpenOptions};
@@ -25,14 +25,14 @@ use crate::fd_passing;
 use crate::limits::{CONSOLES_MAX, LOG_FILE_BYTES_MAX, LOG_LINE_BYTES_MAX, OUTPUT_BYTES};
 use crate::record::{LOG, LOG_OLD};
 
-/// From the supervisor: the machine has ended as it should.
+/// From the supervisor: the machine shut down cleanly.
 pub const SHUTDOWN: u8 = b'F';
-/// From the supervisor: a run is over, and none of its processes is left. Answered by the same once all its output is written.
+/// From the supervisor: all processes of a run have exited. Echoed once their output is written.
 pub const DRAIN: u8 = b'S';
-/// From the supervisor: a new console, whose socket comes along.
+/// From the supervisor: a new console, with its socket attached.
 pub const ADD_CONSOLE: u8 = b'C';
 
-/// The two files.
+/// The rotating log files.
 struct LogFiles {
     current: Option<File>,
     bytes: u64,
@@ -66,16 +66,16 @@ impl LogFiles {
     }
 }
 
-/// Offset at which a text of more than `most` bytes is cut: `most`, or the beginning of the character that it would split.
+/// The last UTF-8 character boundary at or before `max_len`. `text` must be longer than that.
 fn split_point(text: &[u8], max_len: usize) -> usize {
     let is_continuation = |at: &usize| text[*at] & 0xc0 == 0x80;
     (max_len.saturating_sub(3)..=max_len).rev().find(|at| !is_continuation(at)).unwrap_or(max_len)
 }
 
-/// The lines of one output.
+/// Splits one output stream into lines.
 struct LineSplitter {
     tag: char,
-    /// A terminal has put a carriage return before the end of each line.
+    /// Terminals add a carriage return to each line.
     is_terminal: bool,
     partial: Vec<u8>,
 }
@@ -100,7 +100,7 @@ impl LineSplitter {
         }
     }
 
-    /// Writes a line that was not ended, since no more of it can come.
+    /// Writes an unterminated last line.
     fn finish(&mut self, at_ms: u64, files: &mut LogFiles) {
         if !self.partial.is_empty() {
             files.push_line(at_ms, self.tag, &self.partial);
@@ -112,7 +112,7 @@ impl LineSplitter {
 /// A client that sees the machine's output.
 struct Console {
     socket: OwnedFd,
-    /// Bytes that it has missed.
+    /// Number of bytes dropped for this console.
     missed: u64,
 }
 
@@ -136,12 +136,12 @@ impl Console {
     }
 
     fn is_connected(&self) -> bool {
-        // Hang-ups are reported even if no event is asked for.
+        // poll reports hangups even if no events are requested.
         poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::empty())], PollTimeout::ZERO) == Ok(0)
     }
 }
 
-/// One output of the machine, with the line that has begun in it.
+/// One output stream of the machine.
 struct Source {
     fd: Option<OwnedFd>,
     lines: LineSplitter,
@@ -153,13 +153,13 @@ impl Source {
         Source { fd: Some(fd), lines }
     }
 
-    /// Reads once. True if something has come.
+    /// Reads once. Returns whether any data arrived.
     fn read(&mut self, files: &mut LogFiles, consoles: &mut Vec<Console>) -> bool {
         let Some(fd) = &self.fd else { return false };
         let mut chunk = [0; OUTPUT_BYTES];
         let count = match nix::unistd::read(fd, &mut chunk) {
             Err(Errno::EAGAIN | Errno::EINTR) => return false,
-            // Reading a terminal fails if no program has it open any more.
+            // Reading a terminal fails once no process has it open.
             Ok(0) | Err(_) => {
                 self.fd = None;
                 self.lines.finish(unix_ms(), files);
@@ -173,7 +173,6 @@ impl Source {
     }
 }
 
-/// Everything that the writer works with.
 struct Writer {
     files: LogFiles,
     sources: [Source; 2],
@@ -181,7 +180,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Writes all output of a run that is over.
+    /// Writes the remaining output of a finished run.
     fn drain(&mut self) {
         for source in &mut self.sources {
             while source.read(&mut self.files, &mut self.consoles) {
@@ -199,7 +198,7 @@ impl Writer {
         }
     }
 
-    /// Carries out a message from the supervisor. False after its farewell.
+    /// Handles one message from the supervisor. Returns false after [`SHUTDOWN`].
     fn handle_message(&mut self, supervisor: &OwnedFd) -> io::Result<bool> {
         let (message, fd) = match fd_passing::receive(supervisor, 1) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(true),
@@ -222,10 +221,10 @@ impl Writer {
     }
 }
 
-/// Writes until both outputs are closed, which is when supervisor and machine are gone.
+/// Writes until both outputs close, that is, until the supervisor and the machine have exited.
 ///
-/// `supervisor` is a socket of which the supervisor holds the other end. If that closes without a farewell, the
-/// supervisor was killed, and `bury` is called: the parent-death signal alone does not end a frozen machine.
+/// If the `supervisor` socket closes without [`SHUTDOWN`], the supervisor was killed and `kill_machine` is called. The
+/// parent-death signal alone does not kill a frozen machine.
 pub fn run(
     [stdout, stderr, supervisor]: [OwnedFd; 3],
     bytes_per_second: u64,
@@ -247,7 +246,7 @@ pub fn run(
             bytes_logged = 0;
         }
         if bytes_logged >= bytes_per_second {
-            // Waits for the next second without looking at the outputs.
+            // Rate limit reached: sleep until the next second.
             let rest = Duration::from_millis(1000 - now_ms % 1000);
             poll(&mut [], PollTimeout::try_from(rest).unwrap_or(PollTimeout::MAX))?;
             continue;
@@ -262,7 +261,7 @@ pub fn run(
             }
             fds.iter().map(|fd| fd.any().unwrap_or(false)).collect()
         };
-        // Messages of the supervisor come first: output that is read after the end of a run was reported may be of the next one.
+        // Handle supervisor messages first: output read after a run was reported finished may belong to the next run.
         if supervised.is_some() && ready.pop() == Some(true) {
             let Some((supervisor, kill_machine)) = supervised.take() else { continue };
             match writer.handle_message(&supervisor) {
@@ -286,7 +285,7 @@ pub fn run(
 mod tests {
     use super::*;
 
-    /// The log of one output, at one moment.
+    /// Returns the log that `parts` produce at a fixed timestamp.
     fn log_of(is_terminal: bool, parts: &[&[u8]]) -> String {
         let mut files = LogFiles { current: None, bytes: 0, buffer: vec![] };
         let mut lines = LineSplitter { tag: 'o', is_terminal, partial: vec![] };

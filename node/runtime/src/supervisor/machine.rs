@@ -24,18 +24,16 @@ use crate::limits::UIDS_PER_MACHINE;
 use crate::record::LaunchRecord;
 use crate::{SecretFiles, rootfs, sys};
 
-/// Namespaces that each run gets anew.
+/// Namespaces that are recreated for each run.
 const RUN_NAMESPACES: i32 = libc::CLONE_NEWPID | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
-/// Namespaces that the first run makes and later ones enter.
+/// Namespaces that the first run creates and later runs enter.
 const MACHINE_NAMESPACES: i32 = libc::CLONE_NEWUSER | libc::CLONE_NEWNET;
 
-/// The namespaces that a machine keeps across its restarts, so that it stays connected to its networks even while no
-/// daemon runs. A network namespace belongs to the user namespace in which it was made, so both are kept.
+/// Namespaces that persist across restarts, so that a machine stays connected even while no daemon runs. A network
+/// namespace is owned by the user namespace that created it, so both are needed.
 #[derive(Debug)]
 pub struct PersistentNamespaces {
-    /// The users.
     pub user: OwnedFd,
-    /// The network.
     pub network: OwnedFd,
 }
 
@@ -55,45 +53,40 @@ impl PersistentNamespaces {
 /// Input and outputs of the machine, kept across its restarts.
 #[derive(Debug)]
 pub struct MachineStdio {
-    /// Standard input; none when that is empty.
+    /// `None` means /dev/null.
     pub stdin: Option<OwnedFd>,
-    /// Write end of the pipe for standard output.
     pub stdout: OwnedFd,
-    /// Write end of the pipe for standard error.
     pub stderr: OwnedFd,
 }
 
 /// A message from pid 1.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Message {
-    /// The program runs.
+    /// The main process is running.
     Running,
-    /// The program could not be started.
+    /// The main process failed to start.
     Failed(String),
-    /// The program ended with this code.
+    /// The main process exited with this code.
     Exited(i32),
-    /// The program takes the place of pid 1: it runs once the socket is closed, unless a failure comes before.
+    /// PID 1 is about to exec the main process. It is running once the socket closes, unless a failure arrives first.
     WillExec,
 }
 
 /// A running pid 1. It must be reaped by the supervisor's loop.
 #[derive(Debug)]
 pub struct Machine {
-    /// Its pid on the host. No other process can have it until this one is reaped.
+    /// Host PID. It cannot be reused until the process is reaped.
     pub pid: Pid,
-    /// Number of kills for lack of memory before this run.
+    /// OOM kill count before this run.
     pub oom_kills_before: u64,
     socket: OwnedFd,
-    /// Pid 1 is the machine's program itself.
+    /// PID 1 is the main process itself.
     is_main_process: bool,
 }
 
 impl Machine {
-    /// Clones pid 1 into its namespaces and control group, and mounts the overlay the first time. It waits for
-    /// [`Machine::let_go`].
-    ///
-    /// # Errors
-    /// Names the step; nothing is left running then.
+    /// Clones PID 1 into its namespaces and cgroup, and mounts the overlay on the first run. PID 1 then waits for
+    /// [`Machine::proceed`]. On error, nothing is left running.
     pub fn launch(
         (launch, secrets): (&LaunchRecord, &SecretFiles),
         group: &dyn Group,
@@ -107,7 +100,7 @@ impl Machine {
             Some(retained) => fork_for_restart(retained, cgroup_fd.as_ref().map(AsFd::as_fd)),
         };
         let Some(pid) = forked? else {
-            // Without an input, the output stands in its place, and is not used.
+            // Without stdin, stdout serves as an unused placeholder.
             let stdin = stdio.stdin.as_ref().unwrap_or(&stdio.stdout);
             let retained = sys::keep_only([&theirs, stdin, &stdio.stdout, &stdio.stderr]);
             let Ok([supervisor, stdin, stdout, stderr]) = retained else { sys::exit_now(1) };
@@ -148,16 +141,12 @@ impl Machine {
         Ok(())
     }
 
-    /// Lets pid 1 start the program.
-    ///
-    /// # Errors
-    /// When it has ended already.
+    /// Lets PID 1 start the main process.
     pub fn proceed(&self) -> io::Result<()> {
         write(&self.socket, &[init::PROCEED])?;
         Ok(())
     }
 
-    /// The descriptor to poll.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -175,7 +164,7 @@ impl Machine {
         }
     }
 
-    /// Sends a signal to the program, through pid 1 if that is another process.
+    /// Signals the main process, through PID 1 if that is a different process.
     pub fn signal(&self, signal: i32) {
         if self.is_main_process {
             let _ = sys::signal(self.pid, signal);
@@ -190,9 +179,9 @@ impl Machine {
     }
 }
 
-/// Forks into the namespaces that were kept, and into new ones for the run; none in the child. A pid namespace belongs
-/// to the user namespace of the process that makes it. So a process in between enters the kept namespaces and forks
-/// there; it ends, and its child is the caller's.
+/// Forks into the persistent namespaces and new per-run ones. Returns `None` in the child. A PID namespace is owned by
+/// its creator's user namespace, so an intermediate process enters the persistent namespaces, forks a child for the
+/// caller, and exits.
 fn fork_for_restart(retained: &PersistentNamespaces, cgroup_fd: Option<BorrowedFd<'_>>) -> io::Result<Option<Pid>> {
     let (pipe_rx, pipe_tx) = pipe2(OFlag::O_CLOEXEC)?;
     let Some(intermediate) = sys::fork_into(0, cgroup_fd)? else {
@@ -215,7 +204,7 @@ fn fork_for_restart(retained: &PersistentNamespaces, cgroup_fd: Option<BorrowedF
     }
 }
 
-/// Reaps one child that has ended.
+/// Reaps one exited child.
 pub fn reap() -> Option<(Pid, WaitStatus)> {
     let status = waitpid(None, Some(nix::sys::wait::WaitPidFlag::WNOHANG)).ok()?;
     Some((status.pid()?, status))

@@ -1,11 +1,11 @@
-//! The process that owns one machine: its namespaces, control group, output, restarts and lease deadline.
+//! The process that owns one machine: its namespaces, cgroup, output, restarts and lease deadline.
 //!
-//! It is this binary, forked from the [`nursery`] and detached from the daemon, which may die, hang and be upgraded while
-//! machines run. It has one thread, no async runtime, and touches no disk while its machine runs (a child writes
-//! the log): a slow disk must not delay the freeze that a lease demands. If it dies, its machine dies with it: pid 1 of
-//! the machine has it as the parent-death signal and as the other end of a socket.
+//! A supervisor is forked from the [`fork_server`] and detached from the daemon, which may die, hang or be upgraded
+//! while machines run. It has one thread and no async runtime, and does no disk IO while its machine runs (a child
+//! writes the log), so a slow disk cannot delay a freeze on lease expiry. If it dies, so does the machine: PID 1 gets a
+//! parent-death signal and sees its socket close.
 //!
-//! It takes no decision of its own beyond [`policy`](super::policy) and [`lease`](super::lease).
+//! Its only decisions are those in [`policy`](super::policy) and [`lease`](super::lease).
 
 mod checks;
 mod clock;
@@ -33,20 +33,20 @@ pub use run::supervise;
 
 /// argv[0] of a supervisor; the only argument is the machine's directory.
 pub const ARGV0: &str = "smartnode-supervisor";
-/// argv[0] of this binary when it is to fork supervisors.
+/// argv[0] of the fork server.
 pub const ARGV0_FORK_SERVER: &str = "smartnode-nursery";
-/// argv[0] of this binary when it is to execute a program inside a machine.
+/// argv[0] of the exec helper.
 pub const ARGV0_EXEC: &str = "smartnode-exec";
 
-/// argv[0] of this binary when it is to copy files of a machine.
+/// argv[0] of the file copy helper.
 pub const ARGV0_COPY: &str = "smartnode-copy";
 
-/// argv[0] of this binary when it is to try a directory, which is the only argument.
+/// argv[0] of the file system probe; the only argument is the directory.
 pub const ARGV0_PROBE: &str = "smartnode-probe";
 
-/// Runs a hidden role of the binary if argv[0] asks for one: `main` calls this before anything else.
+/// Runs the helper selected by argv[0], if any. `main` calls this first.
 ///
-/// Returns the exit code, or none when this is an ordinary run.
+/// Returns the exit code, or `None` for an ordinary invocation.
 pub fn dispatch(args: &[std::ffi::OsString]) -> Option<i32> {
     match args.first()?.to_str()? {
         ARGV0_FORK_SERVER => Some(fork_server::main()),
@@ -57,7 +57,7 @@ pub fn dispatch(args: &[std::ffi::OsString]) -> Option<i32> {
     }
 }
 
-/// Supervises the machine of a directory until it ends; file descriptor 0 is the daemon's first connection.
+/// Supervises the machine in `dir` until it stops. File descriptor 0 is the daemon's initial connection.
 pub fn supervisor_main(dir: &Path) -> i32 {
     match supervise(dir) {
         Ok(()) => 0,
@@ -68,7 +68,7 @@ pub fn supervisor_main(dir: &Path) -> i32 {
     }
 }
 
-/// The end of a program in words: its exit code, or 128 + signal with the signal's name.
+/// Describes an exit code, with the signal name for 128 + signal.
 pub fn describe_exit(code: i32) -> String {
     match Signal::try_from(code.saturating_sub(128)) {
         Ok(signal) => format!("its program ended with {code} ({signal})"),

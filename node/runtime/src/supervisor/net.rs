@@ -1,4 +1,4 @@
-//! A machine's own network, as a process in it sees it.
+//! Network operations inside a machine's network namespace.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -11,10 +11,10 @@ use nix::sched::{CloneFlags, setns};
 use crate::clients;
 use crate::limits::ADDRESSES_TRIED_MAX;
 
-/// Bytes of the first line of an answer.
+/// Maximum length of an HTTP status line.
 const STATUS_BYTES_MAX: u64 = 1_024;
 
-/// Addresses by which others reach the calling process in its network: a bounded number of them.
+/// A bounded list of the current network namespace's routable addresses.
 pub fn addresses() -> Vec<IpAddr> {
     let Ok(interfaces) = getifaddrs() else { return vec![] };
     interfaces.filter_map(|interface| address(&interface)).take(ADDRESSES_TRIED_MAX).collect()
@@ -28,11 +28,11 @@ fn address(interface: &InterfaceAddress) -> Option<IpAddr> {
     v4.map(IpAddr::from).or(v6.map(IpAddr::from))
 }
 
-/// Prepares another network namespace for clients' addresses. Returns the addresses by which it is reached itself (see
-/// [`addresses`]), and why its programs cannot be shown those of clients, if they cannot.
+/// Sets up client address preservation in another network namespace. Returns the namespace's [`addresses`] and the
+/// result of the setup.
 ///
 /// # Panics
-/// When the way back to the own namespace fails: a supervisor must not live on in a machine's network.
+/// Panics if switching back fails: a supervisor must not keep running in a machine's network.
 pub fn prepare(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>) -> (Vec<IpAddr>, io::Result<()>) {
     if let Err(errno) = setns(namespace, CloneFlags::CLONE_NEWNET) {
         return (vec![], Err(errno.into()));
@@ -42,10 +42,8 @@ pub fn prepare(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>) -> (Vec<IpAddr>, 
     (ips, prepared)
 }
 
-/// Connects to a port of the calling process's network, at whichever address its program listens, or to that of a guest.
-///
-/// # Errors
-/// Of the last address that was tried.
+/// Connects to `port` on the guest if one is given, otherwise on each local address in turn. Returns the last error if
+/// all fail.
 pub fn dial((guest, port): (Option<IpAddr>, u16), timeout: Duration) -> io::Result<TcpStream> {
     if let Some(guest) = guest {
         return TcpStream::connect_timeout(&SocketAddr::new(guest, port), timeout);
@@ -61,10 +59,7 @@ pub fn dial((guest, port): (Option<IpAddr>, u16), timeout: Duration) -> io::Resu
     last
 }
 
-/// Requests a path by HTTP.
-///
-/// # Errors
-/// When there is no answer, or one whose status is not 200 to 399.
+/// Sends an HTTP GET and succeeds on a status of 200 to 399.
 pub fn http_check(target: (Option<IpAddr>, u16), path: &str, timeout: Duration) -> io::Result<()> {
     let mut stream = dial(target, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
@@ -80,7 +75,6 @@ pub fn http_check(target: (Option<IpAddr>, u16), path: &str, timeout: Duration) 
     }
 }
 
-/// The status in the first line of an answer.
 fn parse_status(line: &str) -> Option<u16> {
     line.strip_prefix("HTTP/")?.split(' ').nth(1)?.trim_end().parse().ok()
 }

@@ -1,8 +1,8 @@
-//! Tests whether the file system of a directory has what every machine needs: `smartnode-probe DIR`.
+//! `smartnode-probe DIR`: tests whether a directory's file system can hold machines.
 //!
-//! The kernel does not tell whether a file system can map owners and be the writable layer of an overlay, so that is
-//! tried: by a short-lived process of its own, since it takes a fork and a mount namespace that the daemon must not
-//! have. It leaves no files behind.
+//! The kernel does not report whether a file system supports idmapped mounts and overlay upper layers, so the probe
+//! tries both. It is a separate process, because the daemon must not fork or unshare its mounts. It leaves no files
+//! behind.
 #![expect(clippy::disallowed_methods, reason = "tries the file system that machines will lie on")]
 
 use std::fs;
@@ -15,14 +15,14 @@ use nix::unistd::{chdir, read};
 use crate::limits::{UID_BASE_FIRST, UIDS_PER_MACHINE};
 use crate::{rootfs, sys};
 
-/// Directory that is made for the test; no machine has such a name.
+/// Prefix of the temporary directory. Cannot clash with a machine's name.
 const PROBE_DIR: &str = ".probe";
 
 /// Runs the test, and returns the exit code. The reason of a failure goes to standard error.
 pub fn main(dir: &Path) -> i32 {
     let probe_dir = dir.join(format!("{PROBE_DIR}-{}", std::process::id()));
     let result = fs::create_dir(&probe_dir).and_then(|()| mount_in_child(&probe_dir));
-    // Its mounts have ended with the child that made them.
+    // The mounts disappeared when the child exited.
     let removed = fs::remove_dir_all(&probe_dir);
     match result.and(removed) {
         Ok(()) => 0,
@@ -66,7 +66,7 @@ fn mount(probe_dir: &Path) -> io::Result<()> {
             fs::write(format!("/proc/{owner}/{map}"), format!("0 {UID_BASE_FIRST} {UIDS_PER_MACHINE}"))?;
         }
         rootfs::mount_overlay(c"image", None, &rootfs::user_namespace(owner)?, UID_BASE_FIRST, ".")?;
-        // A file of the machine's root, as the first thing that it writes.
+        // Check that the overlay is writable.
         fs::write("merged/file", "")
     };
     let result = try_overlay();

@@ -1,4 +1,4 @@
-//! The supervisor's loop: one place where the machine's state changes.
+//! The supervisor's event loop, the only place where a machine's state changes.
 #![expect(clippy::disallowed_methods, reason = "the supervisor works in the machine's own directory")]
 
 mod health;
@@ -38,15 +38,15 @@ use crate::protocol::{Request, StatusLine};
 use crate::record::{self, FINAL_STATUS, LAUNCH, LaunchRecord, PID, SOCKET, START, UNUSED};
 use crate::{SecretFiles, rootfs, sys};
 
-/// Default grace period when the host shuts down, and the supervisor itself is asked to end.
+/// Default grace period when the supervisor gets SIGTERM at host shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
-/// Supervises the machine of `dir` until it ends for good.
+/// Supervises the machine in `dir` until it stops permanently.
 ///
 /// # Errors
-/// When it could not even begin. The daemon is told, too.
+/// Setup errors are also reported to the daemon.
 pub fn supervise(dir: &Path) -> io::Result<()> {
-    // The parent ends, so that the supervisor belongs to no process, and the daemon has nothing to reap.
+    // The parent exits, so that the supervisor is reparented and the daemon has nothing to reap.
     if sys::fork()?.is_some() {
         return Ok(());
     }
@@ -79,7 +79,7 @@ struct Supervisor {
     namespaces: Option<PersistentNamespaces>,
     /// The first run waits until the machine is connected to its networks.
     awaiting_network: bool,
-    /// No program has run on its disk.
+    /// No process has run on the machine's disk yet.
     disk_unused: bool,
     own_network: File,
     signals: SignalFd,
@@ -87,27 +87,26 @@ struct Supervisor {
     listener: Listener,
     connections: Vec<Connection>,
     machine: Option<Machine>,
-    /// The last message of pid 1 about its program, until pid 1 is reaped.
+    /// The exit or failure reported by PID 1, held until PID 1 is reaped.
     outcome: Option<Message>,
-    /// The program takes the place of pid 1.
+    /// PID 1 is about to exec the main process.
     exec_pending: bool,
     status: StatusLine,
     started_at: Duration,
-    /// Since when the program runs.
     running_since: Duration,
     checks: Option<HealthChecker>,
     history: RunHistory,
     freeze: Freeze,
     backoff: Duration,
     restart_at: Duration,
-    /// The machine was asked to stop: kill at this time.
+    /// Kill deadline after a stop request.
     kill_at: Option<Duration>,
-    /// The program is stuck and has to be restarted: kill at this time.
+    /// Kill deadline for an unhealthy process that is being restarted.
     health_kill_at: Option<Duration>,
     killed: bool,
-    /// Pid 1 has closed its end, and is to be reaped.
+    /// PID 1 has closed its socket but is not reaped yet.
     init_closed: bool,
-    /// Its host shuts down: the machine ends without having been asked to.
+    /// The machine is stopping because of a host shutdown rather than a request.
     host_shutdown: bool,
     last_status: String,
 }
@@ -244,7 +243,7 @@ impl Supervisor {
         let deadline = self.status.deadline?;
         let freeze = if self.machine.is_none() { Freeze::Confirmed } else { self.freeze };
         if !lease::may_start(now, deadline) {
-            // The lease holds the machine, too, until it is renewed: even if it was frozen for another reason.
+            // Stay frozen until the lease is renewed, even if already frozen for another reason.
             self.status.frozen.by_lease = true;
         }
         match lease::decide(now, deadline, freeze) {
@@ -266,7 +265,7 @@ impl Supervisor {
 
     /// Freezes or thaws the machine, as its status demands.
     fn apply_freeze(&mut self) {
-        // A machine that is being killed must not be frozen again, or it would never end.
+        // A machine that is being killed must not be frozen again, or it would never exit.
         if self.machine.is_none() || self.killed {
             return;
         }
@@ -344,7 +343,7 @@ impl Supervisor {
         }
     }
 
-    /// Lets pid 1 start the program. If pid 1 has ended, it is reaped later.
+    /// Lets PID 1 start the main process. If PID 1 has exited, it is reaped later.
     fn proceed(&mut self) {
         self.awaiting_network = false;
         // By now the network has all its interfaces.
@@ -360,7 +359,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops a machine whose daemon has gone before it had its networks. The next daemon starts it anew.
+    /// Stops the machine if the daemon disconnected before attaching its networks. The next daemon restarts it.
     fn abort_orphaned_start(&mut self) {
         if self.awaiting_network && !self.connections.iter().any(|connection| connection.is_initial) {
             self.awaiting_network = false;
@@ -383,9 +382,9 @@ impl Supervisor {
         }
     }
 
-    /// Handles the end of pid 1. It was reaped, so nothing of the machine runs.
+    /// Handles the exit of PID 1. It has been reaped, so the machine has no processes left.
     fn on_exit(&mut self, machine: &Machine, status: WaitStatus) {
-        // Done first, so that clients that learn of the end find the last lines in the log.
+        // Drain first, so that clients that see the exit find the last lines in the log.
         self.writer.drain();
         while let Some(message) = machine.message() {
             self.handle_message(message);
@@ -393,7 +392,7 @@ impl Supervisor {
         self.on_init_closed();
         let was_stuck = self.reset_health();
         let started_ms = self.status.started_ms.unwrap_or(0);
-        // A program that was killed may have run before pid 1 could report it.
+        // A killed process may have run before PID 1 could report it.
         self.disk_unused &=
             self.awaiting_network || (started_ms == 0 && matches!(self.outcome, Some(Message::Failed(_))));
         let code = match self.outcome.take() {
@@ -410,7 +409,7 @@ impl Supervisor {
                 code
             }
         };
-        // The next run starts thawed. A reason for which this run was frozen still holds the next one back.
+        // The next run starts thawed, but does not start while a freeze reason still applies.
         let _ = self.group.set_frozen(false);
         self.freeze = Freeze::NotRequested;
         self.status.pid = None;
@@ -431,7 +430,7 @@ impl Supervisor {
         }
         let now = boottime();
         let uptime = now.saturating_sub(self.started_at);
-        // A program that was stuck has failed, whatever its exit code is.
+        // A process stopped for being unhealthy has failed, whatever its exit code.
         let policy_code = if was_stuck { code.max(1) } else { code };
         match policy::after_exit(self.launch.spec.restart, policy_code, uptime, self.backoff) {
             RestartDecision::Restart { wait, next_wait } => {
@@ -441,7 +440,7 @@ impl Supervisor {
                 self.backoff = next_wait;
                 self.restart_at = now + wait;
             }
-            // The machine was killed because of its lease, which is not the program's own end.
+            // The machine was killed because of its lease and did not exit on its own.
             RestartDecision::Stop if self.killed => self.status.state = MachineState::Failed,
             RestartDecision::Stop => self.status.state = MachineState::Exited,
         }
@@ -460,14 +459,14 @@ impl Supervisor {
         }
     }
 
-    /// Pid 1 sends no more messages. If the program was to take its place and has not failed, it runs.
+    /// Handles EOF from PID 1. A pending exec that reported no failure has succeeded.
     fn on_init_closed(&mut self) {
         if std::mem::take(&mut self.exec_pending) && self.outcome.is_none() {
             self.handle_message(Message::Running);
         }
     }
 
-    /// Writes down how the last run ended, with its last lines of output, which are in the log by now.
+    /// Saves the run history. The last run's output is in the log by now.
     fn save_history(&mut self) {
         if let Err(error) = self.history.save(unix_ms()) {
             super::report(&error);
@@ -485,7 +484,7 @@ impl Supervisor {
             readable(self.signals.as_fd()),
             readable(self.timer.fd()),
             readable(self.listener.fd()),
-            // Without a machine that may send a message, any descriptor stands in its place, with no events.
+            // Absent descriptors are replaced by a placeholder that polls no events.
             PollFd::new(machine_fd, if connected.is_some() { PollFlags::POLLIN } else { PollFlags::empty() }),
             PollFd::new(check_fd.unwrap_or(placeholder), check_fd.map_or(PollFlags::empty(), |_| PollFlags::POLLIN)),
         ];
@@ -585,7 +584,7 @@ impl Supervisor {
                 self.connections[index].send_line(&response);
             }
             Request::Shorten { deadline } => {
-                // The loop looks at the deadline next, and freezes if its time has come.
+                // The loop checks the deadline next, and freezes the machine if it has passed.
                 let current = self.status.deadline;
                 self.status.deadline = current.map(|current| current.min(deadline));
                 self.connections[index].send_line(if current.is_some() { "ok" } else { "err it is not exclusive" });
@@ -619,7 +618,7 @@ impl Supervisor {
             self.kill_at = Some(now);
             return self.mark_stopped();
         };
-        // A frozen machine cannot hear a signal, and must not be thawed for it.
+        // A frozen machine cannot handle a signal, and must not be thawed for it.
         let grace = if self.should_freeze() { Duration::ZERO } else { grace };
         if !grace.is_zero() {
             machine.signal(signal);
@@ -628,7 +627,7 @@ impl Supervisor {
         self.kill_at = Some(self.kill_at.map_or(at, |before| before.min(at)));
     }
 
-    /// The machine has ended as requested. If its host was shut down, the restart policy decides whether it starts again.
+    /// Records a completed stop. After a host shutdown, the restart policy decides whether the machine starts again.
     fn mark_stopped(&mut self) {
         match self.host_shutdown {
             true => self.fail(fabric::model::HOST_SHUT_DOWN.into()),
@@ -674,7 +673,7 @@ impl Supervisor {
         }
     }
 
-    /// Sends the status to connections that watch it, if it has changed. A renewed lease alone is no change.
+    /// Sends the status to watchers if anything but the lease deadline has changed.
     fn notify_watchers(&mut self) {
         let line = StatusLine { deadline: None, ..self.status.clone() }.to_string();
         if line == self.last_status {
@@ -685,7 +684,7 @@ impl Supervisor {
         self.last_status = line;
     }
 
-    /// Leaves nothing but the disk, the log and the last status.
+    /// Cleans up everything except the disk, the log and the final status.
     fn finish(&mut self) {
         let deadline = boottime() + KILL_TIMEOUT;
         while let Err(error) = self.group.remove() {
@@ -694,7 +693,7 @@ impl Supervisor {
                 super::report(&error);
                 break;
             }
-            // Programs that were executed beside the machine are still dying.
+            // Exec processes are still exiting.
             let _ = poll(&mut [], PollTimeout::from(2u8));
             while reap().is_some() {}
         }
@@ -726,8 +725,7 @@ impl Supervisor {
     }
 }
 
-/// The reason of a run's end in which the kernel killed for lack of memory: the program itself, or a process without
-/// which it has given up.
+/// The exit reason after an OOM kill, either of the main process or of a child that it depended on.
 fn out_of_memory(code: i32, cap_bytes: Option<u64>) -> String {
     let cap = cap_bytes
         .map_or_else(|| "the most that its node can lend".into(), |bytes| format!("its cap of {} MiB", bytes >> 20));

@@ -1,5 +1,5 @@
-//! Input and outputs of a machine's program (pipes, or a terminal), and the log writer: the child of the supervisor
-//! that passes the output on to the log and to consoles.
+//! The main process's stdio (pipes or a terminal), and the handle to the log writer process that forwards its output to
+//! the log and consoles.
 #![expect(clippy::disallowed_methods, reason = "the supervisor works in the machine's own directory")]
 
 use std::fs::OpenOptions;
@@ -23,28 +23,27 @@ use crate::record::{LaunchRecord, PID};
 use crate::terminal::{self, WindowSize};
 use crate::{fd_passing, sys};
 
-/// Pause before a log writer that has died is replaced. The machine's output waits meanwhile.
+/// Delay before a dead log writer is respawned. The machine's output blocks meanwhile.
 const RESPAWN_DELAY: Duration = Duration::from_millis(100);
 
-/// The log writer. If it dies, another one takes over its ends, which stay open: a program that writes to a pipe
-/// without a reader is killed.
+/// Handle to the log writer. Its descriptors stay open for a replacement, because writing to a pipe without a reader
+/// kills a process.
 pub struct LogWriter {
-    /// The most that it takes from the machine.
+    /// Rate limit for the machine's output.
     bytes_per_second: u64,
-    /// Its pid.
     pub pid: Pid,
-    /// The ends that it reads: the machine's two outputs, and the socket for messages from this process.
+    /// The descriptors that the writer reads: stdout, stderr and the control socket.
     fds: [OwnedFd; 3],
-    /// This process's end of that socket: see [`logger`].
+    /// The supervisor's end of the control socket; see [`logger`].
     control: OwnedFd,
     /// The other end of the machine's standard input, if that is open.
     input: Option<OwnedFd>,
-    /// Time at which a dead one is replaced.
+    /// When to respawn a dead writer.
     pub respawn_at: Option<Duration>,
 }
 
 impl LogWriter {
-    /// Starts a log writer. Also returns the machine's ends.
+    /// Starts a log writer. Also returns the machine's stdio.
     pub fn start(group: &dyn Group, launch: &LaunchRecord) -> io::Result<(MachineStdio, Self)> {
         let StdioFds { output, read: [stdout, stderr], input } = match launch.spec.options.tty {
             true => StdioFds::pty(launch.uid_base())?,
@@ -59,7 +58,6 @@ impl LogWriter {
         Ok((output, writer))
     }
 
-    /// Forks the process.
     pub fn fork(&mut self, group: &dyn Group) -> io::Result<()> {
         let Some(pid) = sys::fork()? else {
             let _ = nix::sys::prctl::set_name(c"smartnode-log");
@@ -71,17 +69,18 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Notes that it has died. Returns the time at which it is replaced.
+    /// Records the writer's exit and returns the respawn time.
     pub fn on_exit(&mut self, now: Duration) -> Duration {
         *self.respawn_at.insert(now + RESPAWN_DELAY)
     }
 
-    /// Waits until all output of a run is in the log, unless the disk is stuck. Must be called while nothing of the machine runs.
+    /// Waits, with a timeout, until all output of a run is in the log. Must be called while the machine has no
+    /// processes.
     pub fn drain(&self) {
         if self.respawn_at.is_some() {
             return;
         }
-        // Late answers to earlier requests.
+        // Discard late replies to earlier requests.
         while fd_passing::receive(&self.control, 1).is_ok_and(|(reply, _)| !reply.is_empty()) {}
         if fd_passing::send(&self.control, &[logger::DRAIN], None).is_ok() {
             let timeout = PollTimeout::try_from(LOG_FLUSH_TIMEOUT).unwrap_or(PollTimeout::MAX);
@@ -89,7 +88,7 @@ impl LogWriter {
         }
     }
 
-    /// A console: see [`crate::line::Request::Console`].
+    /// Opens a console; see [`crate::protocol::Request::Console`].
     pub fn open_console(&self) -> io::Result<OwnedFd> {
         let (console, writer_end) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         fd_passing::send(&writer_end, &[logger::ADD_CONSOLE], self.input.as_ref().map(AsFd::as_fd))?;
@@ -97,13 +96,13 @@ impl LogWriter {
         Ok(console)
     }
 
-    /// Tells it that the machine has ended as it should.
+    /// Reports a clean shutdown to the writer.
     pub fn shut_down(&self) {
         let _ = fd_passing::send(&self.control, &[logger::SHUTDOWN], None);
     }
 }
 
-/// All ends of the input and outputs of a machine's program.
+/// Both ends of the main process's stdio.
 struct StdioFds {
     output: MachineStdio,
     read: [OwnedFd; 2],
@@ -124,7 +123,7 @@ impl StdioFds {
         Ok(StdioFds { output: MachineStdio { stdin, stdout, stderr }, read: [out_read, err_read], input })
     }
 
-    /// The terminal is one of this host's, so that it exists before the machine does, and outlives each run.
+    /// Uses a host PTY, so that it exists before the machine and outlives each run.
     fn pty(uid_base: u32) -> io::Result<Self> {
         let (master, terminal) = terminal::open(WindowSize::default())?;
         fchown(&terminal, Some(Uid::from_raw(uid_base)), Some(Gid::from_raw(uid_base)))?;
@@ -137,8 +136,8 @@ impl StdioFds {
     }
 }
 
-/// A pipe for an output of the machine. The log writer's end does not block: programs of the machine could read there,
-/// too, and leave nothing for it.
+/// Creates an output pipe. The read end is non-blocking, since the machine's processes could also read the pipe and
+/// empty it.
 fn output_pipe(uid_base: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
     share_pipe(&write, uid_base)?;
@@ -146,8 +145,8 @@ fn output_pipe(uid_base: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((read, write))
 }
 
-/// Lets the programs of a machine open a pipe again by its name, as those do that write to `/dev/stdout`, even after a
-/// change of user. The pipe belongs to the machine's root. Files that are no pipes stay as they are.
+/// Lets a machine's processes reopen a pipe by path, such as `/dev/stdout`, even after changing user. The machine's
+/// root becomes its owner. Does nothing for other file types.
 pub fn share_pipe(pipe: impl AsFd, uid_base: u32) -> io::Result<()> {
     if fstat(&pipe)?.st_mode & libc::S_IFMT != libc::S_IFIFO {
         return Ok(());
@@ -157,11 +156,11 @@ pub fn share_pipe(pipe: impl AsFd, uid_base: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills what a dead supervisor left. Most processes have died of the parent-death signal. A frozen one dies when it is
-/// thawed, which comes only after every one has its SIGKILL. Does nothing if another supervisor has the machine already.
+/// Kills the processes left by a dead supervisor. Most die from the parent-death signal; frozen ones die when thawed,
+/// which happens only after all have been sent SIGKILL. Does nothing if another supervisor has taken over.
 fn kill_orphans(group: &dyn Group) {
     let Ok(file) = OpenOptions::new().write(true).open(PID) else { return };
-    // The dead supervisor's end of the socket, which has woken this process, may be closed before the kernel releases its lock.
+    // The dead supervisor's socket may close before the kernel releases its lock.
     let Ok(_lock) = lock(file) else { return };
     let deadline = boottime() + KILL_TIMEOUT;
     while let Err(error) = group.remove() {

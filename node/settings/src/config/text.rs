@@ -1,5 +1,5 @@
-//! Text that users save in files or paste into a terminal: repaired where its meaning is clear, or refused with the
-//! cause.
+//! Reads text that users save in files or paste into a terminal. It is repaired where the intent is clear, and
+//! otherwise rejected with the cause.
 #![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::fs::File;
@@ -10,13 +10,13 @@ use clap::builder::{MapValueParser, PathBufValueParser, TypedValueParser};
 use fabric::human;
 use serde::de::DeserializeOwned;
 
-/// Letters in which an unknown key may differ from a known one to be taken for a typing error.
+/// Maximum edit distance at which an unknown key counts as a typo of a known one.
 const TYPO_DISTANCE_MAX: usize = 2;
 
-/// Reads a text of at most `bytes_max`.
+/// Reads a text file.
 ///
 /// # Errors
-/// Those of the disk; when the file is larger, or no UTF-8.
+/// Fails on I/O errors, or if the file exceeds `bytes_max` or is not UTF-8.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
@@ -51,8 +51,8 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     toml::from_str(text).map_err(|error| explain(error.message(), error.to_string().trim_end()))
 }
 
-/// Improves the parser's error `words`. They show the offending line, and end with the line `message`; the parser names
-/// an unknown key only there.
+/// Improves the parser's `rendered` error, which shows the offending line and ends with `message`. Only `message` names
+/// an unknown key.
 fn explain(message: &str, rendered: &str) -> String {
     let mut quoted = message.split('`').skip(1).step_by(2);
     if let (true, Some(unknown)) = (message.starts_with("unknown field"), quoted.next()) {
@@ -81,7 +81,7 @@ fn nearest<'a>(typed: &str, keys: &[&'a str]) -> Option<&'a str> {
     (distance <= TYPO_DISTANCE_MAX && distance < typed.len()).then_some(key)
 }
 
-/// How many letters have to be added, left out or changed to make one word of the other (Levenshtein).
+/// Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -96,19 +96,19 @@ fn distance(a: &str, b: &str) -> usize {
     row[b.len()]
 }
 
-/// The home of the user who runs this program. Services have no `HOME`.
+/// The current user's home directory. Services have no `HOME`.
 pub fn home() -> Option<PathBuf> {
     let named = std::env::var_os("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
     named.or_else(|| Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.dir))
 }
 
-/// The same path with `~` replaced by the user's home.
+/// Replaces a leading `~` with the user's home directory.
 fn expand_tilde(path: PathBuf) -> PathBuf {
     let expanded = path.strip_prefix("~").ok().and_then(|rest| Some(home()?.join(rest)));
     expanded.unwrap_or(path)
 }
 
-/// A path that the file `named_in` names: `~` is the user's home, and a relative path begins at the file's directory.
+/// Resolves a path found in `file`: expands `~`, and makes a relative path start at the file's directory.
 pub fn resolve_path(file: &Path, path: PathBuf) -> PathBuf {
     match file.parent() {
         Some(directory) if !path.as_os_str().is_empty() => directory.join(expand_tilde(path)),
@@ -116,12 +116,12 @@ pub fn resolve_path(file: &Path, path: PathBuf) -> PathBuf {
     }
 }
 
-/// Takes a path on the command line. A shell does not replace the `~` of `--ca=~/ca.pem`.
+/// Parses a command-line path and expands `~`, which shells do not do in `--ca=~/ca.pem`.
 pub fn path() -> MapValueParser<PathBufValueParser, fn(PathBuf) -> PathBuf> {
     PathBufValueParser::new().map(expand_tilde)
 }
 
-/// A token without the quotes, line breaks and invisible characters that came with it from a mail, a chat or a script.
+/// Strips the quotes, line breaks and invisible characters that a token picks up in mail, chats or scripts.
 pub fn clean_pasted(text: &str) -> String {
     let is_plain = |c: &char| !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '`');
     let is_special =

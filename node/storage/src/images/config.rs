@@ -1,7 +1,7 @@
-//! An image's settings for its program: an OCI image configuration with Docker's additions.
+//! The OCI image configuration, with Docker's extensions.
 //!
-//! Read leniently: images come from many tools, so unknown fields are ignored. The configuration itself is stored unchanged
-//! ([`super::image::ImageV2::config`]).
+//! Parsing is lenient: images come from many tools, so unknown fields are ignored. The configuration itself is stored
+//! unchanged ([`super::image::ImageV2::config`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 
 use super::manifest::ImageManifest;
 
-/// An image's settings for its program.
+/// An image's process settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageConfig {
-    /// Program and first arguments of every machine, unless the machine sets another entrypoint.
+    /// Executable and leading arguments, unless the machine overrides the entrypoint.
     pub entrypoint: Vec<String>,
-    /// Arguments after the entrypoint; without an entrypoint, the program and its arguments. A machine may set others.
+    /// Arguments after the entrypoint, or the whole command if there is none. A machine may override them.
     pub cmd: Vec<String>,
     /// Environment, `(name, value)`.
     pub env: Vec<(String, String)>,
@@ -25,21 +25,19 @@ pub struct ImageConfig {
     pub workdir: String,
     /// User and group as in `docker run --user`: names or numbers, `user[:group]`. Empty means root.
     pub user: String,
-    /// Signal that stops the program, as `SIGQUIT` or a number; empty means `SIGTERM`.
+    /// Signal that stops the process, by name (`SIGQUIT`) or number; empty means `SIGTERM`.
     pub stop_signal: String,
-    /// Ports on which the program listens, as `80/tcp`.
+    /// Listening ports, such as `80/tcp`.
     pub exposed_ports: Vec<String>,
     /// Directories whose data should outlive the machine.
     pub volumes: Vec<String>,
-    /// How its health is checked.
     pub health_check: Option<HealthCheck>,
-    /// Docker's `SHELL`, which runs the line of a health check.
+    /// Docker's `SHELL`, which runs shell-form health checks.
     pub shell: Vec<String>,
-    /// Labels.
     pub labels: BTreeMap<String, String>,
-    /// Processor, as registries name it: `amd64`, `arm64`.
+    /// CPU architecture, as registries name it: `amd64`, `arm64`.
     pub architecture: String,
-    /// Variant of the processor, as `v7`; often empty.
+    /// CPU variant, such as `v7`; often empty.
     pub variant: String,
     /// Operating system: `linux`.
     pub os: String,
@@ -52,17 +50,16 @@ pub struct HealthCheck {
     pub test: Vec<String>,
     /// Pause between two checks.
     pub interval: Duration,
-    /// Time-out of one check.
     pub timeout: Duration,
     /// Time after the start in which failures do not count.
     pub start_period: Duration,
-    /// Pause between two checks in that time.
+    /// Check interval during `start_period`.
     pub start_interval: Duration,
-    /// Failures in a row after which the program counts as unhealthy; 0 means Docker's default.
+    /// Consecutive failures after which the process is unhealthy; 0 means Docker's default.
     pub retries: u32,
 }
 
-/// One text or a list: Docker has written commands in both forms.
+/// Docker has written commands in both forms.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum StringOrList {
@@ -79,7 +76,7 @@ impl From<StringOrList> for Vec<String> {
     }
 }
 
-/// A set of names as JSON has it: the keys of an object, which may be missing or null.
+/// A set of names, encoded as the keys of a JSON object that may be missing or null.
 type Set = Option<BTreeMap<String, IgnoredAny>>;
 
 #[derive(Deserialize)]
@@ -148,9 +145,6 @@ fn parse_env_var(text: String) -> Option<(String, String)> {
 }
 
 /// The digests of an image's unpacked layers, lowest first.
-///
-/// # Errors
-/// When `json` is no image configuration.
 pub fn diff_ids(json: &[u8]) -> Result<Vec<String>, serde_json::Error> {
     let file: File = serde_json::from_slice(json)?;
     Ok(file.rootfs.and_then(|rootfs| rootfs.diff_ids).unwrap_or_default())
@@ -158,9 +152,6 @@ pub fn diff_ids(json: &[u8]) -> Result<Vec<String>, serde_json::Error> {
 
 impl ImageConfig {
     /// Reads an image configuration.
-    ///
-    /// # Errors
-    /// When `json` is no image configuration.
     pub fn read(json: &[u8]) -> Result<Self, serde_json::Error> {
         let file: File = serde_json::from_slice(json)?;
         let process = file.config.unwrap_or_default();
@@ -182,7 +173,7 @@ impl ImageConfig {
         })
     }
 
-    /// The configuration of an image of format 1, which names the processor as `uname -m` does.
+    /// Converts a format 1 manifest, which names the architecture as `uname -m` does.
     pub fn from_manifest(manifest: &ImageManifest) -> Self {
         ImageConfig {
             cmd: manifest.command.clone(),
@@ -194,7 +185,7 @@ impl ImageConfig {
         }
     }
 
-    /// Program and arguments for machines that set none.
+    /// The default command line, for machines that set none.
     pub fn command(&self) -> Vec<String> {
         [&self.entrypoint[..], &self.cmd[..]].concat()
     }
@@ -216,7 +207,7 @@ pub fn with_layers(mut file: Value, diff_ids: &[String]) -> Value {
     file
 }
 
-/// The registries' name of a processor, from its name in `uname -m` or Rust.
+/// Maps an architecture name from `uname -m` or Rust to the name that registries use.
 pub fn goarch(machine: &str) -> &str {
     match machine {
         "x86_64" => "amd64",

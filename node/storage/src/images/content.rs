@@ -22,7 +22,7 @@ pub fn is_allowed_xattr(name: &[u8]) -> bool {
     is_portable_xattr(name) && !name.starts_with(OVERLAY_XATTR_PREFIX)
 }
 
-/// Length of the frame at the beginning of these bytes; none while it is incomplete.
+/// Length of the first frame in `bytes`; `None` while it is incomplete.
 fn complete_frame_len(bytes: &[u8]) -> Result<Option<usize>, WireError> {
     let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let length = wire::frame_bytes(head)?;
@@ -63,10 +63,6 @@ impl Store {
         Ok(bytes)
     }
 
-    /// The image's settings for its program.
-    ///
-    /// # Errors
-    /// As those of [`Store::content`].
     pub fn config(&self, image: &Image) -> Result<ImageConfig, StoreError> {
         match image {
             Image::V1(manifest) => Ok(ImageConfig::from_manifest(manifest)),
@@ -74,8 +70,7 @@ impl Store {
         }
     }
 
-    /// Passes the entries in stored pages to `take`, page by page, and returns the digest of all pages. Checks only the
-    /// bounds.
+    /// Passes the entries of each stored page to `visit`, and returns the digest of all pages. Checks only the limits.
     pub(super) fn entries(
         &self,
         pages: &ContentV1,
@@ -101,7 +96,7 @@ impl Store {
         }
     }
 
-    /// Does the same for an image's tree and checks its digest.
+    /// Visits the entries of an image's tree and verifies the tree digest.
     fn tree_entries(&self, image: &ImageV2, visit: impl FnMut(Vec<LayerEntryV1>)) -> Result<(), StoreError> {
         match self.entries(&image.pages, visit)? == image.tree {
             true => Ok(()),
@@ -127,14 +122,12 @@ impl Store {
 
     /// All chunks of an image with their lengths. These include its layers, which are kept so that its next version need
     /// not fetch them again.
-    ///
-    /// # Errors
-    /// As those of [`Store::tree`].
     pub fn image_chunks(&self, image: &Image) -> Result<BTreeMap<Digest, usize>, StoreError> {
         self.unvisited_chunks(image, &mut BTreeSet::new())
     }
 
-    /// The same, but without the content of layers whose pages are in `seen`: versions of one image share most layers.
+    /// Like [`Store::image_chunks`], but skips the content of layers whose pages are in `visited`: versions of one
+    /// image share most layers.
     pub(super) fn unvisited_chunks(
         &self,
         image: &Image,

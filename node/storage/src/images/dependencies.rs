@@ -1,7 +1,7 @@
-//! Finds the interpreter and the shared libraries that a program needs, from its file and the host's library cache. Nothing
-//! is executed (`ldd` would run the program's own loader).
+//! Finds a binary's interpreter and shared libraries from its file and the host's library cache. Nothing is executed
+//! (`ldd` would run the binary's own loader).
 //!
-//! Pure over bytes; `pack` locates the libraries on the host.
+//! Pure functions over bytes; `pack` locates the libraries on the host.
 
 use goblin::elf::Elf;
 
@@ -23,14 +23,14 @@ pub const DEFAULT_DIRS: [&str; 12] = [
     "/usr/lib32",
 ];
 
-/// Class and machine of an ELF file: a library must match the program that uses it in both.
+/// ELF class and machine. A library must match its binary in both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Abi {
     class: u8,
     machine: u16,
 }
 
-/// Reads the ABI from the first bytes of a file; none when it is no ELF file.
+/// Reads the ABI from the first bytes of a file; `None` if it is not ELF.
 pub fn abi(head: &[u8]) -> Option<Abi> {
     if !head.starts_with(b"\x7fELF") || head.len() < 20 {
         return None;
@@ -43,9 +43,8 @@ pub fn abi(head: &[u8]) -> Option<Abi> {
 /// The interpreter and libraries that an ELF file names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dependencies {
-    /// Its ABI.
     pub abi: Abi,
-    /// The dynamic loader, for a program.
+    /// The dynamic loader, for an executable.
     pub interpreter: Option<String>,
     /// Names of libraries, or paths when they hold a slash.
     pub libraries: Vec<String>,
@@ -53,7 +52,7 @@ pub struct Dependencies {
     pub search_dirs: Vec<String>,
 }
 
-/// Reads an ELF file; none when it is no ELF file or a damaged one.
+/// Returns `None` if the file is not valid ELF.
 pub fn parse_elf(file: &[u8]) -> Option<Dependencies> {
     let abi = abi(file)?;
     let elf = Elf::parse(file).ok()?;

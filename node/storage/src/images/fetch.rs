@@ -1,17 +1,9 @@
-//! Transfers images between nodes: the client asks for an image's record, then for the chunks it lacks; the server streams
-//! them.
-//!
-//! ```text
-//! client                       server
-//! ImageAsk                ->
-//!                         <-   the record of the image, or a refusal
-//! ImageWant               ->
-//!                         <-   block block ...            (and again, until the client has all)
-//! ```
+//! Transfers images between nodes. The client sends an `ImageRequestV1` and receives the image's record or an error. It
+//! then sends `ChunkRequestV1`s until it has every missing chunk, and the server streams one block per chunk.
 //!
 //! Several peers that hold an image share the work (`holders.rs`). The pages of the image's tree and layers come first,
-//! since they name the other chunks. The client verifies everything: the record and every chunk must have their digests.
-//! After a broken fetch the chunks that arrived are kept, and the next fetch, from any peer, asks only for the others.
+//! since they list the other chunks. The client verifies the digests of the record and of every chunk. Chunks from an
+//! interrupted fetch are kept, so the next fetch, from any peer, requests only the rest.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,9 +28,7 @@ use crate::stream::blocking;
 
 /// The two halves of a stream to a peer.
 pub struct Pipe {
-    /// From the peer.
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
-    /// To the peer.
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
@@ -51,20 +41,18 @@ impl From<fabric::transport::Stream> for Pipe {
 /// Opens streams to peers' image servers.
 #[async_trait]
 pub trait Dial: Send + Sync {
-    /// Opens a bulk stream, which the peer answers with [`super::Server::serve`].
+    /// Opens a bulk stream, which the peer handles with [`super::Server::serve`].
     async fn open(&self, peer: NodeId) -> io::Result<Pipe>;
 }
 
 /// Why an image could not be fetched.
 #[derive(Debug, Error)]
 pub enum FetchError {
-    /// No node is known to hold it.
     #[error("no node is known to hold image {0}")]
     NoHolder(Digest),
     /// Every node that should hold it failed; each with its latest error.
     #[error("image {digest} could not be fetched: {}", reasons(.failures))]
     Failed {
-        /// The image.
         digest: Digest,
         /// The nodes that were tried, with their errors.
         failures: BTreeMap<NodeId, PeerError>,
@@ -74,7 +62,6 @@ pub enum FetchError {
     Store {
         /// The image.
         digest: Digest,
-        /// The store's error.
         #[source]
         source: StoreError,
     },
@@ -94,7 +81,6 @@ pub struct Progress {
     pub bytes_total: u64,
 }
 
-/// A callback for progress.
 type ProgressCallback<'a> = &'a (dyn Fn(Progress) + Send + Sync);
 /// Peers that failed to send an image, with their errors.
 type Failures = BTreeMap<NodeId, PeerError>;
@@ -115,16 +101,12 @@ impl std::fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// A fetcher that stores images in `store`.
     pub fn new(store: Store, dial: Arc<dyn Dial>) -> Self {
         Fetcher { store, dial, slots: Arc::new(Semaphore::new(FETCHES_MAX)), locks: Arc::default() }
     }
 
     /// Ensures that this node holds the image: fetches it from `peers` unless it is here already. If it is being fetched,
     /// waits for that fetch.
-    ///
-    /// # Errors
-    /// See [`FetchError`].
     pub async fn fetch(
         &self,
         digest: Digest,
@@ -143,8 +125,8 @@ impl Fetcher {
         let mut failures = Failures::new();
         for pause in RETRY_DELAYS {
             tokio::time::sleep(pause).await;
-            // A peer that answered would give the same answer again. After a broken stream, or on a connection that a
-            // restarted peer has forgotten, another try may help.
+            // A peer that responded would respond the same again. A retry can only help after a broken stream, or a
+            // stale connection to a restarted peer.
             let retryable = |peer: &&NodeId| !failures.get(*peer).is_some_and(PeerError::is_final);
             let peers: Vec<NodeId> = peers.iter().filter(retryable).copied().collect();
             if peers.is_empty() {
@@ -161,9 +143,6 @@ impl Fetcher {
     }
 
     /// An image that peers hold, and its configuration. Stores nothing.
-    ///
-    /// # Errors
-    /// See [`FetchError`].
     pub async fn describe(&self, digest: Digest, peers: &[NodeId]) -> Result<(Image, ImageConfig), FetchError> {
         let mut failures = Failures::new();
         for peer in peers {
@@ -189,7 +168,7 @@ impl Fetcher {
         failures: &mut Failures,
         report: ProgressCallback<'_>,
     ) -> Result<Option<Image>, StoreError> {
-        // Most nodes lack the image and say so at once, so such an answer does not count as a try.
+        // Most nodes lack the image and report that immediately, so such a response does not count as an attempt.
         let mut tried = 0;
         for (index, peer) in peers.iter().enumerate() {
             if tried == PEERS_TRIED_MAX {
@@ -273,7 +252,8 @@ impl Fetcher {
     }
 }
 
-/// Has several peers send chunks at once, and writes them. False when some are missing; those that arrived are kept.
+/// Downloads chunks from several peers in parallel and stores them. Returns false if some are missing; received chunks
+/// are kept.
 async fn download_chunks(
     job: Job,
     mut first: Option<(NodeId, Pipe)>,
@@ -326,7 +306,7 @@ async fn with_session<T: Send + 'static>(
     done.map_err(|source| StoreError::Io { path: root, source })?
 }
 
-/// The chunks that are missing here. Those that are present cannot be removed while the session lives.
+/// Returns the chunks that are not stored locally, and pins the others for the session's lifetime.
 fn missing_chunks(session: &mut Session, chunks: BTreeMap<Digest, usize>) -> Vec<ChunkRef> {
     chunks.into_iter().filter(|(digest, length)| !session.has(digest, *length)).collect()
 }

@@ -21,16 +21,13 @@ pub type ChunkRef = (Digest, usize);
 /// Why a peer did not send the image.
 #[derive(Debug, Error)]
 pub enum PeerError {
-    /// The stream failed.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The record that it sent belongs to another image.
+    /// The peer sent the record of a different image.
     #[error("the peer sent another image than the one asked for")]
     WrongImage,
-    /// The image is invalid.
     #[error(transparent)]
     Image(#[from] ImageError),
-    /// The peer lacks a chunk of an image that it claims to hold.
     #[error("the peer lacks chunk {0:?}")]
     Chunk(Digest),
 }
@@ -42,7 +39,7 @@ impl From<io::Error> for PeerError {
 }
 
 impl PeerError {
-    /// Whether the peer answered, so that it would give the same answer again.
+    /// Whether the peer gave a definite response, so that a retry would not help.
     pub fn is_final(&self) -> bool {
         match self {
             PeerError::Stream(StreamError::Refused(refusal)) => refusal.code != BUSY,
@@ -53,9 +50,6 @@ impl PeerError {
 }
 
 /// Opens a stream to a peer that holds the image, and reads the image's record.
-///
-/// # Errors
-/// See [`PeerError`].
 pub async fn open(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, Pipe), PeerError> {
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial.open(peer)).await;
     let mut pipe = dialled.map_err(|_| StreamError::Idle(DIAL_TIMEOUT))??;
@@ -71,9 +65,6 @@ pub async fn open(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Imag
 }
 
 /// An image that a peer holds, and its configuration.
-///
-/// # Errors
-/// See [`PeerError`].
 pub async fn describe(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, ImageConfig), PeerError> {
     let (image, mut pipe) = open(dial, digest, peer).await?;
     let config = match &image {
@@ -90,16 +81,15 @@ pub async fn describe(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(
             ImageConfig::read(&json).unwrap_or_default()
         }
     };
-    // All has arrived, so it does not matter whether the server notices the end.
+    // Everything was received, so a failure to close the stream is harmless.
     let _ = stream::finish(&mut pipe.writer).await;
     Ok((image, config))
 }
 
-/// A result of the streams.
 pub enum FetchEvent {
-    /// A chunk, with the digest that it should have.
+    /// A chunk and its expected digest.
     Chunk(Digest, Vec<u8>),
-    /// A peer did not send all that it was asked for.
+    /// A peer failed to send all requested chunks.
     Failed(NodeId, PeerError),
 }
 
@@ -119,7 +109,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Job {
-    /// A job for chunks of this image, with these further peers.
+    /// `others` are additional peers to try.
     pub fn new(digest: Digest, dial: Arc<dyn Dial>, chunks: Vec<ChunkRef>, others: &[NodeId]) -> Self {
         Job { digest, dial, pending: Mutex::new(chunks), untried_peers: Mutex::new(others.iter().copied().collect()) }
     }
@@ -179,7 +169,7 @@ impl Job {
                 return Ok(());
             }
         }
-        // The chunks have arrived, so it does not matter whether the server notices the end.
+        // Everything was received, so a failure to close the stream is harmless.
         let _ = stream::finish(&mut pipe.writer).await;
         Ok(())
     }

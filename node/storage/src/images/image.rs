@@ -1,9 +1,9 @@
 //! An image as a node stores it, in one of two formats.
 //!
-//! Format 1 is one record with all entries ([`ImageManifestV1`]), for small images of this host's programs; every version
-//! reads it. Format 2 is a small record that refers to a configuration and to the pages of a tree. These are stored as
-//! chunks, like files, so an image can have a million entries. The record refers to the image's layers as well
-//! (`layers.rs`). In both formats, the digest of the record identifies the image everywhere.
+//! Format 1 is one record with all entries ([`ImageManifestV1`]), for small images packed from a host; every version
+//! reads it. Format 2 is a small record that refers to a configuration, to the pages of a tree and to the image's
+//! layers (`layers.rs`). These are stored as chunks, like files, so an image can have a million entries. In both
+//! formats, the record's digest identifies the image everywhere.
 
 use fabric::ids::Digest;
 use fabric::records;
@@ -19,7 +19,6 @@ use crate::tree::limits::TREE_ENTRIES_MAX;
 /// Bytes that are stored as chunks.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContentV1 {
-    /// Number of bytes.
     pub size: u64,
     /// Digests of the chunks, each of `CHUNK_BYTES` except for a shorter last one.
     pub chunks: Vec<Digest>,
@@ -28,36 +27,35 @@ pub struct ContentV1 {
 /// The changes of a layer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CachedLayerV1 {
-    /// The framed pages with its changes, in the layer's order.
+    /// Framed pages with the layer's changes, in layer order.
     pub pages: ContentV1,
-    /// Number of its entries that images do not include.
+    /// Number of entries that images omit.
     pub skipped: u32,
 }
 
 /// A layer of the original image, as its registry or archive has it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceLayerV1 {
-    /// Its digest there, as `sha256:...`.
+    /// Digest in the registry or archive, as `sha256:...`.
     pub digest: String,
-    /// Its size there, usually compressed.
+    /// Size in the registry or archive, usually compressed.
     pub size: u64,
-    /// Its changes, so that further images with this layer need not fetch it; none for a layer of an archive.
+    /// The layer's changes, cached so that other images need not fetch it again; `None` for a layer from an archive.
     pub cached: Option<CachedLayerV1>,
 }
 
 /// The origin of an image: a registry or an archive.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct OriginV1 {
-    /// Its full name, as `docker.io/library/nginx:1.27`; empty if it had none.
+    /// Full name, such as `docker.io/library/nginx:1.27`; empty if there was none.
     pub reference: String,
-    /// The digest to which that name referred, as `sha256:...`: that of an index, if the image exists for several
-    /// platforms.
+    /// The digest that `reference` resolved to, as `sha256:...`. For a multi-platform image, the index digest.
     pub resolved_digest: String,
     /// Digest of the image's manifest; empty if it had none.
     pub manifest: String,
-    /// Digest of its configuration.
+    /// Digest of the configuration.
     pub config: String,
-    /// Its layers, lowest first.
+    /// Lowest layer first.
     pub layers: Vec<SourceLayerV1>,
     /// Number of device nodes and sockets in its layers, which images do not include.
     pub skipped: u32,
@@ -72,11 +70,11 @@ pub struct ImageV2 {
     pub pages: ContentV1,
     /// The image's configuration: an OCI image configuration, unchanged.
     pub config: ContentV1,
-    /// Entries of the tree.
+    /// Number of tree entries.
     pub entries: u32,
     /// Bytes of all files.
     pub size_bytes: u64,
-    /// Its origin; none for an image that was packed from a host.
+    /// `None` for an image packed from a host.
     pub origin: Option<OriginV1>,
 }
 
@@ -87,31 +85,25 @@ records!(ImageV2 = (330, 2));
 pub enum Image {
     /// Format 1: the record has everything except the content of files.
     V1(ImageManifestV1),
-    /// Format 2.
     V2(Box<ImageV2>),
 }
 
 /// Why an image's record is refused.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ImageError {
-    /// It cannot be read.
     #[error("the image's record cannot be read")]
     Wire(#[from] WireError),
-    /// Its data is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
 }
 
 impl Image {
     /// Reads and checks the framed record of an image.
-    ///
-    /// # Errors
-    /// See [`ImageError`].
     pub fn read(frame: &[u8]) -> Result<Self, ImageError> {
         let (header, _) = wire::verify(frame)?;
         let image = match (header.kind, header.version) {
             (ImageManifestV1::TYPE, ImageManifestV1::VERSION) => Image::V1(wire::decode(frame)?),
-            // For a record of a later version, this returns an error that says so.
+            // A record of a newer version fails here with a version error.
             _ => Image::V2(Box::new(wire::decode(frame)?)),
         };
         image.check()?;
@@ -133,9 +125,6 @@ impl Image {
     }
 
     /// Checks the record; callers must do this before they use the image. The tree of format 2 is checked when it is read.
-    ///
-    /// # Errors
-    /// See [`ManifestError`].
     pub fn check(&self) -> Result<(), ManifestError> {
         match self {
             Image::V1(manifest) => manifest.check(),
@@ -159,7 +148,7 @@ impl Image {
         }
     }
 
-    /// Files, directories and links.
+    /// Number of files, directories and links.
     pub fn entries(&self) -> usize {
         match self {
             Image::V1(manifest) => manifest.entries.len(),
@@ -175,7 +164,7 @@ impl Image {
         }
     }
 
-    /// Its origin, unless it was packed from a host.
+    /// `None` for an image packed from a host.
     pub fn origin(&self) -> Option<&OriginV1> {
         match self {
             Image::V1(_) => None,

@@ -1,12 +1,10 @@
-//! Ensures that work on one thing runs only once at a time: later callers wait for it.
+//! Per-key locks that serialize work on the same key.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// Locked while the work runs.
 type KeyLock = tokio::sync::Mutex<()>;
 
-/// Running work, by its key.
 #[derive(Debug)]
 pub struct KeyedLocks<K> {
     locks: Mutex<BTreeMap<K, Weak<KeyLock>>>,

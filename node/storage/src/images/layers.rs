@@ -1,7 +1,7 @@
-//! Remembers the layers of images, so that another image with the same layers is fetched without them.
+//! Caches image layers, so that other images with the same layers need not fetch them.
 //!
-//! The record of an image refers to the changes of its layers, which are stored as chunks, like its files. So every node
-//! that has an image also has its layers, no matter which node sent it, and the digest in the ledger covers them.
+//! An image's record refers to its layers' changes, which are stored as chunks, like its files. Every node with the
+//! image therefore has its layers too, whichever node sent it, and the digest in the ledger covers them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +16,8 @@ use super::store::{Store, StoreError};
 use crate::tree::entry::{Layer, LayerEntryV1, LimitCounter, estimated_size};
 
 impl Session {
-    /// Stores the changes of a layer. None when it exceeds the bounds of a tree, or one of its entries does not fit into a
+    /// Stores a layer's changes. Returns `None` if the layer exceeds the tree limits or an entry does not fit in a
     /// page.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn put_layer(&mut self, layer: &Layer) -> Result<Option<ContentV1>, StoreError> {
         let mut tally = LimitCounter::default();
         let fits = |entry: &LayerEntryV1| estimated_size(entry) <= FRAME_BYTES_MAX / 4 * 3 && tally.add(entry).is_ok();
@@ -30,7 +27,7 @@ impl Session {
         }
     }
 
-    /// The changes of a layer, if all of its content is here. The content then stays as long as this session.
+    /// Returns a layer's changes if all its content is stored locally, and pins that content for this session.
     pub fn layer(&mut self, cached: &CachedLayerV1) -> Option<Vec<LayerEntryV1>> {
         let (store, mut entries) = (self.store().clone(), Vec::new());
         store.entries(&cached.pages, |page| entries.extend(page)).ok()?;
@@ -42,20 +39,14 @@ impl Session {
 }
 
 impl Store {
-    /// Images that are complete on this node, of all or of some.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Lists the complete local images, restricted to `only` if given.
     pub fn held_among(&self, only: Option<&BTreeSet<Digest>>) -> Result<BTreeSet<Digest>, StoreError> {
         let mut held = self.held()?;
         held.retain(|digest| only.is_none_or(|only| only.contains(digest)));
         Ok(held)
     }
 
-    /// Adds the known changes to those `layers` that images on this node have as well, of all images or of some.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Fills in the cached changes of `layers` from local images, restricted to `only` if given.
     pub fn attach_cached_layers(
         &self,
         mut layers: Vec<SourceLayerV1>,

@@ -1,40 +1,40 @@
-//! Bounds of images.
+//! Image limits.
 
 use std::time::Duration;
 
-/// Most entries of one image of format 1. With all of its bounds at their maximum its record still fits one frame.
+/// Maximum entries in a format 1 image. With every limit reached, its record still fits one frame.
 pub const IMAGE_ENTRIES_MAX: usize = 16_384;
-/// Bytes of all files of one image of format 1.
+/// Maximum total file size of a format 1 image.
 pub const IMAGE_BYTES_MAX: u64 = 8 << 30;
-/// Most chunks of one image of format 1.
+/// Maximum chunks in a format 1 image.
 pub const IMAGE_CHUNKS_MAX: usize = IMAGE_ENTRIES_MAX + (IMAGE_BYTES_MAX / fabric::limits::CHUNK_BYTES as u64) as usize;
-/// Bytes of all paths and targets of one image of format 1.
+/// Maximum total bytes of paths and link targets in a format 1 image.
 pub const IMAGE_TEXT_BYTES_MAX: usize = 1 << 20;
-/// Bytes of all files of any image.
+/// Maximum total file size of any image.
 pub const CONTENT_BYTES_MAX: u64 = 64 << 30;
-/// Bytes of the framed pages of an image's tree.
+/// Maximum size of an image's framed tree pages.
 pub const PAGES_BYTES_MAX: u64 = 512 << 20;
-/// Bytes of the framed pages with the changes of an image's layers.
+/// Maximum size of an image's framed layer pages.
 pub const LAYER_PAGES_BYTES_MAX: u64 = 1 << 30;
 /// Bytes of an image's configuration.
 pub const CONFIG_BYTES_MAX: usize = 4 << 20;
-/// Most layers of one image.
+/// Maximum layers per image.
 pub const LAYERS_MAX: usize = 1_000;
 /// Bytes of all names and digests in the description of an image's origin.
 pub const ORIGIN_BYTES_MAX: usize = 256 << 10;
-/// Most levels of directories in a packed directory.
+/// Maximum depth of a packed directory.
 pub const PACK_DEPTH_MAX: usize = 64;
 /// Symbolic links followed while resolving a path, as in the kernel.
 pub const LINKS_FOLLOWED_MAX: usize = 40;
-/// Largest program or library that is searched for the libraries it needs.
+/// Largest binary or library that is scanned for dependencies.
 pub const BINARY_BYTES_MAX: u64 = 512 << 20;
-/// Libraries that one program may name.
+/// Maximum libraries that one binary may depend on.
 pub const LIBRARIES_MAX: usize = 1_024;
 /// Largest library cache of the host.
 pub const LIBRARY_CACHE_BYTES_MAX: u64 = 16 << 20;
 /// Bytes of new chunks that are written before one common flush.
 pub const COMMIT_BYTES: usize = 32 << 20;
-/// Refusal code of a node that already serves the most images allowed.
+/// Error code of a node that is already serving the maximum number of images.
 pub const BUSY: &str = "busy";
 /// Chunks requested in one message.
 pub const REQUEST_CHUNKS_MAX: usize = 256;
@@ -52,10 +52,9 @@ pub const PARALLEL_PEERS_MAX: usize = 4;
 pub const SERVED_MAX: usize = 16;
 /// Peers tried for one image.
 pub const PEERS_TRIED_MAX: usize = 8;
-/// Pauses before each round of trying peers.
+/// Delay before each pass over the peers.
 pub const RETRY_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(300), Duration::from_millis(1500)];
 /// Time-out for connecting to a peer.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Images pulled from registries or imported from archives at once. A tenant gets half of the places that others leave
-/// free.
+/// Maximum concurrent registry pulls and archive imports. A tenant gets half of the slots that others leave free.
 pub const IMPORTS_MAX: usize = 8;

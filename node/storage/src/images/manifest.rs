@@ -22,18 +22,14 @@ mod kind {
     /// The type of an entry.
     #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
     pub enum ImageKindV1 {
-        /// A directory.
         Dir,
-        /// A file.
         File {
-            /// Its size in bytes.
             size: u64,
             /// The digests of its chunks in order, each of `CHUNK_BYTES` except for a shorter last one.
             chunks: Vec<Digest>,
         },
-        /// A symbolic link.
         Symlink {
-            /// Its target; mere text until the image is a machine's root.
+            /// Uninterpreted text until the image becomes a machine's root.
             target: String,
         },
     }
@@ -44,7 +40,6 @@ mod kind {
 pub struct ImageEntryV1 {
     /// Relative path.
     pub path: String,
-    /// Its type.
     pub kind: ImageKindV1,
     /// Permission bits, without set-id bits.
     pub mode: u32,
@@ -55,22 +50,19 @@ pub struct ImageEntryV1 {
 pub struct ImageManifestV1 {
     /// Sorted by path; a parent comes before its children.
     pub entries: Vec<ImageEntryV1>,
-    /// Program and arguments for machines that set none.
+    /// Default command line, for machines that set none.
     pub command: Vec<String>,
     /// Environment, `(name, value)`.
     pub env: Vec<(String, String)>,
     /// Working directory; empty means `/`.
     pub workdir: String,
-    /// The processor for which its programs are built, as in `uname -m`.
+    /// CPU architecture, as in `uname -m`.
     pub architecture: String,
 }
-/// The current version of the record.
 pub type ImageManifest = ImageManifestV1;
 
-/// Asks a peer for an image.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageRequestV1 {
-    /// Its digest.
     pub digest: Digest,
 }
 
@@ -86,28 +78,21 @@ records!(ImageManifestV1 = (330, 1), ImageRequestV1 = (337, 1), ChunkRequestV1 =
 /// Why a manifest is refused.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ManifestError {
-    /// A path leads out of the image or is not in order.
+    /// A path escapes the image or is out of order.
     #[error("the image has the bad path {0:?}")]
     Path(String),
     /// An entry's directory is missing.
     #[error("{0:?} lies in no directory of the image")]
     Orphan(String),
-    /// A bound is exceeded.
     #[error("the image is too large: {what} over {max}")]
     Limit {
         /// The quantity that is too large.
         what: &'static str,
-        /// The bound.
         max: u64,
     },
     /// An entry's data is inconsistent.
     #[error("{path:?} of the image is inconsistent: {what}")]
-    Entry {
-        /// The entry.
-        path: String,
-        /// The inconsistency.
-        what: &'static str,
-    },
+    Entry { path: String, what: &'static str },
 }
 
 impl ImageManifestV1 {
@@ -157,9 +142,6 @@ impl ImageManifestV1 {
     }
 
     /// Checks the manifest; callers must do this before they use it.
-    ///
-    /// # Errors
-    /// See [`ManifestError`].
     pub fn check(&self) -> Result<(), ManifestError> {
         self.check_bounds()?;
         let mut dirs: BTreeMap<&str, bool> = BTreeMap::new();

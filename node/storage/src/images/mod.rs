@@ -1,9 +1,9 @@
-//! Images: packed from this host, pulled from registries, imported from archives, fetched from peers, stored by content and
-//! unpacked for machines.
+//! Images: packed from this host, pulled from registries, imported from archives, fetched from peers, stored by content
+//! and unpacked for machines.
 //!
-//! The rest of the node uses [`service`]. What is absent: names and tenants (the ledger maps `(tenant, name)` to a digest),
-//! and the images of other nodes (gossip knows these). Nothing here mounts anything or changes an unpacked image: machines
-//! write to layers of their own.
+//! The rest of the node uses [`service`]. Out of scope: names and tenants (the ledger maps `(tenant, name)` to a
+//! digest), and other nodes' images (gossip tracks those). Nothing here mounts anything or changes an unpacked image:
+//! machines write to their own layers.
 
 pub mod config;
 mod content;

@@ -1,8 +1,8 @@
-//! Keeps the data of nodes out of images. It includes a node's key, the operator's token and, in a ledger, the key of the
-//! cluster's CA, while images reach every node of the cluster and its machines.
+//! Keeps node data out of images. That data includes the node key, the operator token and, in a ledger, the cluster's
+//! CA key, whereas images reach every node and machine.
 //!
-//! Comparing paths is not enough: a link, a bind mount or a parent directory leads to the same files. So files and
-//! directories are recognised by device and inode, and data directories of other nodes by the key file in them.
+//! Comparing paths is not enough, because a link, bind mount or parent directory can reach the same files. Files and
+//! directories are therefore recognised by device and inode, and other nodes' data directories by their key file.
 #![expect(clippy::disallowed_methods, reason = "looks at the host's own files")]
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use fabric::identity::KEY_FILE;
 use fabric::wire::MAGIC;
 
-/// Entries of a data directory that are recorded; a node has fewer.
+/// Maximum entries recorded per data directory; a node has fewer.
 const ENTRIES_MAX: usize = 1_024;
 
 /// Recognises the data of this host's nodes.

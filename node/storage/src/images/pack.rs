@@ -1,11 +1,11 @@
-//! `image from-host`: makes an image of this host's programs, files and directories, with all that the programs need.
+//! `image from-host`: builds an image from this host's binaries, files and directories, including dependencies.
 //!
-//! Paths are resolved as by the kernel, and every symbolic link and directory on the way becomes an entry, so that
-//! `/bin -> usr/bin` looks the same inside. A program is packed with its loader and libraries, a script with its
-//! interpreter. Programs that the user names must be complete; plug-ins found in packed directories may lack libraries, as
+//! Paths are resolved as by the kernel, and every symbolic link and directory traversed becomes an entry, so that `/bin
+//! -> usr/bin` is preserved. A binary is packed with its loader and libraries, a script with its interpreter.
+//! Explicitly listed binaries must have all their libraries; plug-ins found in packed directories may lack some, as
 //! they may on the host.
 //!
-//! An image that fits format 1 gets it, since nodes of every version can run that.
+//! Format 1 is used whenever the image fits, since nodes of every version can run it.
 #![expect(clippy::disallowed_methods, reason = "packing reads the host's own files")]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,51 +28,28 @@ use super::session::Session;
 use super::store::{Store, StoreError};
 use crate::tree::limits::{TREE_ENTRIES_MAX, TREE_TEXT_BYTES_MAX};
 
-/// Why an image could not be made. Nothing of it is kept.
+/// Why packing failed. No partial image is kept.
 #[derive(Debug, Error)]
 pub enum PackError {
-    /// There is no such path on this host.
     #[error("{path:?} does not exist on this host")]
-    Missing {
-        /// As asked for.
-        path: String,
-    },
+    Missing { path: String },
     /// The path cannot be part of an image.
     #[error("{path:?} cannot be packed: {reason}")]
-    Path {
-        /// As asked for.
-        path: String,
-        /// Why.
-        reason: &'static str,
-    },
-    /// It contains data of a node, such as its key.
+    Path { path: String, reason: &'static str },
+    /// The path contains node data, such as the node key.
     #[error("{path:?} cannot be packed: it holds or is a part of a node's data, keys included ({found})")]
     NodeData {
-        /// As asked for.
         path: String,
-        /// The directory or file of the node.
+        /// The node's file or directory that was found.
         found: String,
     },
-    /// It cannot be read.
     #[error("{path:?} cannot be read")]
-    Io {
-        /// The path.
-        path: String,
-        /// The error.
-        source: io::Error,
-    },
-    /// A program needs a library that this host does not have.
+    Io { path: String, source: io::Error },
     #[error("{program:?} needs {library:?}, which this host does not have")]
-    Library {
-        /// The program.
-        program: String,
-        /// The library's name.
-        library: String,
-    },
-    /// A bound is exceeded.
+    Library { program: String, library: String },
+    /// A limit is exceeded.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// The store refused.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -80,13 +57,13 @@ pub enum PackError {
 /// The paths to pack, and the settings of the image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackOptions {
-    /// Absolute paths of programs, files and directories.
+    /// Absolute paths of binaries, files and directories.
     pub paths: Vec<PathBuf>,
-    /// Names of libraries to pack, too, as far as this host has them.
+    /// Additional libraries to pack, if this host has them.
     pub libraries: Vec<String>,
-    /// Files that are not this host's.
+    /// Files sent by a client.
     pub uploads: Vec<UploadedFile>,
-    /// Program and arguments for machines that set none; empty means the first path, if it is a program.
+    /// Default command line; empty means the first path, if it is executable.
     pub command: Vec<String>,
     /// Environment of machines.
     pub env: Vec<(String, String)>,
@@ -99,39 +76,29 @@ pub struct PackOptions {
 /// A file of an image whose content a client has sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UploadedFile {
-    /// Its absolute path in the image.
+    /// Absolute path in the image.
     pub path: String,
-    /// Its mode.
     pub mode: u32,
-    /// Files of this host with its content, one after the other.
+    /// Host files that are concatenated to form the content.
     pub parts: Vec<PathBuf>,
 }
 
-/// A packed image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackedImage {
-    /// Its digest.
     pub digest: Digest,
-    /// Bytes of its files.
+    /// Total file size.
     pub size_bytes: u64,
-    /// Its manifest.
     pub manifest: ImageManifest,
     /// Number of sockets, devices and fifos in packed directories, which are left out.
     pub skipped: usize,
 }
 
-/// Packs paths of this host into `store`. Blocks.
-///
-/// # Errors
-/// See [`PackError`].
+/// Packs host paths into `store`. Blocking.
 pub fn from_host(store: &Store, pack: &PackOptions) -> Result<PackedImage, PackError> {
     from_root(store, Path::new("/"), pack)
 }
 
 /// As [`from_host`], for a host whose root directory is `root`.
-///
-/// # Errors
-/// See [`PackError`].
 pub fn from_root(store: &Store, root: &Path, pack: &PackOptions) -> Result<PackedImage, PackError> {
     if (pack.paths.is_empty() && pack.uploads.is_empty()) || pack.paths.len() > IMAGE_PATHS_MAX {
         return Err(PackError::Path { path: String::new(), reason: "name 1 to 256 paths" });
@@ -179,7 +146,7 @@ struct Packer<'a> {
     size_bytes: u64,
     text_bytes: usize,
     skipped: usize,
-    /// Paths that programs need, each with whether it must exist.
+    /// Dependencies still to add, each with whether it must exist.
     pending: VecDeque<(String, bool)>,
     /// The host's library cache: name to paths.
     libraries: BTreeMap<String, Vec<String>>,
@@ -230,14 +197,14 @@ impl<'a> Packer<'a> {
         self.root.join(path)
     }
 
-    /// Adds a path that the user named, with all it needs; returns whether it is a program.
+    /// Adds a requested path with its dependencies. Returns whether it is an executable.
     fn add_requested(&mut self, requested: &str) -> Result<bool, PackError> {
         let (real, meta) = self.resolve(requested, true)?;
         if real.is_empty() {
             return Err(PackError::Path { path: requested.to_owned(), reason: "name the directories that are needed" });
         }
         if meta.is_dir() {
-            // Refused early, before much of the directory is read in vain.
+            // Reject early, before reading much of the directory.
             self.guard.check_subtree(&self.host_path(&real)).map_err(node_data_error)?;
             self.add_dir(real)?;
         } else {
@@ -247,7 +214,7 @@ impl<'a> Packer<'a> {
         Ok(meta.is_file() && meta.permissions().mode() & 0o111 != 0)
     }
 
-    /// Adds the files that programs need, and those that these need in turn, until none is pending.
+    /// Adds pending dependencies transitively.
     fn add_pending(&mut self) -> Result<(), PackError> {
         while let Some((path, required)) = self.pending.pop_front() {
             match self.resolve(&path, true) {
@@ -405,8 +372,7 @@ impl<'a> Packer<'a> {
         self.add_dependencies(path, &head, size, required)
     }
 
-    /// Opens a path that was a file a moment ago. A process that may write to its directory may have replaced it by a link
-    /// or a pipe since.
+    /// Adds those of the named libraries that the host's library cache lists.
     fn add_libraries(&mut self, names: &[String]) -> Result<(), PackError> {
         let found = names.iter().filter_map(|name| self.libraries.get(name)).flatten();
         self.pending.extend(found.map(|path| (path.clone(), false)));
@@ -514,7 +480,7 @@ impl<'a> Packer<'a> {
         read && dependencies::abi(&head) == Some(dependent.abi)
     }
 
-    /// Finds a program where a shell would.
+    /// Finds an executable in the standard `PATH` directories.
     fn find_in_path(&mut self, program: &str) -> Option<String> {
         if program.contains('/') {
             return program.starts_with('/').then(|| program.to_owned());
@@ -527,7 +493,7 @@ impl<'a> Packer<'a> {
     /// Adds the directories and files that every root needs, except for those that were packed already.
     fn add_standard(&mut self) -> Result<(), PackError> {
         if self.dynamic && self.host_path("etc/ld.so.cache").is_file() {
-            // With the cache, programs inside also find libraries in directories that only the cache lists.
+            // Include the cache, so that the loader finds libraries in directories that only the cache lists.
             self.pending.push_back(("/etc/ld.so.cache".to_owned(), false));
             self.add_pending()?;
         }

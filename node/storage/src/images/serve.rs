@@ -16,7 +16,6 @@ use super::manifest::{ChunkRequestV1, ImageRequestV1};
 use super::store::Store;
 use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_frame, read_record, write_block, write_record};
 
-/// Sends images to peers.
 #[derive(Debug, Clone)]
 pub struct Server {
     store: Store,
@@ -24,13 +23,12 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server for the images in `store`.
     pub fn new(store: Store) -> Self {
         Server { store, slots: Arc::new(Semaphore::new(SERVED_MAX)) }
     }
 
-    /// Answers one stream until the peer has all it wants. It gets no image of `withheld`, and so does not learn the
-    /// digests of their chunks.
+    /// Serves one stream until the peer closes it. Images in `withheld` are denied, so the peer does not learn their
+    /// chunk digests.
     ///
     /// # Errors
     /// When the stream breaks or the peer violates the protocol.

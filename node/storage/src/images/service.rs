@@ -1,8 +1,8 @@
-//! The node's interface to images: ensure that one is here, make a new one from this host, a registry or an archive, and
-//! send images to peers.
+//! The node's image service: makes images available locally, creates them from this host, a registry or an archive, and
+//! sends them to peers.
 //!
-//! Callers that make a new image must name it in the ledger within [`Images::collect`]'s grace period. Images from
-//! registries and archives are of format 2, which nodes before version 0.3 cannot run: callers request these only at
+//! A caller that creates an image must register it in the ledger within [`Images::collect`]'s grace period. Images from
+//! registries and archives use format 2, which nodes before version 0.3 cannot run, so callers request them only at
 //! feature level 3 and above.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,36 +43,32 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const GC_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Images that one call of [`Images::collect`] removes.
 const REMOVED_MAX: usize = 8;
-/// A pull or import that takes longer is aborted, since others wait for its place.
+/// A pull or import that takes longer is aborted, since others wait for its slot.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// An image that is unpacked on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadyImage {
-    /// Its unpacked directory, which is never written to.
+    /// The unpacked directory. Never written to.
     pub rootfs: PathBuf,
-    /// Program and arguments for machines that set none.
+    /// Default command line, for machines that set none.
     pub command: Vec<String>,
-    /// Its environment.
     pub env: Vec<(String, String)>,
-    /// Its working directory; empty means `/`.
+    /// Empty means `/`.
     pub workdir: String,
-    /// All of its settings, including the three above.
+    /// The full configuration, including the three fields above.
     pub config: ImageConfig,
 }
 
-/// A description of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageDetails {
-    /// Its digest.
     pub digest: Digest,
-    /// Bytes of all its files.
+    /// Total file size.
     pub size_bytes: u64,
-    /// Its files, directories and links.
+    /// Number of files, directories and links.
     pub entries: usize,
-    /// Its settings for its program.
     pub config: ImageConfig,
-    /// Its origin; none for an image that was packed from a host.
+    /// `None` for an image packed from a host.
     pub origin: Option<OriginV1>,
 }
 
@@ -83,66 +79,43 @@ impl ImageDetails {
     }
 }
 
-/// A stream from which an archive is read.
 pub type ArchiveReader = Box<dyn AsyncRead + Send + Unpin>;
-/// A stream to which an archive is written.
 pub type ArchiveWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The images of one node.
 #[async_trait]
 pub trait Images: Send + Sync + Debug {
-    /// Ensures that the image is here and verified; fetches it from one of `holders` if need be. It stays for the grace
-    /// period of [`Images::collect`], and after that while `needed` there contains it.
-    ///
-    /// # Errors
-    /// When no node can send it, or the disk refuses.
+    /// Ensures that the image is local and verified, fetching it from one of `holders` if necessary. It is kept for the
+    /// grace period of [`Images::collect`], and afterwards while it is in that method's `needed` set.
     async fn ensure(&self, digest: Digest, holders: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
         self.fetch(digest, holders).await
     }
-    /// Fetches an image anew that is here but damaged. Its unpacked files are intact, and stay in use meanwhile.
-    ///
-    /// # Errors
-    /// As those of [`Images::ensure`].
+    /// Fetches a damaged local image again. Its unpacked files are intact and stay in use meanwhile.
     async fn fetch(&self, digest: Digest, holders: Vec<NodeId>) -> Result<ReadyImage, Refusal>;
-    /// Packs programs and files of this host. With `rehearse`, reports the result without writing anything.
+    /// Packs binaries and files of this host. With `dry_run`, reports the result without writing anything.
     ///
     /// # Errors
-    /// When a path is missing, unreadable, too large, or leads to a node's data.
+    /// When a path is missing, unreadable or too large, or reaches node data.
     async fn pack(&self, paths: Vec<String>, dry_run: bool) -> Result<PackedImage, Refusal>;
-    /// Packs files that a client has sent; `with_program` adds this program and all that apps need of a host.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Packs uploaded files. `with_binary` adds the smartnode binary and the host files that apps need.
     async fn pack_uploads(&self, _uploads: Vec<UploadedFile>, _with_binary: bool) -> Result<PackedImage, Refusal> {
         Err(self.unsupported())
     }
-    /// Packs this program with further programs and files of this host.
-    ///
-    /// # Errors
-    /// When one of them cannot be read, or the disk refuses.
+    /// Packs the smartnode binary together with additional host files.
     async fn pack_own_binary(&self, _extra_paths: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
         Err(self.unsupported())
     }
 
-    /// Pulls an image from its registry for a tenant; parts that are here are not fetched again.
-    ///
-    /// # Errors
-    /// When the registry does not send it, it is no valid image, or the disk refuses.
+    /// Pulls an image from its registry for a tenant, skipping parts that are already local.
     async fn pull(&self, _: &Name, _: PullRequest, _: ProgressFn) -> Result<ImageDetails, Refusal> {
         Err(self.unsupported())
     }
-    /// The digest to which a name refers in its registry now. If it differs from the [`OriginV1::named`] of an image pulled
-    /// by that name, there is a newer one. Fetches nothing.
-    ///
-    /// # Errors
-    /// When the registry does not answer.
+    /// Resolves a name in its registry without fetching the image. A digest that differs from a pulled image's
+    /// [`OriginV1::resolved_digest`] means that there is a newer one.
     async fn resolve_digest(&self, _: PullRequest) -> Result<String, Refusal> {
         Err(self.unsupported())
     }
     /// Imports an image from a tenant's archive: an OCI layout or the output of `docker save`, compressed or not.
-    ///
-    /// # Errors
-    /// When the archive is damaged or has no such image, or the disk refuses.
     async fn import(
         &self,
         _: &Name,
@@ -153,49 +126,31 @@ pub trait Images: Send + Sync + Debug {
         Err(self.unsupported())
     }
     /// Writes an image as an archive that Docker and others can load, under the given name or its original one.
-    ///
-    /// # Errors
-    /// When the image is not here or damaged, or the stream breaks.
     async fn export(&self, _: Digest, _: Option<Reference>, _: ArchiveWriter) -> Result<(), Refusal> {
         Err(self.unsupported())
     }
-    /// Describes an image that is here.
-    ///
-    /// # Errors
-    /// When it is not here or damaged.
+    /// Describes a local image.
     async fn inspect(&self, _: Digest) -> Result<ImageDetails, Refusal> {
         Err(self.unsupported())
     }
     /// Describes an image that may exist only on `holders`. Stores nothing.
-    ///
-    /// # Errors
-    /// When no node answers.
     async fn describe(&self, digest: Digest, _: Vec<NodeId>) -> Result<ImageDetails, Refusal> {
         self.inspect(digest).await
     }
-    /// The refusal of everything that this node cannot do with images.
+    /// The error for image operations that this node does not support.
     fn unsupported(&self) -> Refusal {
         Refusal::internal("this node takes no images from elsewhere")
     }
-    /// Digests of the images that are complete here.
+    /// Digests of the complete local images.
     fn held(&self) -> Vec<Digest>;
-    /// Removes images that were not in `needed` for a while; `now` is the current time. Removes only a few per call.
-    /// Returns a damaged image, if there is one: until it was fetched anew, nothing is removed.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Removes images that have not been in `needed` for the grace period, a few per call. Returns a damaged image, if
+    /// any: nothing is removed until it has been fetched again.
     async fn collect(&self, needed: BTreeSet<Digest>, now: Duration) -> Result<Option<Digest>, Refusal>;
-    /// The parts of an image that is here: its framed record, and the digests of all chunks that it needs.
-    ///
-    /// # Errors
-    /// When it is not here, or damaged.
+    /// Returns a local image's framed record and the digests of all its chunks.
     async fn parts(&self, _: Digest) -> Result<(Vec<u8>, Vec<Digest>), Refusal> {
         Err(self.unsupported())
     }
-    /// A chunk of an image that is here.
-    ///
-    /// # Errors
-    /// As those of [`Images::parts`].
+    /// Reads a chunk of a local image.
     async fn chunk(&self, _: Digest) -> Result<Vec<u8>, Refusal> {
         Err(self.unsupported())
     }
@@ -203,7 +158,7 @@ pub trait Images: Send + Sync + Debug {
     async fn serve(&self, stream: Stream, withheld: BTreeSet<Digest>);
 }
 
-/// The real store, in a directory.
+/// The on-disk implementation of [`Images`].
 #[derive(Debug)]
 pub struct ImageStore {
     store: Store,
@@ -212,7 +167,7 @@ pub struct ImageStore {
     cache: Arc<Mutex<ImageCache>>,
     /// Running pulls, by reference.
     pulls: KeyedLocks<String>,
-    /// Places for pulls and imports, by tenant.
+    /// Slots for pulls and imports, by tenant.
     import_slots: Arc<Shares<Name>>,
 }
 
@@ -222,7 +177,8 @@ struct ImageCache {
     /// Images that were found complete and unpacked once: starting a machine checks no further.
     ready: BTreeMap<Digest, ReadyImage>,
     unneeded: UnneededImages,
-    /// Remains of interrupted fetches and removals, including those of former daemons, have been collected.
+    /// Whether leftovers of interrupted fetches and removals, including those from before a restart, have been
+    /// collected.
     collected: bool,
 }
 
@@ -250,10 +206,7 @@ impl Dial for Peers {
 }
 
 impl ImageStore {
-    /// Opens the store in `root`, fetching by streams of `kind`.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Opens the store in `root`. Images are fetched over streams of `kind`.
     pub fn open(root: &Path, transport: &Transport, kind: Kind) -> Result<Self, StoreError> {
         let store = Store::open(root)?;
         let dial = Arc::new(Peers { transport: transport.clone(), kind });
@@ -266,7 +219,7 @@ impl ImageStore {
         lock(&self.cache)
     }
 
-    /// Called after an image was not completed: its chunks are here, and the next collection removes them.
+    /// Makes the next collection remove the chunks of an incomplete image.
     fn request_gc(&self) {
         self.cache().collected = false;
     }
@@ -294,7 +247,7 @@ impl ImageStore {
         Ok(ImageDetails::new(digest, &image, config))
     }
 
-    /// Waits for a place of the tenant, makes an image, and describes it.
+    /// Waits for one of the tenant's slots, runs the pull or import, and describes the resulting image.
     async fn run_import(
         &self,
         tenant: &Name,
@@ -323,7 +276,7 @@ impl ImageStore {
         Ok(packed)
     }
 
-    /// Keeps a new image long enough for the caller to name it.
+    /// Retains a new image long enough for the caller to register it.
     fn retain_new(&self, digest: &Digest) -> Result<(), Refusal> {
         self.cache().mark_needed(digest);
         match self.store.has(digest) {
@@ -334,19 +287,20 @@ impl ImageStore {
     }
 }
 
-/// This program with what apps need: certificate authorities, and the libraries of other JavaScript engines.
+/// Options to pack the smartnode binary with what apps need: CA certificates, and libraries for other JavaScript
+/// engines.
 fn own_binary_options() -> Result<PackOptions, Refusal> {
     const CA_BUNDLES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
     const LIBRARIES: [&str; 4] = ["libdl.so.2", "libm.so.6", "libpthread.so.0", "librt.so.1"];
     let binary = std::env::current_exe().map_err(|error| Refusal::internal(format!("this program: {error}")))?;
-    // The kernel marks a program whose file an upgrade has replaced.
+    // The kernel appends this suffix after an upgrade has replaced the binary.
     let binary = PathBuf::from(binary.to_string_lossy().trim_end_matches(" (deleted)"));
     let ca_bundles = CA_BUNDLES.map(PathBuf::from).into_iter().filter(|path| path.exists());
     let paths = std::iter::once(binary).chain(ca_bundles).collect();
     Ok(PackOptions { paths, libraries: LIBRARIES.map(str::to_owned).into(), ..PackOptions::default() })
 }
 
-/// An image that is being made. The caller may give up at any time, which drops this.
+/// Requests garbage collection if an import fails or is cancelled.
 struct ImportGuard<'a>(Option<&'a ImageStore>);
 
 impl Drop for ImportGuard<'_> {
@@ -376,8 +330,7 @@ fn collect(
         return Ok(None);
     }
     for digest in expired.into_iter().take(REMOVED_MAX) {
-        // One step under the lock: a caller that needs the image comes either before, and it stays, or after, and fetches
-        // it anew.
+        // Check and remove under one lock: a concurrent caller either keeps the image or fetches it again.
         let mut cache = lock(cache);
         if cache.unneeded.is_unneeded(&digest) {
             cache.ready.remove(&digest);
@@ -400,7 +353,7 @@ fn collect(
     }
 }
 
-/// Refusal code when the node's disk has no room for an image.
+/// Error code when the node lacks the disk space for an image.
 pub const DISK_FULL: &str = "disk-full";
 
 fn failure(error: &(dyn std::error::Error + 'static)) -> Refusal {
@@ -447,7 +400,7 @@ fn import_error(error: &ImportError) -> Refusal {
             RegistryError::Status { status: 429, registry, .. } => {
                 reject("busy", &format!("registries give more to those they know: smartnode image login {registry}"))
             }
-            // This is the error of rustls for an answer in plain HTTP; the HTTP client has no error kind for it.
+            // rustls reports a plain HTTP response with this text; the HTTP client has no error kind for it.
             RegistryError::Http(_) if with_causes(error).contains("InvalidContentType") => {
                 reject("unreachable", "it answers without TLS: begin the name of the image with http://")
             }
@@ -545,7 +498,7 @@ impl Images for ImageStore {
 
     async fn export(&self, digest: Digest, name: Option<Reference>, mut to: ArchiveWriter) -> Result<(), Refusal> {
         export(&self.store, digest, name, &mut to).await.map_err(|error| failure(&error))?;
-        // Without a proper end, the reader would take the stream for cut.
+        // Without a clean shutdown the reader would treat the stream as truncated.
         to.shutdown().await.map_err(|error| failure(&error))
     }
 
@@ -594,7 +547,7 @@ impl Images for ImageStore {
     }
 }
 
-/// The image store of a node whose store cannot be opened: it reports the reason.
+/// Stand-in for a store that failed to open. Operations return that error.
 #[derive(Debug)]
 pub struct NoImages(String);
 

@@ -25,7 +25,7 @@ pub struct Session {
     pinned: BTreeSet<Digest>,
     staged: BTreeMap<Digest, PathBuf>,
     staged_bytes: usize,
-    /// False in a rehearsal.
+    /// False in a dry run.
     writes: bool,
 }
 
@@ -41,7 +41,6 @@ impl Session {
         Session { store, pinned: BTreeSet::new(), staged: BTreeMap::new(), staged_bytes: 0, writes }
     }
 
-    /// The store to which the image is added.
     pub fn store(&self) -> &Store {
         &self.store
     }
@@ -52,20 +51,17 @@ impl Session {
         }
     }
 
-    /// Whether the chunk is here with this length; from now on it is kept.
+    /// Pins the chunk, and returns whether it is stored with this length.
     pub fn has(&mut self, digest: &Digest, length: usize) -> bool {
         self.pin(*digest);
         let exists = fs::metadata(self.store.chunk_path(digest)).is_ok_and(|meta| meta.len() == length as u64);
         exists || self.staged.contains_key(digest)
     }
 
-    /// Adds a chunk of at most `CHUNK_BYTES`.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Adds a chunk.
     ///
     /// # Panics
-    /// When it is larger.
+    /// When it is larger than `CHUNK_BYTES`.
     pub fn put(&mut self, content: &[u8]) -> Result<Digest, StoreError> {
         let digest = Digest::of(content);
         self.put_verified(digest, content)?;
@@ -80,7 +76,7 @@ impl Session {
         }
         let path = self.store.temp_path();
         if let Err(error) = write_new(&path, content) {
-            // If this fails, the next opening removes the file.
+            // On failure the file is removed when the store is next opened.
             let _ = fs::remove_file(&path);
             return Err(io_error(&path)(error));
         }
@@ -90,9 +86,6 @@ impl Session {
     }
 
     /// Adds content that comes in parts of any size, cut into chunks.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn put_all(&mut self, parts: impl Iterator<Item = Vec<u8>>) -> Result<ContentV1, StoreError> {
         let (mut content, mut buffer) = (ContentV1::default(), Vec::new());
         for part in parts {
@@ -111,9 +104,6 @@ impl Session {
     }
 
     /// Flushes the new chunks and renames them to their digests: one flush for many chunks instead of one for each.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn commit(&mut self) -> Result<(), StoreError> {
         if self.staged.is_empty() {
             return Ok(());
@@ -140,10 +130,10 @@ impl Session {
         }
     }
 
-    /// Stores the record of an image; from then on this node holds the image. Returns its digest.
+    /// Stores the image's record, which completes the image on this node. Returns its digest.
     ///
     /// # Errors
-    /// When the image is invalid, needs a chunk that is not here, or the disk refuses.
+    /// When the image is invalid, a chunk is missing, or I/O fails.
     pub fn finish(mut self, image: &Image) -> Result<Digest, StoreError> {
         image.check()?;
         let (digest, frame) = image.framed();
@@ -164,9 +154,6 @@ impl Session {
     }
 
     /// Stores an image from a tree, whose content is here, and an OCI image configuration.
-    ///
-    /// # Errors
-    /// As those of [`Session::keep`].
     pub fn finish_tree(
         mut self,
         tree: &Layer,
@@ -196,7 +183,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         for path in self.staged.values() {
-            // If this fails, the next opening removes the file.
+            // On failure the file is removed when the store is next opened.
             let _ = fs::remove_file(path);
         }
         let mut pins = self.store.pins();

@@ -27,7 +27,7 @@ use super::session::Session;
 use crate::space::{space, usable_bytes};
 use crate::tree::entry::LayerError;
 
-/// Most disk space that a file takes in addition to its content: one block of common file systems.
+/// Maximum disk usage of a file beyond its content: one block on common file systems.
 pub(crate) const FILE_OVERHEAD_BYTES: usize = 4096;
 /// The store's subdirectories.
 pub const DIRECTORIES: [&str; 4] = ["chunks", "manifests", "rootfs", "tmp"];
@@ -35,18 +35,11 @@ pub const DIRECTORIES: [&str; 4] = ["chunks", "manifests", "rootfs", "tmp"];
 /// Why an operation of the store failed.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The file system refused.
     #[error("{path:?} of the image store cannot be used")]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// Writing this much would leave the host too little space.
     #[error("the disk has no room for it: {} are needed, and {} can be used", human::bytes(*.needed), human::bytes(*.spare))]
     NoSpace {
-        /// Bytes that are needed.
         needed: u64,
         /// Bytes that may be written.
         spare: u64,
@@ -57,16 +50,12 @@ pub enum StoreError {
     /// The disk returned other bytes than were written.
     #[error("{0} is damaged on this node's disk: fetch the image again")]
     Damaged(Digest),
-    /// The image is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// The image's files are invalid.
     #[error("the files of the image cannot be taken")]
     Tree(#[from] LayerError),
-    /// The image's configuration cannot be read.
     #[error("the image's configuration cannot be read")]
     Config(#[from] serde_json::Error),
-    /// The image's record cannot be read.
     #[error("the image's record cannot be read")]
     Wire(#[from] WireError),
 }
@@ -128,10 +117,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens or creates the store in the directory `root`, and removes the remains of a crash.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Opens or creates the store in `root`, and removes leftovers of a crash.
     pub fn open(root: &Path) -> Result<Self, StoreError> {
         let inner = Inner {
             root: root.to_owned(),
@@ -148,7 +134,7 @@ impl Store {
         for name in DIRECTORIES {
             make_dir(&root.join(name))?;
         }
-        // A damaged record does not tell which directories are needed: then they stay until a later collection.
+        // With a damaged record the needed directories are unknown, so all stay until a later collection.
         if let Ok(needed) = store.unpacked_names() {
             digests_in(&root.join("rootfs"))?
                 .difference(&needed)
@@ -157,7 +143,6 @@ impl Store {
         Ok(store)
     }
 
-    /// The store's directory.
     pub fn root(&self) -> &Path {
         &self.inner.root
     }
@@ -166,7 +151,6 @@ impl Store {
         self.inner.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks unpacking.
     pub(super) fn lock_unpacking(&self) -> MutexGuard<'_, ()> {
         self.inner.unpacking.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -186,7 +170,7 @@ impl Store {
         self.inner.root.join("manifests").join(digest.to_string())
     }
 
-    /// The directory of an unpacked image, by the name from [`Image::unpacked_as`]. It may not exist yet.
+    /// The directory of an unpacked image, by [`Image::rootfs_name`]. It may not exist yet.
     pub fn rootfs_path(&self, name: &Digest) -> PathBuf {
         self.inner.root.join("rootfs").join(name.to_string())
     }
@@ -197,9 +181,6 @@ impl Store {
     }
 
     /// Images that are complete on this node, for gossip.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn held(&self) -> Result<BTreeSet<Digest>, StoreError> {
         digests_in(&self.inner.root.join("manifests"))
     }
@@ -209,10 +190,8 @@ impl Store {
         self.manifest_path(digest).exists()
     }
 
-    /// Refuses to write so many bytes if the host would be left with too little: a full disk would stop machines.
-    ///
-    /// # Errors
-    /// [`StoreError::NoRoom`].
+    /// Fails with [`StoreError::NoSpace`] if writing `bytes` would leave the host too little space: a full disk would
+    /// stop machines.
     pub fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
         match space(&self.inner.root).map(usable_bytes) {
             Some(spare) if bytes > spare => Err(StoreError::NoSpace { needed: bytes, spare }),
@@ -242,16 +221,12 @@ impl Store {
         let frame = read_bounded(&self.manifest_path(digest), FRAME_BYTES_MAX, digest)?;
         match Digest::of(&frame) == *digest {
             true => Ok(frame),
-            // The damaged record stays until the image is fetched anew: without it, files in use by machines would seem
+            // Keep the damaged record until the image is fetched again: without it, files in use by machines would seem
             // unneeded.
             false => Err(StoreError::Damaged(*digest)),
         }
     }
 
-    /// The record of an image.
-    ///
-    /// # Errors
-    /// As those of [`Store::record`].
     pub fn image(&self, digest: &Digest) -> Result<Image, StoreError> {
         Ok(Image::read(&self.record(digest)?)?)
     }
@@ -276,16 +251,13 @@ impl Store {
         Session::new(self.clone(), true)
     }
 
-    /// Starts a rehearsal of adding an image: computes its digest and writes nothing.
+    /// Starts a session that computes the image's digest and writes nothing.
     pub fn dry_run_session(&self) -> Session {
         Session::new(self.clone(), false)
     }
 
     /// Removes an image's record, if there is one: from then on this node does not hold the image. [`Store::collect`]
     /// removes its files. Callers must make sure that nothing uses the image.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn remove_record(&self, digest: &Digest) -> Result<(), StoreError> {
         let path = self.manifest_path(digest);
         match fs::remove_file(&path) {
@@ -309,11 +281,11 @@ impl Store {
         remove_tree(&trash).map_err(io_error(&trash))
     }
 
-    /// Removes files that no held image needs: unpacked directories, and chunks that no session has pinned. Returns the
-    /// bytes of the removed chunks.
+    /// Removes unpacked directories and unpinned chunks that no local image needs. Returns the size of the removed
+    /// chunks.
     ///
     /// # Errors
-    /// When the disk refuses; or [`StoreError::Damaged`] if a record no longer tells what its image needs.
+    /// I/O errors, or [`StoreError::Damaged`] if an image's chunks cannot be determined.
     pub fn collect(&self) -> Result<u64, StoreError> {
         let (needed, unpacked) = (self.unpacked_names()?, digests_in(&self.inner.root.join("rootfs"))?);
         unpacked.difference(&needed).try_for_each(|unused| self.discard_rootfs(unused))?;
@@ -343,8 +315,8 @@ impl Store {
         for shard in fs::read_dir(&shards).map_err(io_error(&shards))? {
             let shard = shard.map_err(io_error(&shards))?.path();
             for digest in digests_in(&shard)? {
-                // Removed under the lock, so that no session can start to rely on the chunk meanwhile. An image may have
-                // been completed after `named` was read, but `recent` has its chunks.
+                // Remove under the lock, so that no session can pin the chunk meanwhile. An image may have been
+                // completed after `referenced` was built, but `recent` has its chunks.
                 let pins = self.pins();
                 if referenced.contains(&digest) || pins.recent.as_ref().is_some_and(|recent| recent.contains(&digest)) {
                     continue;
@@ -374,7 +346,7 @@ fn read_bounded(path: &Path, max: usize, digest: &Digest) -> Result<Vec<u8>, Sto
     };
     let mut content = Vec::new();
     match file.take(max as u64 + 1).read_to_end(&mut content) {
-        // Unreadable data is treated like wrong data, and fetched anew.
+        // Unreadable data is treated as corrupt, and fetched again.
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => Ok(Vec::new()),
         read => read.map(|_| content).map_err(io_error(path)),
     }

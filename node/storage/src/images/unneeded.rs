@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use fabric::ids::Digest;
 
-/// The images that nothing needs, each with the time since when. So an image that is just being packed, fetched or named is
-/// not removed as unneeded.
+/// Tracks since when each image has been unneeded, so that one being packed, fetched or registered is not removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnneededImages {
     since: BTreeMap<Digest, Duration>,

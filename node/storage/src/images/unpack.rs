@@ -1,7 +1,7 @@
 //! Unpacks an image to the directory that its machines share as their lower layer.
 //!
 //! The directory is built under a temporary name, flushed, then renamed: under its final name it is always complete. Paths
-//! were checked with the tree, and are opened only below the directory ([`Within`]). Owners are the image's own ids, from
+//! were checked with the tree, and are opened only below the directory ([`ConfinedDir`]). Owners are the image's own ids, from
 //! 0; a machine's mount maps them to the machine's user ids on the host.
 #![expect(clippy::disallowed_methods, reason = "images are files of the host, below the runtime's seam")]
 
@@ -22,13 +22,10 @@ use crate::tree::write;
 impl Store {
     /// The directory of the unpacked image; unpacks it if need be. Read-only by convention: machines write to their own
     /// layers.
-    ///
-    /// # Errors
-    /// When the image is missing or damaged, or the disk refuses.
     pub fn rootfs(&self, digest: &Digest) -> Result<PathBuf, StoreError> {
         let image = self.image(digest)?;
         let path = self.rootfs_path(&image.rootfs_name(digest));
-        // The lock is always needed: if the image was forgotten and has come back, its directory may just be being removed.
+        // Always lock: if the image was removed and fetched again, its directory may be in the middle of deletion.
         let _guard = self.lock_unpacking();
         if path.exists() {
             return Ok(path);
@@ -38,7 +35,7 @@ impl Store {
         let temporary = self.temp_path();
         let built = self.build(&tree, &temporary).and_then(|()| fs::rename(&temporary, &path).map_err(io_error(&path)));
         if let Err(error) = built {
-            // If this fails, the next opening removes the files.
+            // On failure the files are removed when the store is next opened.
             let _ = remove_tree(&temporary);
             return Err(error);
         }

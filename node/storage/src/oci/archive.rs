@@ -1,8 +1,8 @@
-//! Imports an image from an archive: an OCI layout or the output of `docker save`, compressed or not. A disk is
-//! recognised here, too.
+//! Imports an image from an archive: an OCI layout or the output of `docker save`, optionally compressed. Also detects
+//! disk images.
 //!
-//! An archive lists the purpose of its parts at its end or nowhere. So each part is read as it arrives: layers into chunks,
-//! as for registries, and documents into memory. Parts that turn out to be unneeded are removed by the next collection.
+//! An archive's index comes last, if at all, so each part is read as it arrives: layers into chunks, as for registries,
+//! and documents into memory. The next garbage collection removes unneeded parts.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
@@ -30,16 +30,13 @@ mod select;
 /// Selects the image in an archive.
 #[derive(Debug, Clone, Default)]
 pub struct ImportOptions {
-    /// Its name in the archive, as `nginx:1.27`; needed if there are several images.
+    /// Image name, such as `nginx:1.27`; required if the archive has several images.
     pub name: Option<String>,
-    /// Its platform; none means that of this node.
+    /// Defaults to this node's platform.
     pub platform: Option<Platform>,
 }
 
 /// Imports an image from an archive; reads `from` to its end.
-///
-/// # Errors
-/// See [`TakeError`].
 pub async fn import(
     store: &Store,
     mut from: impl AsyncRead + Unpin,
@@ -51,7 +48,7 @@ pub async fn import(
     let mut bytes_done = 0;
     let input_result = loop {
         let mut chunk = vec![0; READ_BUFFER_BYTES];
-        // With a time-out, since other imports wait for this one's place.
+        // Time out, since other imports wait for this slot.
         let read = timeout(IMPORT_IDLE_TIMEOUT, from.read(&mut chunk)).await;
         match read.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(0) => {

@@ -1,4 +1,4 @@
-//! Makes an image from layers that were read from a registry or an archive.
+//! Assembles an image from layers read from a registry or an archive.
 
 use std::io;
 
@@ -13,13 +13,11 @@ use crate::images::image::{Image, OriginV1};
 use crate::images::{Store, StoreError};
 use crate::registry::{Platform, RegistryError};
 
-/// Why an image could not be pulled or imported. Nothing of it is kept, except for chunks that the next collection removes.
+/// Why a pull or import failed. Any chunks left behind are removed by the next garbage collection.
 #[derive(Debug, Error)]
 pub enum ImportError {
-    /// The registry did not send it.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// A layer cannot be read.
     #[error(transparent)]
     Layer(#[from] LayerReadError),
     /// The layers cannot be merged.
@@ -30,13 +28,12 @@ pub enum ImportError {
     DigestMismatch {
         /// The part of the image.
         what: &'static str,
-        /// The digest.
         digest: String,
     },
-    /// Its documents do not describe an image.
+    /// The manifest, index or configuration does not describe an image.
     #[error("{0}")]
     Document(String),
-    /// It is no disk that a virtual machine could boot.
+    /// The disk is not bootable by a virtual machine.
     #[error("{0}")]
     Disk(String),
     /// The file is neither an image archive nor a bootable disk.
@@ -52,16 +49,10 @@ pub enum ImportError {
     DiskImage(#[from] fabric::disk_image::DiskImageError),
     /// There is no image for the requested platform.
     #[error("there is no image for {wanted}, only for {}", .available.join(", "))]
-    Platform {
-        /// The requested platform.
-        wanted: Platform,
-        /// The platforms for which there are images.
-        available: Vec<String>,
-    },
+    Platform { wanted: Platform, available: Vec<String> },
     /// An archive contains several images, or none with the requested name.
     #[error("{0}")]
     Selection(String),
-    /// The store refused.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The stream or archive cannot be read.
@@ -76,14 +67,11 @@ pub(super) fn check_json(json: &[u8]) -> Result<(), ImportError> {
 }
 
 /// Reads an image's configuration and checks that it runs on a platform.
-///
-/// # Errors
-/// When it is no image configuration, or is for another platform.
 pub fn config_for(platform: &Platform, json: &[u8]) -> Result<ImageConfig, ImportError> {
     check_json(json)?;
     let config = ImageConfig::read(json);
     let config = config.map_err(|error| ImportError::Document(format!("it has no image configuration: {error}")))?;
-    // Images without programs need not name a platform.
+    // Images without executables need not specify a platform.
     let is_linux = ["linux", ""].contains(&config.os.as_str());
     let runs = config.architecture.is_empty() || platform.runs(&config.architecture, &config.variant);
     match is_linux && runs {
@@ -96,9 +84,6 @@ pub fn config_for(platform: &Platform, json: &[u8]) -> Result<ImageConfig, Impor
 }
 
 /// Makes an image from its layers, lowest first. Their content must be in the store, and be kept there until this returns.
-///
-/// # Errors
-/// See [`TakeError`].
 pub fn assemble(
     store: &Store,
     layers: Vec<ReadLayer>,

@@ -11,7 +11,7 @@ use flate2::read::MultiGzDecoder;
 use super::limits::*;
 use super::xz::XzReader;
 
-/// Counts what is unpacked for one image; its layers share the bounds.
+/// Tracks resource use while unpacking one image. Its layers share the limits.
 #[derive(Debug, Default)]
 pub struct Budget {
     bytes: AtomicU64,
@@ -112,9 +112,6 @@ pub fn is_compressed(head: &[u8]) -> bool {
 }
 
 /// Reads until the buffer is full or the stream ends; returns the number of bytes read.
-///
-/// # Errors
-/// When the stream cannot be read.
 pub fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     let mut done = 0;
     while done < buffer.len() {
@@ -128,11 +125,10 @@ pub fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(done)
 }
 
-/// Decompresses a stream. Returns the unpacked stream, and whether it was compressed: with gzip, including files of several
-/// members, zstd or xz.
+/// Decompresses gzip (including multi-member files), zstd or xz. Returns the stream and whether it was compressed.
 ///
 /// # Errors
-/// When it cannot be read or has another compression.
+/// On a read error or an unsupported compression.
 pub fn decompress<'a>(mut from: impl Read + 'a, budget: &'a Budget) -> io::Result<(impl Read + 'a, bool)> {
     let mut head = [0; 6];
     let length = fill(&mut from, &mut head)?;

@@ -18,7 +18,7 @@ impl Digester {
         Digester { name: "sha256", context: Context::new(&SHA256) }
     }
 
-    /// The algorithm that a digest names; none if this program does not support it.
+    /// Uses the same algorithm as `digest`; `None` if it is unsupported.
     pub fn for_digest(digest: &str) -> Option<Self> {
         let (name, algorithm) = match digest.split_once(':')?.0 {
             "sha256" => return Some(Digester::sha256()),
@@ -29,7 +29,6 @@ impl Digester {
         Some(Digester { name, context: Context::new(algorithm) })
     }
 
-    /// Adds bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.context.update(bytes);
     }
@@ -44,7 +43,6 @@ impl Digester {
     }
 }
 
-/// The digest of these bytes.
 pub fn sha256(bytes: &[u8]) -> String {
     let mut sum = Digester::sha256();
     sum.update(bytes);
@@ -72,9 +70,6 @@ impl<R: Read> DigestReader<R> {
     }
 
     /// Reads to the end and returns the digest of the whole stream.
-    ///
-    /// # Errors
-    /// When it cannot be read.
     pub fn finish(mut self) -> io::Result<Option<String>> {
         io::copy(&mut self, &mut io::sink())?;
         Ok(self.sum.map(Digester::finish))

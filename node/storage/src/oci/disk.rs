@@ -1,5 +1,5 @@
-//! Imports the disk of a virtual machine: an image with one file, and labels that describe it. The format is told by the
-//! content. The file is kept as it is: QEMU converts it inside the machine, where it can reach nothing else.
+//! Imports a virtual machine disk as an image with one file and descriptive labels. The format is detected from the
+//! content. The file is stored unchanged: QEMU converts it inside the machine, where it can reach nothing else.
 
 use std::io::{self, Cursor, Read};
 
@@ -19,21 +19,21 @@ use crate::images::limits::CONTENT_BYTES_MAX;
 use crate::images::{Session, Store};
 use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1};
 
-/// Bytes by which a disk is recognised.
+/// Leading bytes used to detect the format.
 pub const HEAD_BYTES: usize = 64 << 10;
-/// The largest disk: that of the largest volume, less its file system.
+/// The maximum volume size, less file system overhead.
 const DISK_BYTES_MAX: u64 = 14 << 40;
-/// Where ISO 9660 describes its volume.
+/// Offset of the ISO 9660 volume descriptor.
 const ISO_DESCRIPTOR: usize = 32_768;
 
-/// A disk's format as QEMU names it, and its size as far as its beginning says that.
+/// A disk's format as QEMU names it, and its size if the header gives one.
 pub type Format = (&'static str, Option<u64>);
 
 fn refuse<T>(message: impl Into<String>) -> Result<T, ImportError> {
     Err(ImportError::Disk(message.into()))
 }
 
-/// The format of a disk with this beginning; none if it is no disk.
+/// Detects the disk format from the leading bytes; `None` if the file is not a disk.
 ///
 /// # Errors
 /// For a disk that no machine could boot.
@@ -101,7 +101,7 @@ pub fn is_too_large(head: &[u8], length: u64) -> bool {
     length > CONTENT_BYTES_MAX && !is_tar && !is_compressed(head)
 }
 
-/// The problem of a disk file that exceeds the limit.
+/// Error message for a disk file that exceeds the limit.
 pub const TOO_LARGE: &str = "the disk image is larger than the limit of 64 GiB";
 /// The hint for [`TOO_LARGE`].
 pub const TOO_LARGE_HINT: &str = "leave out unused space: qemu-img convert -c -O qcow2 FILE disk.qcow2";
@@ -112,10 +112,7 @@ pub fn is_appliance(head: &[u8]) -> bool {
     first.is_some_and(|member| member.path.to_ascii_lowercase().ends_with(b".ovf"))
 }
 
-/// Imports the disk of an OVA.
-///
-/// # Errors
-/// When it has none, or several.
+/// Imports the disk of an OVA, which must contain exactly one.
 pub fn import_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image), ImportError> {
     let (mut members, mut session, mut found) = (TarReader::new(from), store.session(), None);
     while let Some(member) = members.advance()? {
@@ -134,10 +131,6 @@ pub fn import_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image
     create_image(session, format, content)
 }
 
-/// Imports a disk.
-///
-/// # Errors
-/// When it is too large or cannot be read, or the store refuses.
 pub fn import(store: &Store, format: Format, from: impl Read) -> Result<(Digest, Image), ImportError> {
     let mut session = store.session();
     let content = store_chunks(&mut session, from)?;

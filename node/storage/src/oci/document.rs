@@ -20,9 +20,6 @@ pub enum Document {
 
 impl Document {
     /// Reads a manifest or index.
-    ///
-    /// # Errors
-    /// When it is neither, or describes something other than an image.
     pub fn read(json: &[u8]) -> Result<Self, ImportError> {
         check_json(json)?;
         if let Ok(index) = serde_json::from_slice(json) {

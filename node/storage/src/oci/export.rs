@@ -1,8 +1,8 @@
-//! Writes an image as an archive that `docker load`, `podman load` and `skopeo` accept: an OCI layout with one layer, plus
-//! Docker's own list.
+//! Writes an image as an archive that `docker load`, `podman load` and `skopeo` accept: an OCI layout with one layer,
+//! plus Docker's `manifest.json`.
 //!
-//! The layer's digest and size precede it in the archive. So the layer is generated twice, the first time only to compute
-//! these, and needs no temporary copy. Equal images yield equal bytes.
+//! The layer's digest and size precede it in the archive. To avoid a temporary copy, the layer is generated twice, the
+//! first time only to compute them. Equal images yield equal bytes.
 
 use std::io::{self, BufWriter, Write};
 
@@ -27,18 +27,14 @@ use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_len};
 /// Why an image could not be exported.
 #[derive(Debug, Error)]
 pub enum ExportError {
-    /// The image is not here, or damaged.
+    /// The image is missing or damaged.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The archive cannot be written.
     #[error("the archive cannot be written")]
     Io(#[from] io::Error),
 }
 
 /// Writes an image as an archive, under `name` or its original name.
-///
-/// # Errors
-/// See [`ExportError`].
 pub async fn export(
     store: &Store,
     digest: Digest,

@@ -1,5 +1,5 @@
-//! Pipes bytes between async code and blocking readers or writers. A stream that was cut never looks like one that has
-//! ended.
+//! Pipes bytes between async code and blocking readers or writers. An aborted stream is never mistaken for a complete
+//! one.
 
 use std::io::{self, Cursor, Read, Write};
 
@@ -7,14 +7,13 @@ use tokio::sync::mpsc;
 
 use super::limits::QUEUED_CHUNKS_MAX;
 
-/// The reader is gone. It has failed, and reports the reason itself.
+/// The reader has failed, and reports the reason itself.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReaderGone;
 
-/// The writing end.
 #[derive(Debug)]
 pub struct FeedWriter {
-    /// An empty piece marks the end.
+    /// An empty chunk marks the end.
     sender: mpsc::Sender<Vec<u8>>,
 }
 
@@ -34,20 +33,17 @@ pub fn feed() -> (FeedWriter, FeedReader) {
 
 impl FeedWriter {
     /// Writes bytes; waits while too many are unread.
-    ///
-    /// # Errors
-    /// When the reader is gone.
     pub async fn put(&self, bytes: Vec<u8>) -> Result<(), ReaderGone> {
         if bytes.is_empty() { Ok(()) } else { self.sender.send(bytes).await.map_err(|_| ReaderGone) }
     }
 
     /// Marks the end of the stream.
     pub async fn end(self) {
-        // A reader that is gone did not need the end.
+        // A dropped reader does not need the end marker.
         let _ = self.sender.send(Vec::new()).await;
     }
 
-    /// The same for blocking code.
+    /// Marks the end of the stream from blocking code.
     pub fn end_blocking(self) {
         let _ = self.sender.blocking_send(Vec::new());
     }
@@ -67,10 +63,7 @@ impl Write for FeedWriter {
 }
 
 impl FeedReader {
-    /// The next bytes; none at the end.
-    ///
-    /// # Errors
-    /// When the stream was cut.
+    /// Returns the next chunk, or `None` at the end. Fails if the stream was aborted.
     pub async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let chunk = self.receiver.recv().await.ok_or_else(aborted)?;
         Ok((!chunk.is_empty()).then_some(chunk))

@@ -24,35 +24,29 @@ pub enum Change {
     Put(LayerEntryV1),
     /// Adds a hard link to a file.
     Link {
-        /// The new name.
         path: Vec<u8>,
-        /// The file.
+        /// The link target.
         of: Vec<u8>,
     },
     /// Removes the entry of lower layers at this path.
     Remove(Vec<u8>),
-    /// Removes all entries of lower layers from a directory. The path is that of the mark in it.
+    /// Removes all lower-layer entries from a directory. The path is that of its opaque marker.
     Clear(Vec<u8>),
 }
 
 /// Why layers cannot be merged.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum FlattenError {
-    /// A path leads through something that is no directory.
+    /// A path component is not a directory.
     #[error("{0:?} lies below something that is no directory")]
     NotADirectory(String),
-    /// There are too many symbolic links on a path, perhaps in a circle.
+    /// A path has too many symbolic links, perhaps a loop.
     #[error("{0:?} lies behind too many symbolic links")]
     Loop(String),
     /// A hard link whose target is missing or a directory.
     #[error("{path:?} is a further name of {of:?}, which is no file")]
-    BadLinkTarget {
-        /// The link.
-        path: String,
-        /// Its target.
-        of: String,
-    },
-    /// A bound is exceeded, or an entry is invalid.
+    BadLinkTarget { path: String, of: String },
+    /// A limit is exceeded, or an entry is invalid.
     #[error(transparent)]
     Tree(#[from] LayerError),
 }
@@ -76,7 +70,7 @@ pub struct MergedTree {
     name_bytes: usize,
     /// Number of the current layer.
     layer: u32,
-    /// The last directory that a path was resolved to: the path and the result.
+    /// Cache of the last directory resolution: the path and its result.
     last_dir: Option<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -122,9 +116,6 @@ impl Default for MergedTree {
 
 impl MergedTree {
     /// Applies the next layer.
-    ///
-    /// # Errors
-    /// See [`FlattenError`].
     pub fn apply(&mut self, changes: Vec<Change>) -> Result<(), FlattenError> {
         self.layer += 1;
         self.last_dir = None;
@@ -161,8 +152,8 @@ impl MergedTree {
         &self.nodes[name.node].kind
     }
 
-    /// Resolves a path, without following a link in its last part. With `make`, missing directories on the way are created;
-    /// otherwise the result is none if one is missing.
+    /// Resolves a path without following a link in its last component. With `create`, missing parent directories are
+    /// created; otherwise a missing one yields `None`.
     fn resolve(&mut self, path: &[u8], create: bool) -> Result<Option<Vec<u8>>, FlattenError> {
         let Some(parent_path) = parent(path) else { return Ok(Some(path.to_vec())) };
         let name = &path[parent_path.len() + 1..];

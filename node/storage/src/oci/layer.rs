@@ -21,15 +21,14 @@ use crate::zeros::is_zero;
 
 /// Prefix of names that mark deletions.
 const WHITEOUT: &[u8] = b".wh.";
-/// Prefix of special marks: that of opaque directories, and remains of the old file system aufs.
+/// Prefix of special markers: opaque directories, and aufs leftovers.
 const META_PREFIX: &[u8] = b".wh..wh.";
 /// Memory of an extended attribute without its name and value.
 const XATTR_OVERHEAD_BYTES: usize = 96;
 
-/// A layer after it was read.
 #[derive(Debug, Clone, Default)]
 pub struct ReadLayer {
-    /// Its changes, in order.
+    /// In archive order.
     pub changes: Vec<Change>,
     /// Digest of the layer as received, usually compressed.
     pub digest: String,
@@ -37,23 +36,22 @@ pub struct ReadLayer {
     pub diff_id: Option<String>,
     /// Number of device nodes and similar entries, which images do not include.
     pub skipped: u32,
-    /// A reference to its stored changes: see [`ReadLayer::keep`].
+    /// The stored changes; see [`ReadLayer::cache`].
     pub cached: Option<CachedLayerV1>,
 }
 
 /// Why a layer could not be read.
 #[derive(Debug, Error)]
 pub enum LayerReadError {
-    /// It is damaged or too large, or its stream was cut.
+    /// The layer is damaged, too large or truncated.
     #[error("a layer cannot be read")]
     Io(#[from] io::Error),
-    /// A path leads out of the image.
+    /// A path escapes the image.
     #[error("a layer has the path {0:?}, which leads out of the image")]
     Escape(String),
     /// A single file is too large.
     #[error("{0:?} is larger than any file of an image may be")]
     TooLarge(String),
-    /// The store refused.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -65,10 +63,7 @@ impl ReadLayer {
         Ok(self.clone())
     }
 
-    /// Stores its changes beside the files' content, so that further images with this layer need not fetch it.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Stores the layer's changes, so that other images with this layer need not fetch it.
     pub fn cache(&mut self, session: &mut Session) -> Result<(), StoreError> {
         let entries = std::mem::take(&mut self.changes).into_iter().map(Change::into_entry).collect();
         let layer = Layer { entries };
@@ -78,8 +73,8 @@ impl ReadLayer {
     }
 }
 
-/// Recalls a layer that an image on this node has; the session keeps it from being removed. It counts against the budget
-/// like any other.
+/// Loads a layer cached by a local image, and pins it in the session. It counts against the budget like any other
+/// layer.
 pub fn cached(source: SourceLayerV1, mut session: Session, budget: &Budget) -> Option<(ReadLayer, Session)> {
     let (digest, known) = (source.digest, source.cached?);
     let entries = session.layer(&known)?;
@@ -103,7 +98,7 @@ fn xattr_bytes(xattrs: &[(Vec<u8>, Vec<u8>)]) -> usize {
     xattrs.iter().map(|(name, value)| XATTR_OVERHEAD_BYTES + name.len() + value.len()).sum()
 }
 
-/// Normalises a path in an archive to a relative one; none if it leads out. The root becomes the empty path.
+/// Normalises an archive path to a relative one; `None` if it escapes the root. The root becomes the empty path.
 pub fn normalize_path(path: &[u8]) -> Option<Vec<u8>> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {

@@ -15,7 +15,6 @@ pub struct ImageIndex {
 /// The blobs of one image.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ImageManifest {
-    /// The image configuration.
     pub config: Descriptor,
     /// The layers, lowest first.
     pub layers: Vec<Descriptor>,
@@ -38,7 +37,7 @@ pub struct Descriptor {
     pub platform: Option<ImagePlatform>,
 }
 
-/// An operating system and a processor, by Go's names.
+/// An operating system and CPU architecture, by Go's names.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ImagePlatform {
     /// For example `linux`.

@@ -13,41 +13,32 @@ use super::pax::Pax;
 use super::sparse::{self, Span};
 use crate::tree::confined::Xattrs;
 
-/// The type of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A file.
     File,
-    /// A directory.
     Dir,
-    /// A symbolic link.
     Symlink,
     /// A hard link to another member.
     Hardlink,
-    /// A fifo.
     Fifo,
     /// A device node or an unknown type.
     Other,
 }
 
-/// A member of an archive. Its content must be read from [`Members`] before the next member.
+/// A member of an archive. Its content must be read from [`TarReader`] before the next member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The path as it is in the archive.
     pub path: Vec<u8>,
     /// The target of a link.
     pub target: Vec<u8>,
-    /// The type.
     pub kind: Kind,
     /// Permission bits, including set-id and sticky.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Modification time: seconds since the epoch, and nanoseconds.
     pub mtime: (i64, u32),
-    /// Extended attributes.
     pub xattrs: Xattrs,
     /// The file's size in bytes.
     pub size: u64,
@@ -55,7 +46,6 @@ pub struct Member {
     pub spans: Vec<Span>,
 }
 
-/// An archive that is being read.
 pub struct TarReader<R> {
     input: R,
     /// Unread bytes of the current member's content.
@@ -91,10 +81,7 @@ fn signed(field: &[u8]) -> io::Result<i64> {
     i64::try_from(value).map_err(|_| bad())
 }
 
-/// As `signed`, for a number that cannot be negative.
-///
-/// # Errors
-/// When the field is no number, or negative.
+/// Parses a non-negative header number; see `signed`.
 pub fn number(field: &[u8]) -> io::Result<u64> {
     u64::try_from(signed(field)?).map_err(|_| damaged("a size is negative"))
 }
@@ -118,15 +105,11 @@ pub fn is_archive(head: &[u8]) -> bool {
 }
 
 impl<R: Read> TarReader<R> {
-    /// Reads the archive from its beginning.
     pub fn new(from: R) -> Self {
         TarReader { input: from, remaining: 0, padding: 0 }
     }
 
     /// Reads the header of the next member; none at the end of the archive.
-    ///
-    /// # Errors
-    /// When the archive is damaged or cannot be read.
     pub fn advance(&mut self) -> io::Result<Option<Member>> {
         let (mut extended, mut expects_member) = (ExtendedHeaders::default(), false);
         loop {
@@ -159,7 +142,7 @@ impl<R: Read> TarReader<R> {
         }
     }
 
-    /// Skips so many bytes or to the end of the stream; returns the number skipped.
+    /// Skips up to `bytes` bytes, and returns the number skipped.
     fn skip(&mut self, bytes: u64) -> io::Result<u64> {
         io::copy(&mut (&mut self.input).take(bytes), &mut io::sink())
     }

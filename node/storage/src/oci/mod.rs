@@ -1,7 +1,7 @@
-//! Images in the formats of other tools: layers, manifests and archives, converted into the store's format and back.
+//! Converts OCI and Docker layers, manifests and archives to the store's format and back.
 //!
-//! What is absent: the network. Layers are merged when an image is added (`flatten.rs`), so the code that runs images knows
-//! neither layers nor whiteouts.
+//! This module does no networking. Layers are merged when an image is added (`flatten.rs`), so the code that runs
+//! images never sees layers or whiteouts.
 
 pub mod archive;
 pub mod assemble;

@@ -16,16 +16,12 @@ fn damaged() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "an extended header of the archive is damaged")
 }
 
-/// A number as text.
 fn decimal<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 impl Pax {
     /// Reads the content of an extended header.
-    ///
-    /// # Errors
-    /// When it is damaged.
     pub fn read(mut text: &[u8]) -> io::Result<Self> {
         let mut records = Vec::new();
         while !text.is_empty() {
@@ -40,7 +36,6 @@ impl Pax {
         Ok(Pax(records))
     }
 
-    /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -51,26 +46,17 @@ impl Pax {
     }
 
     /// The value of a key as a number.
-    ///
-    /// # Errors
-    /// When it is not a number.
     pub fn number(&self, key: &str) -> io::Result<Option<u64>> {
         self.get(key).map(|value| decimal(value).ok_or_else(damaged)).transpose()
     }
 
     /// The values of these keys as numbers, in order.
-    ///
-    /// # Errors
-    /// When one is not a number.
     pub fn numbers(&self, keys: [&str; 2]) -> io::Result<Vec<u64>> {
         let matching = self.0.iter().filter(|(name, _)| keys.iter().any(|key| name == key.as_bytes()));
         matching.map(|(_, value)| decimal(value).ok_or_else(damaged)).collect()
     }
 
     /// The modification time, seconds and nanoseconds.
-    ///
-    /// # Errors
-    /// When it cannot be parsed.
     pub fn mtime(&self) -> io::Result<Option<(i64, u32)>> {
         self.get("mtime").map(|text| parse_time(text).ok_or_else(damaged)).transpose()
     }

@@ -27,9 +27,6 @@ fn add(spans: &mut Vec<Span>, headers: &[GnuSparseHeader]) -> io::Result<()> {
 }
 
 /// Reads the map in a GNU sparse file's header and the blocks after it; returns the file's size and its ranges.
-///
-/// # Errors
-/// When it is damaged.
 pub fn read_gnu_map(header: &Header, from: &mut impl Read) -> io::Result<(u64, Vec<Span>)> {
     let gnu = header.as_gnu().ok_or_else(|| damaged("its header is none of GNU tar"))?;
     let mut spans = Vec::new();
@@ -58,9 +55,6 @@ pub fn is_pax_sparse(pax: &Pax) -> bool {
 
 /// Reads the map that an extended header contains or announces; returns the file's size and its ranges. `left` is the size
 /// of the member's data; a map before the file's own content is subtracted from it.
-///
-/// # Errors
-/// When it is damaged.
 pub fn read_pax_map(pax: &Pax, from: &mut impl Read, left: &mut u64) -> io::Result<(u64, Vec<Span>)> {
     let size = pax.number("GNU.sparse.realsize")?.or(pax.number("GNU.sparse.size")?);
     let size = size.ok_or_else(|| damaged("it has no size"))?;
@@ -106,9 +100,6 @@ fn read_inline_map(from: &mut impl Read, left: &mut u64) -> io::Result<Vec<Span>
 }
 
 /// Checks that the ranges are in order and within the file, and that they hold `data` bytes in total.
-///
-/// # Errors
-/// When they do not.
 pub fn check(spans: &[Span], size: u64, data: u64) -> io::Result<()> {
     let (mut end, mut bytes) = (0u64, 0u64);
     for (offset, length) in spans {

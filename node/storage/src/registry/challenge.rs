@@ -11,9 +11,9 @@ pub enum Challenge {
     Basic,
     /// A token from another service.
     Bearer {
-        /// Address of that service.
+        /// URL of the token service.
         realm: String,
-        /// Name of the registry there.
+        /// The registry's name at the token service.
         service: Option<String>,
         /// The access that the token must grant.
         scope: Option<String>,
@@ -48,8 +48,9 @@ impl Challenge {
     }
 }
 
-/// Whether a registry may redirect its clients to an address within their reach: any address with TLS, but without TLS only
-/// its own host. So a registry cannot use a node to reach servers that only this node can reach, and no password leaves TLS.
+/// Whether a registry may redirect to `to`. The host must be allowed by `policy`, and must use TLS unless it is the
+/// plain HTTP registry's own host. This stops a registry from using a node to reach internal servers, and keeps
+/// passwords within TLS.
 pub fn may_redirect(policy: &RegistryPolicy, from: &Url, to: &Url) -> bool {
     let is_same = from.scheme() == "http" && to.scheme() == "http" && from.host_str() == to.host_str();
     (to.scheme() == "https" || is_same) && to.host_str().is_some_and(|host| policy.allows(host))

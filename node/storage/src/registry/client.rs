@@ -1,7 +1,7 @@
-//! A client of one registry for one pull, with its credentials.
+//! A registry client for one pull.
 //!
-//! Every answer is bounded in size and time; callers check digests and sizes. The credentials live as long as the pull, so
-//! one tenant's login never serves another.
+//! Every response is limited in size and time; callers check digests and sizes. Credentials live only as long as the
+//! pull, so one tenant's login is never used for another.
 
 use std::time::Duration;
 
@@ -20,11 +20,11 @@ use crate::oci::feed::FeedWriter;
 
 /// Redirects followed for one request.
 const REDIRECTS_MAX: usize = 5;
-/// Bytes of a token or of an error message.
+/// Maximum size of a token or error response.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// The header with the digest of a manifest.
 const DIGEST_HEADER: &str = "docker-content-digest";
-/// Media types of the manifests and indexes that this program reads.
+/// Accepted media types for manifests and indexes.
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
@@ -39,7 +39,7 @@ enum Auth {
 /// A client for one image of a registry.
 pub struct Registry {
     http: reqwest::Client,
-    /// The address of its API.
+    /// Base URL of the API.
     address: Url,
     reference: Reference,
     /// The scope to request in a token if the registry names none.
@@ -51,14 +51,13 @@ pub struct Registry {
     policy: RegistryPolicy,
 }
 
-/// A token; services use one name or the other.
+/// Token services use either field.
 #[derive(Deserialize)]
 struct Token {
     token: Option<String>,
     access_token: Option<String>,
 }
 
-/// The errors in a registry's answer.
 #[derive(Deserialize)]
 struct ErrorResponse {
     errors: Vec<ErrorDetail>,
@@ -86,7 +85,7 @@ fn connect(address: &Url, timeouts: &Timeouts, policy: &RegistryPolicy) -> Resul
     build_client(policy, address, timeouts, || redirect::Policy::custom(follow.clone()))
 }
 
-/// The text of a small page at an address that a tenant has named; none if it cannot be had.
+/// Fetches a small text page from a tenant-supplied URL; `None` on any failure.
 pub async fn fetch_page(address: &str, policy: &RegistryPolicy, bytes_max: usize) -> Option<String> {
     let address = Url::parse(address).ok().filter(|url| url.host_str().is_some_and(|host| policy.allows(host)))?;
     let response = connect(&address, &Timeouts::default(), policy).ok()?.get(address).send().await.ok()?;
@@ -133,7 +132,7 @@ fn build_client(
     }
 }
 
-/// Reads an answer of at most `max` bytes.
+/// Reads a response body of at most `max` bytes.
 async fn read(mut response: Response, max: usize) -> Result<Vec<u8>, RegistryError> {
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await? {
@@ -254,7 +253,7 @@ impl Registry {
         token.token.or(token.access_token).ok_or(RegistryError::BadResponse("a token"))
     }
 
-    /// Returns a successful answer, or reads the error from another one.
+    /// Passes a successful response through, and converts any other into an error.
     async fn check_status(&self, response: Response) -> Result<Response, RegistryError> {
         let status = response.status();
         if status.is_success() {
@@ -284,7 +283,7 @@ impl Registry {
         self.address.join(&path).map_err(|error| RegistryError::Address(error.to_string()))
     }
 
-    /// Repeats a request as long as that may help.
+    /// Retries a request after transient failures.
     async fn with_retries<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
         request: impl Fn() -> F,
@@ -322,9 +321,6 @@ impl Registry {
     }
 
     /// The digest to which the reference refers now, if the registry returns it without the manifest.
-    ///
-    /// # Errors
-    /// See [`RegistryError`].
     pub async fn digest(&self) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", self.reference.version())?;
         self.with_retries(|| async {
@@ -375,7 +371,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Requests the missing rest, and passes it on.
+    /// Requests the rest of the blob and forwards it to `to`.
     async fn resume(
         &self,
         url: &Url,

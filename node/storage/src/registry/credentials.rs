@@ -20,12 +20,7 @@ pub enum Credentials {
     #[default]
     Anonymous,
     /// A user with a password or an access token.
-    Password {
-        /// User name.
-        user: String,
-        /// Password.
-        password: String,
-    },
+    Password { user: String, password: String },
     /// A token that the registry exchanges for access tokens, as some browser logins store it.
     IdentityToken(String),
 }
@@ -48,12 +43,10 @@ pub enum CredentialsError {
     /// There is no directory for the file.
     #[error("there is no home directory: set HOME or DOCKER_CONFIG")]
     NoHome,
-    /// The file cannot be used.
     #[error("{path:?} cannot be used")]
     File {
         /// The path of Docker's settings.
         path: PathBuf,
-        /// Why.
         source: io::Error,
     },
     /// The file contains nothing usable, or the credential helper that it names fails.
@@ -61,14 +54,12 @@ pub enum CredentialsError {
     Unusable {
         /// The path of Docker's settings.
         path: PathBuf,
-        /// The registry.
         registry: String,
-        /// Why.
         reason: String,
     },
 }
 
-/// The path of Docker's settings for the user who runs this program.
+/// The path of the current user's Docker `config.json`.
 fn config_path() -> Result<PathBuf, CredentialsError> {
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".docker"));
     let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or_else(home);
@@ -80,11 +71,8 @@ fn key(registry: &str) -> &str {
     if registry == "docker.io" { "https://index.docker.io/v1/" } else { registry }
 }
 
-/// The credentials that `docker login` or [`remember`] has stored for a registry ([`super::Reference::registry`]). Blocks:
-/// the settings may name a credential helper, which is run.
-///
-/// # Errors
-/// See [`CredentialsError`]; missing credentials are no error.
+/// Loads the credentials that `docker login` or [`save`] stored for a registry ([`super::Reference::registry`]).
+/// Blocks, since it may run a credential helper. Missing credentials are not an error.
 pub fn load(registry: &str) -> Result<Credentials, CredentialsError> {
     match config_path() {
         Ok(file) => read(&file, registry),
@@ -115,18 +103,12 @@ fn read(path: &Path, registry: &str) -> Result<Credentials, CredentialsError> {
 }
 
 /// Stores a password for a registry where `docker login` does, so that both programs use it.
-///
-/// # Errors
-/// See [`CredentialsError`].
 pub fn save(registry: &str, user: &str, password: &str) -> Result<(), CredentialsError> {
     write(&config_path()?, registry, user, password)
 }
 
 /// Removes a registry's credentials from Docker's settings; false if there were none. Those in a credential helper are not
 /// changed.
-///
-/// # Errors
-/// See [`CredentialsError`].
 pub fn remove(registry: &str) -> Result<bool, CredentialsError> {
     let path = config_path()?;
     if !path.exists() {

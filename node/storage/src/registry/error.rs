@@ -20,46 +20,31 @@ pub enum RegistryError {
     /// The connection failed or broke, or nothing was received for too long.
     #[error("the registry cannot be reached")]
     Http(#[from] reqwest::Error),
-    /// The image requires a login or a different one, or it does not exist: registries do not tell which.
+    /// The image requires a login or a different one, or does not exist: registries do not distinguish these.
     #[error("{registry} {} {image}, or has no such image", login_phrase(.had_credentials))]
-    Login {
-        /// The image.
-        image: String,
-        /// Its registry.
-        registry: String,
-        /// Credentials were sent.
-        had_credentials: bool,
-    },
+    Login { image: String, registry: String, had_credentials: bool },
     /// The image, or a part of it, does not exist.
     #[error("{registry} has no {image}")]
-    NotFound {
-        /// The image.
-        image: String,
-        /// Its registry.
-        registry: String,
-    },
+    NotFound { image: String, registry: String },
     /// Another error status.
     #[error("{registry} answered with status {status}{}{}", message_suffix(.message), retry_suffix(.retry_after))]
     Status {
-        /// The registry.
         registry: String,
-        /// The HTTP status.
         status: u16,
-        /// The registry's message.
         message: Option<String>,
-        /// How long the registry asks to wait.
+        /// From the `Retry-After` header.
         retry_after: Option<Duration>,
     },
-    /// The answer is not what was requested.
+    /// The response is not what was requested.
     #[error("the registry did not answer with {0}")]
     BadResponse(&'static str),
-    /// The answer exceeds its bound.
+    /// The response exceeds its size limit.
     #[error("the registry answers with more than {}", human::bytes(*.max as u64))]
     TooLarge {
-        /// The bound, in bytes.
+        /// The limit, in bytes.
         max: usize,
     },
-    /// The registry sent more than the manifest says.
+    /// The registry sent more than the size in the manifest.
     #[error("the registry sent more than the {} that its manifest names", human::bytes(*.expected))]
     Size {
         /// The size in the manifest.
@@ -73,10 +58,10 @@ pub enum RegistryError {
         /// The size in the manifest.
         size: u64,
     },
-    /// The pull is so slow that it gives way to others.
+    /// The pull was too slow, and was aborted to free its slot.
     #[error("the registry sent less than {} in {}", human::bytes(STALL_BYTES), human::duration(*.within))]
     Stalled {
-        /// The time in which so little was received.
+        /// The measurement period.
         within: Duration,
     },
     /// The reader of the stream failed, and reports the reason itself.

@@ -1,7 +1,7 @@
-//! Images from registries: their names, credentials and platforms, and pulling them into the store.
+//! Registry images: references, credentials, platforms, and pulling into the store.
 //!
-//! What is absent: pushing, and storing credentials on nodes. This uses reqwest directly: client libraries for registries
-//! hide how long to wait before a retry, read answers of any size into memory, and reuse the first login for all callers.
+//! Out of scope: pushing, and storing credentials on nodes. This uses reqwest directly, because registry client
+//! libraries hide the retry delay, buffer responses of any size, and reuse the first login for all callers.
 
 mod challenge;
 mod client;

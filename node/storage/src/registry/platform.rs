@@ -1,4 +1,4 @@
-//! Selects the image for a processor among those of an index. Pure.
+//! Selects the image for a platform from an index. Pure.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::images::config::goarch;
 use crate::oci::manifest::Descriptor;
 
-/// A processor as registries name it; the operating system is Linux.
+/// A CPU architecture as registries name it. The operating system is always Linux.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Platform {
     /// `amd64`, `arm64`, `arm`, ...
@@ -16,14 +16,13 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// The platform of this host.
     pub fn host() -> Self {
         let architecture = goarch(std::env::consts::ARCH).to_owned();
         let variant = if architecture == "arm" { "v7" } else { "" };
         Platform { architecture, variant: variant.to_owned() }
     }
 
-    /// How well an image for this architecture and variant suits: higher is better, none means that it does not run.
+    /// Ranks an image's architecture and variant: higher is better, `None` means that it cannot run.
     fn score(&self, architecture: &str, variant: &str) -> Option<u32> {
         // The default variants of architectures.
         let number = |variant: &str| match (variant.trim_start_matches('v').parse::<u32>(), architecture) {
@@ -41,10 +40,7 @@ impl Platform {
         self.score(architecture, variant).is_some()
     }
 
-    /// The best of several images, or else the platforms of all.
-    ///
-    /// # Errors
-    /// When none runs on this platform.
+    /// Picks the best image. If none runs on this platform, the error lists the available platforms.
     pub fn choose<'a>(&self, images: &'a [Descriptor]) -> Result<&'a Descriptor, Vec<String>> {
         let platform_of = |image: &Descriptor| {
             let platform = image.platform.as_ref()?;

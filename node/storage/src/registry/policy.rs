@@ -1,7 +1,7 @@
-//! Which registries a node asks for whom.
+//! Restricts which registries a node contacts on behalf of a tenant.
 //!
-//! A tenant names a registry, and a node asks it from its own host. So the name must lead nowhere that others cannot reach:
-//! neither by itself, nor by DNS, nor by a redirection.
+//! The tenant names the registry, but the node connects from its own host. The name must therefore not reach internal
+//! addresses, whether directly, through DNS or through a redirect.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use fabric::model::EgressFilter;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
-/// Addresses besides the link-local ones at which clouds serve hosts their secrets. Machines cannot reach them, either.
+/// Cloud metadata addresses outside the link-local range. Machines cannot reach them either.
 const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
 const METADATA_V6: [Ipv6Addr; 3] = [
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
@@ -17,12 +17,11 @@ const METADATA_V6: [Ipv6Addr; 3] = [
     Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
 ];
 
-/// The registries that a node asks.
+/// The registries that a node may contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RegistryPolicy {
-    /// Any.
     Any,
-    /// Those that a fence leaves open, and none on the host itself.
+    /// Only addresses that the filter allows, and none on the host itself.
     Restricted(Arc<EgressFilter>),
 }
 
@@ -49,7 +48,7 @@ fn proxies() -> Vec<String> {
 }
 
 impl RegistryPolicy {
-    /// Whether a host may be asked, as it stands in an address without a port. A name is judged again when it is looked up.
+    /// Whether a URL host, without port, may be contacted. DNS names are checked again when resolved.
     pub fn allows(&self, host: &str) -> bool {
         let RegistryPolicy::Restricted(fence) = self else { return true };
         let host = host.trim_matches(['[', ']']).trim_end_matches('.');
@@ -61,7 +60,7 @@ impl RegistryPolicy {
         }
     }
 
-    /// The same for registries without TLS, which must have been opened.
+    /// The policy for plain HTTP registries, which must be allowed explicitly.
     pub fn without_tls(&self) -> Self {
         match self {
             RegistryPolicy::Any => RegistryPolicy::Any,
@@ -69,7 +68,6 @@ impl RegistryPolicy {
         }
     }
 
-    /// Those of the addresses of a name that may be asked.
     fn filter_allowed(&self, found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
         found.filter(|address| self.allows(&address.ip().to_string())).collect()
     }
@@ -83,7 +81,7 @@ impl Resolve for RegistryPolicy {
         let policy =
             if proxies().iter().any(|proxy| proxy == name.as_str()) { RegistryPolicy::Any } else { self.clone() };
         Box::pin(async move {
-            // A name that does not exist gets the same answer, so that nobody learns which names the operator has.
+            // An unknown name gets the same error, so that tenants cannot probe the operator's DNS names.
             let allowed =
                 policy.filter_allowed(tokio::net::lookup_host((name.as_str(), 0)).await.into_iter().flatten());
             match allowed.is_empty() {

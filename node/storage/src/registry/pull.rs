@@ -37,19 +37,18 @@ pub type ProgressFn = Arc<dyn Fn(Progress) + Send + Sync>;
 /// The image to pull.
 #[derive(Debug, Clone)]
 pub struct PullRequest {
-    /// The name of the image.
     pub reference: Reference,
     /// The credentials for its registry; used only for this pull.
     pub credentials: Credentials,
     /// The platform; none means that of this node.
     pub platform: Option<Platform>,
-    /// The registries that may be asked.
+    /// The registries that may be contacted.
     pub policy: RegistryPolicy,
-    /// Images whose layers need not be fetched again if they are here; none for all images.
+    /// Local images whose layers may be reused; `None` means all.
     pub reusable: Option<BTreeSet<Digest>>,
 }
 
-/// The manifest to which a reference led.
+/// The manifest that a reference resolved to.
 struct ResolvedManifest {
     /// The digest to which the reference itself refers, which may be that of an index.
     resolved: String,
@@ -83,10 +82,8 @@ async fn find_manifest(
     Err(ImportError::Document(format!("its indexes name each other more than {INDEX_DEPTH_MAX} times")))
 }
 
-/// The digest to which a reference refers now. If it differs from an image's [`OriginV1::named`], there is a newer image.
-///
-/// # Errors
-/// See [`TakeError`].
+/// Resolves a reference to its current digest. If that differs from an image's [`OriginV1::resolved_digest`], there is
+/// a newer image.
 pub async fn resolve_digest(request: &PullRequest) -> Result<String, ImportError> {
     let registry =
         Registry::new(&request.reference, &request.credentials, Timeouts::default(), request.policy.clone())?;
@@ -100,7 +97,7 @@ pub async fn resolve_digest(request: &PullRequest) -> Result<String, ImportError
 /// without TLS.
 ///
 /// # Errors
-/// See [`TakeError`]; in particular [`RegistryError::Login`].
+/// See [`ImportError`]; in particular [`RegistryError::Login`].
 pub async fn sign_in(registry: &str, credentials: &Credentials) -> Result<(), ImportError> {
     let reference: Reference =
         format!("{registry}/any").parse().map_err(|_| RegistryError::Address(registry.to_owned()))?;
@@ -108,9 +105,6 @@ pub async fn sign_in(registry: &str, credentials: &Credentials) -> Result<(), Im
 }
 
 /// Pulls an image into the store; fails if it stalls.
-///
-/// # Errors
-/// See [`TakeError`].
 pub async fn pull(
     store: &Store,
     request: &PullRequest,
@@ -190,14 +184,14 @@ async fn download(
     .await?
 }
 
-/// An image on this node that was made from the same manifest, stored under the new name.
+/// Finds a local image with the same manifest, and stores it under the new name.
 fn reuse_local(
     (store, reusable): (&Store, Option<&BTreeSet<Digest>>),
     platform: &Platform,
     origin: OriginV1,
 ) -> Result<Option<(Digest, Image)>, ImportError> {
     for digest in store.held_among(reusable)? {
-        // A damaged image is skipped; it is fetched anew elsewhere.
+        // Skip damaged images; they are fetched again elsewhere.
         let Ok(Image::V2(mut image)) = store.image(&digest) else { continue };
         let Some(existing) = image.origin.as_mut().filter(|existing| existing.manifest == origin.manifest) else {
             continue;

@@ -21,11 +21,10 @@ pub struct Reference {
     plain_http: bool,
 }
 
-/// Why a text is no valid name of an image.
+/// An invalid image reference.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{input:?} is no name of an image: {reason}")]
 pub struct ReferenceError {
-    /// The text.
     pub input: String,
     /// The mistake, and what is expected.
     pub reason: String,

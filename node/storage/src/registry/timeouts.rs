@@ -5,15 +5,14 @@ use std::time::Duration;
 /// Time-outs of a pull. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
-    /// Time-out for connecting.
     pub connect: Duration,
     /// When nothing is received for this long, the request is repeated.
     pub idle: Duration,
-    /// Pause before the second try; doubles with each further one.
+    /// Delay before the first retry; doubles with each further one.
     pub initial_backoff: Duration,
-    /// Longest pause that a registry may ask for; if it asks for more, the pull fails.
+    /// Longest delay that a registry may request; a longer one fails the pull.
     pub max_backoff: Duration,
-    /// A pull that receives next to nothing for this long is aborted, since others wait for its place.
+    /// A pull that makes almost no progress for this long is aborted, since others wait for its slot.
     pub stall: Duration,
 }
 
@@ -29,19 +28,18 @@ impl Default for Timeouts {
     }
 }
 
-/// Failed tries in a row after which a pull fails. A try that received something starts the count anew.
+/// Consecutive failed attempts after which a pull fails. Receiving data resets the count.
 const TRIES_MAX: u32 = 6;
-/// The same as long as the registry was never reached, so that a wrong name is reported soon.
+/// Lower attempt limit for connection failures, so that a wrong name is reported quickly.
 const CONNECT_TRIES_MAX: u32 = 3;
 
-/// The type of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryClass {
-    /// The registry answered, and would give the same answer again.
+    /// A retry would get the same response.
     Permanent,
     /// No connection was established.
     Unreachable,
-    /// The connection broke or stalled, or the registry is busy; it may have said how long to wait.
+    /// The connection broke or stalled, or the registry is busy. Holds the requested delay, if any.
     Transient(Option<Duration>),
 }
 

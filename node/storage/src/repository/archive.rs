@@ -1,7 +1,7 @@
-//! Backups of data other than volumes: sequences of frames, such as a backup of a whole cluster.
+//! Backups of data other than volumes: sequences of frames, such as a cluster backup.
 //!
-//! Frames are joined to pieces whose ends depend on the content. So a change costs only the piece that contains it, and
-//! unchanged pieces are already stored when the next backup is made.
+//! Frames are joined into chunks with content-defined boundaries. A change therefore costs only the chunk that contains
+//! it, and unchanged chunks are already stored at the next backup.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -15,11 +15,10 @@ use super::repo::{Backup, BackupContent, Repository};
 use super::writer::Writer;
 use crate::stream::blocking;
 
-/// Fewest bytes of a piece.
 const CHUNK_BYTES_MIN: usize = 64 << 10;
-/// A piece ends after a frame whose digest begins with less than this: after about every eighth frame.
+/// A chunk ends after a frame whose first digest byte is below this: about every eighth frame.
 const BOUNDARY_THRESHOLD: u8 = 32;
-/// Pieces that are read at the same time.
+/// Chunks that are read concurrently.
 const READ_AHEAD: usize = 8;
 
 /// A backup that is being written.
@@ -32,9 +31,6 @@ pub struct Archive {
 
 impl Archive {
     /// Adds the next frame.
-    ///
-    /// # Errors
-    /// When the place fails.
     pub async fn add(&mut self, writer: &mut Writer, frame: &[u8]) -> Result<(), RepoError> {
         for part in frame.chunks(BLOCK_BYTES_MAX) {
             if self.chunk.len() + part.len() > BLOCK_BYTES_MAX {
@@ -56,9 +52,6 @@ impl Archive {
     }
 
     /// Completes the backup of all added frames.
-    ///
-    /// # Errors
-    /// As [`Writer::keep`].
     pub async fn finish(mut self, writer: &mut Writer, metadata: Backup) -> Result<Backup, RepoError> {
         self.end_chunk(writer).await?;
         writer.commit(Backup { size_bytes: self.size_bytes, ..metadata }, &self.content).await
@@ -66,10 +59,7 @@ impl Archive {
 }
 
 impl Repository {
-    /// Writes all frames of such a backup to `to`, in order.
-    ///
-    /// # Errors
-    /// When a piece is missing or damaged, or `to` refuses.
+    /// Writes all frames of an [`Archive`] backup to `to`, in order.
     pub async fn extract(
         &self,
         key: &Arc<BackupKey>,

@@ -21,22 +21,20 @@ use super::store::{Object, Store, StoreError};
 use super::target::BackupTarget;
 use crate::registry::{RetryClass, Timeouts, connect_to};
 
-/// Default region of buckets.
 const DEFAULT_REGION: &str = "us-east-1";
-/// Largest answer, in bytes.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// Characters of a server's message that are reported.
 const MESSAGE_CHARS_MAX: usize = 300;
-/// Idle time-out: the server answers only after it has received a whole object.
+/// Long, because the server responds only after it has received a whole object.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Most pages of one list.
+/// Maximum pages per listing.
 const PAGES_MAX: usize = 100_000;
-/// Error codes that are not caused by the request: it is repeated.
+/// Error codes after which the request is retried.
 const TRANSIENT_CODES: [&str; 4] = ["BadDigest", "InvalidDigest", "RequestTimeout", "XAmzContentChecksumMismatch"];
 /// Error codes that concern the credentials, whatever the request.
 const AUTH_ERROR_CODES: [&str; 5] =
     ["ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "RequestTimeTooSkewed", "SignatureDoesNotMatch"];
-/// Words in servers' messages about an object that must not be deleted yet.
+/// Keywords in server messages that indicate an object is protected from deletion.
 const PROTECTION_KEYWORDS: [&str; 5] = ["lock", "retention", "retain", "immutable", "worm"];
 
 /// A bucket, or the part of it below a prefix.
@@ -105,7 +103,7 @@ fn amz_date(now: Duration) -> String {
 }
 
 impl Bucket {
-    /// The bucket of a place; `to` is its name without `s3://`. Sends nothing yet.
+    /// Opens a target's bucket; `to` is its name without `s3://`. Sends no request.
     ///
     /// # Errors
     /// When the name is invalid, or there are no credentials.
@@ -114,7 +112,6 @@ impl Bucket {
         Self::with_timeouts(target, to, clock, timeouts)
     }
 
-    /// The same with other time-outs.
     pub(super) fn with_timeouts(
         target: &BackupTarget,
         to: &str,
@@ -160,7 +157,7 @@ impl Bucket {
         self.send(Request { method, url, query, range: None, body, sum }).await
     }
 
-    /// Sends a request, and repeats it as long as that may help.
+    /// Sends a request, retrying transient failures.
     async fn send(&self, request: Request<'_>) -> Result<Option<Vec<u8>>, StoreError> {
         let mut failed = 0;
         loop {
@@ -230,7 +227,7 @@ impl Bucket {
         Ok(bytes)
     }
 
-    /// Converts an unsuccessful answer to a result.
+    /// Converts an error response to a result.
     fn handle_error(
         &self,
         request: &Request<'_>,

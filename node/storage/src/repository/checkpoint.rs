@@ -1,9 +1,9 @@
-//! Reads a volume as it was at one moment, from the node that has it, by the same protocol as its copies.
+//! Reads a consistent checkpoint of a volume from its primary, with the same protocol as its copies.
 //!
-//! Blocks that the repository has already are recognised by their digests and not sent. New blocks are first written to a
-//! file near the volume, so that other copies need not wait for the place. If a piece is in the repository and a part of it
-//! changes meanwhile, the new blocks are stored as a patch: the rest of the piece, as it was at that moment, is not known
-//! here.
+//! Blocks already in the repository are recognised by digest and not sent. New blocks are first spooled to a file near
+//! the volume, so that other copies need not wait for the backup target. If a chunk is in the repository and part of it
+//! changes meanwhile, the new blocks are stored as a patch, because the rest of the chunk as of the checkpoint is not
+//! available here.
 #![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
 
 use std::fs::{self, File, OpenOptions};
@@ -31,17 +31,15 @@ use crate::volumes::{
 
 /// Time-out for a message from the volume's node, which may be busy with other copies.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
-/// Blocks that may wait to be sent to the place: 2 GiB.
+/// Maximum blocks spooled for upload: 2 GiB.
 const SPOOL_BLOCKS_MAX: u64 = 524_288;
 
-/// A callback for progress: the part that is done, and the whole.
+/// Progress callback: `(done, total)`.
 pub type BackupProgress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
 
-/// A volume as it was at one moment.
+/// A volume's content at one point in time.
 pub struct VolumeCheckpoint {
-    /// The moment.
     pub stamp: Stamp,
-    /// Size of the volume in bytes.
     pub size_bytes: u64,
     spool: ReceivedBlocks,
 }
@@ -50,11 +48,10 @@ pub struct VolumeCheckpoint {
 struct ReceivedBlocks {
     /// A file with the blocks at their positions in the volume.
     file: Arc<File>,
-    /// The set of received blocks.
     received: BlockSet,
     /// Number of received blocks, counting those that were sent again.
     count: u64,
-    /// The digest of each piece when it was compared; none for a piece that is sent as a whole.
+    /// Each chunk's digest at comparison time; `None` for a chunk that is sent in full.
     digests: Vec<Option<Digest>>,
 }
 
@@ -66,8 +63,8 @@ fn open_unlinked(path: &Path) -> io::Result<File> {
 }
 
 impl ReceivedBlocks {
-    /// The pieces to request. A piece of which a part was received before is requested as a whole, since its digest
-    /// includes that part.
+    /// Returns the chunks to request. A partly received chunk is requested in full, since its digest includes that
+    /// part.
     fn differing(&mut self, compared: &CompareRequestV1, writer: &Writer) -> Vec<u64> {
         let end = compared.first as usize + compared.digests.len();
         self.digests.resize(self.digests.len().max(end), None);
@@ -110,11 +107,11 @@ impl ReceivedBlocks {
     }
 }
 
-/// Reads one moment of a volume from the node that has it, without the blocks that the writer's repository has. The file
-/// `waiting` holds the blocks until they are stored; nothing stays there.
+/// Reads a checkpoint from the volume's primary, skipping blocks that the writer's repository has. Blocks are spooled
+/// in a temporary file at `spool_path` until they are stored.
 ///
 /// # Errors
-/// [`VaultError::TooMuch`] when too many blocks would have to wait; when the stream breaks or the disk refuses.
+/// [`RepoError::SpoolFull`] when too many blocks would be spooled; stream and disk errors.
 pub async fn read_checkpoint(
     writer: &Writer,
     mut primary: Pipe,
@@ -146,7 +143,7 @@ pub async fn read_checkpoint(
     }
 }
 
-/// Encodes the new blocks of a piece as a patch: a bitmap of the new blocks, then their content.
+/// Encodes a chunk's new blocks as a patch: a bitmap of the new blocks, then their content.
 fn patch(bits: [u64; 4], chunk: &[u8]) -> Vec<u8> {
     let mut patch: Vec<u8> = bits.iter().flat_map(|word| word.to_le_bytes()).collect();
     let is_new = |block: &usize| (bits[block / 64] >> (block % 64)) & 1 == 1;
@@ -155,7 +152,7 @@ fn patch(bits: [u64; 4], chunk: &[u8]) -> Vec<u8> {
     patch
 }
 
-/// Decodes a [`patch`]: the blocks, each with its number in the piece. None when it is invalid.
+/// Decodes a [`patch`] into blocks, each with its index in the chunk. `None` if it is invalid.
 pub fn decode_patch(patch: &[u8]) -> Option<Vec<(u64, &[u8])>> {
     let (head, blocks) = patch.split_at_checked(32)?;
     let is_new = |block: &u64| (head[*block as usize / 8] >> (block % 8)) & 1 == 1;
@@ -166,9 +163,6 @@ pub fn decode_patch(patch: &[u8]) -> Option<Vec<(u64, &[u8])>> {
 
 impl VolumeCheckpoint {
     /// Adds the received blocks to the repository; returns the block names of the whole volume.
-    ///
-    /// # Errors
-    /// When the place or the disk fails.
     pub async fn add(self, writer: &mut Writer, progress: BackupProgress<'_>) -> Result<BackupContent, RepoError> {
         let ReceivedBlocks { file, received, digests, .. } = self.spool;
         let (blocks, total, zeros) = (self.size_bytes / BLOCK, received.count(), Digest::default());
@@ -177,7 +171,7 @@ impl VolumeCheckpoint {
             let first = chunk * CHUNK_BLOCKS;
             let (bits, count) = (received.bits(first), CHUNK_BLOCKS.min(blocks - first));
             let new: u64 = bits.iter().map(|word| u64::from(word.count_ones())).sum();
-            // Pieces by which the volume has grown since it was compared were empty then.
+            // Chunks added by growth since the comparison were empty at that time.
             let before = digests.get(chunk as usize).copied().unwrap_or(Some(zeros));
             let before = match before {
                 Some(digest) if digest == zeros => BlockName::ZEROS,
@@ -218,11 +212,8 @@ async fn put(writer: &mut Writer, bytes: Vec<u8>) -> Result<BlockName, RepoError
     }
 }
 
-/// Adds the present content of a volume, which may be in use, piece by piece. Then little is left to read for its next
-/// moment.
-///
-/// # Errors
-/// When the place or the disk fails.
+/// Uploads the current content of a volume, which may be in use, chunk by chunk. That leaves little to read for the
+/// next checkpoint.
 pub async fn pre_copy(writer: &mut Writer, volume: &Path, progress: BackupProgress<'_>) -> Result<(), RepoError> {
     let path = volume.to_owned();
     let image = Arc::new(blocking(move || Image::open(&path)).await??);

@@ -84,9 +84,6 @@ fn folders(root: &Path) -> io::Result<Vec<String>> {
 
 impl Directory {
     /// Opens an existing directory.
-    ///
-    /// # Errors
-    /// When there is none.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         if path.is_absolute() && path.is_dir() {
             return Ok(Directory(path.to_owned()));

@@ -11,12 +11,12 @@ use super::pack::{Extent, Table, take_table, write_table};
 /// A pack is rewritten when less than this part of it is needed, as a divisor.
 const SPARSE_DIVISOR: u64 = 2;
 
-/// The head of an index object, before its tables.
+/// The header of an index object, which precedes its tables.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct IndexHeader {
     /// Packs, each with the number of blocks in its table.
     pub packs: Vec<(Digest, usize)>,
-    /// Packs of which nothing is needed, with the time since when, in Unix milliseconds.
+    /// Unused packs, each with the time it became unused, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dropped: Vec<(Digest, u64)>,
 }
@@ -41,9 +41,9 @@ pub fn packs_of(objects: &[(IndexHeader, Vec<u8>)]) -> BTreeSet<Digest> {
 #[derive(Debug, Default)]
 pub struct Index {
     packs: Vec<Digest>,
-    /// Locations of blocks: the number of a pack, and the place in it.
+    /// Each block's pack number and position in that pack.
     blocks: BTreeMap<BlockName, (u32, Extent)>,
-    /// Packs that are about to be removed, with the time since when nothing of them is needed.
+    /// Packs pending removal, each with the time it became unused.
     pub dropped: BTreeMap<Digest, u64>,
 }
 
@@ -55,8 +55,8 @@ impl Index {
         self.blocks.extend(table.iter().map(|(name, extent)| (*name, (number, *extent))));
     }
 
-    /// Merges all objects of an index; `there` are the existing packs. None when an object is inconsistent. Packs that are
-    /// missing or about to be removed contribute no blocks.
+    /// Merges all index objects; `None` if one is inconsistent. Packs that are not in `existing` or are pending removal
+    /// contribute no blocks.
     pub fn merge(objects: &[(IndexHeader, Vec<u8>)], existing: &BTreeMap<Digest, u64>) -> Option<Self> {
         let mut index = Index::default();
         index.dropped.extend(objects.iter().flat_map(|(header, _)| header.dropped.iter().copied()));
@@ -82,7 +82,6 @@ impl Index {
         self.packs.get(number as usize).copied().unwrap_or_default()
     }
 
-    /// Whether there are no blocks.
     pub fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }

@@ -25,7 +25,7 @@ const ZSTD_LEVEL: i32 = 3;
 /// Largest block, in bytes.
 pub const BLOCK_BYTES_MAX: usize = 1 << 20;
 
-/// The text is no valid key. It is not repeated in the error.
+/// An invalid key. The error does not include the input.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("this is no key of backups: expected one line that begins with AGE-SECRET-KEY-1")]
 pub struct KeyError;
@@ -45,7 +45,7 @@ impl fmt::Debug for BlockName {
     }
 }
 
-/// The key with which a node makes backups. Its `Debug` output does not reveal it.
+/// The key with which a node writes backups. Its `Debug` output does not reveal it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WriteKey {
     recipient: x25519::Recipient,
@@ -68,9 +68,6 @@ impl WriteKey {
     }
 
     /// Builds the key from its two parts, as returned by [`WriteKey::parts`].
-    ///
-    /// # Errors
-    /// When one is invalid.
     pub fn from_parts(recipient: &str, secret: &str) -> Result<Self, KeyError> {
         let secret: Digest = secret.parse().map_err(|_| KeyError)?;
         Ok(WriteKey::new(recipient.parse().map_err(|_| KeyError)?, secret.0))
@@ -88,15 +85,12 @@ impl WriteKey {
         name
     }
 
-    /// A mark by which backups made with this key are recognised.
+    /// Identifies the backups that were created with this key.
     pub fn fingerprint(&self) -> String {
         Digest(*blake3::keyed_hash(&self.metadata_key, b"mark").as_bytes()).short()
     }
 
     /// Compresses a block and encrypts it for the operator.
-    ///
-    /// # Errors
-    /// When there is not enough memory.
     pub fn encrypt(&self, content: &[u8]) -> io::Result<Vec<u8>> {
         let packed = zstd::bulk::compress(content, ZSTD_LEVEL)?;
         age::encrypt(&self.recipient, &packed).map_err(|error| io::Error::other(error.to_string()))

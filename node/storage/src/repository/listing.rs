@@ -1,8 +1,8 @@
-//! Parses the pages of a bucket's list. Pure.
+//! Parses the pages of a bucket listing. Pure.
 //!
-//! A page with few names or none is not necessarily the last: a server examines a fixed number of names for each page,
-//! which may include those of deleted objects. So only the server can tell where the list continues, and one that does not
-//! tell is refused: an object that is missing in a list may be taken for deleted.
+//! A short or empty page is not necessarily the last: a server examines a fixed number of names per page, which may
+//! include deleted objects. Only the server can say where the listing continues, so a truncated page without a
+//! continuation is rejected: an object missing from a listing could be treated as deleted.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub enum Continuation {
 /// The objects and folders directly below a folder, or some of them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// The objects, with names relative to the place's prefix.
+    /// Names are relative to the target's prefix.
     pub objects: Vec<Object>,
     /// The names of the folders, without a slash.
     pub folders: BTreeSet<String>,
@@ -87,10 +87,11 @@ pub fn query(prefix: &str, next: Option<&Continuation>) -> String {
     sign::query(&[("delimiter", "/"), ("list-type", "2"), ("prefix", prefix), (key, value)])
 }
 
-/// Parses a page of the list below `prefix`. The first `place` bytes of each name, the place's own prefix, are removed.
+/// Parses a page of the listing below `prefix`, and strips the target's prefix, the first `base_len` bytes, from each
+/// name.
 ///
 /// # Errors
-/// The reason why the list is unreliable.
+/// The reason why the listing is unreliable.
 pub fn read(xml: &str, prefix: &str, base_len: usize) -> Result<Page, String> {
     if !xml.contains("<ListBucketResult") || !xml.trim_end().ends_with("</ListBucketResult>") {
         return Err("the answer is no list of objects".to_owned());
@@ -110,7 +111,7 @@ pub fn read(xml: &str, prefix: &str, base_len: usize) -> Result<Page, String> {
     let mut objects = Vec::new();
     for object in elements(xml, "Contents") {
         let key = name(element(object, "Key").unwrap_or_default());
-        // Some programs also create an object for each folder.
+        // Some tools also create an object for each folder.
         if folder_of(&key)? || key == prefix {
             continue;
         }

@@ -1,11 +1,10 @@
-//! Ensures that only one writer at a time uses the backups of a volume.
+//! Ensures that a volume's backup repository has only one writer at a time.
 //!
-//! A writer stores a lock object, then checks that there is no other one. When two writers start at once, both may give up,
-//! but they never both continue. Locks of crashed writers are recognised by their age. Only times reported by the place are
-//! compared, so clocks need not agree.
+//! A writer stores a lock object, then checks that there is no other. Two writers that start at once may both give up,
+//! but never both continue. Locks of crashed writers expire by age. Only times reported by the target are compared, so
+//! clocks need not agree.
 //!
-//! Some places do not allow deletions. There a released lock is marked as void in its object, which the same writer uses
-//! again later.
+//! If the target forbids deletion, a released lock is marked as void, and the same writer reuses its object later.
 
 use std::time::Duration;
 
@@ -26,9 +25,9 @@ const STALE_MS: u64 = 900_000;
 /// A writer of backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockHolder {
-    /// Its id. A holder never writes twice at the same time, so its own old locks are void.
+    /// A holder never writes twice at the same time, so old locks with its id are void.
     pub id: String,
-    /// Its name for people.
+    /// Display name.
     pub name: String,
 }
 
@@ -103,10 +102,11 @@ async fn refresh(repository: Repository, object: String, claim: Claim) {
 }
 
 impl Lock {
-    /// Acquires the lock of a repository.
+    /// Acquires a repository's lock.
     ///
     /// # Errors
-    /// [`VaultError::Locked`] while another writer has it; [`VaultError::Unlisted`] when the place's lists are unreliable.
+    /// [`RepoError::Locked`] while another writer holds it; [`RepoError::Unlisted`] when the target's listings are
+    /// unreliable.
     pub async fn acquire(repository: &Repository, holder: &LockHolder) -> Result<Self, RepoError> {
         let free = claims(repository).await?.into_iter().find(|(_, claim)| claim.void && claim.by.id == holder.id);
         let object = match free {
@@ -130,18 +130,12 @@ impl Lock {
         Ok(lock)
     }
 
-    /// Checks that no other writer has removed the lock as expired.
-    ///
-    /// # Errors
-    /// [`VaultError::Outrun`] when another writer has.
+    /// Fails with [`RepoError::LockLost`] if another writer has removed the lock as expired.
     pub async fn check(&self) -> Result<(), RepoError> {
         if is_valid(&self.repository, &self.object).await? { Ok(()) } else { Err(RepoError::LockLost) }
     }
 
-    /// Releases the lock.
-    ///
-    /// # Errors
-    /// When the place fails: then the lock expires by its age.
+    /// Releases the lock. If that fails, the lock expires by age.
     pub async fn release(mut self) -> Result<(), RepoError> {
         self.refresh_task.abort();
         clear(&self.repository, &self.object, &self.claim).await?;

@@ -1,5 +1,4 @@
-//! Finds credentials for buckets where other programs of the same user find them: in the environment, or in
-//! `~/.aws/credentials`.
+//! Finds bucket credentials in the standard locations: the environment, or `~/.aws/credentials`.
 //!
 //! A client reads them and sends them with its request. Nodes store them only for scheduled backups, and encrypted.
 #![expect(clippy::disallowed_methods, reason = "reads the settings of the user who runs a command")]
@@ -12,10 +11,7 @@ use std::path::{Path, PathBuf};
 use super::sign::S3Credentials;
 use super::store::StoreError;
 
-/// The credentials of the user who runs this program, if there are any.
-///
-/// # Errors
-/// When the file cannot be read.
+/// Returns the current user's credentials, if any.
 pub fn find() -> Result<Option<S3Credentials>, StoreError> {
     let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
     if let (Some(access_key), Some(secret_key)) = (variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) {

@@ -1,19 +1,19 @@
-//! Backups of volumes, and of clusters themselves, outside of the cluster: in a directory or an S3-compatible bucket.
+//! Off-cluster backups of volumes and of the cluster itself, in a directory or an S3-compatible bucket.
 //!
-//! ```text
-//! <place>/<volume>/format         the version of the format, and a mark of the key
-//!                  backups/<id>   one for each backup; written last
-//!                  pieces/<id>    the names of its blocks, in the order of the volume
-//!                  packs/<id>     blocks, encrypted to the operator's key
-//!                  index/<id>     locations of the blocks; rebuilt from the packs when it is lost
-//!                  locks/<id>     locks of writers
-//!                  removed        removed backups whose blocks are still to be deleted
-//! ```
-//! Blocks are 1 MiB pieces of the volume, named by a keyed hash of their content: a block that is stored already is never
-//! sent again, however old it is. A volume in use is read in the same way as for its copies, so that a backup is consistent
-//! with a single moment.
+//! A repository, `<target>/<volume>/`, contains:
+//! - `format`: the format version and the key's fingerprint
+//! - `backups/<id>`: one per backup; written last
+//! - `pieces/<id>`: a backup's block names, in volume order
+//! - `packs/<id>`: blocks, encrypted to the operator's key
+//! - `index/<id>`: block locations; rebuilt from the packs if lost
+//! - `locks/<id>`: writer locks
+//! - `removed`: removed backups whose blocks are still to be deleted
 //!
-//! What is absent: when to make backups, and which node has a volume. The place is not trusted: it can lose backups, but
+//! Blocks are 1 MiB chunks of the volume, named by a keyed hash of their content, so a stored block is never sent
+//! again. A volume in use is read with the same protocol as for its copies, so a backup is consistent at one point in
+//! time.
+//!
+//! Out of scope: backup scheduling, and which node has a volume. The target is not trusted: it can lose backups, but
 //! neither read nor alter them.
 
 use std::io;
@@ -60,13 +60,10 @@ pub use writer::Writer;
 /// Why an operation on backups failed.
 #[derive(Debug, Error)]
 pub enum RepoError {
-    /// The place failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The backups were made with another key.
     #[error("these backups were made with another key")]
     WrongKey,
-    /// The backups were made by a later version.
     #[error("these backups have format {0}, and this version of smartnode reads formats up to {FORMAT}")]
     NewerFormat(u32),
     /// An object has changed since it was written.
@@ -81,10 +78,10 @@ pub enum RepoError {
     /// Another writer has taken over the lock.
     #[error("another node has begun to write to the backups of this volume")]
     LockLost,
-    /// The place's lists are incomplete, so nothing may be removed.
+    /// The target's listings are incomplete, so nothing may be removed.
     #[error("{0} is there, but is missing in the list of its folder")]
     Unlisted(String),
-    /// Blocks of this backup were deleted while it was made.
+    /// Blocks of this backup were deleted while it was being written.
     #[error("somebody has deleted blocks that this backup needs while it was made")]
     BlocksDeleted,
     /// The volume changes too much during the backup to store the changes on this node.
@@ -98,7 +95,7 @@ pub enum RepoError {
     Io(#[from] io::Error),
 }
 
-/// Hint for places that do not allow deletions.
+/// Hint for targets that do not allow deletion.
 const PROTECTED_HINT: &str = "remove old backups with credentials that may delete: smartnode volume backups prune";
 
 impl From<RepoError> for Refusal {

@@ -1,9 +1,7 @@
-//! Packs are objects with many blocks each, so that a place contains only few objects.
+//! A pack is an object that holds many blocks, which keeps the number of objects in a target low.
 //!
-//! ```text
-//! encrypted blocks | sealed table of the blocks | length of the table, u32 little endian
-//! ```
-//! A pack is named by the digest of its bytes, so that anyone can verify it.
+//! Layout: the encrypted blocks, the sealed block table, and the table's length as a little-endian u32. A pack is named
+//! by the digest of its bytes, so anyone can verify it.
 
 use fabric::ids::Digest;
 use fabric::seams::Entropy;
@@ -18,15 +16,13 @@ const BLOCKS_MAX: usize = 1024;
 const ENTRY_BYTES: usize = 24;
 /// The table lies within this many last bytes of a pack.
 pub const TAIL_BYTES: u64 = 32 << 10;
-/// The purpose for which tables are sealed.
+/// Associated data for sealing tables.
 const TABLE_CONTEXT: &str = "table";
 
 /// The position of a block in its pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Extent {
-    /// Offset of its first byte.
     pub offset: u32,
-    /// Its size.
     pub bytes: u32,
 }
 
@@ -42,7 +38,7 @@ pub fn write_table(table: &[(BlockName, Extent)], to: &mut Vec<u8>) {
     }
 }
 
-/// Removes a table with `lines` entries from the beginning of `from`; none when there are too few bytes.
+/// Consumes a table of `count` entries from the start of `from`; `None` if there are too few bytes.
 pub fn take_table(from: &mut &[u8], count: usize) -> Option<Table> {
     let (table, rest) = from.split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
     *from = rest;
@@ -63,11 +59,8 @@ pub struct Pack {
 /// A finished pack, ready to be stored.
 #[derive(Debug)]
 pub struct FinishedPack {
-    /// Its name.
     pub name: Digest,
-    /// All its bytes.
     pub content: Vec<u8>,
-    /// Its blocks.
     pub table: Table,
 }
 
@@ -83,12 +76,10 @@ impl Pack {
         self.content.len() >= FULL_BYTES || self.table.len() >= BLOCKS_MAX
     }
 
-    /// Whether there is nothing in it.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    /// Whether the pack contains this block.
     pub fn has(&self, name: BlockName) -> bool {
         self.table.iter().any(|(other, _)| *other == name)
     }

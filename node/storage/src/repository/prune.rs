@@ -1,12 +1,12 @@
 //! Removes old backups, and the blocks that only they needed.
 //!
-//! The place's lists may be incomplete, and an interrupted run may leave anything behind. So nothing is removed before all
-//! remaining backups were found complete. And blocks are only removed if they belonged to a backup that a run has removed:
-//! the object `removed` lists these backups before the first one is deleted. The blocks of backups that were deleted by
-//! hand or never completed stay, since their lists of blocks still exist.
+//! The target's listings may be incomplete, and an interrupted run may leave anything behind. Nothing is therefore
+//! removed until all remaining backups are found complete. Blocks are removed only if they belonged to a backup that
+//! pruning removed: the object `removed` lists these backups before the first is deleted. Blocks of manually deleted or
+//! unfinished backups stay, since their block lists still exist.
 //!
-//! An unneeded pack is removed a day later, since a reader of a backup may have looked up its blocks there. When a pack is
-//! rewritten, its needed blocks are copied without decrypting them.
+//! An unneeded pack is removed a day later, since a reader may already have located blocks in it. When a pack is
+//! rewritten, its needed blocks are copied without decryption.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,14 +56,14 @@ impl Repository {
         Ok(())
     }
 
-    /// The names of the backups that have a list of blocks.
+    /// Ids of the backups that have a block list.
     async fn block_lists(&self) -> Result<BTreeSet<String>, RepoError> {
         let objects = self.store.list(&self.object("pieces")).await?;
         Ok(objects.iter().map(|object| id_of(&object.name).to_owned()).collect())
     }
 
-    /// Adds the blocks in lists without a backup. If such a backup does exist, the place's lists are incomplete, which is
-    /// an error.
+    /// Adds the blocks of block lists that have no backup. Fails if such a backup does exist, since the target's
+    /// listings are then incomplete.
     async fn add_orphaned(
         &self,
         ids: impl Iterator<Item = &String>,
@@ -84,11 +84,10 @@ impl Repository {
 }
 
 impl Writer {
-    /// Keeps the last `count` backups, at least one, and always the backup `made` just now. Returns the number of removed
-    /// ones.
+    /// Keeps the last `count` backups, at least one, and always `created`. Returns the number removed.
     ///
     /// # Errors
-    /// When the place fails. Nothing is removed if a remaining backup is incomplete, or the place's lists are.
+    /// When the target fails. Nothing is removed if a remaining backup or a listing is incomplete.
     pub async fn prune(&mut self, count: usize, created: Option<&Backup>) -> Result<usize, RepoError> {
         let (mut backups, unreadable) = self.repository.backups().await?;
         if let Some(created) = created.filter(|created| !backups.iter().any(|backup| backup.id == created.id)) {

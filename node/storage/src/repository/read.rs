@@ -29,14 +29,11 @@ const READ_AHEAD: usize = 4;
 /// Receives blocks while they are read.
 #[async_trait]
 pub trait BlockHandler: Send {
-    /// Takes one block; `pieces` are the volume's pieces that consist of it. An error ends the reading.
-    ///
-    /// # Errors
-    /// The reason to stop.
+    /// Handles one block; `chunks` are the volume chunks with this content. An error stops the read.
     async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError>;
 }
 
-/// A block to read for one piece of the volume.
+/// The location of the block for one volume chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BlockLocation {
     pub pack: u32,
@@ -45,7 +42,7 @@ pub(super) struct BlockLocation {
     pub chunk: u64,
 }
 
-/// Groups neighbours with the same value of `of`.
+/// Groups consecutive items with the same `key`.
 fn group_by<T: PartialEq>(needed: &[BlockLocation], key: impl Fn(&BlockLocation) -> T) -> Vec<Range<usize>> {
     let mut ranges: Vec<Range<usize>> = Vec::new();
     for (at, item) in needed.iter().enumerate() {
@@ -89,7 +86,7 @@ impl Repository {
         tokio::spawn(async move { store.get(&object, Some(part)).await })
     }
 
-    /// Reads blocks and passes them to `to`, each with its pieces.
+    /// Reads blocks and passes them to `to`, each with its chunk numbers.
     async fn read_blocks(
         &self,
         (key, index): (&Arc<BackupKey>, &Index),
@@ -123,10 +120,8 @@ impl Repository {
         Ok(())
     }
 
-    /// Sends a backup by the protocol in which a volume is sent to a new, empty copy, and ends the stream.
-    ///
-    /// # Errors
-    /// When a block is missing or damaged, or the stream breaks: then the receiver has no valid volume.
+    /// Sends a backup with the protocol that fills a new, empty copy, and closes the stream. After an error the
+    /// receiver has no valid volume.
     pub async fn send<W: AsyncWrite + Send + Unpin>(
         &self,
         key: &Arc<BackupKey>,
@@ -147,10 +142,8 @@ impl Repository {
         Ok(finish(to).await?)
     }
 
-    /// Reads all blocks of all backups, each of them once.
-    ///
-    /// # Errors
-    /// When the place fails. Missing and damaged blocks are in the report.
+    /// Reads every block of every backup once. Missing and damaged blocks are listed in the report, not returned as
+    /// errors.
     pub async fn verify(&self, key: &Arc<BackupKey>, progress: BackupProgress<'_>) -> Result<VerifyReport, RepoError> {
         let (backups, unreadable) = self.backups().await?;
         let mut report =
@@ -208,7 +201,7 @@ impl Repository {
 pub struct VerifyReport {
     /// Backups that are complete.
     pub good: Vec<Backup>,
-    /// Backups that are not.
+    /// Backups with missing or damaged data.
     pub damaged: Vec<Backup>,
     /// The errors, with the names of objects.
     pub errors: BTreeSet<String>,
@@ -253,7 +246,7 @@ async fn send_part(to: &mut (impl AsyncWrite + Unpin), first: u64, bytes: &[u8])
     Ok(())
 }
 
-/// Sends complete pieces.
+/// Sends complete chunks.
 struct ChunkSender<'a, W>(&'a mut W);
 
 #[async_trait]
@@ -267,7 +260,7 @@ impl<W: AsyncWrite + Send + Unpin> BlockHandler for ChunkSender<'_, W> {
     }
 }
 
-/// Sends the blocks in patches, which replace parts of pieces.
+/// Sends the blocks of patches, which replace parts of chunks.
 struct PatchSender<'a, W>(&'a mut W);
 
 #[async_trait]

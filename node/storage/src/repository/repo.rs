@@ -15,22 +15,19 @@ use super::keys::{BlockName, WriteKey};
 use super::pack::{TAIL_BYTES, read_table};
 use super::store::{Object, Store};
 
-/// Version of the format that this program writes and reads.
+/// The repository format version that this build writes and reads.
 pub const FORMAT: u32 = 1;
 /// Objects that are read at the same time.
 const PARALLEL_READS: usize = 16;
-/// Compression level of notes.
+/// Compression level for metadata objects.
 const ZSTD_LEVEL: i32 = 3;
-/// Packs that are missing in a list are first looked up by name in this number. If none of these exists, the others are
-/// assumed to be gone as well.
+/// Number of unlisted packs that are probed by name first. If none of them exists, the rest are assumed to be gone too.
 const PROBE_SAMPLE: usize = 64;
 
 /// The clock and the source of randomness for work with backups.
 #[derive(Debug, Clone)]
 pub struct BackupEnv {
-    /// Time.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
     pub entropy: Arc<dyn Entropy>,
 }
 
@@ -39,31 +36,29 @@ pub(super) fn id_of(object: &str) -> &str {
     object.rsplit('/').next().unwrap_or_default()
 }
 
-/// The unencrypted header: it tells which version of the program and which key the other objects need.
+/// The unencrypted header: the format version and the key that the other objects need.
 #[derive(Debug, Serialize, Deserialize)]
 struct Format {
     smartnode_volume_backups: u32,
     key: String,
 }
 
-/// A backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
-    /// Its name, unique within its repository; names are in chronological order.
+    /// Unique within the repository. Ids sort chronologically.
     #[serde(skip)]
     pub id: String,
-    /// The cluster that made it; empty in backups of version 0.3.
+    /// The cluster that created the backup; empty in backups from version 0.3.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cluster: String,
-    /// The volume's tenant.
     pub tenant: String,
-    /// The volume's name at that time.
+    /// The volume's name at backup time.
     pub volume: String,
-    /// The moment of its content, in Unix milliseconds.
+    /// Timestamp of the content, in Unix milliseconds.
     pub made_ms: u64,
     /// Size of the volume in bytes.
     pub size_bytes: u64,
-    /// Bytes that were sent to the place for it.
+    /// Bytes uploaded to the target.
     pub sent_bytes: u64,
     /// The group backup that it is a part of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -82,9 +77,9 @@ pub struct BackupGroup {
 /// The content of a backup: names of blocks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupContent {
-    /// The blocks of the volume's pieces, in order.
+    /// The block of each volume chunk, in order.
     pub chunks: Vec<BlockName>,
-    /// Patches that replace parts of pieces, each with the number of its piece.
+    /// Patches that replace parts of chunks, each with its chunk number.
     pub patches: Vec<(u64, BlockName)>,
 }
 
@@ -92,7 +87,7 @@ pub struct BackupContent {
 #[derive(Clone)]
 pub struct Repository {
     pub(super) store: Arc<dyn Store>,
-    /// The folder in the place: the volume's id, or [`CLUSTER`] followed by the cluster's id.
+    /// The folder in the target: the volume id, or [`CLUSTER_PREFIX`] followed by the cluster id.
     pub folder: String,
     pub(super) key: WriteKey,
     pub(super) env: BackupEnv,
@@ -106,10 +101,10 @@ fn damaged(object: &str) -> RepoError {
 }
 
 impl Repository {
-    /// Opens the backups in a folder of a place; none if there are none.
+    /// Opens the repository in a folder of a target; `None` if there is none.
     ///
     /// # Errors
-    /// [`VaultError::Key`], [`VaultError::Newer`], [`VaultError::Damaged`], and those of the place.
+    /// [`RepoError::WrongKey`], [`RepoError::NewerFormat`], [`RepoError::Damaged`], and target errors.
     pub async fn open(
         store: &Arc<dyn Store>,
         folder: &str,
@@ -131,9 +126,6 @@ impl Repository {
     }
 
     /// Creates a repository in a folder.
-    ///
-    /// # Errors
-    /// When the place fails.
     pub async fn create(
         store: &Arc<dyn Store>,
         folder: &str,
@@ -148,19 +140,15 @@ impl Repository {
         Ok(repository)
     }
 
-    /// The repositories of all volumes in a place that were made with this key.
+    /// The target's volume repositories that use this key.
     ///
     /// # Errors
-    /// [`VaultError::Key`] when there are repositories, but all were made with other keys; otherwise as
-    /// [`Repository::open`].
+    /// [`RepoError::WrongKey`] when repositories exist but all use other keys; otherwise as [`Repository::open`].
     pub async fn list_volumes(store: &Arc<dyn Store>, key: &WriteKey, env: &BackupEnv) -> Result<Vec<Self>, RepoError> {
         Self::find(store, key, env, |folder| folder.parse::<VolumeId>().is_ok()).await
     }
 
     /// The repositories of all clusters.
-    ///
-    /// # Errors
-    /// As [`Repository::all`].
     pub async fn list_clusters(
         store: &Arc<dyn Store>,
         key: &WriteKey,
@@ -170,9 +158,6 @@ impl Repository {
     }
 
     /// The repositories of all volumes and clusters.
-    ///
-    /// # Errors
-    /// As [`Repository::all`].
     pub async fn list_all(store: &Arc<dyn Store>, key: &WriteKey, env: &BackupEnv) -> Result<Vec<Self>, RepoError> {
         let is_wanted = |folder: &str| folder.starts_with(CLUSTER_PREFIX) || folder.parse::<VolumeId>().is_ok();
         Self::find(store, key, env, is_wanted).await
@@ -211,7 +196,7 @@ impl Repository {
         self.object(&format!("packs/{pack}"))
     }
 
-    /// Encodes a note, followed by further bytes, as the content of the object with this name.
+    /// Encodes, compresses and seals a JSON value, followed by `tail`, for the named object.
     pub(super) fn payload<T: Serialize>(&self, object: &str, metadata: &T, tail: &[u8]) -> Result<Vec<u8>, RepoError> {
         let metadata = serde_json::to_vec(metadata).map_err(std::io::Error::other)?;
         let content = [&(metadata.len() as u32).to_le_bytes(), metadata.as_slice(), tail].concat();
@@ -219,7 +204,7 @@ impl Repository {
         Ok(self.key.seal(object, packed, &*self.env.entropy))
     }
 
-    /// Stores a note, followed by further bytes.
+    /// Stores `metadata`, followed by `tail`.
     pub(super) async fn write<T: Serialize>(&self, object: &str, metadata: &T, tail: &[u8]) -> Result<(), RepoError> {
         Ok(self.store.put(object, self.payload(object, metadata, tail)?).await?)
     }
@@ -237,9 +222,6 @@ impl Repository {
     }
 
     /// Returns the readable backups, oldest first, and the errors of the others.
-    ///
-    /// # Errors
-    /// When the place fails.
     pub async fn backups(&self) -> Result<(Vec<Backup>, Vec<RepoError>), RepoError> {
         let mut objects = self.store.list(&self.object("backups")).await?;
         objects.sort_by(|a, b| a.name.cmp(&b.name));
@@ -258,15 +240,10 @@ impl Repository {
         Ok((backups, unreadable))
     }
 
-    /// The content of a backup.
-    ///
-    /// # Errors
-    /// When they cannot be read.
     pub async fn content(&self, backup: &Backup) -> Result<BackupContent, RepoError> {
         self.content_by_id(&backup.id).await
     }
 
-    /// The same by the backup's id.
     pub(super) async fn content_by_id(&self, id: &str) -> Result<BackupContent, RepoError> {
         let object = self.object(&format!("pieces/{id}"));
         let (patches, chunks) = self.read::<Vec<(u64, [u8; 16])>>(&object).await?;
@@ -284,7 +261,7 @@ impl Repository {
         Ok(objects.into_iter().filter_map(pack).collect())
     }
 
-    /// Returns those of `packs` that exist although the place's list lacks them.
+    /// Returns those of `packs` that exist although the target does not list them.
     async fn unlisted(&self, packs: &[Digest]) -> Result<Vec<Digest>, RepoError> {
         let probe = |pack: Digest| async move {
             let first = self.store.get(&self.pack(pack), Some(0..1)).await?;
@@ -309,9 +286,6 @@ impl Repository {
     }
 
     /// Returns those of `packs` that no longer exist.
-    ///
-    /// # Errors
-    /// When the place fails.
     pub(super) async fn missing_packs(&self, packs: BTreeSet<Digest>) -> Result<Vec<Digest>, RepoError> {
         let existing = self.packs().await?;
         let mut gone: Vec<Digest> = packs.into_iter().filter(|pack| !existing.contains_key(pack)).collect();
@@ -320,11 +294,8 @@ impl Repository {
         Ok(gone)
     }
 
-    /// The locations of the blocks. The flag tells that the index was lost or damaged and had to be rebuilt from the packs.
-    /// Blocks in deleted packs are left out, even if the stored index lists them.
-    ///
-    /// # Errors
-    /// When the place fails.
+    /// Loads the block index. The flag is true if the index was lost or damaged and had to be rebuilt from the packs.
+    /// Blocks in deleted packs are omitted, even if the stored index lists them.
     pub async fn index(&self) -> Result<(Index, bool), RepoError> {
         let mut existing = self.packs().await?;
         let mut objects = Vec::new();
@@ -346,9 +317,6 @@ impl Repository {
     }
 
     /// Rebuilds the index from the tables of all packs. The blocks of damaged packs are missing in it.
-    ///
-    /// # Errors
-    /// When the place fails.
     pub async fn rebuild_index(&self) -> Result<Index, RepoError> {
         let read = stream::iter(self.packs().await?).map(|(pack, bytes)| async move {
             let part = bytes.saturating_sub(TAIL_BYTES)..bytes;

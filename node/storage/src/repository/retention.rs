@@ -39,9 +39,6 @@ pub(super) fn expired(backups: &[Backup], complete: &BTreeSet<String>, keep: usi
 
 impl Repository {
     /// The number of backups that pruning to `keep` would remove.
-    ///
-    /// # Errors
-    /// When the store fails.
     pub async fn count_expired(&self, keep: usize) -> Result<usize, RepoError> {
         let (backups, _) = self.backups().await?;
         Ok(expired(&backups, &complete_groups(self, &backups).await?, keep).len())

@@ -9,7 +9,7 @@ fn cipher(key: &[u8; 32]) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key).expect("it has the length of the cipher's keys"))
 }
 
-/// Encrypts `content`. It can only be opened for the same purpose `about`.
+/// Encrypts `content`. It can only be opened with the same `context`.
 pub fn seal(key: &[u8; 32], context: &str, mut content: Vec<u8>, entropy: &dyn Entropy) -> Vec<u8> {
     let nonce: [u8; NONCE_BYTES] = random_bytes(entropy);
     let sealed = cipher(key).seal_in_place_append_tag(

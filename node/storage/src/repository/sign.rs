@@ -12,7 +12,6 @@ use ring::{digest, hmac};
 pub struct S3Credentials {
     /// Id of the access key.
     pub access_key: String,
-    /// Its secret.
     pub secret_key: String,
     /// The session token of a temporary key.
     pub session_token: Option<String>,
@@ -35,7 +34,6 @@ pub struct UnsignedRequest<'a> {
     pub path: &'a str,
     /// The query as written by [`query`].
     pub query: &'a str,
-    /// The body.
     pub body: &'a [u8],
     /// The checksum by which the server verifies the body.
     pub sum: BodyChecksum,

@@ -1,4 +1,4 @@
-//! Places for backups, as operators specify them.
+//! Backup targets, as operators specify them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use super::directory::Directory;
 use super::sign::S3Credentials;
 use super::store::{Store, StoreError};
 
-/// A place for backups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupTarget {
     /// A directory, or `s3://BUCKET/PREFIX`.
@@ -18,17 +17,15 @@ pub struct BackupTarget {
     /// The bucket's server, if it is not Amazon's. If its host begins with the bucket's name, the bucket is addressed by
     /// host, otherwise by path.
     pub endpoint: Option<String>,
-    /// The bucket's region.
     pub region: Option<String>,
-    /// The credentials for the server.
     pub login: Option<S3Credentials>,
 }
 
 impl BackupTarget {
-    /// Opens the place. Sends nothing to a server yet.
+    /// Opens the target without contacting a server.
     ///
     /// # Errors
-    /// When `to` is invalid, or the directory does not exist.
+    /// When `location` is invalid, or the directory does not exist.
     pub fn open(&self, clock: Arc<dyn Clock>) -> Result<Arc<dyn Store>, StoreError> {
         match self.location.strip_prefix("s3://") {
             Some(to) => Ok(Arc::new(Bucket::open(self, to, clock)?)),

@@ -71,7 +71,7 @@ async fn send(pipe: &mut Pipe, content: &[u8], first: usize, count: usize) {
     }
 }
 
-/// Plays the node that has the volume; a machine writes while the volume is compared and sent.
+/// Acts as the volume's primary. A machine writes while the volume is compared and sent.
 async fn run_primary(mut pipe: Pipe, content: &mut [u8], concurrent: &Writes, at_ms: u64) {
     let _have: CopyHelloV1 = read_record(&mut pipe.reader, IDLE_TIMEOUT).await.unwrap();
     let digests = content.chunks(CHUNK_BYTES).map(digest).collect();
@@ -94,7 +94,7 @@ async fn run_primary(mut pipe: Pipe, content: &mut [u8], concurrent: &Writes, at
 /// An operator who backs up a volume.
 struct Operator {
     key: Arc<BackupKey>,
-    /// The directory for waiting blocks and restored volumes.
+    /// The directory for spooled blocks and restored volumes.
     scratch: PathBuf,
 }
 
@@ -111,7 +111,7 @@ impl Operator {
         }
     }
 
-    /// Backs up the volume after the writes `meanwhile`, and keeps `keep` backups.
+    /// Backs up the volume while the `concurrent` writes happen, and keeps `keep` backups.
     async fn back_up(
         &self,
         store: &Arc<dyn Store>,
@@ -207,14 +207,14 @@ fn stored_blocks_are_not_uploaded_again() {
         let first = operator.back_up(&store, &mut content, (&vec![], 1, 9)).await.unwrap();
         let second = operator.back_up(&store, &mut content, (&vec![], 2, 9)).await.unwrap();
         assert!(first.sent_bytes > 0 && second.sent_bytes == 0, "{first:?} {second:?}");
-        // Only one block of a stored piece has changed: only that block is sent.
+        // Only one block of a stored chunk has changed, so only that block is sent.
         let third = operator.back_up(&store, &mut content, (&vec![(300, 9)], 3, 9)).await.unwrap();
         assert!((1..2_000).contains(&third.sent_bytes), "{third:?}");
         assert!(operator.restore(&store, &third).await == content);
     });
 }
 
-/// A place that fails after a number of requests.
+/// A store that fails after a number of requests.
 struct FailingStore {
     store: Arc<dyn Store>,
     left: AtomicUsize,

@@ -38,10 +38,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Acquires the right to write.
-    ///
-    /// # Errors
-    /// [`VaultError::Locked`] while another writer has it; when the place fails.
+    /// Locks the repository for writing. Fails with [`RepoError::Locked`] while another writer holds the lock.
     pub async fn begin(repository: Repository, holder: &LockHolder) -> Result<Self, RepoError> {
         let lock = Lock::acquire(&repository, holder).await?;
         let (index, was_rebuilt) = repository.index().await?;
@@ -64,10 +61,7 @@ impl Writer {
         (self.index.find(name).is_some() || self.pack.has(name)).then_some(name)
     }
 
-    /// Adds a block unless it is stored already.
-    ///
-    /// # Errors
-    /// When the place fails; the failed upload may be that of an earlier block.
+    /// Adds a block unless it is already stored. An upload error may belong to an earlier block.
     pub async fn put(&mut self, digest: &Digest, content: Vec<u8>) -> Result<BlockName, RepoError> {
         if let Some(name) = self.find(digest) {
             return Ok(name);
@@ -158,11 +152,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes a backup of these blocks, which must all have been added.
+    /// Creates a backup from these blocks, which must all have been added.
     ///
     /// # Errors
-    /// When the place fails; [`VaultError::Outrun`] when another writer has taken over, [`VaultError::Emptied`] when some
-    /// of the blocks were deleted meanwhile. Then the backup does not exist.
+    /// Target errors; [`RepoError::LockLost`] when another writer has taken over; [`RepoError::BlocksDeleted`] when
+    /// some blocks were deleted meanwhile. The backup then does not exist.
     pub async fn commit(&mut self, backup: Backup, content: &BackupContent) -> Result<Backup, RepoError> {
         self.flush().await?;
         self.append_index().await?;
@@ -181,7 +175,7 @@ impl Writer {
         Ok(backup)
     }
 
-    /// A name for a new backup that sorts after all others, even if a clock was ahead when one of those was made.
+    /// An id that sorts after all existing ones, even those created while a clock was ahead.
     async fn next_id(&self, created_ms: u64) -> Result<String, RepoError> {
         let random: [u8; 4] = random_bytes(&*self.repository.env.entropy);
         let others = self.repository.store.list(&self.repository.object("backups")).await?;
@@ -191,10 +185,7 @@ impl Writer {
         Ok(format!("{time:013}-{:08x}", u32::from_le_bytes(random)))
     }
 
-    /// Releases the right to write.
-    ///
-    /// # Errors
-    /// When the place fails. The backups that were made exist nevertheless.
+    /// Releases the lock. Committed backups exist even if this fails.
     pub async fn close(self) -> Result<(), RepoError> {
         self.lock.release().await
     }

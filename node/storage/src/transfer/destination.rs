@@ -21,7 +21,6 @@ use crate::tree::entry::{Layer, LayerError, LayerKindV1, LayerPageV1, LimitCount
 /// resume.
 #[derive(Debug, Error)]
 pub enum ReceiveError {
-    /// The stream failed.
     #[error("the layer did not arrive")]
     Stream(#[from] StreamError),
     /// The source's manifest is invalid.
@@ -55,30 +54,23 @@ impl From<WireError> for ReceiveError {
     }
 }
 
-/// Reads from a new stream which move it belongs to. The caller must check it against the ledger before [`receive`].
-///
-/// # Errors
-/// When the stream breaks or the source sends another message.
+/// Reads the move and machine ids from a new stream. The caller must check them against the ledger before [`receive`].
 pub async fn accept(reader: &mut (impl AsyncRead + Unpin)) -> Result<(MoveId, MachineId), ReceiveError> {
     let open: TransferOpenV1 = stream::read_record(reader, IDLE_TIMEOUT).await?;
     Ok((open.id, open.machine))
 }
 
 /// Refuses a transfer; the source gets the reason.
-///
-/// # Errors
-/// When the stream broke.
 pub async fn refuse(writer: &mut (impl AsyncWrite + Unpin), refusal: Refusal) -> Result<(), StreamError> {
     write_record(writer, &refusal).await?;
     stream::finish(writer).await
 }
 
-/// Receives the layer of move `id` into `<root>/<id>` until it is prepared: verified, complete and on disk. `room` gets the
-/// number of bytes still to receive, and returns how many are allowed; none if unknown. It is called before each block,
-/// since other programs write to the disk as well.
+/// Receives the layer of move `id` into `<root>/<id>` until it is prepared: verified, complete and on disk. `space`
+/// takes the number of bytes still to receive and returns how many are allowed, or `None` if unknown. It is called
+/// before each block, since other processes write to the disk too.
 ///
-/// # Errors
-/// See [`ReceiveError`]; the source gets the reason.
+/// Errors are also sent to the source.
 pub async fn receive(
     (reader, writer): (&mut (impl AsyncRead + Unpin), &mut (impl AsyncWrite + Unpin)),
     root: &Path,
@@ -182,7 +174,6 @@ async fn read_layer(reader: &mut (impl AsyncRead + Unpin)) -> Result<(Layer, Lay
     }
 }
 
-/// Checks that so many bytes may still be received.
 fn check_space(needed: u64, space: &mut impl FnMut(u64) -> Option<u64>) -> Result<(), ReceiveError> {
     match space(needed) {
         Some(space) if needed > space => Err(ReceiveError::NoSpace { needed, available: space }),
@@ -190,7 +181,6 @@ fn check_space(needed: u64, space: &mut impl FnMut(u64) -> Option<u64>) -> Resul
     }
 }
 
-/// Size of these blocks.
 fn missing_bytes(layer: &Layer, missing: &[(u32, u32)]) -> u64 {
     let bytes = |(entry, block): &(u32, u32)| match &layer.entries[*entry as usize].kind {
         LayerKindV1::File { size, .. } => block_len(*size, *block) as u64,

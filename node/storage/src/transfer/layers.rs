@@ -24,9 +24,6 @@ pub type SpaceCheck<'a> = &'a mut (dyn FnMut(u64) -> Option<u64> + Send);
 #[async_trait]
 pub trait Layers: fmt::Debug + Send + Sync {
     /// Starts to send a machine's layer for this move over a new stream. `report` gets the progress.
-    ///
-    /// # Errors
-    /// When the destination refuses or does not answer.
     async fn send(
         &self,
         stream: Stream,
@@ -46,9 +43,6 @@ pub trait Layers: fmt::Debug + Send + Sync {
     ) -> Result<PreparedLayer, ReceiveError>;
 
     /// Whether the layer of a move is prepared on this node.
-    ///
-    /// # Errors
-    /// When the disk cannot be read.
     fn is_prepared(&self, id: MoveId) -> Result<bool, StagingError>;
 
     /// Makes the prepared layer the disk of the machine, which must exist and be down.
@@ -64,9 +58,6 @@ pub trait Layers: fmt::Debug + Send + Sync {
     async fn abort(&self, id: MoveId) -> Result<(), StagingError>;
 
     /// The moves with a staged layer on this node.
-    ///
-    /// # Errors
-    /// When the disk cannot be read.
     fn staged(&self) -> Result<BTreeSet<MoveId>, StagingError>;
 }
 
@@ -81,30 +72,18 @@ pub trait LayerSender: Send {
     async fn sync(&mut self) -> Result<Duration, SendError>;
 
     /// Sends changes once more while the machine runs. Returns the expected time for the rest.
-    ///
-    /// # Errors
-    /// As [`Outgoing::sync`].
     async fn sync_once(&mut self) -> Result<Duration, SendError>;
 
     /// Bytes that the machine has written since the last pass, which would be sent while it is down; 0 if that is not known
     /// at once.
-    ///
-    /// # Errors
-    /// As [`Outgoing::sync`].
     async fn unsent_bytes(&mut self) -> Result<u64, SendError> {
         Ok(0)
     }
 
     /// Sends the rest; the machine must be down. Afterwards the layer is prepared at the destination.
-    ///
-    /// # Errors
-    /// As [`Outgoing::sync`].
     async fn finish(self: Box<Self>) -> Result<PreparedLayer, SendError>;
 
-    /// The same for a machine that is up and writes nothing.
-    ///
-    /// # Errors
-    /// As [`Outgoing::sync`].
+    /// Like [`Self::finish`], for a machine that is up but not writing.
     async fn finish_paused(self: Box<Self>) -> Result<PreparedLayer, SendError> {
         self.finish().await
     }

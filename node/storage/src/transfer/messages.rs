@@ -18,16 +18,14 @@ pub struct LayerEndV1 {
 /// The first message of a transfer.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransferOpenV1 {
-    /// The move.
     pub id: MoveId,
-    /// The machine whose layer it is.
     pub machine: MachineId,
 }
 
 /// The destination is ready to receive.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransferReadyV1 {
-    /// Blocks that it has already from an earlier stream of the same move.
+    /// Blocks already received over an earlier stream of the same move.
     pub blocks_held: u64,
 }
 
@@ -43,7 +41,6 @@ pub struct MissingBlocksV1 {
 /// The destination has completed a pass.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PassDoneV1 {
-    /// Number of the pass.
     pub pass: u32,
     /// Digest of the manifest, if the staged layer matches it and is on disk; none if blocks changed during the pass.
     pub prepared: Option<Digest>,

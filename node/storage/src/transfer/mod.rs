@@ -1,19 +1,14 @@
-//! Transfers the writable layer of a machine from node to node over one bulk stream, in verified blocks. This is a cold
-//! move: most is sent while the machine runs, and the rest while it is frozen.
+//! Transfers a machine's writable layer between nodes over one bulk stream, in verified blocks. This is a cold move:
+//! most data is sent while the machine runs, and the rest while it is frozen.
 //!
-//! What is absent: deciding who owns the machine (the ledger's SWITCH does that), freezing and starting it (the runtime),
-//! and the connection (any pair of `AsyncRead` and `AsyncWrite`). A transfer that fails changes nothing at the source and
-//! leaves only a staging directory at the destination.
+//! Out of scope: machine ownership (the ledger's SWITCH), freezing and starting (the runtime), and the connection (any
+//! `AsyncRead` and `AsyncWrite` pair). A failed transfer changes nothing at the source and leaves only a staging
+//! directory at the destination.
 //!
-//! ```text
-//! source                                   destination
-//! TransferOpen                        ->
-//!                                     <-   TransferReady
-//! LayerPage ... LayerEnd              ->   (checked; tree shaped)
-//!                                     <-   Lack ...
-//! block block ...                     ->   (each verified by blake3, written)
-//!                                     <-   PassDone          (and again, until the last pass: prepared)
-//! ```
+//! The source sends `TransferOpen` and waits for `TransferReady`. In each pass it then sends `LayerPage`s and a
+//! `LayerEnd`. The destination validates them, updates its tree and replies with `MissingBlocks`. The source sends
+//! those blocks; the destination verifies each with blake3, writes it, and replies with `PassDone`. After the last pass
+//! the layer is prepared.
 
 pub mod destination;
 pub mod layers;
@@ -36,7 +31,6 @@ pub use plan::PassReport;
 pub use source::{SendError, Source};
 pub use staging::{StagingError, abort, adopt, prepared, staged};
 
-/// The progress of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// Number of the pass, from 1.

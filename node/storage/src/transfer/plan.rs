@@ -85,13 +85,13 @@ pub fn changed(have: &Layer, want: &Layer) -> BTreeSet<Vec<u8>> {
 /// Statistics of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PassReport {
-    /// Its number, from 1.
+    /// Counted from 1.
     pub pass: u32,
     /// Size of the blocks that were missing.
     pub delta_bytes: u64,
     /// All bytes written to the stream.
     pub sent_bytes: u64,
-    /// Its duration, including scan and flush.
+    /// Includes the scan and the flush.
     pub duration: Duration,
 }
 

@@ -29,10 +29,8 @@ const READ_AHEAD: usize = 4;
 /// Why a layer could not be sent. The machine's layer at the source is unchanged.
 #[derive(Debug, Error)]
 pub enum SendError {
-    /// The layer cannot be scanned.
     #[error("the machine's disk cannot be moved")]
     Scan(#[from] ScanError),
-    /// The stream failed.
     #[error("the layer could not be sent")]
     Stream(#[from] StreamError),
     /// The destination requested a block that the layer does not have.
@@ -73,9 +71,6 @@ pub struct Source<R, W> {
 
 impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
     /// Starts to transfer the directory `upper` over a new stream.
-    ///
-    /// # Errors
-    /// When the destination refuses or does not answer.
     pub async fn open(
         (mut reader, mut writer): (R, W),
         (id, machine): (MoveId, MachineId),
@@ -112,21 +107,15 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
     }
 
     /// Sends one more pass while the machine runs. Returns the expected time for which the machine will be frozen.
-    ///
-    /// # Errors
-    /// As [`Source::sync`].
     pub async fn sync_once(&mut self) -> Result<Duration, SendError> {
         self.pass(false).await?;
         Ok(plan::predicted_outage(&self.passes).unwrap_or_default())
     }
 
     /// Sends the rest; the machine must be frozen. Afterwards the destination has the layer, verified and on disk.
-    ///
-    /// # Errors
-    /// As [`Source::sync`].
     pub async fn finish(mut self) -> Result<PreparedLayer, SendError> {
         let digest = self.pass(true).await?;
-        // The destination has reported the layer as prepared, so it does not matter whether it notices the end.
+        // The destination has reported the layer as prepared, so a failure to close the stream is harmless.
         let _ = stream::finish(&mut self.writer).await;
         Ok(PreparedLayer { digest, sent_bytes: self.sent_bytes, passes: self.passes })
     }

@@ -1,8 +1,8 @@
-//! The destination's copy of a layer during a transfer: `<root>/<move>/tree`, and `<root>/<move>/prepared` once it is
+//! The destination's copy of a layer during a transfer: `<root>/<move>/tree`, plus `<root>/<move>/prepared` once it is
 //! complete and on disk.
 //!
-//! A crash leaves only such directories; those of unknown moves ([`staged`]) are removed by [`abort`]. Their content is
-//! never trusted: a resumed stream scans the tree anew.
+//! A crash leaves only these directories; [`abort`] removes those of unknown moves (see [`staged`]). Their content is
+//! never trusted: a resumed stream rescans the tree.
 #![expect(clippy::disallowed_methods, reason = "machines' layers are files of the host, below the runtime's seam")]
 
 use std::collections::BTreeSet;
@@ -26,12 +26,10 @@ use crate::tree::write::{self, punch_hole, write_sparsely};
 /// Why staging a layer failed.
 #[derive(Debug, Error)]
 pub enum StagingError {
-    /// The file system refused.
     #[error("{path:?} of the staged layer cannot be written")]
     Io {
         /// The path: relative to the layer, or that of the staging directory.
         path: String,
-        /// Why.
         source: io::Error,
     },
     /// The files staged before cannot be read.
@@ -90,10 +88,8 @@ fn sync_dir(path: &Path) -> Result<(), StagingError> {
 }
 
 impl Staging {
-    /// Opens the staging directory of a move, with the files that an earlier stream left.
-    ///
-    /// # Errors
-    /// When another stream uses it, or the disk refuses.
+    /// Opens the staging directory of a move, with any files from an earlier stream. Fails if another stream is using
+    /// it.
     pub fn open(root: &Path, id: MoveId) -> Result<Self, StagingError> {
         let dir = staging_dir(root, id);
         let tree = dir.join("tree");
@@ -122,9 +118,6 @@ impl Staging {
     }
 
     /// Adapts the staged tree to the checked layer `want`, and returns the blocks that it lacks.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn begin(&mut self, want: Layer) -> Result<Vec<(u32, u32)>, StagingError> {
         let missing = plan::missing_blocks(&self.have, &want);
         let changed = plan::changed(&self.have, &want);
@@ -194,9 +187,6 @@ impl Staging {
 
     /// Ends a pass that is not the last, and flushes it. So the last pass has little left to flush, and nothing if the
     /// layer does not change. Blocks that changed during this pass come with the next one.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn end_pass(&mut self) -> Result<(), StagingError> {
         match self.prepare() {
             Err(StagingError::Incomplete(_)) => self.flush(None),
@@ -212,11 +202,8 @@ impl Staging {
         self.tree_dir.persist(dirty, extra.map(Into::into)).map_err(io_error(&self.dir))
     }
 
-    /// Ends the last pass: sets owners, modes, attributes and times, flushes everything, and only then marks the layer as
-    /// prepared. Returns the digest of the layer.
-    ///
-    /// # Errors
-    /// When blocks are missing or the disk refuses.
+    /// Ends the last pass: sets owners, modes, attributes and times, flushes everything, and only then marks the layer
+    /// as prepared. Returns the layer digest. Fails if blocks are missing.
     pub fn prepare(&mut self) -> Result<Digest, StagingError> {
         let unknown = |entry: &LayerEntryV1| match &entry.kind {
             LayerKindV1::File { blocks, .. } => blocks.iter().filter(|digest| **digest == UNKNOWN).count(),
@@ -261,9 +248,6 @@ fn remove_file(path: &Path) -> Result<(), StagingError> {
 }
 
 /// The digest of the layer that is prepared for a move, if there is one. The destination calls this after a restart.
-///
-/// # Errors
-/// When the mark exists and cannot be read.
 pub fn prepared(root: &Path, id: MoveId) -> Result<Option<Digest>, StagingError> {
     let marker = staging_dir(root, id).join(PREPARED);
     match std::fs::read_to_string(&marker) {
@@ -301,9 +285,6 @@ pub fn adopt(root: &Path, id: MoveId, upper: &Path) -> Result<(), StagingError> 
 }
 
 /// Removes the staged layer of a move, if there is one.
-///
-/// # Errors
-/// When it cannot be removed.
 pub fn abort(root: &Path, id: MoveId) -> Result<(), StagingError> {
     let dir = staging_dir(root, id);
     if !dir.exists() {
@@ -314,9 +295,6 @@ pub fn abort(root: &Path, id: MoveId) -> Result<(), StagingError> {
 }
 
 /// The moves with a staged layer.
-///
-/// # Errors
-/// When the directory cannot be read.
 pub fn staged(root: &Path) -> Result<BTreeSet<MoveId>, StagingError> {
     let listing = match std::fs::read_dir(root) {
         Ok(listing) => listing,

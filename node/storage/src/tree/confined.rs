@@ -1,6 +1,6 @@
 //! Access to the files below one directory, and to nothing else: the kernel resolves every relative path below it.
 //!
-//! Manifests come from peers, and tenants put anything into layers. So paths are first checked ([`is_path`]) and then
+//! Manifests come from peers, and tenants put anything into layers. So paths are first checked ([`is_safe_path`]) and then
 //! opened with `openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS)`: a symbolic link within a path is an error and is never
 //! followed. A link at the end of a path is not followed either.
 
@@ -45,11 +45,10 @@ pub struct Meta<'a> {
     pub owner: Option<(u32, u32)>,
     /// Modification time, seconds and nanoseconds; none leaves it unchanged.
     pub mtime: Option<(i64, u32)>,
-    /// Extended attributes.
     pub xattrs: &'a [(Vec<u8>, Vec<u8>)],
 }
 
-/// An open directory.
+/// An open directory that confines all path lookups to its subtree.
 #[derive(Debug)]
 pub struct ConfinedDir {
     root: OwnedFd,
@@ -58,10 +57,6 @@ pub struct ConfinedDir {
 const BENEATH: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
 impl ConfinedDir {
-    /// Opens the directory at `path`.
-    ///
-    /// # Errors
-    /// When it is no directory or may not be opened.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         Ok(ConfinedDir { root: rustix::fs::open(path, flags, Mode::empty())? })
@@ -99,19 +94,14 @@ impl ConfinedDir {
         Ok((self.open_at(dir.unwrap_or_default(), OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?, name))
     }
 
-    /// Makes a directory with mode 0700.
-    ///
-    /// # Errors
-    /// When the path exists, or its parent is missing.
+    /// Creates a directory with mode 0700. Fails if the path exists or its parent is missing.
     pub fn make_dir(&self, path: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
         Ok(rustix::fs::mkdirat(dir, name, Mode::RWXU)?)
     }
 
-    /// Makes an empty file with mode 0600, open for reading and writing.
-    ///
-    /// # Errors
-    /// When the path exists, or its parent is missing.
+    /// Creates an empty file with mode 0600, open for reading and writing. Fails if the path exists or its parent is
+    /// missing.
     pub fn create(&self, path: &[u8]) -> io::Result<File> {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         Ok(self.open_at(path, flags, Mode::RUSR | Mode::WUSR)?.into())
@@ -126,9 +116,6 @@ impl ConfinedDir {
     }
 
     /// Opens a file for writing.
-    ///
-    /// # Errors
-    /// When there is no regular file.
     pub fn write(&self, path: &[u8]) -> io::Result<File> {
         self.open_regular(path, OFlags::RDWR)
     }
@@ -141,47 +128,33 @@ impl ConfinedDir {
         Ok(fd.into())
     }
 
-    /// Makes a symbolic link. The target is not resolved.
-    ///
-    /// # Errors
-    /// When the path exists, or its parent is missing.
+    /// Creates a symbolic link. The target is not resolved.
     pub fn symlink(&self, path: &[u8], target: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
         Ok(rustix::fs::symlinkat(target, dir, name)?)
     }
 
-    /// Makes `path` a hard link to `of`.
-    ///
-    /// # Errors
-    /// When `of` is missing, or `path` exists.
+    /// Creates `path` as a hard link to `target`.
     pub fn link(&self, target: &[u8], path: &[u8]) -> io::Result<()> {
         let (from, from_name) = self.open_parent(target)?;
         let (dir, name) = self.open_parent(path)?;
         Ok(rustix::fs::linkat(from, from_name, dir, name, AtFlags::empty())?)
     }
 
-    /// Makes a fifo with mode 0600.
-    ///
-    /// # Errors
-    /// When the path exists.
+    /// Creates a FIFO with mode 0600.
     pub fn fifo(&self, path: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
         Ok(rustix::fs::mknodat(dir, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?)
     }
 
-    /// Makes an overlay whiteout: a character device 0/0, which belongs to no driver.
-    ///
-    /// # Errors
-    /// When the path exists, or the caller may not make device nodes.
+    /// Creates an overlay whiteout: a character device 0/0, which belongs to no driver. Requires permission to create
+    /// device nodes.
     pub fn whiteout(&self, path: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
         Ok(rustix::fs::mknodat(dir, name, FileType::CharacterDevice, Mode::empty(), 0)?)
     }
 
     /// Removes `path` with everything below it, if it exists.
-    ///
-    /// # Errors
-    /// When it cannot be removed.
     pub fn remove(&self, path: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
         match remove_at(dir.as_fd(), name, 0) {
@@ -215,9 +188,6 @@ impl ConfinedDir {
     }
 
     /// Sets owner and times of a symbolic link, and also the mode of a fifo. Whiteouts have no attributes of their own.
-    ///
-    /// # Errors
-    /// When the file system refuses.
     pub fn set_meta_unopened(&self, path: &[u8], meta: &Meta<'_>, is_link: bool) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
         if let Some((uid, gid)) = meta.owner {
@@ -237,9 +207,6 @@ impl ConfinedDir {
     }
 
     /// The status of `path` without following links; none if it does not exist.
-    ///
-    /// # Errors
-    /// When the status cannot be read.
     pub fn stat(&self, path: &[u8]) -> io::Result<Option<Stat>> {
         let found = self
             .open_parent(path)
@@ -252,9 +219,6 @@ impl ConfinedDir {
     }
 
     /// Flushes these files and directories to the disk, and optionally one outside of this directory.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn persist<'p>(&self, paths: impl Iterator<Item = &'p [u8]>, extra: Option<OwnedFd>) -> io::Result<()> {
         let batch: Vec<_> = paths.take(FLUSH_EACH_MAX + 1).collect();
         if batch.len() > FLUSH_EACH_MAX {
@@ -265,9 +229,6 @@ impl ConfinedDir {
     }
 
     /// Flushes the whole file system to the disk.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn sync(&self) -> io::Result<()> {
         Ok(rustix::fs::syncfs(&self.root)?)
     }

@@ -21,29 +21,24 @@ mod kind {
     //! In a module of its own, because rkyv's derive copies no comments to the fields that it generates.
     use super::{Archive, Deserialize, Digest, Serialize};
 
-    /// The type of an entry.
     #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
     pub enum LayerKindV1 {
-        /// A directory.
         Dir,
-        /// A file.
         File {
-            /// Its apparent size in bytes.
+            /// Apparent size in bytes.
             size: u64,
             /// The digest of each block of `CHUNK_BYTES`; all zeros means a hole.
             blocks: Vec<Digest>,
         },
-        /// A symbolic link.
         Symlink {
-            /// Its target; mere text here.
+            /// Not resolved here.
             target: Vec<u8>,
         },
         /// A hard link to a file that comes earlier in the manifest.
         Hardlink {
-            /// The path of that file.
+            /// Path of the linked file.
             of: Vec<u8>,
         },
-        /// A fifo.
         Fifo,
         /// An overlay whiteout: it deletes the name from the image below.
         Whiteout,
@@ -55,7 +50,6 @@ mod kind {
 pub struct LayerEntryV1 {
     /// Relative path; empty for the root of the tree, which is always the first entry.
     pub path: Vec<u8>,
-    /// Its type.
     pub kind: LayerKindV1,
     /// Permission bits.
     pub mode: u32,
@@ -74,7 +68,6 @@ pub struct LayerEntryV1 {
 /// A page of a manifest.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LayerPageV1 {
-    /// The next entries.
     pub entries: Vec<LayerEntryV1>,
 }
 
@@ -83,43 +76,31 @@ records!(LayerPageV1 = (331, 1));
 /// A layer that was checked or scanned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Layer {
-    /// Its entries, sorted by path.
+    /// Sorted by path.
     pub entries: Vec<LayerEntryV1>,
 }
 
 /// Why a manifest is refused.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum LayerError {
-    /// A path leads out of the layer or is not in order.
+    /// A path escapes the layer or is out of order.
     #[error("the layer has the bad path {0:?}")]
     Path(String),
     /// An entry's directory is missing.
     #[error("{0:?} lies in no directory of the layer")]
     Orphan(String),
-    /// A bound is exceeded.
     #[error("the layer has too much: {what} over {max}")]
     Limit {
         /// The quantity that is too large.
         what: &'static str,
-        /// The bound.
         max: u64,
     },
     /// The data of an entry is inconsistent.
     #[error("{path:?} is inconsistent: {what}")]
-    Inconsistent {
-        /// The entry.
-        path: String,
-        /// The inconsistency.
-        what: &'static str,
-    },
+    Inconsistent { path: String, what: &'static str },
     /// The entry has an attribute that must not be transferred.
     #[error("{path:?} carries the attribute {name:?}, which does not travel")]
-    Xattr {
-        /// The entry.
-        path: String,
-        /// The attribute.
-        name: String,
-    },
+    Xattr { path: String, name: String },
     /// The pages do not match the digest.
     #[error("the manifest does not match its digest")]
     Digest,
@@ -208,7 +189,7 @@ impl Layer {
     }
 }
 
-/// Counts the quantities that are bounded for a whole layer, while it is built or received.
+/// Enforces the per-layer limits while a layer is built or received.
 #[derive(Debug, Default)]
 pub struct LimitCounter {
     entries: usize,
@@ -217,10 +198,7 @@ pub struct LimitCounter {
 }
 
 impl LimitCounter {
-    /// Counts one entry.
-    ///
-    /// # Errors
-    /// When a bound is exceeded.
+    /// Counts one entry. Fails if a limit is exceeded.
     pub fn add(&mut self, entry: &LayerEntryV1) -> Result<(), LayerError> {
         let blocks = if let LayerKindV1::File { blocks, .. } = &entry.kind { blocks.len() } else { 0 };
         self.entries += 1;
@@ -242,9 +220,6 @@ impl LimitCounter {
 }
 
 /// Checks a peer's manifest, before anything of it is used.
-///
-/// # Errors
-/// See [`LayerError`].
 pub fn check(entries: Vec<LayerEntryV1>) -> Result<Layer, LayerError> {
     let mut dirs: BTreeMap<&[u8], bool> = BTreeMap::new();
     let mut tally = LimitCounter::default();
@@ -276,7 +251,7 @@ pub fn check(entries: Vec<LayerEntryV1>) -> Result<Layer, LayerError> {
     Ok(Layer { entries })
 }
 
-/// Checks the data of one entry. `known` contains the directories (true) and files (false) before it.
+/// Checks one entry. `earlier` holds the preceding directories (true) and files (false).
 fn check_kind(entry: &LayerEntryV1, earlier: &BTreeMap<&[u8], bool>) -> Result<(), LayerError> {
     let bad = |what| Err(LayerError::Inconsistent { path: display_path(&entry.path), what });
     match &entry.kind {

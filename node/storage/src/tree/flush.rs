@@ -8,9 +8,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const THREADS_MAX: usize = 8;
 
 /// Flushes all of these files and directories to the disk.
-///
-/// # Errors
-/// When the disk refuses one of them.
 pub fn all(files: Vec<OwnedFd>) -> io::Result<()> {
     let next = AtomicUsize::new(0);
     let work = || -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Bounds of trees, for machines' disks and images alike.
+//! Limits for trees, both of machine disks and of images.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use fabric::limits::CHUNK_BYTES;
 pub const PATH_BYTES_MAX: usize = 4096;
 /// Longest component of a path, in bytes: the limit of Linux file systems.
 pub const COMPONENT_BYTES_MAX: usize = 255;
-/// Most entries of one tree.
+/// Maximum entries per tree.
 pub const TREE_ENTRIES_MAX: usize = 1_000_000;
 /// Largest apparent size of one file, so that its block list fits a frame.
 pub const TREE_FILE_BYTES_MAX: u64 = 64 << 30;
-/// Most blocks of one tree: one incomplete block for each file, plus 256 GiB of full ones.
+/// Maximum blocks per tree: one partial block per file, plus 256 GiB of full ones.
 pub const TREE_BLOCKS_MAX: usize = TREE_ENTRIES_MAX + (256 << 30) / CHUNK_BYTES;
 /// Bytes of all paths, targets and attributes of one tree; bounded, since its entries are held in memory.
 pub const TREE_TEXT_BYTES_MAX: usize = 256 << 20;
-/// Most extended attributes of one entry.
+/// Maximum extended attributes per entry.
 pub const XATTRS_MAX: usize = 64;
 /// Bytes of all extended attributes of one entry (Linux allows 64 KiB a value).
 pub const XATTR_BYTES_MAX: usize = 128 * 1024;
@@ -24,9 +24,8 @@ pub const XATTR_BYTES_MAX: usize = 128 * 1024;
 pub const PAGE_BYTES: usize = 512 * 1024;
 /// A file counts as unchanged only if its change time was at least this much older than the flush before it was read.
 pub const SETTLE_TIME: Duration = Duration::from_secs(30);
-/// Trees with less content than this are read completely in every scan: that costs less than the flush that a shortcut
-/// requires.
+/// Smaller trees are read completely in every scan, which costs less than the flush that the scan cache requires.
 pub const SCAN_CACHE_BYTES_MIN: u64 = 256 << 20;
-/// Up to this many files are flushed one by one. For more, the whole file system is flushed, which on a busy host also
-/// waits for other programs' data.
+/// Up to this many files are flushed individually. For more, the whole file system is flushed, which on a busy host
+/// also waits for other processes' data.
 pub const FLUSH_EACH_MAX: usize = 64;

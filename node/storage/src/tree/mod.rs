@@ -1,7 +1,7 @@
-//! One format for trees of files, used for images and for transfers of machines' writable layers.
+//! The file tree format shared by images and by transfers of writable layers.
 //!
-//! What is absent: the files' content (blocks are referred to by digest; callers store and transfer them), and decisions
-//! about machines.
+//! Out of scope: file content (blocks are referenced by digest; callers store and transfer them), and decisions about
+//! machines.
 
 pub mod confined;
 pub mod entry;

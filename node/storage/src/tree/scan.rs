@@ -1,10 +1,10 @@
 //! Scans a layer's directory and returns its entries.
 //!
-//! The machine may be running: files that disappear during the scan are left out, and the next pass is right again. But no
-//! change may go unnoticed. So the blocks of a file are reused from an earlier scan only if its change time is the same
-//! *and* was well before a flush that preceded its reading. A flush write-protects mapped pages, so that every later write
-//! through a mapping updates the change time; [`SETTLED`] covers the clock's coarseness and a single long write. Files on
-//! file systems without write-back (tmpfs) are read completely every time.
+//! The machine may be running: files that disappear during the scan are skipped, and the next pass corrects that. No
+//! change may be missed, though. A file's blocks are reused from an earlier scan only if its change time is the same
+//! *and* was well before a flush that preceded the read. A flush write-protects mapped pages, so every later write
+//! through a mapping updates the change time; [`SETTLE_TIME`] covers clock granularity and a single long write. Files
+//! on file systems without write-back (tmpfs) are read completely every time.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,15 +29,12 @@ use crate::zeros::is_zero;
 /// Why a layer cannot be scanned.
 #[derive(Debug, Error)]
 pub enum ScanError {
-    /// The file system refused.
     #[error("{path:?} cannot be read")]
     Io {
         /// Relative path.
         path: String,
-        /// Why.
         source: io::Error,
     },
-    /// The layer exceeds a bound.
     #[error(transparent)]
     Layer(#[from] LayerError),
     /// An entry cannot be transferred.
@@ -45,7 +42,6 @@ pub enum ScanError {
     Unmovable {
         /// Relative path.
         path: String,
-        /// Why.
         what: &'static str,
     },
 }
@@ -73,13 +69,13 @@ struct ScannedFile {
     blocks: Vec<Digest>,
 }
 
-/// Scans one layer repeatedly, and remembers the files that need not be read again.
+/// Scans one layer repeatedly, caching the digests of unchanged files.
 #[derive(Debug)]
 pub struct Scanner {
     cache_bytes_min: u64,
     settle_time: Duration,
     cache: BTreeMap<Inode, ScannedFile>,
-    /// Sockets that the last scan left out: they are useless without the process that made them.
+    /// Sockets skipped by the last scan: they are useless without the process that created them.
     pub skipped: usize,
 }
 
@@ -97,8 +93,7 @@ impl Default for Scanner {
 }
 
 impl Scanner {
-    /// A scanner that remembers files only in layers of at least `shortcut_bytes`, and only after they were unchanged for
-    /// `settled`.
+    /// Caches files only in layers of at least `cache_bytes_min`, and only after they were unchanged for `settle_time`.
     pub(crate) fn new(cache_bytes_min: u64, settle_time: Duration) -> Self {
         Scanner { cache_bytes_min, settle_time, cache: BTreeMap::new(), skipped: 0 }
     }
@@ -110,9 +105,6 @@ impl Scanner {
     }
 
     /// Scans the directory `root`. `last` means that no further scan follows, so that a flush would be of no use.
-    ///
-    /// # Errors
-    /// See [`ScanError`].
     pub fn scan(&mut self, root: &Path, last: bool) -> Result<Layer, ScanError> {
         let root_dir = ConfinedDir::open(root).map_err(io_error(b""))?;
         let mut found = self.walk(&root_dir)?;
@@ -293,9 +285,6 @@ fn flush_cutoff(root_dir: &ConfinedDir, settle_time: Duration) -> io::Result<Opt
 }
 
 /// Names of a file's extended attributes; empty if the file system does not support them.
-///
-/// # Errors
-/// When the file system fails.
 pub fn xattr_names(fd: BorrowedFd<'_>) -> io::Result<Vec<Vec<u8>>> {
     let mut list = vec![0; 64 * 1024];
     let length = match rustix::fs::flistxattr(fd, list.as_mut_slice()) {

@@ -29,7 +29,6 @@ pub fn create(root: &ConfinedDir, entry: &LayerEntryV1) -> io::Result<()> {
     }
 }
 
-/// The attributes of an entry.
 pub fn meta(entry: &LayerEntryV1) -> Meta<'_> {
     Meta {
         mode: entry.mode,
@@ -54,9 +53,6 @@ pub fn set_metadata(root: &ConfinedDir, entry: &LayerEntryV1, meta: &Meta<'_>) -
 }
 
 /// Writes a block, with holes in place of zeros, so that sparse files stay small.
-///
-/// # Errors
-/// When the file system refuses.
 pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<()> {
     while let Some(first) = bytes.chunks(HOLE_BYTES).next() {
         let zero = is_zero(first);
@@ -74,9 +70,6 @@ pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<
 }
 
 /// Makes a range read as zeros, as a hole if possible.
-///
-/// # Errors
-/// When the file system refuses.
 pub fn punch_hole(file: &File, at: u64, length: usize) -> io::Result<()> {
     let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     match rustix::fs::fallocate(file, flags, at, length as u64) {

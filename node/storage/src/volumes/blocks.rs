@@ -41,12 +41,10 @@ impl BlockSet {
         }
     }
 
-    /// The number of blocks.
     pub fn count(&self) -> u64 {
         self.0.values().flat_map(|words| words.iter()).map(|word| u64::from(word.count_ones())).sum()
     }
 
-    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.count() == 0
     }
@@ -58,7 +56,7 @@ impl BlockSet {
         words.copied().unwrap_or_default()
     }
 
-    /// Removes and returns the first `most` blocks, or somewhat more.
+    /// Removes and returns the first `count` blocks, or somewhat more.
     pub fn split(&mut self, count: u64) -> BlockSet {
         let mut taken = BlockSet::default();
         while taken.count() < count {

@@ -23,13 +23,12 @@ pub fn lock_tracer(tracer: &SharedTracer) -> MutexGuard<'_, Tracer> {
     tracer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The way to find changes. Both are exact: a block that is not reported is unchanged since the last query, or since it was
-/// read later.
+/// How changes are detected. Both methods are exact: an unreported block is unchanged since the last query, or since it
+/// was last read.
 #[derive(Debug)]
 pub enum ChangeTracker {
     /// The kernel reports writes to the device.
     Traced {
-        /// The tracer that receives the reports.
         tracer: SharedTracer,
         /// Minor number of the device.
         device: u32,
@@ -37,16 +36,16 @@ pub enum ChangeTracker {
     /// The whole volume is read, and its digests are compared. This is slow: if the volume is in use, writers are paused
     /// meanwhile.
     Scanned {
-        /// The digests of its pieces at the last query; empty before the first one.
+        /// Chunk digests at the last query; empty before the first.
         digests: Vec<Digest>,
-        /// Pieces that were read since then with another content.
+        /// Chunks that have since been read with different content.
         dirty: BlockSet,
     },
 }
 
 /// Longest pause of writers while the last blocks for a copy are read.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The same if the whole volume has to be read meanwhile.
+/// Longest pause of writers if the whole volume has to be scanned meanwhile.
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 impl ChangeTracker {
@@ -75,14 +74,14 @@ impl ChangeTracker {
         history
     }
 
-    /// Logs a checkpoint as of the last call of [`Changes::take`].
+    /// Logs a checkpoint as of the last call of [`Self::take`].
     pub fn checkpoint(&self, stamp: Stamp) {
         if let ChangeTracker::Traced { tracer, device } = self {
             lock_tracer(tracer).checkpoint(*device, stamp);
         }
     }
 
-    /// Whether the kernel reports changes; otherwise each call of [`Changes::take`] reads the whole volume.
+    /// Whether the kernel reports changes; otherwise each call of [`Self::take`] reads the whole volume.
     pub fn is_traced(&self) -> bool {
         matches!(self, ChangeTracker::Traced { .. })
     }
@@ -95,8 +94,8 @@ impl ChangeTracker {
         }
     }
 
-    /// Records that a piece was read between two calls of [`Changes::take`], and that its content is relied upon. If the
-    /// piece then changes back to its earlier content, that has to be reported as well.
+    /// Records that a chunk was read between two calls of [`Self::take`], and that its content is relied upon. If the
+    /// chunk then reverts to its earlier content, that must be reported too.
     pub fn record_read(&mut self, chunk: u64, digest: &Digest) {
         if let ChangeTracker::Scanned { digests, dirty } = self
             && digests.get(chunk as usize) != Some(digest)
@@ -106,9 +105,6 @@ impl ChangeTracker {
     }
 
     /// The blocks that may have changed since the last call; none when any block may have.
-    ///
-    /// # Errors
-    /// When the volume cannot be read.
     pub fn take(&mut self, image: &Image) -> io::Result<Option<BlockSet>> {
         let (digests, dirty) = match self {
             ChangeTracker::Traced { tracer, device } => return Ok(lock_tracer(tracer).take(*device)),

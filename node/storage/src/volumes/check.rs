@@ -1,8 +1,8 @@
 //! Prepares a volume's file system for a machine: extends it to the requested size, and repairs it if it has errors.
 //!
-//! A program that changes a file system while it is mounted destroys it, and a mount may outlive its machine briefly, since
-//! a process that was just forked holds it, too. So such a program gets the device, never the file below it, and opens the
-//! device exclusively: the kernel refuses that while the device is mounted anywhere.
+//! A tool that modifies a mounted file system destroys it, and a mount may briefly outlive its machine, since a freshly
+//! forked process holds it too. Such tools are therefore given the device, never its backing file, and open it
+//! exclusively, which the kernel refuses while it is mounted anywhere.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -19,7 +19,6 @@ use crate::stream::blocking;
 
 /// How long to wait for the device to be unmounted. There is a limit since another machine may use the volume for years.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which the device is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Exit codes of `e2fsck` after which a file system has no errors.
 const FSCK_OK_CODES: [i32; 3] = [0, 1, 2];
@@ -81,7 +80,7 @@ pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport), Volu
     };
     let (owned, path) = (device.clone(), device.path.display().to_string());
     if !wait_unmounted(device).await? {
-        // Another machine uses it. It is checked after all of them have ended.
+        // Another machine uses the volume. It is checked after all its machines have exited.
         return Ok((blocking(move || owned.root()).await??, None));
     }
     tracing::warn!(device = path, reason = problem, "the file system of a volume is checked");
@@ -98,10 +97,7 @@ pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport), Volu
     }
 }
 
-/// Extends a file system to `size` bytes. False when that has to wait until its machine ends.
-///
-/// # Errors
-/// When the disk or the kernel refuses, or the file system cannot be repaired.
+/// Extends a file system to `size` bytes. Returns false if that must wait until its machine exits.
 pub async fn grow(dir: &VolumeDir, size: u64) -> Result<(bool, RepairReport), VolumeError> {
     let owned_dir = dir.clone();
     let device = blocking(move || {

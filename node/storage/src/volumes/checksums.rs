@@ -26,13 +26,14 @@ const ZEROS: Checksum = [1; 8];
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ChecksumHeaderV1 {
     current: Option<StampV1>,
-    /// Also valid: after a crash the note may still name this checkpoint, and the sync is then applied again.
+    /// Also valid: after a crash the volume's metadata may still name this checkpoint, and the sync is then applied
+    /// again.
     previous: Option<StampV1>,
     /// The image started empty, so a block without a checksum must be zeros.
     is_complete: bool,
 }
 
-/// Asks a copy to check chunks against its checksums. Needs feature level 5.
+/// Requests that a copy check chunks against its checksums. Needs feature level 5.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckChunksV1 {
     /// Chunks that match the primary, with their digests. The copy adds any missing checksums.
@@ -113,7 +114,7 @@ impl Checksums {
         self.file.write_all_at(sums.as_flattened(), offset(first))
     }
 
-    /// Assigns the checksums to the next checkpoint. [`VolumeDir::set_note_of`] flushes them with the image.
+    /// Assigns the checksums to the next checkpoint. [`VolumeDir::flush_with_meta`] flushes them with the image.
     pub fn advance(&mut self, stamp: Stamp) -> io::Result<()> {
         self.header.previous = self.header.current.replace(stamp);
         self.file.write_all_at(&wire::encode(&self.header), 0)

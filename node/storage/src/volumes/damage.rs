@@ -31,7 +31,7 @@ records!(CorruptionV1 = (603, 1));
 
 /// Returns the known damage. Reads only metadata.
 pub fn find(dir: &VolumeDir) -> io::Result<Option<Damage>> {
-    // A primary rewrites a damaged note from the ledger; its data is unaffected.
+    // A primary rewrites damaged metadata from the ledger; its data is unaffected.
     let structural = if dir.has_bad_meta() { dir.truncation() } else { dir.damage()? };
     if let Some(reason) = structural {
         return Ok(Some(Damage { reason, is_mountable: false }));

@@ -15,10 +15,7 @@ use super::messages::{DecideV1, Stamp};
 
 const DECISION: &str = "decision";
 
-/// Commits the prepared rounds in these directories.
-///
-/// # Errors
-/// When the disk fails. Either all rounds are committed then, or none.
+/// Commits the prepared syncs in these directories. Even on error, either all are committed or none.
 pub fn record(dirs: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
     let Some((first, others)) = dirs.split_first() else { return Ok(()) };
     // An old file is never overwritten: a former member may still need it.
@@ -31,10 +28,7 @@ pub fn record(dirs: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Whether the round that was prepared with this stamp is committed.
-///
-/// # Errors
-/// When the disk fails.
+/// Whether the sync prepared with this stamp is committed.
 pub fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
     let mut file = match File::open(dir.file(DECISION)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -49,9 +43,6 @@ pub fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
 }
 
 /// Removes a member's link to the decision.
-///
-/// # Errors
-/// When the disk fails.
 pub fn remove(dir: &VolumeDir) -> io::Result<()> {
     match fs::remove_file(dir.file(DECISION)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

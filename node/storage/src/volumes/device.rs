@@ -23,7 +23,7 @@ use super::superblock::{self, Superblock};
 
 /// Major number of loop devices.
 pub const MAJOR: u32 = 7;
-/// Free devices to try: other programs may take them first.
+/// Free devices to try: other processes may take them first.
 const TRIES: u32 = 16;
 
 // linux/loop.h, linux/fs.h and fs/ext4/ext4.h.
@@ -76,7 +76,7 @@ struct LoopConfig {
     reserved: [u64; 8],
 }
 
-/// Sends a request to a device or file system; `argument` is read or filled by the kernel.
+/// The kernel reads or fills `argument`.
 pub fn ioctl<T>(fd: impl AsFd, request: u32, argument: Option<&mut T>) -> io::Result<u32> {
     let argument = argument.map_or(std::ptr::null_mut(), std::ptr::from_mut);
     // SAFETY: each caller passes the argument that its request takes, with the kernel's layout, and it outlives the call.
@@ -84,8 +84,8 @@ pub fn ioctl<T>(fd: impl AsFd, request: u32, argument: Option<&mut T>) -> io::Re
     u32::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
-/// The mark by which a file's device is recognised. It includes the inode: by path alone, nodes in different containers of
-/// one host would mistake each other's volumes for their own.
+/// The tag that identifies a file's device. It includes the inode: by path alone, nodes in different containers of one
+/// host would mistake each other's volumes for their own.
 fn tag(image: &Path, inode: u64) -> [u8; 64] {
     let mut tag = [0; 64];
     let name = format!("smartnode-{}", Digest::of(&[image.as_os_str().as_bytes(), &inode.to_le_bytes()].concat()));
@@ -97,9 +97,8 @@ fn tag(image: &Path, inode: u64) -> [u8; 64] {
 #[derive(Debug)]
 pub struct Device {
     file: File,
-    /// Its path.
     pub path: PathBuf,
-    /// Its minor number.
+    /// Minor number.
     pub number: u32,
 }
 
@@ -124,7 +123,7 @@ impl Device {
             let mut config = LoopConfig { file, block_size: 0, info, reserved: [0; 8] };
             match ioctl(&device.file, LOOP_CONFIGURE, Some(&mut config)) {
                 Ok(_) => return Ok(device),
-                // Another program has taken the device meanwhile.
+                // Another process took the device first.
                 Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {}
                 Err(error) => return Err(error),
             }
@@ -133,9 +132,6 @@ impl Device {
     }
 
     /// The existing device of a file, if there is one.
-    ///
-    /// # Errors
-    /// When the kernel does not answer.
     pub fn find(image: &Path) -> io::Result<Option<Self>> {
         match fs::metadata(image) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -159,8 +155,8 @@ impl Device {
 
     fn is_backed_by(&self, image: &Path, meta: &Metadata) -> bool {
         let mut info = NO_INFO;
-        // The device may have been released meanwhile. The file is recognised by its mark or by its inode, since its
-        // path or its file system's number may have changed.
+        // The device may have been released meanwhile. Match by tag or by inode, since the file's path or its file
+        // system's device number may have changed.
         let has_status = ioctl(&self.file, LOOP_GET_STATUS64, Some(&mut info)).is_ok();
         has_status
             && (info.file_name == tag(image, meta.ino()) || (info.inode, info.device) == (meta.ino(), meta.dev()))
@@ -200,9 +196,6 @@ impl Device {
     }
 
     /// Opens the device exclusively: nothing can mount it while the file is open. None when it is mounted.
-    ///
-    /// # Errors
-    /// When the kernel refuses for another reason.
     pub fn claim(&self) -> io::Result<Option<File>> {
         match OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(&self.path) {
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(None),
@@ -212,13 +205,10 @@ impl Device {
 
     /// The root directory of the file system, mounted outside of the directory tree. It is the same file system that
     /// machines mount.
-    ///
-    /// # Errors
-    /// When it cannot be mounted.
     pub fn root(&self) -> io::Result<OwnedFd> {
         let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&context, "source", &self.path)?;
-        // The file was sparse when the file system was made, so its unwritten inode tables are zeros already.
+        // The file was sparse when the file system was created, so its unwritten inode tables are already zeros.
         fsconfig_set_flag(&context, "noinit_itable")?;
         fsconfig_create(&context)?;
         let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOSUID;
@@ -241,17 +231,11 @@ impl Device {
     }
 
     /// Updates the length of the device to that of its file.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
     pub fn update_capacity(&self) -> io::Result<()> {
         ioctl::<u8>(&self.file, LOOP_SET_CAPACITY, None).map(drop)
     }
 
     /// Whether the file system is marked as having errors, by the kernel or by its last check.
-    ///
-    /// # Errors
-    /// When it cannot be read.
     pub fn has_errors(&self) -> io::Result<bool> {
         let mut block = [0; superblock::BYTES];
         self.file.read_exact_at(&mut block, superblock::OFFSET)?;

@@ -1,12 +1,10 @@
-//! A volume's directory on a node.
+//! A volume's directory on a node, `<data>/volumes/<id>/`:
 //!
-//! ```text
-//! <data>/volumes/<id>/image    the file system, a sparse file
-//!                     note     framed VolumeNote: epoch and moment of the content
-//!                     round    blocks that a copy has received since its last moment
-//!                     decision commits the rounds of a volume set; one file, linked into all its directories
-//!                     damaged  a file system that could not be repaired, and was replaced by a copy
-//! ```
+//! - `image`: the file system, a sparse file
+//! - `note`: a framed `VolumeMeta` with the content's epoch and checkpoint
+//! - `round`: the journal of blocks that a copy has received since its last checkpoint
+//! - `decision`: commits the journals of a volume set; one file, linked into all its directories
+//! - `damaged`: a file system that could not be repaired, and was replaced by a copy
 #![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -50,10 +48,10 @@ const NEW_IMAGE: &str = "image.new";
 #[derive(Debug, Clone)]
 pub struct VolumeDir(pub PathBuf);
 
-/// An image that was not written to, although its note has no moment.
+/// An image that has not been written to, although its metadata has no checkpoint.
 #[derive(Debug, Clone, Copy)]
 pub struct UnwrittenImage {
-    /// The moment to which it is equal.
+    /// The checkpoint that the image equals.
     pub stamp: Stamp,
     modified: SystemTime,
 }
@@ -72,15 +70,11 @@ pub fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) -> Result
 }
 
 impl VolumeDir {
-    /// The path of one of its files.
     pub fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
     /// Creates the directory if it does not exist.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn make_dir(&self) -> io::Result<()> {
         if self.0.is_dir() {
             return Ok(());
@@ -107,15 +101,12 @@ impl VolumeDir {
         }
     }
 
-    /// Writes a framed record. It is on disk when this returns.
-    ///
-    /// # Errors
-    /// When the disk refuses; then the file is either the old one or the new one.
+    /// Writes a framed record durably and atomically.
     pub fn write<T: Record>(&self, name: &str, record: &T) -> io::Result<()> {
         self.write_with(name, record, Vec::new())
     }
 
-    /// The same for a record that describes a file's content, which is flushed as well.
+    /// Like [`Self::write`], and also flushes the `files` that the record describes.
     fn write_with<T: Record>(&self, name: &str, record: &T, files: Vec<File>) -> io::Result<()> {
         let temporary = self.file("tmp");
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
@@ -125,26 +116,19 @@ impl VolumeDir {
         File::open(&self.0)?.sync_all()
     }
 
-    /// The note of the volume's content; without an epoch when that is damaged.
-    ///
-    /// # Errors
-    /// When the disk cannot be read.
+    /// Reads the volume metadata. The epoch is 0 if the content is damaged.
     pub fn meta(&self) -> io::Result<VolumeMeta> {
-        // Without the image, an old note would describe a content that is gone.
+        // Without the image, stale metadata would describe content that is gone.
         let is_usable = self.file(IMAGE).try_exists()? && self.damage()?.is_none();
         if is_usable { Ok(self.read(META)?.unwrap_or_default()) } else { Ok(VolumeMeta::default()) }
     }
 
-    /// Whether there is a note that cannot be read.
+    /// Whether the metadata file exists but is corrupt.
     pub fn has_bad_meta(&self) -> bool {
         self.read::<VolumeMeta>(META).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
     }
 
-    /// A description of the damage to the content; none if none is known. Only the note and the superblock are examined, so
-    /// that this is cheap.
-    ///
-    /// # Errors
-    /// When the disk cannot be read.
+    /// Describes known damage to the content. Examines only the metadata and the superblock, so it is cheap.
     pub fn damage(&self) -> io::Result<Option<String>> {
         let commit = self.read::<CommitV1>(COMMIT);
         let meta = match self.read::<VolumeMeta>(META).and_then(|meta| commit.map(|commit| (meta, commit))) {
@@ -169,7 +153,7 @@ impl VolumeDir {
             }
             _ => None,
         };
-        // A complete round will write the superblock again when it is applied.
+        // Applying a sealed journal rewrites the superblock.
         let is_being_written = || -> io::Result<bool> {
             Ok(found.is_none_or(|found| found.bytes <= length) && journal::sealed(self, meta.stamp)?.is_some())
         };
@@ -177,9 +161,6 @@ impl VolumeDir {
     }
 
     /// Length of the image, and its superblock; none if it has no file system.
-    ///
-    /// # Errors
-    /// When there is no image, or the disk cannot be read.
     pub fn superblock(&self) -> io::Result<(u64, Option<Superblock>)> {
         let image = File::open(self.file(IMAGE))?;
         let (length, mut block) = (image.metadata()?.len(), [0; superblock::BYTES]);
@@ -190,36 +171,23 @@ impl VolumeDir {
     }
 
     /// Renames a file system that cannot be mounted, so that a copy can take its place.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn quarantine(&self) -> io::Result<()> {
         fs::rename(self.file(IMAGE), self.file(DAMAGED))?;
         File::open(&self.0)?.sync_all()
     }
 
-    /// The moment to which the image is equal, if that is known.
-    ///
-    /// # Errors
-    /// When the disk cannot be read.
+    /// The checkpoint that the image equals, if known.
     pub fn checkpoint(&self) -> io::Result<Option<Stamp>> {
         let Some(stamp) = self.meta()?.stamp else { return Ok(None) };
-        // If the image was modified after the note, the note does not describe it any more.
+        // Metadata that is older than the image no longer describes it.
         Ok((!self.is_modified_after(META)?).then_some(stamp))
     }
 
-    /// Writes the note of the content.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn set_meta(&self, meta: VolumeMeta) -> io::Result<()> {
         self.write(META, &meta)
     }
 
-    /// Writes the note of an image that was changed, and flushes the image and its checksums.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Writes the metadata of a changed image, and flushes the image and its checksums.
     pub fn flush_with_meta(&self, meta: VolumeMeta, image: File) -> io::Result<()> {
         let files = match File::open(self.file(CHECKSUMS)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => vec![image],
@@ -259,10 +227,7 @@ impl VolumeDir {
         fs::metadata(self.file(IMAGE)).map_or(0, |meta| meta.blocks() * 512)
     }
 
-    /// Removes a damaged image that was set aside before this time, in Unix milliseconds.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Removes an image that was quarantined before this time, in Unix milliseconds.
     pub fn prune_quarantined(&self, before_ms: u64) -> io::Result<()> {
         let path = self.file(DAMAGED);
         match fs::symlink_metadata(&path) {
@@ -273,19 +238,19 @@ impl VolumeDir {
         }
     }
 
-    /// Begins an epoch of the volume with the content on this node; creates an empty file system of `size` bytes if the
-    /// epoch begins with nothing. The image must not be open, and complete updates must have been applied to it. With
-    /// `used`, the new note has no moment; the result has it instead.
+    /// Starts an epoch with the local content, or with a new file system of `size` bytes if the epoch starts empty. The
+    /// image must not be open, and sealed journals must have been applied. With `for_use`, the checkpoint is returned
+    /// instead of being stored in the metadata.
     ///
     /// # Errors
-    /// [`VolumeError::NotHere`] when another content is here, [`VolumeError::Damaged`] when it is damaged.
+    /// [`VolumeError::WrongEpoch`] or [`VolumeError::Damaged`].
     pub fn begin_epoch(
         &self,
         (epoch, origin, size): (u64, EpochOrigin, u64),
         for_use: bool,
     ) -> Result<Option<UnwrittenImage>, VolumeError> {
         if origin == EpochOrigin::Epoch(epoch) && self.has_bad_meta() {
-            // The ledger says that the volume has settled on this node in this epoch: so this is its content.
+            // According to the ledger the volume settled on this node in this epoch, so this is its content.
             tracing::warn!(volume = %self.0.display(), "the note of a volume was damaged, and is written anew");
             with_context("note", &self.0, self.set_meta(VolumeMeta { epoch, stamp: None }))?;
         }
@@ -296,7 +261,7 @@ impl VolumeDir {
             // In the epochs in between, the volume went to other nodes or came to this one, but never settled: nothing
             // relies on what was written there.
             EpochOrigin::Epoch(before) => (before..epoch).contains(&stored.epoch),
-            // A machine may have written to the volume and moved here before the ledger knew that it runs.
+            // A machine may have written to the volume and moved here before the ledger recorded it as running.
             EpochOrigin::Empty if (1..epoch).contains(&stored.epoch) => true,
             EpochOrigin::Empty if damage.is_some() => false,
             EpochOrigin::Empty => {
@@ -311,10 +276,9 @@ impl VolumeDir {
         }
         let mut unwritten = None;
         if stored.epoch != epoch {
-            // The new note will be newer than the image. So writes after the old note have to be detected now, or they
-            // would be overlooked later.
+            // The new metadata will be newer than the image, so writes after the old metadata must be detected now.
             let stamp = with_context("read the note of", &self.0, self.checkpoint())?;
-            // The moment of a volume that began empty is not known to other nodes.
+            // No other node has the checkpoint of a volume that started empty.
             let stamp = stamp.filter(|_| origin != EpochOrigin::Empty);
             let modified =
                 with_context("look at", &self.0, fs::metadata(self.file(IMAGE)).and_then(|meta| meta.modified()))?;
@@ -341,7 +305,7 @@ impl VolumeDir {
                 &[0],
             )?;
             let device = Device::attach(&path)?;
-            // Some programs require an empty directory.
+            // Some applications require an empty directory.
             rustix::fs::unlinkat(device.root()?, "lost+found", AtFlags::REMOVEDIR)?;
             drop(device);
             new.sync_all()?;
@@ -352,36 +316,24 @@ impl VolumeDir {
     }
 
     /// Present size of the file system in bytes; none if there is none.
-    ///
-    /// # Errors
-    /// When there is no image, or the disk cannot be read.
     pub fn size(&self) -> io::Result<Option<u64>> {
         let (length, found) = self.superblock()?;
         Ok(found.map(|found| found.effective_size(length)))
     }
 
     /// Whether the file system has at least `size` bytes.
-    ///
-    /// # Errors
-    /// As [`VolumeDir::size`].
     pub fn has_size(&self, size: u64) -> io::Result<bool> {
         Ok(self.size()?.is_some_and(|bytes| bytes >= size))
     }
 
     /// Extends the file; the file system is unchanged.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn extend_image(&self, size: u64) -> io::Result<()> {
         let file = OpenOptions::new().write(true).open(self.file(IMAGE))?;
         if file.metadata()?.len() < size { file.set_len(size) } else { Ok(()) }
     }
 }
 
-/// Runs one of the file system's programs on a file or device. Returns its exit code, which is one of `good`.
-///
-/// # Errors
-/// When the program does not exist, or ends in another way.
+/// Runs a file system tool on a file or device. Returns its exit code, and fails unless that is in `ok_codes`.
 pub fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[i32]) -> io::Result<i32> {
     let output = Command::new(binaries::find(tool)).args(arguments).arg(file).output().map_err(|error| {
         let hint = if error.kind() == io::ErrorKind::NotFound { ": install e2fsprogs" } else { "" };
@@ -424,7 +376,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let place = dir(directory.path());
         place.set_meta(VolumeMeta { epoch: 1, stamp: None }).unwrap();
-        // The ledger does not know yet that something was written.
+        // The ledger has not recorded any write yet.
         place.begin_epoch((2, EpochOrigin::Empty, 0), false).unwrap();
         assert_eq!((fs::read(place.file(IMAGE)).unwrap(), place.meta().unwrap().epoch), (superblock::fake(4096), 2));
         fs::write(place.file(IMAGE), &superblock::fake(8192)[..4096]).unwrap();
@@ -447,7 +399,7 @@ mod tests {
         place.begin_epoch((7, EpochOrigin::Epoch(5), 0), false).unwrap();
         assert_eq!(place.meta().unwrap(), VolumeMeta { epoch: 7, stamp: None });
 
-        // A machine that gets the volume next may write before any other note is made.
+        // The next machine may write before the metadata is updated again.
         place.set_meta(VolumeMeta { epoch: 7, stamp }).unwrap();
         image.set_modified(meta_mtime).unwrap();
         let unwritten = place.begin_epoch((8, EpochOrigin::Epoch(7), 0), true).unwrap().unwrap();
@@ -473,7 +425,7 @@ mod tests {
             File::create(place.file(IMAGE)).unwrap().set_len(length).unwrap();
             assert_eq!(place.damage().unwrap().unwrap(), "there is no file system in its file");
         }
-        // While a machine may be using it, this is no damage: `e2fsck` can find the file system again.
+        // While a machine may be using it, this is not damage: `e2fsck` can recover the file system.
         place.set_meta(VolumeMeta { epoch: 5, stamp: None }).unwrap();
         assert_eq!(place.damage().unwrap(), None);
 

@@ -50,7 +50,6 @@ fn boot_id() -> io::Result<u64> {
 /// An open dirty log. Entries are buffered until [`DirtyLog::save`].
 #[derive(Debug)]
 pub struct DirtyLog {
-    /// The volume's directory.
     pub dir: VolumeDir,
     /// Minor number of the volume's loop device.
     pub device: u32,
@@ -98,7 +97,6 @@ impl DirtyLog {
         Some(DirtyLog { device: device.try_into().ok()?, cursor, saved_bytes, checksum, ..log })
     }
 
-    /// Logs a write.
     pub fn log_write(&mut self, first: u64, count: u64) {
         if self.logged.insert(first, count) > 0 {
             self.unsaved.extend([WRITTEN, first, count, 0]);
@@ -115,7 +113,6 @@ impl DirtyLog {
         self.unsaved.extend([OVERFLOW, 0, 0, 0]);
     }
 
-    /// Logs a checkpoint.
     pub fn checkpoint(&mut self, stamp: Stamp) {
         self.logged = BlockSet::default();
         self.unsaved.extend([CHECKPOINT, stamp.epoch, stamp.at_ms, stamp.nonce]);

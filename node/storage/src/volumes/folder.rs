@@ -36,7 +36,7 @@ fn resolve(path: &Path) -> PathBuf {
     }
 }
 
-/// The protected place that a folder would open. Both paths have no links.
+/// The protected path that `folder` would expose. All paths must have their links resolved.
 fn exposed_path<'a>(folder: &Path, protected: &'a [PathBuf]) -> Option<&'a PathBuf> {
     protected.iter().find(|other| other.starts_with(folder) || folder.starts_with(other))
 }
@@ -60,13 +60,14 @@ fn check(path: &str, node_paths: &[PathBuf]) -> Result<String, Refusal> {
     }
 }
 
-/// The real path of a folder that a volume may be. `own` are the places of this node's data and sockets.
+/// Validates a host folder for use as a volume, and returns its real path. `node_paths` are this node's data and socket
+/// paths.
 ///
 /// # Errors
-/// When it is not a directory, or would open the host to machines.
+/// When it is not a directory, or would expose the host to machines.
 pub(super) async fn validate(path: &str, node_paths: &[PathBuf]) -> Result<String, Refusal> {
     let (path, node_paths) = (path.to_owned(), node_paths.to_owned());
-    // A folder on a server that is gone may take long.
+    // May block for long on an unreachable network file system.
     let checked = blocking(move || check(&path, &node_paths)).await;
     checked.unwrap_or_else(|error| Err(VolumeError::Disk(error).into()))
 }

@@ -44,7 +44,8 @@ impl FreezeGuard {
     pub fn freeze(root: OwnedFd, limit: Duration) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         let limit_ms = c_int::try_from(limit.as_millis()).unwrap_or(c_int::MAX);
-        // SAFETY: the child calls only what is safe after a fork of a program with threads: the kernel, and nothing that allocates.
+        // SAFETY: the child only makes system calls and does not allocate, which is safe after forking a threaded
+        // process.
         let pid = unsafe { libc::fork() };
         match pid {
             0 => watch(root.as_raw_fd(), theirs.as_raw_fd(), limit_ms),
@@ -65,8 +66,8 @@ impl FreezeGuard {
         }
     }
 
-    /// Lets writers continue. False when they may have written before this call, because the time was over or the watcher
-    /// was killed.
+    /// Resumes writers. Returns false if they may have resumed earlier, because the timeout expired or the watcher was
+    /// killed.
     pub fn thaw(mut self) -> bool {
         self.release()
     }
@@ -114,7 +115,7 @@ fn watch(root: RawFd, socket: RawFd, limit_ms: c_int) -> ! {
         if errno == 0 {
             libc::ioctl(root, FITHAW as _, 0);
         }
-        // Only a received byte counts as the request, not the end of the daemon.
+        // Only a received byte counts as a thaw request; the daemon's exit does not.
         let in_time = u8::from(woken && libc::read(socket, (&raw mut byte).cast(), 1) == 1);
         libc::write(socket, (&raw const in_time).cast(), 1);
         libc::_exit(0)

@@ -1,20 +1,20 @@
-//! Records the writes to a volume between its last moments, so that a copy of one of them gets only the changed blocks.
-//! Pure.
+//! Records the writes between a volume's recent checkpoints, so that a copy at one of them receives only the changed
+//! blocks. Pure.
 
 use std::collections::VecDeque;
 
 use super::blocks::BlockSet;
 use super::messages::Stamp;
 
-/// Moments that are remembered: a copy of an earlier one is compared completely.
+/// A copy at an older checkpoint is compared in full.
 const CHECKPOINTS_MAX: usize = 8;
 
-/// The last moments, oldest first, each with the blocks written until the next one.
+/// Recent checkpoints, oldest first, each with the blocks written until the next one.
 #[derive(Debug, Default)]
 pub struct History(VecDeque<(Stamp, BlockSet)>);
 
 impl History {
-    /// Starts a new moment: the volume's present content.
+    /// Starts a checkpoint at the volume's current content.
     pub fn begin(&mut self, stamp: Stamp) {
         self.0.push_back((stamp, BlockSet::default()));
         if self.0.len() > CHECKPOINTS_MAX {
@@ -36,7 +36,7 @@ impl History {
         self.0.iter()
     }
 
-    /// The blocks written since a moment; none when that is unknown.
+    /// The blocks written since a checkpoint; `None` if unknown.
     pub fn since(&self, stamp: Stamp) -> Option<BlockSet> {
         let first = self.0.iter().position(|(other, _)| *other == stamp)?;
         let mut written = BlockSet::default();
@@ -44,8 +44,8 @@ impl History {
         Some(written)
     }
 
-    /// The last moment, if nothing was written since, apart from the first block. After each moment the kernel marks there
-    /// that the file system is in use again; all other writes change other blocks as well.
+    /// The last checkpoint, if only the first block was written since. After each checkpoint the kernel marks the file
+    /// system as in use there; any other write also changes other blocks.
     pub fn unchanged(&self) -> Option<Stamp> {
         let is_same = |written: &BlockSet| written.count() == written.bits(0)[0] & 1;
         self.0.back().filter(|(_, written)| is_same(written)).map(|(stamp, _)| *stamp)

@@ -43,23 +43,22 @@ use crate::transfer::SpaceCheck;
 mod integrity;
 mod sets;
 
-/// Time-out for a message from the home, which may be busy with other copies.
+/// Timeout for a message from the primary, which may be busy with other copies.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
-/// Interval at which the kernel's reports of writes are read: its buffer holds some ten thousand.
+/// Interval for draining the kernel's write events; its buffer holds some ten thousand.
 const TRACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The problem of a file system whose errors can be repaired.
+/// Status message for a file system with repairable errors.
 const FS_ERRORS_MESSAGE: &str = "its file system has errors: it is checked when its machine is started anew";
-/// Pieces that a home may ask about at once.
+/// Maximum chunks in one request from the primary.
 const REQUEST_CHUNKS_MAX: usize = 256;
-/// The kernel does not report when a file system is unmounted: this is checked at this interval, for at most `REST_MAX`.
+/// The kernel does not report unmounts, so they are polled for.
 const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before the leftovers of an ended copy are removed.
+/// Delay before the leftovers of a finished sync are removed.
 const CLEANUP_DELAY: Duration = Duration::from_secs(5);
-/// Most blocks of a volume: 16 TiB.
+/// Maximum blocks per volume: 16 TiB.
 const BLOCKS_MAX: u64 = 1 << 32;
 
-/// The volumes of this host.
 pub struct HostVolumes {
     root: PathBuf,
     /// Name of this node, unique on its host.
@@ -69,21 +68,20 @@ pub struct HostVolumes {
     states: Mutex<BTreeMap<VolumeId, Arc<VolumeState>>>,
     /// Limits the disk time for comparing copies.
     throttle: Arc<Mutex<ScrubThrottle>>,
-    /// Files and folders of this node. No volume may be a folder that has one of them.
+    /// This node's own files and folders, which no host folder volume may contain.
     node_paths: Vec<PathBuf>,
     handles_damage: AtomicBool,
 }
 
-/// The state of one volume.
 #[derive(Default)]
 struct VolumeState {
     live: Arc<tokio::sync::Mutex<LiveVolume>>,
     preempt: watch::Sender<usize>,
-    /// Progress of comparing its copies.
+    /// Scrub progress for each copy.
     progress: tokio::sync::Mutex<BTreeMap<NodeId, ScrubProgress>>,
-    /// Repairs of its file system that were not reported yet.
+    /// File system repairs that have not been reported yet.
     repairs: Mutex<Option<String>>,
-    /// Why its file system cannot be repaired, and the file's modification time then.
+    /// The image's modification time when repair failed, and the reason.
     unrepairable: Mutex<Option<(SystemTime, String)>>,
     /// The last epoch for which the copy was read and checked.
     verified_epoch: AtomicU64,
@@ -99,7 +97,6 @@ impl VolumeState {
     }
 }
 
-/// The last time when the volume's file was written to.
 fn image_mtime(dir: &VolumeDir) -> io::Result<SystemTime> {
     fs::metadata(dir.file(IMAGE))?.modified()
 }
@@ -114,7 +111,7 @@ fn local_status(dir: &VolumeDir) -> io::Result<LocalVolume> {
     Ok(LocalVolume { epoch: meta.epoch, stamp: meta.stamp, bytes: dir.disk_usage(), size_bytes, problem })
 }
 
-/// Interrupts work that waits for copies, so that it releases the volume. Ends when this is dropped.
+/// While held, preempts work that waits for copies, so that it releases the volume.
 struct PreemptGuard<'a>(&'a VolumeState);
 
 impl<'a> PreemptGuard<'a> {
@@ -130,7 +127,7 @@ impl Drop for PreemptGuard<'_> {
     }
 }
 
-/// Reads the kernel's reports as long as they may be needed: by volumes with copies, and by those that are moved, cloned or
+/// Drains the kernel's write events while they may be needed: by volumes that have copies or are being moved, cloned or
 /// backed up.
 async fn poll_tracer(tracer: Weak<Mutex<Tracer>>) {
     loop {
@@ -170,7 +167,7 @@ impl HostVolumes {
         volumes
     }
 
-    /// Keeps a further file or folder of the node out of reach.
+    /// Protects another node path from being exposed by a host folder volume.
     pub fn with_protected_path(mut self, path: PathBuf) -> Self {
         self.node_paths.push(path);
         self
@@ -221,7 +218,8 @@ impl HostVolumes {
         self.states.lock().unwrap_or_else(PoisonError::into_inner).entry(volume).or_default().clone()
     }
 
-    /// Works with a volume's files. Other work is excluded until the returned guard is dropped. Does not wait for copies.
+    /// Runs blocking work on a volume's files, preempting any wait for copies. The volume stays locked until the
+    /// returned guard is dropped.
     async fn with_volume<T: Send + 'static>(
         &self,
         volume: VolumeId,
@@ -249,8 +247,8 @@ impl HostVolumes {
         .await?
     }
 
-    /// Begins an epoch of the volume with the content on this node. With `used`, the moment of that content is kept only in
-    /// the memory of this daemon.
+    /// Starts an epoch with the local content. With `for_use`, that content's checkpoint is kept only in this daemon's
+    /// memory.
     async fn start_epoch(
         &self,
         volume: VolumeId,
@@ -276,7 +274,7 @@ impl HostVolumes {
         Ok(())
     }
 
-    /// Frees the disk space that is left of a copy received in this turn, unless another one has begun. This is delayed,
+    /// Removes the journal of the copy received in generation `received`, unless a newer one has started. Delayed,
     /// since a machine may now be waiting for the volume and the disk.
     fn schedule_cleanup(&self, volume: VolumeId, received: u64) {
         let (live, dir) = (self.state(volume).live.clone(), self.dir(volume));
@@ -289,7 +287,7 @@ impl HostVolumes {
         });
     }
 
-    /// Removes an incomplete copy for which the disk has no room, unless other work on the volume has begun since.
+    /// Removes an incomplete copy that does not fit on the disk, unless other work on the volume has started since.
     async fn discard_partial_copy(&self, volume: VolumeId, generation: u64) -> Result<(), VolumeError> {
         let removed = self.with_volume(volume, move |dir, live| {
             if live.generation != generation {
@@ -351,14 +349,14 @@ impl HostVolumes {
 /// A copy that is being received.
 struct ReceivingCopy {
     copy: IncomingCopy,
-    /// The turn of the volume in which it began; it changes when other work begins.
+    /// The volume's generation when receiving started; it changes when other work starts.
     generation: u64,
     live: Arc<tokio::sync::Mutex<LiveVolume>>,
     throttle: Arc<Mutex<ScrubThrottle>>,
 }
 
 impl ReceivingCopy {
-    /// Sends the digests of some pieces, if the disk has time for that.
+    /// Sends the digests of `chunks`, if the scrub throttle allows it.
     async fn send_digests(self, chunks: Vec<u64>, primary: &mut Pipe) -> Result<Self, VolumeError> {
         let throttle = self.throttle.clone();
         let throttle = || throttle.lock().unwrap_or_else(PoisonError::into_inner);
@@ -375,7 +373,7 @@ impl ReceivingCopy {
         Ok(receiving)
     }
 
-    /// Works with the copy's files, unless other work on the volume has begun.
+    /// Runs blocking work on the copy's files, unless other work on the volume has started.
     async fn with_copy<T: Send + 'static>(
         mut self,
         work: impl FnOnce(&mut IncomingCopy) -> io::Result<T> + Send + 'static,
@@ -392,7 +390,7 @@ impl ReceivingCopy {
         Ok(done.await??)
     }
 
-    /// Handles a message of the home.
+    /// Handles a message from the primary.
     async fn handle(self, frame: &[u8], primary: &mut Pipe, space: SpaceCheck<'_>) -> Result<Self, VolumeError> {
         stream::check_not_refused(frame)?;
         let kind = wire::verify(frame).map_err(StreamError::from)?.0.kind;
@@ -408,7 +406,7 @@ impl ReceivingCopy {
             let (receiving, ()) = self.with_copy(move |copy| copy.commit(&commit)).await?;
             write_record(&mut primary.writer, &CommitAckV1 { stamp: commit.stamp }).await?;
             stream::flush(&mut primary.writer).await?;
-            // The home continues meanwhile.
+            // The primary continues meanwhile.
             return Ok(receiving.with_copy(IncomingCopy::apply).await?.0);
         }
         if kind == CheckChunksV1::TYPE {
@@ -637,7 +635,7 @@ impl Volumes for HostVolumes {
         while let Some(frame) = read_frame(&mut primary.reader, SYNC_TIMEOUT).await? {
             receiving = match self.dispatch(receiving, &frame, &mut primary, &mut *space).await {
                 Err(error) if error.is_disk_full() => {
-                    // The home gets the reason even if freeing the space fails.
+                    // Send the reason to the primary even if freeing the space fails.
                     let _ = self.discard_partial_copy(volume, generation).await;
                     write_record(&mut primary.writer, &Refusal::from(&error)).await?;
                     stream::finish(&mut primary.writer).await?;
@@ -734,7 +732,7 @@ impl Volumes for HostVolumes {
 
     async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError> {
         let retained = self.with_volume(volume, move |dir, live| {
-            // A content that other nodes have as well is updated in place.
+            // Content that other nodes also have is updated in place.
             if for_copy && !retained::has_unsynced_writes(dir)? {
                 return Ok(false);
             }

@@ -1,4 +1,4 @@
-//! The file with a volume's file system: reads its blocks, and computes digests of its pieces.
+//! A volume's image file: reads blocks and computes chunk digests.
 #![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
 
 use std::fs::{File, OpenOptions};
@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use super::blocks::BLOCK;
 
-/// Blocks in a piece, for which one digest is computed; also the most blocks in one part of a stream: 1 MiB.
+/// Blocks per chunk (1 MiB): the unit of digests, and the largest part of a stream.
 pub const CHUNK_BLOCKS: u64 = 256;
 const CHUNK_BYTES: u64 = CHUNK_BLOCKS * BLOCK;
 
@@ -25,9 +25,6 @@ pub struct Image {
 impl Image {
     /// Opens the file. Bypasses the page cache if the file system allows that: so it sees what a loop device writes
     /// directly, and reading a whole volume does not displace other data from memory.
-    ///
-    /// # Errors
-    /// When the file does not exist.
     pub fn open(path: &Path) -> io::Result<Self> {
         let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path);
         let file = match direct {
@@ -38,9 +35,6 @@ impl Image {
     }
 
     /// The number of whole blocks.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn blocks(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len() / BLOCK)
     }
@@ -77,19 +71,13 @@ impl Image {
         }
     }
 
-    /// The digests of `count` pieces, beginning with `first`, up to the end of the volume; the default digest for zeros.
-    ///
-    /// # Errors
-    /// When the disk fails.
+    /// The digests of `count` chunks from `first`, up to the end of the volume; the default digest for zeros.
     pub fn digests(&self, first: u64, count: u64) -> io::Result<Vec<Digest>> {
         let blocks = self.blocks()?;
         (first..(first + count).min(blocks.div_ceil(CHUNK_BLOCKS))).map(|chunk| self.chunk(chunk, blocks)).collect()
     }
 
-    /// The digests of these pieces; the default digest for zeros, and for pieces after the end.
-    ///
-    /// # Errors
-    /// When the disk fails.
+    /// The digests of these chunks; the default digest for zeros, and for chunks past the end.
     pub fn chunks(&self, pieces: &[u64]) -> io::Result<Vec<Digest>> {
         let blocks = self.blocks()?;
         pieces.iter().map(|chunk| self.chunk(*chunk, blocks)).collect()

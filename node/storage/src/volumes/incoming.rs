@@ -1,11 +1,11 @@
-//! Receives a copy of a volume from the volume's home.
+//! Receives a volume copy from its primary.
 //!
-//! A complete copy stays complete when the home, the stream or this node fails: received blocks are first stored in a
-//! separate file, and become a part of the copy all at once (`round`). As long as there is no complete copy, blocks are
-//! written directly to the image.
+//! A complete copy stays complete if the primary, the stream or this node fails: received blocks go to a journal file
+//! first, and join the copy all at once (`journal`). Until there is a complete copy, blocks are written directly to the
+//! image.
 //!
-//! The home gets the confirmation of a moment as soon as a power failure cannot undo it. The blocks are put into the image
-//! after that, since a machine that moves is down until its destination has confirmed.
+//! A checkpoint is acknowledged as soon as a power failure cannot undo it. The blocks are applied to the image
+//! afterwards, since a moving machine is down until its destination has acknowledged.
 #![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
 
 use std::fs::{self, File, OpenOptions};
@@ -23,47 +23,40 @@ use super::image::{CHUNK_BLOCKS, Image};
 use super::journal::{self, Journal, write};
 use super::messages::{BlockRunV1, CommitV1, CompareRequestV1, Stamp, VolumeMeta};
 
-/// Received blocks that may have become useless, in addition to as many useful ones: 1 GiB. A volume that is written to
-/// constantly sends the same blocks repeatedly before there is a new moment.
+/// Allowance for superseded blocks in the journal, on top of one per useful block: 1 GiB. A volume under constant
+/// writes sends the same blocks repeatedly before the next checkpoint.
 const WASTED_BLOCKS_MAX: u64 = 262_144;
 
-/// A copy that is being received.
 #[derive(Debug)]
 pub struct IncomingCopy {
     dir: VolumeDir,
     meta: VolumeMeta,
     image: File,
-    /// The same file, opened for reading.
+    /// The image, opened for reading.
     reader: Image,
     checksums: Checksums,
-    /// The blocks received since the last moment of a complete copy.
+    /// Blocks received since a complete copy's last checkpoint.
     journal: Option<Journal>,
-    /// The moment whose blocks are complete, but not in the image yet.
+    /// The checkpoint that is complete in the journal, but not yet applied to the image.
     sealed: Option<CommitV1>,
-    /// The set of blocks in `round`.
+    /// The blocks in `journal`.
     staged: BlockSet,
     /// Number of received blocks, counting those that were sent again.
     received: u64,
-    /// The limit of `came`, after which it is compared with the number of useful blocks.
+    /// When `received` exceeds this, the limit is recomputed from the number of useful blocks.
     received_max: u64,
-    /// Further disk space that the image needs once it gets the received blocks, in bytes.
+    /// Additional disk space that the image needs for the received blocks.
     reserved_bytes: u64,
 }
 
-/// As [`finish`], and removes the file of received blocks.
-///
-/// # Errors
-/// As those of [`finish`].
+/// Like [`replay`], and also removes the journal.
 pub fn recover(dir: &VolumeDir) -> io::Result<()> {
     replay(dir)?;
     journal::remove(dir)
 }
 
-/// Completes an interrupted update of a complete copy. Afterwards the remains of the round have no meaning. A damaged copy
-/// is left as it is.
-///
-/// # Errors
-/// When the disk fails: then the content must not be used.
+/// Completes an interrupted update of a complete copy; the journal is obsolete afterwards. A damaged copy is left
+/// unchanged. After an error the content must not be used.
 pub fn replay(dir: &VolumeDir) -> io::Result<()> {
     if dir.damage()?.is_some() {
         return Ok(());
@@ -87,7 +80,7 @@ fn remove_commit(dir: &VolumeDir) -> io::Result<()> {
     }
 }
 
-/// Applies a complete round to an image.
+/// Applies a sealed journal to an image.
 fn apply_journal(dir: &VolumeDir, image: File, checksums: &mut Checksums, commit: &CommitV1) -> io::Result<()> {
     journal::apply(dir, &image, commit, |first, count, bytes| checksums.record(first, count, bytes))?;
     checksums.advance(commit.stamp)?;
@@ -97,9 +90,6 @@ fn apply_journal(dir: &VolumeDir, image: File, checksums: &mut Checksums, commit
 impl IncomingCopy {
     /// Opens the copy in a volume's directory; creates an empty one if there is none. A damaged copy counts as incomplete,
     /// and is compared completely.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn open(dir: VolumeDir) -> io::Result<Self> {
         dir.make_dir()?;
         let damage = dir.damage()?;
@@ -107,7 +97,7 @@ impl IncomingCopy {
             tracing::warn!(volume = %dir.0.display(), damage, "the copy of a volume is damaged, and is made anew");
         }
         if damage.is_some() || !dir.file(IMAGE).try_exists()? {
-            // An old note would describe the new content wrongly.
+            // Stale metadata would misdescribe the new content.
             dir.set_meta(VolumeMeta::default())?;
             remove_commit(&dir)?;
             journal::remove(&dir)?;
@@ -134,26 +124,23 @@ impl IncomingCopy {
         })
     }
 
-    /// The moment of which this is a complete copy.
+    /// The checkpoint of this copy, if it is complete.
     pub fn stamp(&self) -> Option<Stamp> {
         self.meta.stamp
     }
 
-    /// Disk space that must be free before further blocks are accepted, in bytes: a complete round that does not fit into
-    /// the image would fill the disk permanently.
+    /// Disk space that must be free before more blocks are accepted: a sealed journal that does not fit into the image
+    /// would fill the disk permanently.
     pub fn reserved_bytes(&self) -> u64 {
         self.reserved_bytes
     }
 
-    /// Whether a block of this piece was received since the last moment.
+    /// Whether a block of this chunk was received since the last checkpoint.
     fn is_staged(&self, chunk: u64) -> bool {
         self.staged.bits(chunk * CHUNK_BLOCKS) != [0; 4]
     }
 
-    /// Returns those of the compared pieces that differ here.
-    ///
-    /// # Errors
-    /// When the disk fails.
+    /// Returns the compared chunks that differ locally.
     pub fn differing(&self, compared: &CompareRequestV1) -> io::Result<Vec<u64>> {
         let local = self.reader.digests(compared.first, compared.digests.len() as u64)?;
         for (chunk, (local, expected)) in (compared.first..).zip(local.iter().zip(&compared.digests)) {
@@ -168,10 +155,7 @@ impl IncomingCopy {
         Ok(differ.map(|(piece, ..)| piece).collect())
     }
 
-    /// The digests of some pieces; empty if the copy is incomplete, or blocks were received since its last moment.
-    ///
-    /// # Errors
-    /// When the disk fails.
+    /// The digests of `chunks`; empty if the copy is incomplete or has received blocks since its last checkpoint.
     pub fn digests(&self, chunks: &[u64]) -> io::Result<Vec<Digest>> {
         if self.meta.stamp.is_none() || !self.staged.is_empty() {
             return Ok(Vec::new());
@@ -180,18 +164,14 @@ impl IncomingCopy {
     }
 
     /// Checks chunks against their checksums.
-    ///
-    /// # Errors
-    /// When the disk fails.
     pub fn check(&self, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
         self.checksums.check(&self.reader, request)
     }
 
-    /// Stores some blocks; without `bytes` they are zeros.
+    /// Stores blocks; without `bytes` they are zeros.
     ///
     /// # Errors
-    /// When the disk fails, or when the blocks received since the last moment take too much space: then the copy has to
-    /// start again from that moment.
+    /// On a disk error, or when the journal grows too large: the copy must then restart from its last checkpoint.
     pub fn put(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
         let Some(since) = self.meta.stamp else {
             self.mark_incomplete()?;
@@ -223,11 +203,8 @@ impl IncomingCopy {
         Ok(())
     }
 
-    /// Stores the received blocks durably, so that the decision of the volume set can commit them. A first copy stays
-    /// incomplete until [`Incoming::commit_prepared`].
-    ///
-    /// # Errors
-    /// When the disk fails.
+    /// Stores the received blocks durably, so that the volume set's decision can commit them. A first copy stays
+    /// incomplete until [`Self::commit_prepared`].
     pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
         let Some(since) = self.meta.stamp else { return self.mark_incomplete() };
         if let Some(damage) = self.dir.damage()? {
@@ -236,10 +213,7 @@ impl IncomingCopy {
         self.journal(since)?.prepare(commit)
     }
 
-    /// As [`Incoming::commit`], for a prepared checkpoint.
-    ///
-    /// # Errors
-    /// When the set was not committed, or the disk fails.
+    /// Like [`Self::commit`], for a prepared checkpoint. Fails if the set was not committed.
     pub fn commit_prepared(&mut self, commit: &CommitV1) -> io::Result<()> {
         if !decision::is_committed(&self.dir, commit.stamp)? {
             return Err(io::Error::other("the update of another volume of the placement group was aborted"));
@@ -258,11 +232,8 @@ impl IncomingCopy {
         }
     }
 
-    /// Completes a moment with the blocks received since the last one. It is on disk when this returns.
-    /// [`Incoming::settle`] has to follow.
-    ///
-    /// # Errors
-    /// When the disk fails: then the copy has either the old moment or the new one.
+    /// Durably commits a checkpoint with the blocks received since the last one. [`Self::apply`] must follow. After an
+    /// error the copy is at either the old or the new checkpoint.
     pub fn commit(&mut self, commit: &CommitV1) -> io::Result<()> {
         if let Some(since) = self.meta.stamp {
             if self.dir.damage()?.is_some() {
@@ -280,10 +251,7 @@ impl IncomingCopy {
         self.dir.flush_with_meta(self.meta, self.image.try_clone()?)
     }
 
-    /// Puts the blocks of a complete moment into the image.
-    ///
-    /// # Errors
-    /// When the disk fails: then this is done when the copy is needed.
+    /// Applies the committed checkpoint to the image. After an error this is redone when the copy is needed.
     pub fn apply(&mut self) -> io::Result<()> {
         let Some(commit) = self.sealed.take() else { return Ok(()) };
         apply_journal(&self.dir, self.image.try_clone()?, &mut self.checksums, &commit)?;
@@ -334,7 +302,7 @@ mod tests {
         copy.commit(&CommitV1 { stamp: stamp(1), size_bytes: 2 << 20 }).unwrap();
         assert_eq!((copy.stamp(), byte(&dir, 1)), (Some(stamp(1)), 1));
 
-        // Later blocks are kept in a separate file, and discarded if no moment completes them.
+        // Later blocks go to the journal, and are discarded unless a checkpoint commits them.
         copy.put(&part(1, Some(&block(9))), Some(&block(9))).unwrap();
         let same = CompareRequestV1 { first: 0, digests: copy.reader.digests(0, 2).unwrap() };
         assert_eq!(copy.differing(&same).unwrap(), [0], "its present content is not told by what is in its place");
@@ -348,7 +316,7 @@ mod tests {
         copy.apply().unwrap();
         assert_eq!((copy.stamp(), byte(&dir, 1), byte(&dir, 300)), (Some(stamp(2)), 0, 2));
 
-        // The next round may contain no changes.
+        // The next sync may contain no changes.
         copy.commit(&CommitV1 { stamp: stamp(3), size_bytes: 2 << 20 }).unwrap();
         drop(copy);
         assert_eq!((IncomingCopy::open(dir.clone()).unwrap().stamp(), byte(&dir, 300)), (Some(stamp(3)), 2));
@@ -393,7 +361,7 @@ mod tests {
         assert_eq!(IncomingCopy::open(dir.clone()).unwrap().stamp(), Some(stamp(2)));
         assert_eq!(byte(&dir, 3), 7);
 
-        // The same with the files of version 0.3.
+        // Recovery also works with the files of version 0.3.
         let journal = [&5u64.to_le_bytes()[..], &1u64.to_le_bytes(), &bytes].concat();
         fs::write(dir.file("round"), journal).unwrap();
         dir.write(COMMIT, &CommitV1 { stamp: stamp(3), size_bytes: 1 << 20 }).unwrap();

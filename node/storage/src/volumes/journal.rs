@@ -1,12 +1,12 @@
-//! The blocks that a copy has received since its last moment, in a separate file.
+//! The sync journal: the blocks that a copy has received since its last checkpoint.
 //!
-//! A round begins with the copy's present moment and ends with a seal, which has the next moment and a checksum of all
-//! parts. So a single flush makes the copy one of the new moment: after a power failure it will have that, no matter which
-//! parts were in the image before. A round is only valid for a copy whose note has the moment at the round's beginning.
-//! Once its parts are in the image, the note has the new moment, and the round is void.
+//! A journal starts with the copy's current checkpoint and ends with a seal, which holds the next checkpoint and a
+//! checksum of all parts. A single flush thus commits the new checkpoint: it survives a power failure, whichever parts
+//! had reached the image. A journal is valid only while the copy's metadata names its starting checkpoint. Once it is
+//! applied, the metadata names the new one and the journal is void.
 //!
-//! The next round overwrites the same file from its start. As long as the file need not grow, the disk has to write nothing
-//! but the parts. Data after the seal is ignored.
+//! The next sync overwrites the same file from the start, so the disk writes only the parts unless the file has to
+//! grow. Data after the seal is ignored.
 #![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
 
 use std::fs::{self, File, OpenOptions};
@@ -24,15 +24,14 @@ use super::messages::{BlockRunV1, CommitAckV1, CommitV1, PrepareV1, Stamp};
 use crate::tree::write::{punch_hole, write_sparsely};
 
 const JOURNAL_FILE: &str = "round";
-/// In place of a part's first block: marks the copy's present moment.
+/// Sentinel block number that marks the starting checkpoint.
 const SINCE: u64 = u64::MAX - 1;
-/// In place of a part's first block: marks the seal.
+/// Sentinel block number that marks the seal.
 const SEAL: u64 = u64::MAX;
-/// Most bytes of either entry.
+/// Maximum payload of a `SINCE` or `SEAL` entry.
 const MARKER_BYTES_MAX: u64 = 4096;
-/// A longer file is truncated before the next round: 64 MiB.
+/// A longer file is truncated before the next sync: 64 MiB.
 const REUSE_BYTES_MAX: u64 = 64 << 20;
-/// Size of the write buffer.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Writes some blocks of a volume; without `bytes` they are zeros.
@@ -57,7 +56,7 @@ impl Checksum {
     }
 }
 
-/// A round that is being received.
+/// A journal that is being written.
 #[derive(Debug)]
 pub struct Journal {
     file: BufWriter<File>,
@@ -65,10 +64,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Starts the first round for a copy of this moment.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Creates the journal for a copy at checkpoint `since`.
     pub fn begin(dir: &VolumeDir, since: Stamp) -> io::Result<Self> {
         let path = dir.file(JOURNAL_FILE);
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
@@ -84,9 +80,6 @@ impl Journal {
     }
 
     /// Adds some blocks whose digest was verified; without `bytes` they are zeros.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     pub fn add(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
         self.sum.add(part.first, part.count, &part.digest);
         let rest = u64::from(part.count) | (u64::from(bytes.is_none()) << 32);
@@ -95,18 +88,12 @@ impl Journal {
         self.file.write_all(bytes.unwrap_or_default())
     }
 
-    /// Ends the round: with its parts, the copy has the moment of `commit`. It is on disk when this returns.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Durably seals the journal: with its parts, the copy is at the checkpoint of `commit`.
     pub fn seal(&mut self, commit: &CommitV1) -> io::Result<()> {
         self.seal_with(&wire::encode(commit))
     }
 
-    /// As [`Round::seal`], but the round only counts once the decision of its volume set is recorded.
-    ///
-    /// # Errors
-    /// When the disk fails.
+    /// Like [`Journal::seal`], but takes effect only once the volume set's decision is recorded.
     pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
         self.seal_with(&wire::encode(&PrepareV1 { commit: *commit }))
     }
@@ -117,10 +104,7 @@ impl Journal {
         self.file.get_ref().sync_data()
     }
 
-    /// Starts the next round, after the copy's note got this moment.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Restarts the journal, after the copy's metadata has advanced to `since`.
     pub fn restart(&mut self, since: Stamp) -> io::Result<()> {
         self.sum = Checksum::default();
         if self.file.get_ref().metadata()?.len() > REUSE_BYTES_MAX {
@@ -131,10 +115,7 @@ impl Journal {
     }
 }
 
-/// Removes the received blocks.
-///
-/// # Errors
-/// When the disk refuses.
+/// Removes the journal and its decision.
 pub fn remove(dir: &VolumeDir) -> io::Result<()> {
     match fs::remove_file(dir.file(JOURNAL_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -142,14 +123,13 @@ pub fn remove(dir: &VolumeDir) -> io::Result<()> {
     }
 }
 
-/// An entry in the file.
 enum Entry {
     Part { first: u64, count: u32, bytes: Option<Vec<u8>> },
     Since(Vec<u8>),
     Seal(Vec<u8>),
 }
 
-/// Reads the entries of a round.
+/// Reads the entries of a journal.
 struct Entries(BufReader<File>);
 
 impl Entries {
@@ -160,7 +140,7 @@ impl Entries {
         }
     }
 
-    /// The next entry; none at the end, or where the data is no entry.
+    /// The next entry; `None` at the end or at invalid data.
     fn next(&mut self) -> io::Result<Option<Entry>> {
         match self.read() {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
@@ -188,10 +168,7 @@ impl Entries {
     }
 }
 
-/// The commit of a complete round for a copy whose note has the moment `since`; none if there is no such round.
-///
-/// # Errors
-/// When the disk fails.
+/// The commit of a sealed journal that starts at checkpoint `since`, if there is one.
 pub fn sealed(dir: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<CommitV1>> {
     let (Some(since), Some(mut entries)) = (since, Entries::open(dir)?) else { return Ok(None) };
     let Some(Entry::Since(before)) = entries.next()? else { return Ok(None) };
@@ -216,10 +193,7 @@ pub fn sealed(dir: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<Commit
     }
 }
 
-/// Puts a complete round into the image, without flushing it. This can be repeated.
-///
-/// # Errors
-/// When the disk fails.
+/// Applies a sealed journal to the image, without flushing it. Idempotent.
 pub fn apply(
     dir: &VolumeDir,
     image: &File,
@@ -272,7 +246,7 @@ mod tests {
         assert_eq!(sealed(&dir, Some(stamp(2))).unwrap(), None, "it is in the image already");
         assert_eq!(sealed(&dir, None).unwrap(), None, "a machine has written there");
 
-        // The next round is shorter and incomplete: after it follows the end of the one before.
+        // The next journal is shorter and unsealed, so the tail of the previous one follows it.
         journal.restart(stamp(2)).unwrap();
         add(&mut journal, 9, 8);
         journal.file.flush().unwrap();

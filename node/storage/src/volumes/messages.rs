@@ -1,53 +1,50 @@
-//! Messages between the home of a volume and its copies, apart from the blocks themselves; also the notes on a copy's disk.
+//! Control messages between a volume's primary and its copies, and the on-disk volume metadata.
 
 use fabric::ids::{Digest, VolumeId};
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// One moment of a volume's history. Equal stamps mean equal contents, byte for byte.
+/// Identifies a volume checkpoint. Equal stamps mean byte-identical content.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StampV1 {
-    /// The home's epoch.
+    /// The primary's epoch.
     pub epoch: u64,
     /// The time by the ledger's clock, in Unix milliseconds.
     pub at_ms: u64,
-    /// A random number for each moment.
+    /// Random for each checkpoint.
     pub nonce: u64,
 }
-/// The current version of the record.
 pub type Stamp = StampV1;
 
-/// The note in a volume's directory.
+/// Stored in the file `note` of a volume's directory.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeMetaV1 {
     /// The epoch of the content; 0 if it is incomplete.
     pub epoch: u64,
-    /// The moment to which the content is equal; none while it is written to.
+    /// The checkpoint that the content equals; `None` while it is being written to.
     pub stamp: Option<StampV1>,
 }
-/// The current version of the record.
 pub type VolumeMeta = VolumeMetaV1;
 
-/// The copy's first message: the content that it has.
+/// The copy's first message.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyHelloV1 {
-    /// The moment of that content; none if it is incomplete.
+    /// The copy's checkpoint; `None` if it is incomplete.
     pub stamp: Option<StampV1>,
 }
 
-/// The home's digests of some pieces.
+/// The primary's digests of consecutive chunks.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct CompareRequestV1 {
-    /// Number of the first piece.
+    /// Index of the first chunk.
     pub first: u64,
-    /// The digest of each piece; the default digest for zeros.
+    /// One per chunk; the default digest for zeros.
     pub digests: Vec<Digest>,
 }
 
-/// The copy's answer: the pieces that differ.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct CompareResponseV1 {
-    /// The numbers of the pieces.
+    /// Indexes of the chunks that differ.
     pub chunks: Vec<u64>,
 }
 
@@ -56,23 +53,20 @@ pub struct CompareResponseV1 {
 pub struct BlockRunV1 {
     /// Number of the first block.
     pub first: u64,
-    /// Number of blocks.
     pub count: u32,
     /// Digest of their content; the default digest for zeros.
     pub digest: Digest,
 }
 
-/// With the blocks sent since the last commit, the copy is equal to the volume at this moment.
+/// With the blocks sent since the last commit, the copy equals the volume at this checkpoint.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitV1 {
-    /// The moment.
     pub stamp: StampV1,
-    /// Size of the volume in bytes.
     pub size_bytes: u64,
 }
 
 /// The first phase of committing a volume set: store the received blocks, but do not apply them without a [`DecideV1`].
-/// Both phases are acknowledged by [`TakenV1`].
+/// Both phases are acknowledged by [`CommitAckV1`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrepareV1 {
     /// The checkpoint of this stream's volume.
@@ -82,9 +76,7 @@ pub struct PrepareV1 {
 /// A prepared member of a volume set.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreparedV1 {
-    /// The volume.
     pub volume: VolumeId,
-    /// Its checkpoint.
     pub stamp: StampV1,
 }
 
@@ -95,24 +87,21 @@ pub struct DecideV1 {
     pub members: Vec<PreparedV1>,
 }
 
-/// The copy confirms the moment: its content is complete and on disk.
+/// The copy acknowledges a checkpoint: its content is complete and on disk.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitAckV1 {
-    /// The moment.
     pub stamp: StampV1,
 }
 
-/// The home requests digests of the copy's content.
+/// The primary requests chunk digests from a copy.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DigestRequestV1 {
-    /// The numbers of the pieces.
     pub chunks: Vec<u64>,
 }
 
-/// The copy's answer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DigestResponseV1 {
-    /// The digest of each piece; the default digest for zeros. Empty while its disk has no time for that.
+    /// One per chunk; the default digest for zeros. Empty while the copy's scrubbing is throttled.
     pub digests: Vec<Digest>,
 }
 

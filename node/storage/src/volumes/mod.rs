@@ -1,12 +1,12 @@
-//! Volumes: file systems that outlive the machines that use them, and their copies on other nodes.
+//! Volumes: file systems that outlive their machines, and their copies on other nodes.
 //!
-//! Each volume is an ext4 file system in a sparse file, which the kernel mounts with a loop device. So its size is limited,
-//! and two nodes can compare it block by block, whatever programs do in it. To update a copy from one moment of the volume
-//! to a later one, the volume's home sends the blocks written in between (`home` sends, `incoming` receives). The kernel
-//! reports these (`trace`); if it cannot, all blocks are compared. Either way a complete copy is equal to the volume at its
-//! moment, byte for byte.
+//! Each volume is an ext4 file system in a sparse file, mounted through a loop device. Its size is therefore limited,
+//! and two nodes can compare it block by block, whatever runs on it. To advance a copy from one checkpoint to a later
+//! one, the primary sends the blocks written in between (`primary` sends, `incoming` receives). The kernel reports
+//! those blocks (`trace`); if it cannot, all blocks are compared. Either way a complete copy is byte-identical to the
+//! volume at its checkpoint.
 //!
-//! What is absent: which node is the home of a volume, and which nodes should have copies (the ledger's records tell that).
+//! Out of scope: which node is a volume's primary, and which nodes should have copies. The ledger records that.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -68,16 +68,15 @@ pub use set::{PendingCommit, SET_VOLUMES_MAX, SetMember, SetSync, commit_set, me
 /// Why an operation on a volume failed.
 #[derive(Debug, Error)]
 pub enum VolumeError {
-    /// The kernel or the disk refused.
+    /// An I/O error, with the operation that failed.
     #[error("cannot {what}")]
     Io {
         /// The failed action, with its path.
         what: String,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// The same for an operation without a description.
+    /// An I/O error without context.
     #[error("the disk or the kernel refuses a volume")]
     Disk(#[from] io::Error),
     /// The stream to the other node failed.
@@ -88,7 +87,7 @@ pub enum VolumeError {
     WrongEpoch {
         /// The requested epoch.
         epoch: u64,
-        /// The epoch of the content that is here; 0 if there is no complete one.
+        /// The epoch of the local content; 0 if it is incomplete.
         local: u64,
     },
     /// The content is damaged beyond repair.
@@ -97,19 +96,18 @@ pub enum VolumeError {
     /// The copy would leave the node too little disk space.
     #[error("the disk has no room for more of the volume")]
     NoSpace,
-    /// A machine of this node has it mounted.
+    /// A machine on this node has the volume mounted.
     #[error("a machine of this node uses the volume")]
     InUse,
-    /// The content is no longer set aside.
+    /// The content is no longer retained.
     #[error("there is no such content here any more")]
     NotRetained,
-    /// Other work on the volume has begun meanwhile.
+    /// Other work on the volume has started meanwhile.
     #[error("another one works with the volume now")]
     Preempted,
 }
 
 impl VolumeError {
-    /// Whether the reason is a lack of disk space.
     fn is_disk_full(&self) -> bool {
         match self {
             VolumeError::NoSpace => true,
@@ -141,7 +139,7 @@ impl From<VolumeError> for Refusal {
     }
 }
 
-/// Makes an id for a copy that is not on another node: it is on this one, or outside of the cluster.
+/// Creates an id for a copy that is on this node or outside the cluster.
 pub fn pseudo_node_id(id: [u8; 16]) -> NodeId {
     let mut copy = NodeId::default();
     copy.0[..16].copy_from_slice(&id);
@@ -153,7 +151,7 @@ fn boottime() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
 }
 
-/// Whether a copy is on another node. Ids of nodes are hashes, which differ from those made by [`on_no_node`].
+/// Whether a copy is on another node. Real node ids are hashes, so they differ from [`pseudo_node_id`]s.
 fn is_real_node(copy: &NodeId) -> bool {
     copy.0[16..] != [0; 16]
 }
@@ -161,26 +159,25 @@ fn is_real_node(copy: &NodeId) -> bool {
 /// A volume's content on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalVolume {
-    /// Its epoch; 0 if the content is incomplete.
+    /// 0 if the content is incomplete.
     pub epoch: u64,
-    /// The moment to which it is equal; none while it is written to.
+    /// The checkpoint that the content equals; `None` while it is being written to.
     pub stamp: Option<Stamp>,
-    /// Disk space that it takes, in bytes.
+    /// Disk usage.
     pub bytes: u64,
-    /// Size of its file system in bytes: less than requested until it was extended; none when unknown.
+    /// File system size, which is less than requested until it has been extended; `None` if unknown.
     pub size_bytes: Option<u64>,
-    /// A description of its problem.
     pub problem: Option<String>,
 }
 
-/// The result of a round for the copies that take part.
+/// The result of one sync for the participating copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SyncResult {
-    /// Copies that are complete, as of the round's moment.
+    /// Copies that reached the new checkpoint.
     pub copies: Vec<NodeId>,
-    /// Copies that are not, each with the bytes that it may lack.
+    /// Copies that did not reach the checkpoint, each with the bytes that it may lack.
     pub lagging: BTreeMap<NodeId, u64>,
-    /// Those of them that have no complete content of an earlier moment either.
+    /// Lagging copies that have no earlier complete checkpoint either.
     pub incomplete: Vec<NodeId>,
     /// Copies that have failed, with the reasons.
     pub failed: BTreeMap<NodeId, Refusal>,
@@ -188,11 +185,11 @@ pub struct SyncResult {
     pub failed_lag: BTreeMap<NodeId, u64>,
     /// Copies that are behind because they receive data too slowly.
     pub slow: Vec<NodeId>,
-    /// Bytes of the volume that were written since the last round.
+    /// Bytes written to the volume since the last sync.
     pub written: u64,
     /// How long writers were paused.
     pub pause: Duration,
-    /// Bytes that were read meanwhile.
+    /// Bytes read during the pause.
     pub bytes: u64,
 }
 
@@ -212,16 +209,13 @@ pub struct AttachedVolume {
 #[async_trait]
 pub trait Volumes: Send + Sync {
     /// All volumes with a content on this node.
-    ///
-    /// # Errors
-    /// When the disk cannot be read.
     async fn list_local(&self) -> Result<BTreeMap<VolumeId, LocalVolume>, VolumeError>;
 
-    /// Begins an epoch of the volume with the content on this node. If the epoch begins with nothing, and no content of an
-    /// earlier epoch is here, creates an empty file system of this size.
+    /// Starts an epoch with the local content. If the epoch starts empty and no earlier content is here, creates an
+    /// empty file system of `size` bytes.
     ///
     /// # Errors
-    /// [`VolumeError::NotHere`] when another content is here.
+    /// [`VolumeError::WrongEpoch`] when the local content is not the expected one.
     async fn begin_epoch(
         &self,
         volume: VolumeId,
@@ -230,11 +224,8 @@ pub trait Volumes: Send + Sync {
         size: u64,
     ) -> Result<(), VolumeError>;
 
-    /// The same for a volume that a machine gets next. This is recorded on disk at once, so that [`Volumes::attach`] need
-    /// not do it.
-    ///
-    /// # Errors
-    /// As those of [`Volumes::begin`].
+    /// Like [`Volumes::begin_epoch`], for a volume about to be attached. Records its use on disk immediately, so that
+    /// [`Volumes::attach`] need not.
     async fn begin_epoch_in_use(
         &self,
         volume: VolumeId,
@@ -245,23 +236,20 @@ pub trait Volumes: Send + Sync {
         self.begin_epoch(volume, epoch, origin, size).await
     }
 
-    /// Prepares a volume for a machine; `copied` tells whether it has copies.
+    /// Prepares a volume for a machine.
     ///
     /// # Errors
-    /// When the volume is not here, or the host has no device for it.
+    /// When the volume is not on this node, or no device is free.
     async fn attach(&self, volume: VolumeId, has_copies: bool) -> Result<AttachedVolume, VolumeError>;
 
-    /// Adds a copy to further rounds; the pipe leads to the other node's [`Volumes::receive`].
-    ///
-    /// # Errors
-    /// When the copy does not answer.
+    /// Adds a copy to future syncs. The pipe connects to the other node's [`Volumes::receive`].
     async fn join(&self, volume: VolumeId, node: NodeId, copy: Pipe) -> Result<(), VolumeError>;
 
-    /// Updates the copies of a volume set, and brings those that lack little to one instant. Returns a result for each
-    /// member, in the same order.
+    /// Updates the copies of a volume set, and brings those that are nearly current to one checkpoint. Returns one
+    /// result per member, in order.
     ///
     /// # Errors
-    /// When a volume cannot be read; [`VolumeError::Outrun`] when urgent work needs one, or the request is outdated.
+    /// When a volume cannot be read; [`VolumeError::Preempted`] when urgent work needs one, or the request is outdated.
     async fn sync_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError>;
 
     /// Has the joined copy on `node` verify a batch of chunks, from `first_chunk` on, against its checksums.
@@ -273,11 +261,8 @@ pub trait Volumes: Send + Sync {
         Ok(CopyCheck::Finished)
     }
 
-    /// Compares some pieces of complete copies with the volume, if the disks have time for that. The next round repairs the
+    /// Compares some chunks of complete copies with the volume, if the throttle allows it. The next sync repairs
     /// differences.
-    ///
-    /// # Errors
-    /// When the volume cannot be read.
     async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let _ = volume;
         Ok(ScrubResult::default())
@@ -300,23 +285,17 @@ pub trait Volumes: Send + Sync {
     }
 
     /// Treats corrupt blocks as valid data. The next sync sends them to the copies.
-    ///
-    /// # Errors
-    /// If the disk fails.
     async fn accept_damage(&self, _volume: VolumeId) -> Result<(), VolumeError> {
         Ok(())
     }
 
-    /// A description of the problem if the volume's file system has errors: then its copies should not be updated.
+    /// Describes the errors in the volume's file system, if any. Copies should not be updated while there are errors.
     async fn fs_error(&self, volume: VolumeId) -> Option<String> {
         let _ = volume;
         None
     }
 
-    /// The most bytes that an active copy may lack: a machine's writes since the volume's last moment.
-    ///
-    /// # Errors
-    /// When the volume cannot be read.
+    /// The largest lag of an active copy: the bytes written since the last checkpoint.
     async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
         let _ = volume;
         Ok(0)
@@ -327,71 +306,47 @@ pub trait Volumes: Send + Sync {
         let _ = volume;
     }
 
-    /// Notes that a volume is a copy of this moment, though it is mounted: its machine is frozen for good, and goes on elsewhere
-    /// with all that it has written. Unmounting will change some blocks, so it must be a moment that no other node has.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Marks a still-mounted volume as a copy at this checkpoint: its machine is permanently frozen, and resumes
+    /// elsewhere with all its writes. Unmounting will change some blocks, so no other node may have this checkpoint.
     async fn demote_to_copy(&self, _: VolumeId, _: Stamp) -> Result<(), VolumeError> {
         Ok(())
     }
 
-    /// Removes a copy from further rounds. It keeps its content.
+    /// Removes a copy from future syncs. The copy keeps its content.
     async fn leave(&self, volume: VolumeId, node: NodeId);
 
-    /// Receives a copy until its home ends that.
-    ///
-    /// # Errors
-    /// When the stream breaks or the disk refuses: a copy that was complete stays so.
+    /// Receives a copy until the primary closes the stream. A complete copy stays complete after an error.
     async fn receive(&self, volume: VolumeId, primary: Pipe, space: SpaceCheck<'_>) -> Result<(), VolumeError>;
 
-    /// Uses the content received as a copy of another volume as that of this volume, in this epoch.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Makes content received as a copy of another volume this volume's own, in `epoch`.
     async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError>;
 
     /// Extends a volume: at once or, if the host cannot do that, before the next machine uses it.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     async fn grow(&self, volume: VolumeId, size: u64) -> Result<(), VolumeError>;
 
-    /// Present size of its file system in bytes; none if unknown.
+    /// Current file system size in bytes; `None` if unknown.
     async fn size(&self, volume: VolumeId) -> Option<u64> {
         let _ = volume;
         None
     }
 
-    /// Sets a damaged content aside; other nodes have copies of it.
-    ///
-    /// # Errors
-    /// When the disk refuses, or a machine uses the volume.
+    /// Quarantines damaged content of which other nodes have copies. Fails if a machine uses the volume.
     async fn quarantine(&self, volume: VolumeId) -> Result<(), VolumeError> {
         self.remove(volume).await
     }
 
-    /// Removes damaged contents that were set aside before this time, in Unix milliseconds.
+    /// Removes content that was quarantined before this time, in Unix milliseconds.
     async fn prune_quarantined(&self, before_ms: u64) {
         let _ = before_ms;
     }
 
-    /// Removes a volume from this host.
-    ///
-    /// # Errors
-    /// When the disk refuses, or a machine uses the volume.
+    /// Removes a volume from this host. Fails if a machine uses it.
     async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError>;
 
     /// Records the owner and the name of a volume, so that they are known without the ledger.
-    ///
-    /// # Errors
-    /// When the disk refuses.
     async fn save_identity(&self, volume: VolumeId, identity: VolumeIdentity) -> Result<(), VolumeError>;
 
-    /// Saves a deleted volume's record beside its content, for an undelete. Call it before [`Volumes::keep`].
-    ///
-    /// # Errors
-    /// If the file cannot be written.
+    /// Saves a deleted volume's record beside its content, for an undelete. Call it before [`Volumes::retain`].
     async fn save_record(&self, _record: VolumeRecord) -> Result<(), VolumeError> {
         Ok(())
     }
@@ -401,35 +356,22 @@ pub trait Volumes: Send + Sync {
         None
     }
 
-    /// All contents that are set aside, oldest first.
-    ///
-    /// # Errors
-    /// When the disk cannot be read.
+    /// Lists retained content, oldest first.
     async fn list_retained(&self) -> Result<Vec<RetainedVolume>, VolumeError>;
 
-    /// Sets the volume's content on this node aside if it is complete, and returns whether it was; an incomplete content is
-    /// removed. `copied` tells that a copy is about to be received: then a content is only set aside if no other node has
-    /// it, and otherwise stays in place.
-    ///
-    /// # Errors
-    /// When the disk refuses, or a machine uses the volume.
+    /// Retains the volume's local content if it is complete, and returns whether it did; incomplete content is removed.
+    /// With `for_copy`, a copy is about to be received: content is then retained only if no other node has it, and
+    /// otherwise stays in place. Fails if a machine uses the volume.
     async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError>;
 
-    /// Replaces the content of a volume by one that is set aside, for this epoch. The present content is set aside instead.
-    ///
-    /// # Errors
-    /// [`VolumeError::NotKept`]; when the disk refuses, or a machine uses the volume.
+    /// Replaces a volume's content with retained content, for the given epoch. The current content is retained instead.
+    /// Fails if a machine uses the volume.
     async fn restore(&self, id: VolumeId, target: (VolumeId, u64), retention: RetentionInfo)
     -> Result<(), VolumeError>;
 
-    /// Removes a content that is set aside.
-    ///
-    /// # Errors
-    /// [`VolumeError::NotKept`]; when the disk refuses.
     async fn remove_retained(&self, id: VolumeId) -> Result<(), VolumeError>;
 
-    /// Takes over the volumes in the data directory of a node that has ended, as contents that are set aside. Returns their
-    /// number.
+    /// Adopts the volumes in a former node's data directory as retained content. Returns their number.
     ///
     /// # Errors
     /// When the directory is on another file system, or in use.
@@ -438,10 +380,10 @@ pub trait Volumes: Send + Sync {
         Ok(0)
     }
 
-    /// The real path of a folder of this host, for volumes that operators make of it.
+    /// Resolves a host folder for use as a volume.
     ///
     /// # Errors
-    /// When there is no such folder, or it would open the host to machines.
+    /// When the folder does not exist, or would expose the host to machines.
     async fn resolve_folder(&self, path: &str) -> Result<String, Refusal> {
         Err(Refusal::new(codes::NOT_FOUND, format!("this node has no folders: {path}")))
     }

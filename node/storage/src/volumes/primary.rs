@@ -1,9 +1,8 @@
-//! The home's side of copying; a volume's home is the node that has it. Each round brings the copies from one moment of the
-//! volume to a later one.
+//! The primary's side of volume replication. Each sync brings the copies from one checkpoint to a later one.
 //!
-//! While the volume is in use, each copy receives the blocks that it lacks until only few are left. Then writers are paused
-//! just long enough to read these: that is the new moment. The blocks are sent after the writers continue. An interruption
-//! at any point loses nothing, since written blocks are recorded for every copy before any other step.
+//! While the volume is in use, each copy receives its missing blocks until few are left. Writers are then paused just
+//! long enough to read those, which defines the new checkpoint. The blocks are sent after the writers resume. An
+//! interruption at any point loses nothing, since written blocks are recorded for every copy before any other step.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,9 +35,9 @@ const SENT_PER_PASS: u64 = 65_536;
 /// A copy that receives fewer bytes per second counts as slow, if that lasts for `SLOW_AFTER`.
 const SLOW_BYTES: u128 = 4 << 20;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
-/// A copy that lacks at most this many blocks, 32 MiB, takes part in the next moment.
+/// A copy that lacks at most this many blocks, 32 MiB, takes part in the next checkpoint.
 const READY_BLOCKS_MAX: u64 = 8_192;
-/// Time-out for the answer of a copy, which may have to write to its disk before.
+/// A copy may have to write to its disk before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time-out for reading why a copy closed its stream.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,8 +45,8 @@ const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of tasks that wait for the volume and must not wait for copies, such as the start of a machine.
 pub type Preemption = watch::Receiver<usize>;
 
-/// Waits for answers of copies until more urgent work needs the volume. Only waiting for answers may be interrupted this
-/// way: reading the volume and recording its changes must end before other work starts.
+/// Awaits responses from copies, unless more urgent work needs the volume. Only such waits may be preempted: reading
+/// the volume and recording its changes must finish before other work starts.
 pub(super) async fn preemptible<T>(preempt: &mut Preemption, work: impl Future<Output = T>) -> Result<T, VolumeError> {
     let preempted = async { drop(preempt.wait_for(|waiting| *waiting > 0).await) };
     tokio::select! {
@@ -76,9 +75,9 @@ impl BlockRun {
 #[derive(Debug)]
 pub(super) struct WriteWatch {
     pub(super) changes: ChangeTracker,
-    /// Blocks written since the last time.
+    /// Written blocks not yet recorded for the copies.
     pending: BlockSet,
-    /// Further blocks may have been written.
+    /// Other blocks may have been written too.
     overflowed: bool,
 }
 
@@ -99,19 +98,18 @@ pub(super) fn lock_watch(watch: &Mutex<WriteWatch>) -> MutexGuard<'_, WriteWatch
 /// A copy that is being updated.
 pub(super) struct Replica {
     pub(super) pipe: Pipe,
-    /// The moment of its last complete content.
+    /// The copy's last complete checkpoint.
     pub(super) checkpoint: Option<Stamp>,
-    /// The number of pieces that were compared; the state of the others is unknown.
+    /// Number of chunks compared so far; the state of the others is unknown.
     compared: u64,
-    /// Blocks that it lacks.
     pub(super) missing: BlockSet,
-    /// Some of these blocks were written before its moment, and are damaged on its disk.
+    /// Some of the missing blocks predate the copy's checkpoint, and are damaged on its disk.
     pub(super) is_damaged: bool,
     /// The rest of a paused bulk transfer. It is sent before newer writes, which could otherwise starve it.
     backlog: BlockSet,
     /// The size of its smallest batch so far, in blocks.
     smallest_batch: u64,
-    /// Bytes sent to it in this round, and the time that took.
+    /// Bytes sent in this sync, and the time that took.
     sent: (u128, Duration),
 }
 
@@ -148,7 +146,7 @@ impl Replica {
         }
     }
 
-    /// Compares some pieces of unknown state, and sends some of the missing blocks.
+    /// Compares some chunks of unknown state, and sends some of the missing blocks.
     async fn pass(
         &mut self,
         image: Arc<Image>,
@@ -207,38 +205,37 @@ impl Replica {
         self.compared >= chunks && self.backlog.is_empty() && self.missing.count() <= READY_BLOCKS_MAX
     }
 
-    /// Bytes that it may lack.
+    /// Upper bound of the bytes that the copy lacks.
     fn lag_bytes(&self, chunks: u64) -> u64 {
         (chunks.saturating_sub(self.compared) * CHUNK_BLOCKS + self.backlog.count() + self.missing.count()) * BLOCK
     }
 }
 
-/// A volume on its home, if it is in use or has copies.
+/// Runtime state of a volume on its primary, while it is in use or has copies.
 #[derive(Default)]
 pub struct LiveVolume {
-    /// Its device.
     pub device: Option<Arc<Device>>,
     /// Incremented whenever other work in the volume's directory begins.
     pub generation: u64,
-    /// Locked by each operation on the device. An operation continues even if its round is cancelled, and no machine could
+    /// Held by each operation on the device. An operation continues even if its sync is cancelled, and no machine can
     /// mount the device meanwhile.
     pub device_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The turn in which a copy was last received here.
+    /// The generation in which this node last received a copy.
     pub received_generation: u64,
-    /// The checkpoint that the copy here has prepared in this turn, until its set is decided.
+    /// The checkpoint that the local copy has prepared in this generation, until its set is decided.
     pub prepared: Option<Stamp>,
-    /// The moment of the volume's present content, if its note says that a machine is writing to it, but no machine has it
-    /// yet.
+    /// The checkpoint of the current content, while the metadata marks the volume as in use but no machine has attached
+    /// it yet.
     pub unwritten: Option<UnwrittenImage>,
     pub(super) image: Option<Arc<Image>>,
     pub(super) watch: Option<Arc<Mutex<WriteWatch>>>,
     pub(super) history: History,
     pub(super) replicas: BTreeMap<NodeId, Replica>,
-    /// Copies that have failed since the last round, with the reasons.
+    /// Copies that have failed since the last sync, with the reasons.
     failed: BTreeMap<NodeId, Refusal>,
-    /// Bytes that each copy lacked when the last round began.
+    /// Bytes that each copy lacked when the last sync started.
     initial_lag: BTreeMap<NodeId, u64>,
-    /// Blocks written since the last round.
+    /// Blocks written since the last sync.
     written: u64,
 }
 
@@ -265,9 +262,6 @@ impl LiveVolume {
     }
 
     /// Starts to record writes to the volume.
-    ///
-    /// # Errors
-    /// As [`Live::open`].
     pub fn watch(&mut self, dir: &VolumeDir, tracer: Option<&SharedTracer>) -> io::Result<()> {
         let device = self.open(dir)?;
         if self.watch.is_some() {
@@ -275,7 +269,7 @@ impl LiveVolume {
         }
         let changes = ChangeTracker::new(tracer, device.number);
         let image = Image::open(&dir.file(IMAGE))?;
-        // Checked after recording has begun, so that no write is missed.
+        // Checked after recording has started, so that no write is missed.
         let unwritten =
             self.unwritten.take().filter(|unwritten| unwritten.is_unchanged(dir)).map(|unwritten| unwritten.stamp);
         let current = if device.is_mounted() { None } else { unwritten.or(dir.checkpoint()?) };
@@ -292,10 +286,7 @@ impl LiveVolume {
         self.watch.iter().for_each(|watch| lock_watch(watch).changes.checkpoint(stamp));
     }
 
-    /// Adds a copy, after reading which moment it has.
-    ///
-    /// # Errors
-    /// When the copy does not answer.
+    /// Adds a copy, after reading which checkpoint it has.
     pub async fn join(&mut self, node: NodeId, mut pipe: Pipe, preempt: &mut Preemption) -> Result<(), VolumeError> {
         let have: CopyHelloV1 = preemptible(preempt, read_record(&mut pipe.reader, IDLE_TIMEOUT)).await??;
         let written = have.stamp.and_then(|stamp| self.history.since(stamp));
@@ -338,11 +329,8 @@ impl LiveVolume {
         Some((self.device.clone()?, self.image.clone()?, self.watch.clone()?))
     }
 
-    /// The most bytes that an active copy may lack, including data that is not on disk yet; 0 if finding this out would
-    /// take as long as a round.
-    ///
-    /// # Errors
-    /// When the volume cannot be read.
+    /// The largest lag of an active copy in bytes, including unflushed data; 0 if measuring it would take as long as a
+    /// sync.
     pub async fn unsent_bytes(&mut self) -> Result<u64, VolumeError> {
         let Some(handles) = self.handles().filter(|(_, _, watch)| lock_watch(watch).changes.is_traced()) else {
             return Ok(0);
@@ -351,7 +339,7 @@ impl LiveVolume {
         Ok(self.replicas.values().map(|replica| replica.lag_bytes(chunks)).max().unwrap_or(0))
     }
 
-    /// Records all writes until now for every copy; returns the number of pieces of the volume.
+    /// Records all writes so far for every copy. Returns the volume's size in chunks.
     async fn collect_writes(&mut self, (device, image, watch): &VolumeHandles) -> Result<u64, VolumeError> {
         let (owned_device, owned_image, shared) = (device.clone(), image.clone(), watch.clone());
         let device_lock = self.device_lock.clone().lock_owned().await;
@@ -369,7 +357,7 @@ impl LiveVolume {
         Ok(chunks)
     }
 
-    /// Sends missing blocks to these copies; returns the number of pieces of the volume.
+    /// Sends missing blocks to these copies. Returns the volume's size in chunks.
     async fn pass(
         &mut self,
         handles: &VolumeHandles,
@@ -391,7 +379,7 @@ impl LiveVolume {
         Ok(chunks)
     }
 
-    /// Keeps the copies without errors.
+    /// Reinserts the copies that succeeded, and records the errors of the others.
     pub(super) fn restore_replicas(&mut self, outcome: Vec<(NodeId, Result<Replica, VolumeError>)>) {
         for (node, outcome) in outcome {
             match outcome {
@@ -404,7 +392,7 @@ impl LiveVolume {
         }
     }
 
-    /// Adds the state of these copies to the result of their round.
+    /// Adds the state of these copies to the sync result.
     fn report(&mut self, copies: &[NodeId], chunks: u64, mut result: SyncResult) -> SyncResult {
         for node in copies {
             let (initial_lag, failure) = (self.initial_lag.remove_entry(node), self.failed.remove_entry(node));

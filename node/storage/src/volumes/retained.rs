@@ -1,15 +1,12 @@
-//! Contents that a node sets aside: those of deleted volumes, and last writes that a former home had alone.
+//! Retained volume content: deleted volumes, and last writes that only a former primary had.
 //!
-//! Each is a volume's whole directory under another name, so that no data is copied:
+//! Each is a volume's whole directory, renamed to `<data>/volumes/<id>-<retained id>`, so no data is copied. Beside the
+//! unchanged `image` and `note` it holds these framed records:
+//! - `about`: the volume's tenant and name (live volumes have it too)
+//! - `kept`: why and since when it is retained
+//! - `record`: the ledger record of a deleted volume
 //!
-//! ```text
-//! <data>/volumes/<id>/about                 framed About: the volume's owner and name
-//! <data>/volumes/<id>-<kept id>/kept        framed Aside: the reason and the time
-//!                               record      framed SavedRecord: the ledger record of a deleted volume
-//!                               image, note unchanged
-//! ```
-//!
-//! The node decides how long they are kept.
+//! The node decides how long content is retained.
 #![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
 
 use std::fs::{self, File, OpenOptions};
@@ -33,57 +30,49 @@ use super::messages::VolumeMeta;
 const IDENTITY_FILE: &str = "about";
 const RETENTION_FILE: &str = "kept";
 const RECORD_FILE: &str = "record";
-/// Most contents in a list.
+/// Maximum entries in a listing.
 const LISTED_MAX: usize = 10_000;
 
 /// The owner and the name of a volume.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct VolumeIdentityV1 {
-    /// Its tenant.
     pub tenant: Name,
-    /// Its name.
     pub name: Name,
 }
-/// The current version of the record.
 pub type VolumeIdentity = VolumeIdentityV1;
 
-/// Why and since when a content is set aside.
+/// Why and since when content is retained.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RetentionInfoV1 {
-    /// The id of the content.
     pub id: VolumeId,
     /// The reason, in one word.
     pub reason: String,
-    /// The time since when, by the ledger's clock, in Unix milliseconds.
+    /// Start of retention by the ledger's clock, in Unix milliseconds.
     pub since_ms: u64,
-    /// The same time by the host's clock.
+    /// Start of retention by the host's clock.
     pub host_ms: u64,
 }
-/// The current version of the record.
 pub type RetentionInfo = RetentionInfoV1;
 
-/// A content that a node has set aside.
+/// Volume content that a node retains.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RetainedVolumeV1 {
-    /// Why and since when.
     pub retention: RetentionInfoV1,
-    /// The volume to which it belonged.
+    /// The volume that the content belonged to.
     pub volume: VolumeId,
-    /// That volume's owner and name; none if they were not recorded.
+    /// `None` if it was not recorded.
     pub identity: Option<VolumeIdentityV1>,
-    /// The epoch of the content.
     pub epoch: u64,
     /// The time of the last write, in Unix milliseconds.
     pub as_of_ms: u64,
-    /// Size of its file system in bytes.
+    /// File system size.
     pub size_bytes: u64,
-    /// Disk space that it takes, in bytes.
+    /// Disk usage.
     pub bytes: u64,
     /// When it was created on this node, by the host's clock, in Unix milliseconds. Not sent to other nodes.
     #[rkyv(with = rkyv::with::Skip)]
     pub created_host_ms: u64,
 }
-/// The current version of the record.
 pub type RetainedVolume = RetainedVolumeV1;
 
 records!(VolumeIdentityV1 = (530, 1), RetentionInfoV1 = (531, 1), RetainedVolumeV1 = (532, 1));
@@ -97,9 +86,6 @@ struct SavedRecordV1 {
 records!(SavedRecordV1 = (610, 1));
 
 /// Saves a deleted volume's record beside its content, if this node has any.
-///
-/// # Errors
-/// If the file cannot be written.
 pub fn save_record(dir: &VolumeDir, record: &VolumeRecord) -> io::Result<()> {
     if !dir.0.is_dir() {
         return Ok(());
@@ -114,9 +100,6 @@ pub fn saved_record(root: &Path, id: VolumeId) -> Option<VolumeRecord> {
 }
 
 /// Records the owner and the name of a volume.
-///
-/// # Errors
-/// When the disk refuses.
 pub fn save_identity(volume_dir: &VolumeDir, identity: &VolumeIdentity) -> io::Result<()> {
     if !volume_dir.0.is_dir()
         || volume_dir.read::<VolumeIdentity>(IDENTITY_FILE).is_ok_and(|saved| saved.as_ref() == Some(identity))
@@ -126,7 +109,7 @@ pub fn save_identity(volume_dir: &VolumeDir, identity: &VolumeIdentity) -> io::R
     volume_dir.write(IDENTITY_FILE, identity)
 }
 
-/// Parses the name of a content's directory: the ids of the volume and the content.
+/// Parses a retained directory's name into the volume id and the retained id.
 fn parse_ids(dir: &Path) -> Option<(VolumeId, VolumeId)> {
     let (volume, id) = dir.file_name()?.to_str()?.split_once('-')?;
     Some((volume.parse().ok()?, id.parse().ok()?))
@@ -172,10 +155,7 @@ fn read(dir: PathBuf) -> Option<RetainedVolume> {
     })
 }
 
-/// All contents that are set aside below `root`, oldest first.
-///
-/// # Errors
-/// When the disk cannot be read.
+/// Lists the retained content below `root`, oldest first.
 pub fn list(root: &Path) -> io::Result<Vec<RetainedVolume>> {
     let mut all: Vec<RetainedVolume> = entries(root)?.into_iter().filter_map(read).collect();
     all.sort_by_key(|retained| (retained.retention.since_ms, retained.retention.id));
@@ -183,16 +163,13 @@ pub fn list(root: &Path) -> io::Result<Vec<RetainedVolume>> {
     Ok(all)
 }
 
-/// Whether only this node has the latest content: it was written to, and no copy has been made since.
-///
-/// # Errors
-/// When the disk cannot be read.
+/// Whether only this node has the latest content: it has writes that were never copied.
 pub fn has_unsynced_writes(volume_dir: &VolumeDir) -> io::Result<bool> {
     let meta = volume_dir.meta()?;
     Ok(meta.epoch > 0 && meta.stamp.is_none())
 }
 
-/// Whether there is neither a complete content nor a damaged one, which might still be repaired.
+/// Whether there is neither complete content nor damaged content that might be repaired.
 fn is_disposable(volume_dir: &VolumeDir) -> io::Result<bool> {
     Ok(volume_dir.meta()?.epoch == 0 && volume_dir.damage()?.is_none())
 }
@@ -202,11 +179,7 @@ fn recover_if_intact(volume_dir: &VolumeDir) -> io::Result<()> {
     if volume_dir.0.is_dir() && volume_dir.damage()?.is_none() { recover(volume_dir) } else { Ok(()) }
 }
 
-/// Sets the content in a volume's directory aside if it is complete, and returns whether it was. An incomplete content is
-/// removed.
-///
-/// # Errors
-/// When the disk refuses.
+/// Retains a volume's content if it is complete, and returns whether it did. Incomplete content is removed.
 pub fn retain(volume_dir: &VolumeDir, volume: VolumeId, retention: &RetentionInfo) -> io::Result<bool> {
     if !volume_dir.0.is_dir() {
         return Ok(false);
@@ -223,11 +196,8 @@ pub fn retain(volume_dir: &VolumeDir, volume: VolumeId, retention: &RetentionInf
     Ok(true)
 }
 
-/// Starts a copy with a content that was just set aside, if the file system can share the data: then only few blocks have
-/// to be sent.
-///
-/// # Errors
-/// When the file system cannot do that, or the disk refuses; nothing is created then.
+/// Seeds a new copy with a reflink of content that was just retained, so that few blocks have to be sent. Creates
+/// nothing if the file system has no reflinks or the disk fails.
 pub fn seed(volume_dir: &VolumeDir, volume: VolumeId, id: VolumeId) -> io::Result<()> {
     let from = File::open(retained_path(volume_dir.0.parent().unwrap_or(&volume_dir.0), volume, id).join(IMAGE))?;
     volume_dir.make_dir()?;
@@ -244,11 +214,8 @@ fn find(root: &Path, id: VolumeId) -> Result<PathBuf, VolumeError> {
     found.ok_or(VolumeError::NotRetained)
 }
 
-/// Replaces the content of a volume by one that was set aside, for this epoch. The present content is set aside instead:
-/// both are exchanged atomically. The volume must not be in use.
-///
-/// # Errors
-/// [`VolumeError::NotKept`]; when the disk refuses.
+/// Atomically swaps a volume's content with retained content, for this epoch; the current content is retained instead.
+/// The volume must not be in use.
 pub fn restore(
     id: VolumeId,
     volume_dir: &VolumeDir,
@@ -278,16 +245,12 @@ pub fn restore(
     with_context("restore", &retained.0, exchange())
 }
 
-/// Removes a content that was set aside.
-///
-/// # Errors
-/// [`VolumeError::NotKept`]; when the disk refuses.
 pub fn remove(root: &Path, id: VolumeId) -> Result<(), VolumeError> {
     let dir = find(root, id)?;
     with_context("remove", &dir, fs::remove_dir_all(&dir))
 }
 
-/// The volumes with a content in a node's data directory: by name if that was recorded, otherwise by short id.
+/// The volumes with content in a data directory: by name if recorded, otherwise by short id.
 pub fn in_data_dir(data_dir: &Path) -> Vec<String> {
     let root = data_dir.join("volumes");
     let mut names: Vec<String> = Vec::new();
@@ -305,10 +268,10 @@ pub fn in_data_dir(data_dir: &Path) -> Vec<String> {
     names
 }
 
-/// Takes over the volumes in another node's data directory, including those that it had set aside. Returns their number.
+/// Adopts the volumes in another node's data directory, including retained ones. Returns their number.
 ///
 /// # Errors
-/// When the directory is on another file system, or the disk refuses; volumes taken over before stay.
+/// When the directory is on another file system, or on a disk error. Volumes adopted until then stay.
 pub fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> Result<usize, VolumeError> {
     let from = data_dir.join("volumes");
     let is_same = fs::canonicalize(&from).ok() == fs::canonicalize(root).ok();
@@ -354,7 +317,7 @@ mod tests {
     fn volume(root: &Path, epoch: u64, content: &str) -> VolumeDir {
         let volume_dir = VolumeDir(root.join(VOLUME.to_string()));
         volume_dir.make_dir().unwrap();
-        // There is room for a text before the superblock.
+        // The bytes before the superblock are unused.
         let mut image = superblock::fake(4096);
         image[..content.len()].copy_from_slice(content.as_bytes());
         fs::write(volume_dir.file(IMAGE), image).unwrap();

@@ -1,8 +1,8 @@
-//! Compares complete copies with their volume, a little at a time. Otherwise, a disk that corrupts data would go unnoticed
-//! until the copy is needed.
+//! Scrubbing: compares complete copies with their primary, a little at a time. Otherwise disk corruption would go
+//! unnoticed until the copy is needed.
 //!
-//! A copy returns the digests of some pieces. Pieces that were not written since the copy's last moment must be equal on
-//! both nodes; otherwise one of the disks has corrupted them. A piece counts as damaged only when it differs twice, because
+//! A copy returns the digests of some chunks. Chunks not written since the copy's last checkpoint must be equal on both
+//! nodes; otherwise one of the disks has corrupted them. A chunk counts as damaged only when it differs twice, because
 //! a write reaches the disk before the kernel reports it.
 
 use std::collections::BTreeMap;
@@ -19,21 +19,20 @@ use super::primary::{LiveVolume, Preemption, Replica, lock_watch, preemptible};
 use super::{VolumeError, boottime, is_real_node};
 use crate::stream::{self, blocking, read_record, write_record};
 
-/// Pieces that are compared at once: 64 MiB.
+/// Chunks compared per batch: 64 MiB.
 const BATCH_CHUNKS: u64 = 64;
-/// Up to this many pieces, a copy always answers, so that a second comparison does not wait until its disk has time.
+/// A copy always serves requests of up to this many chunks, so that a recheck does not wait for its disk to be idle.
 pub const RECHECK_CHUNKS: usize = 4;
 /// Interval between two complete comparisons of a copy.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(86_400);
-/// Time-out for a copy to read these pieces.
+/// Timeout for a copy to read a batch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The result of a comparison.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ScrubResult {
-    /// Bytes that are damaged in copies. The next round repairs them.
+    /// Damaged bytes in each copy. The next sync repairs them.
     pub damaged: BTreeMap<NodeId, u64>,
-    /// Bytes of the volume that differ from its good copies: the volume itself is damaged.
+    /// Bytes in which the primary differs from its good copies, meaning that the primary is damaged.
     pub primary_bytes: u64,
 }
 
@@ -54,31 +53,30 @@ pub enum CopyCheck {
 /// Progress of comparing a copy.
 #[derive(Debug, Default)]
 pub struct ScrubProgress {
-    /// The next piece to compare.
+    /// The next chunk to compare.
     next: u64,
-    /// Time since boot when the first piece was compared.
+    /// Time since boot when the first chunk was compared.
     started: Option<Duration>,
-    /// Pieces that differed once.
+    /// Chunks that differed once.
     suspects: Vec<u64>,
 }
 
 impl ScrubProgress {
-    /// Whether pieces have to be compared again at once.
+    /// Whether chunks must be rechecked immediately.
     pub fn is_urgent(&self) -> bool {
         !self.suspects.is_empty()
     }
 
-    /// Whether there are pieces to compare now.
     fn is_due(&self, now: Duration) -> bool {
         self.next > 0 || self.started.is_none_or(|started| now.saturating_sub(started) >= SCRUB_INTERVAL)
     }
 
-    /// The next pieces to compare; the volume has `pieces`.
+    /// The next batch, for a volume of `chunks` chunks.
     fn window(&self, chunks: u64) -> Vec<u64> {
         (self.next..chunks.min(self.next + BATCH_CHUNKS)).collect()
     }
 
-    /// Records that these pieces were compared; the volume has `pieces`.
+    /// Records that `window` was compared, in a volume of `chunks` chunks.
     fn advance(&mut self, window: &[u64], chunks: u64, now: Duration) {
         if self.next == 0 {
             self.started = Some(now);
@@ -131,8 +129,8 @@ impl Replica {
 }
 
 impl LiveVolume {
-    /// Gets the digests of these pieces from copies, and computes them here. Returns both for each piece, without the
-    /// copies for which the piece was written since their last moment.
+    /// Requests the digests of `chunks` from copies and computes them locally. Returns both for each chunk, omitting
+    /// copies whose last checkpoint precedes a write to that chunk.
     async fn collect_digests(
         &mut self,
         nodes: &[NodeId],
@@ -260,7 +258,8 @@ impl LiveVolume {
         Ok(Some(0))
     }
 
-    /// Compares some pieces of one complete copy. Does nothing if changes can only be found by reading the whole volume.
+    /// Compares a batch of chunks of one complete copy. Does nothing if changes can only be found by reading the whole
+    /// volume.
     ///
     /// # Errors
     /// When the volume cannot be read, or more urgent work is waiting.

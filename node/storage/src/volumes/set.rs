@@ -14,17 +14,16 @@ use super::messages::{CommitAckV1, CommitV1, DecideV1, PrepareV1, PreparedV1, St
 use crate::images::Pipe;
 use crate::stream::{flush, read_record, write_frame};
 
-/// Most volumes in a set. Each one takes a stream of the connection to a node.
+/// Maximum volumes in a set. Each uses one stream of the connection to a node.
 pub const SET_VOLUMES_MAX: usize = 128;
 /// Timeout for each phase of a commit, in which the receiver writes to its disk.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One volume in a [`SetRound`].
+/// One volume in a [`SetSync`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetMember {
-    /// The volume.
     pub volume: VolumeId,
-    /// The stamp of its new checkpoint. Each round needs a new one.
+    /// The new checkpoint. Each sync needs a fresh stamp.
     pub stamp: Stamp,
     /// The copies to update. Other joined copies belong to other tasks, and are left alone.
     pub copies: Vec<NodeId>,
@@ -75,11 +74,8 @@ pub fn member_failed() -> Refusal {
 
 /// A member whose changed blocks were all sent to a node.
 pub struct PendingCommit<'a> {
-    /// The volume.
     pub volume: VolumeId,
-    /// Its checkpoint.
     pub commit: CommitV1,
-    /// Its stream to the node.
     pub pipe: &'a mut Pipe,
 }
 

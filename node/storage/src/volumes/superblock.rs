@@ -6,7 +6,7 @@ pub const OFFSET: u64 = 1024;
 pub const BYTES: usize = 1024;
 
 const MAGIC: u16 = 0xEF53;
-/// `s_state`: the kernel or an interrupted program has found errors.
+/// `s_state`: the kernel or an interrupted tool has found errors.
 const HAS_ERRORS: u16 = 2;
 /// `s_feature_ro_compat`: the file system has checksums.
 const HAS_CHECKSUMS: u32 = 0x400;
@@ -19,18 +19,16 @@ pub struct Superblock {
     pub bytes: u64,
     /// The file system has to be checked before it is used.
     pub has_errors: bool,
-    /// Its checksum is right. While the file system is mounted, a wrong one may only mean that the kernel is writing the
-    /// superblock.
+    /// While the file system is mounted, a bad checksum may only mean that the kernel is writing the superblock.
     pub is_checksum_ok: bool,
 }
 
-/// Size of a group of blocks, and of the smallest useful part of one, in bytes: a shorter remainder at the end of a device
-/// is not used.
+/// Size of a block group. A remainder shorter than `LAST_GROUP_BYTES_MIN` at the end of a device is not used.
 const GROUP_BYTES: u64 = 128 << 20;
 const LAST_GROUP_BYTES_MIN: u64 = 8 << 20;
 
 impl Superblock {
-    /// The part of a file of this length that the file system uses. It counts as the whole file if only such a remainder is
+    /// The file system's size in a file of `length` bytes. Counts as the whole file if only a too-short last group is
     /// unused.
     pub fn effective_size(&self, length: u64) -> u64 {
         let fills_file =
@@ -38,7 +36,7 @@ impl Superblock {
         if fills_file { length } else { self.bytes }
     }
 
-    /// Parses the superblock; none if this is no ext4 file system.
+    /// Parses the superblock; `None` if this is not ext4.
     pub fn read(block: &[u8; BYTES]) -> Option<Self> {
         let half = |at: usize| u16::from_le_bytes([block[at], block[at + 1]]);
         let word = |at: usize| u32::from(half(at)) | (u32::from(half(at + 2)) << 16);

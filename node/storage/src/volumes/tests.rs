@@ -40,7 +40,7 @@ fn stamp(nonce: u64) -> Stamp {
     Stamp { epoch: 1, at_ms: nonce, nonce }
 }
 
-/// Writes to random positions until it is told to stop; every tenth write is flushed.
+/// Writes to random positions until `stop` is set; every tenth write is flushed.
 fn write(directory: &Path, stop: &AtomicBool) {
     let files: Vec<File> = (0..8).map(|n| File::create(directory.join(format!("{n}"))).unwrap()).collect();
     let mut number = 1u64;
@@ -77,7 +77,7 @@ async fn assert_full_copy_fails(primary: &HostVolumes, other: &HostVolumes) {
     assert!(other.list_local().await.unwrap().is_empty());
 }
 
-/// Runs one round with a copy that joins and leaves.
+/// Runs one sync with a copy that joins and leaves.
 async fn copy(primary: &HostVolumes, other: &HostVolumes, nonce: &mut u64) {
     let (near, far) = pipes();
     let sending = async {
@@ -143,7 +143,7 @@ async fn assert_copy_is_identical(traced: bool) {
     let held = other.list_local().await.unwrap()[&VOLUME].clone();
     assert_eq!((held.epoch, held.stamp), (1, Some(stamp(nonce))));
 
-    // The home is lost, and the copy takes its place.
+    // The primary is lost, and the copy takes over.
     let refused = other.begin_epoch(VOLUME, 4, EpochOrigin::Epoch(3), SIZE).await.unwrap_err();
     assert!(matches!(refused, VolumeError::WrongEpoch { epoch: 4, local: 1 }), "{refused}");
     other.begin_epoch(VOLUME, 2, EpochOrigin::Epoch(1), 2 * SIZE).await.unwrap();
@@ -163,7 +163,7 @@ async fn copy_is_identical_without_kernel_tracing() {
     assert_copy_is_identical(false).await;
 }
 
-/// The volumes of a node; one of them contains a word and is not in use.
+/// A node with one unmounted volume that contains a small file.
 async fn node_with_volume(root: &Path, name: &str) -> HostVolumes {
     let volumes = HostVolumes::new(root.join(name), format!("smartnode-{name}-{}", std::process::id()));
     volumes.begin_epoch(VOLUME, 1, EpochOrigin::Empty, SIZE).await.unwrap();

@@ -1,11 +1,11 @@
-//! Learns from the kernel which blocks of loop devices were written: from its tracepoint at the end of each write, in this
-//! node's own instance of tracefs.
+//! Tracks which blocks of loop devices were written, using the kernel's write-completion tracepoint in this node's own
+//! tracefs instance.
 //!
-//! The beginning of a write would be too early: the block may be read before the write reaches the disk, and no further
-//! event follows. The kernel's buffer is limited: when events are lost or cannot be read, every block counts as written.
+//! The start of a write would be too early: the block might be read before the write reaches the disk, and no further
+//! event follows. The kernel's buffer is limited: when events are lost or unreadable, every block counts as written.
 //!
-//! The instance outlives the daemon while a volume is in use, so the kernel keeps recording during a restart. Events that
-//! were already read are in the volumes' dirty logs.
+//! The instance outlives the daemon while a volume is in use, so the kernel keeps recording during a restart. Events
+//! that were already read are in the volumes' dirty logs.
 #![expect(unsafe_code, reason = "one system call that no library wraps")]
 
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ pub struct Tracer {
 /// The meaning of a line in the trace.
 #[derive(Debug, PartialEq, Eq)]
 enum Line {
-    /// So many sectors of a loop device were written, beginning with `first`.
+    /// `sectors` sectors of a loop device were written, starting at `first`.
     Written { device: u32, first: u64, sectors: u64 },
     /// The line is not about a write.
     Other,
@@ -237,7 +237,7 @@ impl Tracer {
         self.devices.insert(device, DeviceWrites { log, ..DeviceWrites::default() });
     }
 
-    /// Stops recording them once the device is detached.
+    /// Stops recording writes to a device once it is detached.
     pub fn unwatch(&mut self, device: u32) {
         self.devices.entry(device).and_modify(|writes| writes.is_released = true);
     }
@@ -343,7 +343,7 @@ impl Drop for Tracer {
         if self.devices.values().any(|writes| writes.log.is_some()) {
             return;
         }
-        // Otherwise the kernel would go on recording events that are never read.
+        // Otherwise the kernel would keep recording events that are never read.
         let _ = self.set(&format!("{EVENT}/enable"), "0");
         self.events = None;
         self.cpu_stats.clear();

@@ -1,4 +1,4 @@
-//! Certificates of domains that are missing, end soon, or have ended.
+//! Alerts for missing, expiring and expired domain certificates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,13 +10,12 @@ use smartnode_api::types::AlertKind;
 
 use super::{Alert, command};
 
-/// A certificate should have been renewed when less than one part in so many of its lifetime is left. Front doors renew
-/// at a third.
+/// Renewal is overdue when less than 1/N of the lifetime remains. Ingress nodes renew at 1/3.
 const OVERDUE_DIVISOR: u64 = 6;
-/// The same limit for certificates with a long lifetime, milliseconds: two weeks.
+/// Caps the overdue threshold for long-lived certificates at two weeks.
 const OVERDUE_MAX_MS: u64 = 14 * 86_400_000;
 
-/// The problem of a certificate, if it has one.
+/// The alert code and reason for a certificate, if any.
 fn check(record: &CertificateRecord, now_ms: u64) -> Option<(&'static str, String)> {
     let detail = record.last_error.as_ref().map_or_else(String::new, |detail| format!(": {detail}"));
     let Some(certificate) = &record.certificate else {
@@ -33,7 +32,7 @@ fn check(record: &CertificateRecord, now_ms: u64) -> Option<(&'static str, Strin
     }
 }
 
-/// All certificates in use that are not well.
+/// Only certificates in use raise alerts.
 pub fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     if state.certificates.is_empty() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Nodes that are down or short of something, voters that are missing, and backups of the cluster itself.
+//! Alerts for nodes that are down or low on resources, missing voters and cluster backups.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use smartnode_member::owners::is_absent;
 
 use super::{Alert, NodeView, Observed, Quorum};
 
-/// Runnable tasks for each core, in thousandths, from which on a host is overloaded.
+/// Runnable tasks per core, in thousandths, at which a host counts as overloaded.
 const OVERLOAD_MILLIS: u32 = 3_000;
 /// A host is short of memory with less than this share of what it offers, in percent.
 const MEMORY_LEFT_PERCENT: u64 = 5;
@@ -59,7 +59,7 @@ pub fn backups(state: &State, now_ms: u64) -> Option<Alert> {
     })
 }
 
-/// A resource of which a node reports to be short.
+/// The resource that a node reports being low on, if any.
 fn resource_pressure(gossiped: &NodeState) -> Option<(&'static str, String)> {
     if disk_space::reports_full(gossiped) {
         return Some(("disk", "its disk is nearly full: no machine starts there".to_owned()));
@@ -74,7 +74,7 @@ fn resource_pressure(gossiped: &NodeState) -> Option<(&'static str, String)> {
         .then(|| ("overload", format!("it is overloaded: {tasks:.1} tasks want each core")))
 }
 
-/// Problems of a node that answers: code, reason and remedy.
+/// Problems of a live node: code, reason and hint.
 fn node_problems(name: &str, view: &NodeView, now_ms: u64) -> Vec<(&'static str, String, String)> {
     let mut alerts = Vec::new();
     let on_node = |command: &str| format!("on {name}: {command}");
@@ -132,7 +132,7 @@ fn node_alerts(record: &NodeRecord, view: &NodeView, now_ms: u64) -> Vec<Alert> 
     node_problems(&name, view, now_ms).into_iter().map(|(code, reason, hint)| alert(code, reason, None, hint)).collect()
 }
 
-/// Problems of all nodes. An announced absence is not one.
+/// Alerts for all nodes. An announced absence raises none.
 pub fn nodes(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let view = state.nodes.values().filter_map(|record| Some((record, observed.nodes.get(&record.id)?)));
     view.flat_map(|(record, view)| node_alerts(record, view, now_ms)).collect()

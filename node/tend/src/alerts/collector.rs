@@ -1,4 +1,4 @@
-//! Gathers what nodes observe, and judges it.
+//! Collects observations from the nodes and evaluates alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,27 +20,26 @@ use super::local::ALERTS_LEVEL;
 use super::machines::should_run;
 use super::{Alert, AlertReport, NodeView, Observed, Quorum, evaluate};
 
-/// Most machines whose status is asked for at once.
+/// Maximum machines whose status is requested at once.
 const POLLED_MAX: usize = 1_024;
-/// Most problems in one answer.
+/// Maximum alerts in one response.
 const SHOWN_MAX: usize = 100;
-/// A node counts as cut off after so long without a leader.
+/// A node counts as partitioned after this long without a leader.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The problems at one moment.
+/// The result of one evaluation.
 #[derive(Debug, Clone, Default)]
 pub struct AlertSnapshot {
-    /// All problems that were found.
     pub report: AlertReport,
-    /// Nodes that are alive and did not answer in time.
+    /// Live nodes that did not respond in time.
     pub unreachable: Vec<Name>,
 }
 
-/// The state of a node by membership and gossip, without asking it.
+/// A node's state according to membership and gossip. Sends no RPC.
 fn node_view(cluster: &Cluster, hosting: &Hosting, node: NodeId) -> NodeView {
     let (mut liveness, since_ms) = liveness(cluster, node);
     if liveness == Liveness::Unknown && !cluster.has_settled() {
-        // This daemon has just started, and has not met every node.
+        // This daemon has just started and has not contacted every node yet.
         liveness = Liveness::Suspect;
     }
     let gossiped = cluster.gossip_states().get(&node).cloned();
@@ -51,7 +50,7 @@ fn node_view(cluster: &Cluster, hosting: &Hosting, node: NodeId) -> NodeView {
     NodeView { liveness, since_ms, gossiped, condition }
 }
 
-/// Whether a machine's node has to be asked for its status.
+/// Whether a machine's status must be requested from its node.
 fn needs_status(record: &MachineRecord, nodes: &BTreeMap<NodeId, NodeView>, feature_level: u32) -> bool {
     let Some(view) = record.placement.and_then(|placement| nodes.get(&placement.node)) else { return false };
     let NodeCondition { machines, more_machines, .. } = &view.condition;
@@ -82,7 +81,7 @@ fn quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Option<Quoru
     })
 }
 
-/// Finds all problems. Only nodes that report problems by gossip are asked for details, under a deadline.
+/// Evaluates all alerts. Only nodes that gossip a problem are queried for details, with a timeout.
 pub async fn collect(cluster: &Cluster, hosting: &Hosting) -> AlertSnapshot {
     let ids: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
     let nodes: BTreeMap<NodeId, NodeView> =
@@ -108,7 +107,7 @@ pub async fn collect(cluster: &Cluster, hosting: &Hosting) -> AlertSnapshot {
     AlertSnapshot { report, unreachable: unreachable }
 }
 
-/// Takes from the ledger since when a problem lasts, if nothing else says so.
+/// Fills in a missing start time from the ledger.
 fn fill_since(state: &State, alert: &mut Alert) {
     if alert.since_ms.is_none() && !state.alerts.is_empty() {
         let key: AlertKey = alert.key();

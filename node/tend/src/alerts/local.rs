@@ -1,5 +1,4 @@
-//! Problems of this node's own machines, volumes and host. They are gossiped, so that other nodes ask about nothing
-//! else.
+//! Checks this node's machines, volumes and host. Problems are gossiped, so that other nodes query only those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,32 +17,31 @@ use smartnode_runtime::Observed;
 
 use super::machines::{check_status, should_run};
 
-/// A machine that should run may be down for so long without a problem: it may be starting, or moving.
+/// How long a machine may be down before it is reported: it may be starting or moving.
 const START_GRACE: Duration = Duration::from_secs(30);
-/// The same while its image and disk are prepared, which may be large.
+/// Replaces [`START_GRACE`] while a possibly large image and disk are prepared.
 const PREPARE_GRACE: Duration = Duration::from_secs(300);
-/// Clocks that are further apart confuse people and logs, milliseconds.
+/// A larger clock offset confuses people and logs.
 const CLOCK_AHEAD_MS: i64 = 1_000;
-/// Most volumes that a node reports.
+/// Maximum volumes that a node reports.
 const VOLUMES_MAX: usize = 16;
-/// Pause between two looks at clock and certificate.
+/// Interval between clock and certificate checks.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which the host's clock is compared with cluster time, which needs no RPC.
 const SKEW_INTERVAL: Duration = Duration::from_secs(2);
 /// A larger difference from cluster time is reported at once.
 const SKEW_MS: i64 = 5_000;
-/// A certificate is reported once its renewal has been due for so long.
+/// A certificate is reported once its renewal is overdue by this long.
 const RENEWAL_GRACE: Duration = Duration::from_secs(3_600);
-/// The feature level from which on every node reads these reports, and the ledger notes problems.
+/// Minimum feature level at which all nodes read these reports and the ledger records alerts.
 pub const ALERTS_LEVEL: u32 = 4;
 
-/// Since when machines of this node have not been up. No other node knows that.
+/// Tracks how long local machines have been down. Only this node has that information.
 #[derive(Debug, Default)]
 pub struct DowntimeTracker(BTreeMap<MachineId, Duration>);
 
 impl DowntimeTracker {
-    /// The machines of `wanted`, which has their epochs, that are not well at `now`. Called after a look at all of
-    /// them.
+    /// Returns the unhealthy machines among `wanted`, which maps machines to epochs. Call it after polling all of them.
     pub fn update(
         &mut self,
         (now, now_ms): (Duration, u64),
@@ -66,7 +64,7 @@ impl DowntimeTracker {
     }
 }
 
-/// Checks machines and volumes, and notes their problems in `hosting`.
+/// Checks machines and volumes and records their problems in `hosting`.
 pub fn check(cluster: &Cluster, hosting: &Hosting, observed: &[Observed], downtime: &mut DowntimeTracker) {
     let is_settled = |record: &&MachineRecord| {
         should_run(record) && record.placement.is_some_and(|at| at.moving.is_none() && unsettled_move(&at).is_none())
@@ -84,13 +82,13 @@ pub fn check(cluster: &Cluster, hosting: &Hosting, observed: &[Observed], downti
     });
 }
 
-/// The problems that other nodes are told about.
+/// The node condition to gossip.
 pub fn gossiped_condition(cluster: &Cluster, hosting: &Hosting) -> NodeCondition {
     let can_read = cluster.ledger.read(|state| state.settings.feature_level >= ALERTS_LEVEL);
     if can_read { hosting.conditions.borrow().clone() } else { NodeCondition::default() }
 }
 
-/// Looks at clock and certificate until the node stops.
+/// Checks the clock and the certificate until the node stops.
 pub async fn watch_host(cluster: Cluster, hosting: Hosting, disk: std::sync::Arc<dyn Disk>) {
     let (mut checked, mut was_skewed) = (cluster.clock.boottime(), false);
     loop {
@@ -115,7 +113,7 @@ pub async fn watch_host(cluster: Cluster, hosting: Hosting, disk: std::sync::Arc
     }
 }
 
-/// When this node's certificate ends, if it should have been renewed by now.
+/// The expiry time of this node's certificate, if its renewal is overdue.
 fn overdue_expiry(disk: &dyn Disk, now: Duration) -> Option<u64> {
     let credentials = Credentials::load(disk, NodeKey::load(disk).ok()??).ok()??;
     credentials.renewal_due(now.saturating_sub(RENEWAL_GRACE)).then(|| credentials.expires().as_millis() as u64)

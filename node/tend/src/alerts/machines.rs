@@ -1,4 +1,4 @@
-//! Machines that should run and do not, or not as they should.
+//! Alerts for machines that should be running but are down or unhealthy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,29 +13,25 @@ use smartnode_member::owners::is_absent;
 
 use super::{Alert, Observed, command};
 
-/// A new machine may wait for a node for this long without a problem.
+/// How long a new machine may wait for a node before it raises an alert.
 const PLACED_WITHIN_MS: u64 = 10_000;
 
-/// A problem of a machine.
+/// A machine's problem. The fields correspond to those of [`Alert`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// As in [`Trouble`].
     pub code: &'static str,
-    /// As in [`Trouble`].
     pub reason: String,
-    /// As in [`Trouble`].
     pub since_ms: Option<u64>,
-    /// The command that helps, without `smartnode --tenant NAME`.
+    /// Suggested command, without `smartnode --tenant NAME`.
     pub hint: String,
 }
 
-/// Whether a machine is to run.
 pub fn should_run(record: &MachineRecord) -> bool {
     record.desired == Desired::Running && record.exit_code.is_none()
 }
 
-/// The problem of a machine that should run, judged by the status that its node reports; none if it is well. A machine
-/// that has just restarted after a crash counts as crashing, since it may soon crash again.
+/// The alert code and reason for a machine that should run, or `None` if its status is healthy. A machine that has just
+/// restarted after a crash counts as crashing, since it may soon crash again.
 pub fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'static str, String)> {
     let crashed = status.exit_code.is_some_and(|code| code != 0);
     let reason = || status.reason.clone().unwrap_or_else(|| exit_reason(status));
@@ -47,7 +43,7 @@ pub fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'static str
             (uptime < STABLE_AFTER)
                 .then(|| ("crashes", format!("{}; it runs again for {}", exit_reason(status), human::duration(uptime))))
         }
-        // It lacks a network or a port, or uses more than it may.
+        // The machine lacks a network or a port, or exceeds a limit.
         MachineState::Running => Some(("impaired", status.reason.clone()?)),
         MachineState::Stopped => Some(("stopped", status.reason.clone()?)),
         _ => None,
@@ -64,7 +60,6 @@ fn not_started_reason(status: Option<&MachineStatus>, node: &str) -> String {
     }
 }
 
-/// The problem of a machine, if it has one.
 fn fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms: u64) -> Option<Fault> {
     let name = &record.name;
     let inspect = || format!("machine inspect {name}");
@@ -84,7 +79,7 @@ fn fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms: u64
     };
     let view = observed.nodes.get(&placement.node);
     if observed.is_down(placement.node) {
-        // An announced absence is no problem: the machines run on.
+        // An announced absence raises no alert: the machines keep running.
         let since_ms = view.map(|view| view.since_ms);
         let reason = format!("its node {} is down{}", node(), detail());
         return (!is_absent(owner, now_ms)).then(|| Fault { code: "node-down", reason, since_ms, hint: inspect() });
@@ -111,13 +106,12 @@ fn fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms: u64
     Some(Fault { code: "not-started", reason, since_ms: None, hint: inspect() })
 }
 
-/// All machines that should run and are not well.
+/// All machines that should run but are unhealthy.
 pub fn faults(state: &State, observed: &Observed, now_ms: u64) -> BTreeMap<MachineId, Fault> {
     let wanted = state.machines.values().filter(|record| should_run(record));
     wanted.filter_map(|record| Some((record.id, fault(state, record, observed, now_ms)?))).collect()
 }
 
-/// One problem for each faulty machine.
 pub fn alerts(state: &State, faults: BTreeMap<MachineId, Fault>) -> impl Iterator<Item = Alert> + '_ {
     faults.into_iter().filter_map(|(id, Fault { code, reason, since_ms, hint })| {
         let record = state.machines.get(&id)?;

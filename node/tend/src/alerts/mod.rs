@@ -1,12 +1,13 @@
-//! Problems: where the state that nodes observe differs from the desired one in the ledger. `status`, `doctor`, events,
-//! metrics and alarms show the same list.
+//! Alerts: differences between the state that nodes observe and the desired state in the ledger. `status`, `doctor`,
+//! events, metrics and alarms all show the same list.
 //!
-//! [`unwell`] is pure, and judges everything by these two states; each kind of resource has a file of its own. Each
-//! node judges its own machines, volumes and host ([`own`]), and gossips which of them have problems, so that other
-//! nodes ask only about those: in a healthy cluster no node asks anything ([`look`]). The leader reports beginnings and
-//! ends as events ([`news`]), and notes them in the ledger, so that the next leader does not report them again.
+//! [`evaluate`] is a pure function of these two states, with one file per resource kind. Each node checks its own
+//! machines, volumes and host ([`local`]) and gossips which are unhealthy. Other nodes query only those, so a healthy
+//! cluster sends no RPCs ([`collector`]). The leader publishes an event when an alert fires or resolves ([`notifier`])
+//! and records it in the ledger, so that the next leader does not repeat it.
 //!
-//! A mute keeps the leader from reporting a problem, and hides it from no list. Absent: problems of this host that no other node could know. `doctor` finds those.
+//! A mute suppresses the leader's event but does not hide the alert from lists. Host problems that no other node could
+//! detect are left to `doctor`.
 
 mod certificates;
 mod cluster;
@@ -34,30 +35,26 @@ use smartnode_api::types::{self, AlertKind};
 /// A problem of a resource or of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alert {
-    /// Kind of the resource.
     pub kind: AlertKind,
     /// Tenant of the resource; none if it belongs to the cluster.
     pub tenant: Option<Name>,
-    /// Name of the resource.
     pub name: String,
-    /// Stable code of the problem, in kebab-case.
+    /// Stable code in kebab-case.
     pub code: &'static str,
-    /// The problem in words.
     pub reason: String,
-    /// Since when, Unix milliseconds, where that is known.
+    /// Start time in Unix milliseconds, if known.
     pub since_ms: Option<u64>,
-    /// The next command to type, or what else helps.
+    /// Suggested command or other remedy.
     pub hint: String,
 }
 
 impl Alert {
-    /// Identifies the problem in the ledger.
+    /// Identifies the alert in the ledger.
     pub fn key(&self) -> AlertKey {
         let (kind, code) = (self.kind.as_str().to_owned(), self.code.to_owned());
         AlertKey { tenant: self.tenant.clone(), kind, name: self.name.clone(), code }
     }
 
-    /// As the API shows it.
     pub fn into_api(self) -> types::Alert {
         let name = match &self.tenant {
             Some(tenant) => format!("{tenant}/{}", self.name),
@@ -68,16 +65,14 @@ impl Alert {
     }
 }
 
-/// A node as this one sees it.
+/// The local view of a node.
 #[derive(Debug, Clone)]
 pub struct NodeView {
-    /// Liveness by membership.
     pub liveness: Liveness,
-    /// Since when it has this liveness, Unix milliseconds.
+    /// When the liveness last changed, in Unix milliseconds.
     pub since_ms: u64,
-    /// The last state that it has gossiped.
     pub gossiped: Option<Arc<NodeState>>,
-    /// Problems that it reports of itself.
+    /// Problems that the node reports about itself.
     pub condition: NodeCondition,
 }
 
@@ -86,7 +81,7 @@ pub struct NodeView {
 pub struct Quorum {
     /// Live voters that may be lost before writes stop; none when they have stopped.
     pub tolerance: Option<u32>,
-    /// The same in words, with a remedy.
+    /// Describes `tolerance`, with a remedy.
     pub message: String,
     /// Number of voters that this cluster should have.
     pub wanted: usize,
@@ -101,32 +96,30 @@ pub struct Quorum {
 pub struct Observed {
     /// Admitted nodes.
     pub nodes: BTreeMap<NodeId, NodeView>,
-    /// Status of machines whose nodes were asked.
+    /// Statuses of the machines that were polled.
     pub machines: BTreeMap<MachineId, MachineStatus>,
-    /// Problems of volumes and their copies, as reported by the volumes' homes.
+    /// Problems with volumes and their copies, as reported by the primaries.
     pub volumes: BTreeMap<VolumeId, String>,
     /// None on a worker, which does not know all nodes.
     pub quorum: Option<Quorum>,
 }
 
 impl Observed {
-    /// Whether a node is dead.
     fn is_down(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|view| matches!(view.liveness, Liveness::Down | Liveness::Unknown))
     }
 }
 
-/// Everything that is not well.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AlertReport {
-    /// The most urgent kind first, and by name within it.
+    /// Sorted by urgency of the kind, then by name.
     pub alerts: Vec<Alert>,
-    /// Number of machines of each tenant that should run and are not well. Machines of services count one by one,
-    /// though each service has one entry in `troubles`.
+    /// Unhealthy machines per tenant. A service's machines count individually, although the service has one entry in
+    /// `alerts`.
     pub machines: BTreeMap<Name, u32>,
 }
 
-/// Judges everything: `wished` against `observed`, at a time of the cluster.
+/// Compares desired with observed state at the cluster time `now_ms`.
 pub fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> AlertReport {
     let mut faults = machines::faults(state, observed, now_ms);
     let mut machines = BTreeMap::new();
@@ -136,7 +129,7 @@ pub fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> AlertReport 
     let mut alerts = cluster::quorum(observed);
     alerts.extend(cluster::nodes(state, observed, now_ms));
     alerts.extend(cluster::backups(state, now_ms));
-    // A problem of a service covers its machines: their faults are taken out of `faults`.
+    // A service's alert covers its machines, so their entries are removed from `faults`.
     let services = services::alerts(state, &mut faults, now_ms);
     alerts.extend(machines::alerts(state, faults));
     alerts.extend(services);
@@ -151,7 +144,7 @@ pub fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> AlertReport 
     AlertReport { alerts, machines }
 }
 
-/// A command line about a resource of a tenant.
+/// Formats a `smartnode` command line for a tenant.
 fn command(tenant: &Name, args: &str) -> String {
     format!("smartnode --tenant {tenant} {args}")
 }

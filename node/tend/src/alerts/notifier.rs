@@ -1,8 +1,8 @@
-//! Beginnings and ends of problems as events: reported by the leader, noted in the ledger.
+//! Publishes events when alerts fire and resolve.
 //!
-//! Only the leader reports, so that each event appears once, and the ledger notes its reports, so that the next leader
-//! goes on from there. Problems that last only seconds are not reported. Without a leader there are no events, but each
-//! node's own list still shows the problems.
+//! Only the leader reports, so that each event appears once. The ledger records its reports, so that the next leader
+//! continues from there. Alerts that last only seconds are not reported. Without a leader there are no events, but each
+//! node still lists the alerts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,30 +18,29 @@ use super::collector::collect;
 use super::local::ALERTS_LEVEL;
 use super::policies::muted_until;
 
-/// Pause between two looks of the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A problem is reported once it has lasted for so long.
+/// An alert is reported once it has lasted this long.
 const FIRE_DELAY: Duration = Duration::from_secs(4);
-/// Its end is reported once it has been over for so long: repeated failures are one problem.
+/// An alert resolves once it has been absent this long, so that repeated failures count as one alert.
 const RESOLVE_DELAY: Duration = Duration::from_secs(10);
-/// Most entries that one look writes; the rest follows.
+/// Maximum ledger entries per pass. The rest follow in the next pass.
 const ENTRIES_MAX: usize = 8;
 
-/// News of each tenant, and of the cluster.
+/// Alert updates by tenant; `None` is the cluster.
 type ByTenant = BTreeMap<Option<Name>, Vec<AlertUpdate>>;
 
 /// Changes that the leader has seen and not reported yet.
 #[derive(Debug, Default)]
 pub struct Pending {
-    /// New problems, and when each was first seen.
+    /// New alerts and when each was first seen.
     firing: BTreeMap<AlertKey, Duration>,
-    /// Reported problems that are gone, and since when.
+    /// Reported alerts that have disappeared, and since when.
     resolving: BTreeMap<AlertKey, Duration>,
 }
 
 impl Pending {
-    /// The reports that are due at `now`, after a look that found `troubles`. `told` has those that the ledger notes as
-    /// reported. Each report is about one tenant or about the cluster.
+    /// The ledger commands due at `now`, given the current `alerts` and those already `reported`. Each command covers
+    /// one tenant or the cluster.
     pub fn due_commands(
         &mut self,
         (now, now_ms): (Duration, u64),
@@ -91,7 +90,7 @@ pub async fn run(context: Arc<Context>) {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         let is_supported = cluster.ledger.read(|state| state.settings.feature_level >= ALERTS_LEVEL);
-        // A leader that has just started would report nodes that it has not met yet.
+        // A leader that has just started would report nodes that it has not contacted yet.
         if cluster.ledger.status().role != RaftRole::Leader || !is_supported || !cluster.has_settled() {
             pending = Pending::default();
             continue;
@@ -99,7 +98,7 @@ pub async fn run(context: Arc<Context>) {
         let mut alerts = collect(cluster, &context.hosting).await.report.alerts;
         let now = (cluster.clock.boottime(), cluster.ledger.now_ms());
         let reported = cluster.ledger.read(|state| {
-            // A muted problem begins when its mute ends. One that has begun ends as any other.
+            // A muted alert fires when its mute expires. One that has already fired resolves normally.
             alerts.retain(|it| state.alerts.contains_key(&it.key()) || muted_until(state, it, now.1).is_none());
             let mut fits = state.alert_filter();
             alerts.retain(|it| {

@@ -1,4 +1,4 @@
-//! Sinks that fail, budgets that run out, and which problems are muted.
+//! Alerts for failing sinks and exhausted budgets, and mute lookup.
 
 use raft_store::command::{Policy, PolicyKind};
 use raft_store::state::State;
@@ -6,10 +6,9 @@ use smartnode_api::types::AlertKind;
 
 use super::{Alert, command};
 
-/// A sink counts as failing after so long, since the next attempts often succeed.
+/// A sink raises an alert only after failing this long, since retries often succeed.
 const FAILING_MS: u64 = 60_000;
 
-/// All such troubles.
 pub fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let all = state.policies_of(PolicyKind::Sink).chain(state.policies_of(PolicyKind::Budget));
     let alerts = all.filter_map(|record| {
@@ -29,7 +28,7 @@ pub fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     alerts.collect()
 }
 
-/// Until when a problem is muted: by the cluster, by its tenant, or by a tenant above.
+/// When an alert's mute expires. The cluster, the alert's tenant or an ancestor tenant may mute it.
 pub fn muted_until(state: &State, alert: &Alert, now_ms: u64) -> Option<u64> {
     let kind = alert.kind.as_str();
     let qualified = format!("{kind}/{}", alert.clone().into_api().name);
@@ -38,7 +37,7 @@ pub fn muted_until(state: &State, alert: &Alert, now_ms: u64) -> Option<u64> {
         Some(state.tenants.get((*tenant)?)?.parent.as_ref())
     });
     let mutes = scopes.flat_map(|tenant| {
-        // A name without its tenant means a thing of the mute's own tenant.
+        // An unqualified name refers to a resource of the mute's own tenant.
         let names = &names[..if tenant == alert.tenant.as_ref() { 5 } else { 4 }];
         names.iter().filter_map(move |name| state.policy(PolicyKind::Mute, tenant, name))
     });

@@ -1,4 +1,4 @@
-//! Services with fewer machines than wished, updates that failed, and jobs that fail or do not begin.
+//! Alerts for services with too few machines, failed updates, and failed or late jobs.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,17 @@ use smartnode_settings::cron;
 use super::machines::Fault;
 use super::{Alert, command};
 
-/// An undone update, and a failed run that no schedule repeats, are reported for so long.
+/// How long a rolled-back update, or a failed run of an unscheduled job, is reported.
 const REPORT_FOR_MS: u64 = 24 * 3_600_000;
-/// A job that should have begun is late after this.
+/// A job is late if it has not started this long after it was due.
 const LATE_MS: u64 = 5 * 60_000;
-/// The next run is computed only for jobs whose last run is longer ago than this: that costs more than all other
-/// checks.
+/// The next run is computed only for jobs idle for this long, because that costs more than all other checks.
 const IDLE_MIN_MS: u64 = 15 * 60_000;
 
-/// A problem of a service: code, reason, and since when, Unix milliseconds.
+/// Code, reason and start time in Unix milliseconds.
 type Problem = (&'static str, String, Option<u64>);
 
-/// The problem of a service whose machines are not well or cannot be made. Their faults are taken out of `faults`.
+/// Checks for machines that are unhealthy or cannot be created. Removes their entries from `faults`.
 fn check_machines(state: &State, service: &ServiceRecord, faults: &mut BTreeMap<MachineId, Fault>) -> Option<Problem> {
     let (mut first, mut broken, mut existing): (Option<(String, Fault)>, usize, usize) = (None, 0, 0);
     for (id, member) in &service.members {
@@ -59,7 +58,7 @@ fn check_machines(state: &State, service: &ServiceRecord, faults: &mut BTreeMap<
     Some(("machines", format!("{existing} of {} are there: {waiting}", human::count(wanted, "machine")), None))
 }
 
-/// An update that did not get through.
+/// Checks for a paused or failed update.
 fn check_update(service: &ServiceRecord, now_ms: u64) -> Option<Problem> {
     let (since_ms, detail) = (service.rollout.since_ms, service.rollout.reason.as_deref());
     let summary = match service.rollout.state {
@@ -74,7 +73,7 @@ fn check_update(service: &ServiceRecord, now_ms: u64) -> Option<Problem> {
     Some(("update", format!("{summary}{detail}"), Some(since_ms)))
 }
 
-/// A job whose last run failed, or that has not begun in time.
+/// Checks for a failed last run or a late start.
 fn job(service: &ServiceRecord, job: &Job, now_ms: u64) -> Option<Problem> {
     // A run that was skipped because the one before still ran has no tries.
     let last = service.runs.iter().rev().find(|run| run.ended_ms.is_some() && run.tries > 0);
@@ -94,7 +93,6 @@ fn job(service: &ServiceRecord, job: &Job, now_ms: u64) -> Option<Problem> {
     Some(("late", "it should have begun, and has not".to_owned(), Some(due_ms)))
 }
 
-/// All services that are not well.
 pub fn alerts(state: &State, faults: &mut BTreeMap<MachineId, Fault>, now_ms: u64) -> Vec<Alert> {
     let mut all = Vec::new();
     for service in state.services.values() {

@@ -1,11 +1,11 @@
-//! What tenants go on using though it may no longer be theirs: ports that were taken back, domains whose proof is gone.
+//! Alerts for resources that a tenant still uses but may no longer own: revoked ports, and domains whose ownership
+//! proof has disappeared.
 
 use raft_store::state::State;
 use smartnode_api::types::AlertKind;
 
 use super::{Alert, command};
 
-/// All such troubles.
 pub fn alerts(state: &State) -> Vec<Alert> {
     let kind = AlertKind::Tenant;
     let ports = state.tenant_policies.values().flat_map(|policy| {

@@ -50,7 +50,6 @@ fn alert_lines(ledger: &State, observed: &Observed) -> Vec<String> {
     evaluate(ledger, observed, NOW).alerts.into_iter().map(render).collect()
 }
 
-/// The one trouble that there is.
 fn only_alert(ledger: &State, observed: &Observed) -> String {
     let mut all = alert_lines(ledger, observed);
     assert_eq!(all.len(), 1, "{all:?}");
@@ -307,7 +306,7 @@ fn failed_or_late_backup_raises_alert() {
     );
     let failed = BackupPlan { problem: Some("the disk is full".into()), ..plan };
     assert!(alert_for(failed.clone()).contains("the disk is full"));
-    // So are those of the cluster itself.
+    // Cluster backups raise the same alert.
     let (mut ledger, observed) = cluster();
     ledger.settings.extension.backup = Some(Box::new(failed));
     assert!(alert_lines(&ledger, &observed).pop().unwrap_or_default().contains("the disk is full"));
@@ -427,7 +426,7 @@ fn leader_reports_firing_and_resolution_once() {
             reported.insert(it.key, record);
         }
     }
-    // Another leader knows it from the ledger.
+    // A new leader reads the reported alerts from the ledger.
     let mut next = notifier::Pending::default();
     assert_eq!(next.due_commands(second(60), &reported, &alerts), []);
     assert_eq!(next.due_commands(second(62), &reported, &[]), []);

@@ -1,4 +1,4 @@
-//! Volumes whose content is lost, whose copies are fewer or older than wished, and whose backups are late.
+//! Alerts for volumes with lost data, too few or stale copies, or late backups.
 
 use fabric::model::{VolumePrimary, VolumeRecord, backup_warning};
 use raft_store::state::State;
@@ -6,7 +6,7 @@ use smartnode_api::types::AlertKind;
 
 use super::{Alert, Observed, command};
 
-/// The problem of a volume whose content is lost, unless there is a copy.
+/// Checks for a volume whose primary is lost and that has no copy.
 fn data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Option<(&'static str, String)> {
     let node = state.name_of(primary.node);
     let is_removed = !state.nodes.contains_key(&primary.node);
@@ -15,7 +15,7 @@ fn data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Op
         (false, true) => format!("its content was on {node}, which was removed from the cluster"),
         (false, false) => return None,
     };
-    // A machine that uses it goes on with a copy.
+    // Machines that use the volume fail over to a copy.
     let has_copy =
         volume.copies.iter().map(|copy| copy.node).chain(primary.from).any(|node| state.nodes.contains_key(&node));
     (!has_copy).then(|| ("lost", format!("{cause}, and no other node has a copy")))
@@ -39,7 +39,6 @@ fn damage(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Optio
     })
 }
 
-/// All volumes that are not well.
 pub fn alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let mut all = Vec::new();
     for volume in state.volumes.values().filter(|volume| !volume.deleted) {
@@ -49,7 +48,7 @@ pub fn alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
             continue;
         }
         let loss = data_loss(state, volume, primary);
-        // Missing content cannot be copied or backed up, so late copies and backups are no further problems.
+        // Missing data cannot be copied or backed up, so late copies and backups raise no additional alerts.
         let is_available = primary.settled && loss.is_none() && !observed.is_down(primary.node);
         let copies = observed.volumes.get(&volume.id).filter(|_| is_available).map(|words| ("copies", words.clone()));
         let backups = volume.backup.as_deref().filter(|_| is_available).and_then(|plan| backup_warning(plan, now_ms));

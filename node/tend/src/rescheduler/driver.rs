@@ -1,4 +1,4 @@
-//! Runs the sweep: on hints (membership or ledger changed) and every few seconds without one.
+//! Runs the sweep when membership or the ledger changes, and every few seconds otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,10 +22,10 @@ use super::{candidates, first_of_group, merge_groups, rescheduler_of, sweep};
 /// Pause between two sweeps while a machine could not be placed or taken over yet.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Cares for machines while this node is a voter or standby. Returns when the node stops.
+/// Reschedules machines while this node is a voter or standby. Returns when the node stops.
 pub async fn run(cluster: Cluster, hosting: Hosting) {
     let (mut ledger, mut members) = (cluster.ledger.changed(), cluster.membership.members());
-    // A point in time, since a pause would begin anew with every change of a busy ledger.
+    // A deadline rather than a delay, which would restart with every change of a busy ledger.
     let mut due = Instant::now() + SWEEP_INTERVAL;
     let mut pass = 0;
     loop {
@@ -44,7 +44,7 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
         pass += 1;
         due = Instant::now() + retry_after.unwrap_or(SWEEP_INTERVAL);
         if let Some(pause) = retry_after {
-            // The sweep has written to the ledger why machines are left, and that change would wake it at once.
+            // The sweep wrote to the ledger why machines are still waiting, and that change would wake it immediately.
             tokio::select! {
                 biased;
                 () = cluster.shutdown.cancelled() => return,
@@ -54,14 +54,14 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
     }
 }
 
-/// One sweep. Returns the time until the next one if something that is left may succeed soon.
+/// Runs one sweep. Returns the retry delay if unfinished work may succeed soon.
 async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option<Duration> {
     let nodes = reschedulers(cluster);
     if !nodes.contains(&cluster.me) {
         return None;
     }
     let owners = owners(cluster);
-    // The ledger's time, since apply judges by it: proposals by a clock ahead of it would be refused again and again.
+    // Use ledger time, which `apply` validates against. Proposals based on a faster clock would be refused repeatedly.
     let now_ms = cluster.ledger.time().as_millis() as u64;
     let (plan, records) = cluster.ledger.read(|state| {
         // Machines that wait for their disks must not hold up those that can go elsewhere.
@@ -83,7 +83,7 @@ async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option
     for (machine, id, from_epoch) in plan.abort {
         retry |= cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await.is_err();
     }
-    // A lease belongs to a node, so one refusal counts for all machines of that node that need the lease alike.
+    // Leases are per node, so one refusal applies to all machines on that node with the same lease requirement.
     let mut held = BTreeSet::new();
     for (machine, from, epoch) in plan.take_over {
         let Some(record) = records.get(&machine) else { continue };
@@ -108,22 +108,22 @@ async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option
 
 /// Result of an attempt to take a machine over.
 enum Takeover {
-    /// There is nothing to try again.
+    /// No retry is needed.
     Done,
-    /// It failed, and may succeed soon.
+    /// The attempt failed but may succeed soon.
     Retry,
-    /// The lease of the old owner has not ended: try again after this time.
+    /// The old owner's lease has not expired.
     RetryAfter(Duration),
 }
 
-/// Pause before a refused takeover is tried again: until the lease of the old owner ends, and at most [`RETRY`].
+/// Delay before retrying a refused takeover: until the old owner's lease expires, and at most [`RETRY_DELAY`].
 async fn until_lease_ends(cluster: &Cluster, from: NodeId, exclusive: bool) -> Duration {
     // Leaders report times in whole milliseconds.
     let min_delay = Duration::from_millis(1);
     match cluster.ledger.check_lease(from, exclusive).await {
         Ok(LeaseVerdict::Held { until }) => RETRY_DELAY.min(until.saturating_sub(cluster.clock.boottime()) + min_delay),
         Ok(LeaseVerdict::Expired { .. }) => min_delay,
-        // A new leader cannot judge leases at first.
+        // A newly elected leader cannot check leases yet.
         Ok(LeaseVerdict::Unknown) => RETRY_DELAY / 5,
         Err(_) => RETRY_DELAY,
     }
@@ -144,7 +144,7 @@ pub fn reschedulers(cluster: &Cluster) -> BTreeSet<NodeId> {
 /// Removes the record of a machine that is to be deleted and whose owner is dead. True if that failed and may succeed
 /// soon.
 pub async fn forget_lost(cluster: &Cluster, machine: MachineId, from: NodeId, epoch: u64) -> bool {
-    // The leader judges the lease, and puts the term of its judgement here.
+    // The leader checks the lease and fills in `judged_term`.
     let forget = Command::ForgetLost { machine, epoch, from, leader_term: 0 };
     match cluster.submit(forget).await {
         Ok(_) => {
@@ -168,8 +168,7 @@ pub async fn place(
     records: &BTreeMap<MachineId, MachineRecord>,
 ) -> bool {
     let mut rest: Vec<&MachineRecord> = machines.iter().filter_map(|id| records.get(id)).collect();
-    // Machines of a service are spread over nodes, so each one is placed after the placement of the one before is
-    // known.
+    // A service's machines are spread over nodes, so each placement must wait for the result of the previous one.
     let _guard = match rest.iter().any(|record| record.spec.service().is_some()) {
         true => Some(cluster.placement_lock.lock().await),
         false => None,
@@ -218,7 +217,7 @@ fn any_unplaced(cluster: &Cluster, machines: &[MachineId]) -> bool {
     cluster.ledger.read(|state| machines.iter().any(|id| is_unplaced(state, id)))
 }
 
-/// One machine's part of a placement, with the reason when no node can take it.
+/// Builds the placement proposal for one machine, with the reason if no node fits.
 async fn place_item(cluster: &Cluster, hosting: &Hosting, record: &MachineRecord) -> PlaceItem {
     let (wait_reason, spec, machines) = cluster.ledger.read(|state| {
         let group = state.scheduling_group(record);

@@ -1,9 +1,9 @@
-//! Machines without a living owner: a pure sweep that says what to place and what to take over.
+//! Reschedules machines that have no live owner. A pure sweep decides which to place and which to take over.
 //!
-//! Caretakers are the live voters and standbys; each machine has one of them, chosen by rendezvous hash. Two caretakers
-//! of one machine are harmless, since the ledger accepts one proposal for each epoch. An exclusive machine whose owner
-//! is dead waits for the end of the owner's lease; other machines may start elsewhere as soon as membership confirms
-//! the death. The ledger judges again when it applies a proposal.
+//! Every live voter and standby is a rescheduler, and a rendezvous hash assigns each machine to one of them. Two
+//! reschedulers for one machine are harmless, since the ledger accepts one proposal per epoch. An exclusive machine
+//! waits until its dead owner's lease expires; other machines may start elsewhere as soon as membership confirms the
+//! death. The ledger validates each proposal again when applying it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use smartnode_member::schedule::{self, Inventory, ScheduleError};
 
 pub mod driver;
 
-/// Steps that a sweep has found necessary.
+/// The actions that a sweep has planned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sweep {
     /// Machines that have no owner and may be placed now.
@@ -32,18 +32,18 @@ pub struct Sweep {
     pub abort: Vec<(MachineId, MoveId, u64)>,
 }
 
-/// The caretaker of a machine: the live voter or standby with the highest rendezvous hash.
+/// The rescheduler responsible for a machine: the one with the highest rendezvous hash.
 pub fn rescheduler_of(machine: MachineId, reschedulers: &BTreeSet<NodeId>) -> Option<NodeId> {
     let weight = |node: &NodeId| *blake3::Hasher::new().update(&node.0).update(&machine.0).finalize().as_bytes();
     reschedulers.iter().copied().max_by_key(weight)
 }
 
-/// The nodes to propose for a machine, or the reason why there are none. If others get a node together with it, its spec
-/// has the resources of all.
+/// The nodes to propose for a machine, or the reason why there are none. For a placement group, the spec holds the
+/// resources of all members.
 ///
-/// A machine with an unsettled move has its disk at the two ends of that move, so only these are proposed, even if they
-/// take no new machines. Nodes on which the machine has failed come last: a node on which everything fails is idle, and
-/// so may look best.
+/// During an unsettled move only the source and destination have the disk, so only they are proposed, even if they
+/// accept no new machines. Nodes on which the machine has failed come last: a node where everything fails is idle, and
+/// would otherwise score best.
 pub fn candidates(machine: &MachineRecord, inventory: &Inventory) -> (Vec<NodeId>, Option<ScheduleError>) {
     let ends = machine.placement.as_ref().and_then(unsettled_move);
     if let Some((owner, source)) = ends.filter(|(_, source)| inventory.contains_key(source)) {
@@ -63,8 +63,7 @@ pub fn candidates(machine: &MachineRecord, inventory: &Inventory) -> (Vec<NodeId
     }
 }
 
-/// Keeps at most `most` items, different ones at each turn: machines that find no node must not keep the others
-/// waiting.
+/// Keeps at most `limit` items, different ones in each pass, so that unplaceable machines do not starve the others.
 fn truncate_fairly<T>(items: &mut Vec<T>, limit: usize, pass: usize) {
     if items.len() > limit {
         let first = pass.wrapping_mul(limit) % items.len();
@@ -73,7 +72,7 @@ fn truncate_fairly<T>(items: &mut Vec<T>, limit: usize, pass: usize) {
     }
 }
 
-/// Decides for the machines that `is_mine` assigns to this caretaker. `turn` counts the sweeps.
+/// Plans actions for the machines assigned to this rescheduler. `pass` counts the sweeps.
 pub fn sweep<'a>(
     pass: usize,
     now_ms: u64,
@@ -94,7 +93,7 @@ pub fn sweep<'a>(
             (None, _) => {}
             (Some(placement), Desired::Running) => plan.take_over.push((machine.id, placement.node, placement.epoch)),
             (Some(placement), Desired::Deleted) => plan.forget_lost.push((machine.id, placement.node, placement.epoch)),
-            // A stopped machine is not taken over: its disk waits for its node. If a user starts it, it is placed anew.
+            // A stopped machine is not taken over: its disk stays on its node. If a user starts it, it is placed again.
             (Some(placement), Desired::Stopped) => {
                 plan.abort.extend(placement.moving.map(|moving| (machine.id, moving.id, placement.epoch)));
             }
@@ -108,17 +107,17 @@ pub fn sweep<'a>(
     plan
 }
 
-/// The machine that stands for its group, so that all its machines have one caretaker.
+/// The representative of a placement group, so that all members have the same rescheduler.
 pub fn first_of_group(state: &State, machine: &MachineRecord) -> MachineId {
     state.group(machine).iter().map(|other| other.id).min().unwrap_or(machine.id)
 }
 
-/// Leaves one proposal for all machines that share volumes, since the ledger gives them a node together. If a machine
-/// waits for a volume that a stopped one keeps on a dead node, that one is taken from there.
+/// Keeps one proposal per placement group, since the ledger places its machines together. If a machine waits for a
+/// volume that a stopped machine holds on a dead node, the stopped machine is taken over.
 pub fn merge_groups(state: &State, plan: Sweep, owners: &BTreeMap<NodeId, OwnerState>) -> Sweep {
     let is_dead = |node: &NodeId| !matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
     let (mut place, mut take, mut groups) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-    // The one whose disk binds all of them to the ends of a move comes first.
+    // Prefer a machine with an unsettled move: its disk restricts the whole group to the source and destination.
     let leader = |machine: &MachineRecord| {
         let group = state.migration_group(machine);
         let placed = group.machines().iter().filter_map(|other| Some((other.id, other.placement?)));

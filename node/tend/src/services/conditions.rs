@@ -1,27 +1,26 @@
-//! The condition of a machine, from its record and from what its owner observes: pure.
+//! Derives a machine's condition from its record and its owner's status report. Pure.
 
 use fabric::model::{Health, MachineRecord, MachineState, MachineStatus};
 
-/// A machine counts as broken after so many failed starts.
+/// A machine counts as broken after this many failed starts.
 const STARTS_MAX: u32 = 3;
 
-/// Whether a machine does its work.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
-    /// It stays up, or passes its health check; or it has ended well, and is not to run again.
+    /// Stays up or passes its health check, or exited successfully and will not run again.
     Ready,
-    /// It is not ready yet, and may become so.
+    /// Not ready yet.
     Starting,
-    /// It does not get ready, for this reason.
+    /// Cannot become ready, for the given reason.
     Broken(String),
-    /// Its program runs, and its health check has failed, for this reason.
+    /// The process is running but fails its health check, for the given reason.
     Unhealthy(String),
-    /// Its owner does not answer.
+    /// The owner node does not respond.
     Unknown,
 }
 
 impl Condition {
-    /// Why the machine does not do its work, if that is certain.
+    /// The reason, if the machine is broken or unhealthy.
     pub fn problem(&self) -> Option<&str> {
         match self {
             Condition::Broken(reason) | Condition::Unhealthy(reason) => Some(reason),
@@ -30,7 +29,7 @@ impl Condition {
     }
 }
 
-/// Judges a machine. `status` is none if its owner has reported nothing about it, or has not answered.
+/// `status` is `None` if the owner did not respond or did not report the machine.
 pub fn condition_of(record: &MachineRecord, status: Option<&MachineStatus>) -> Condition {
     let wait_reason = || record.wait_reason.clone().unwrap_or_else(|| "it does not start".to_owned());
     match (record.exit_code, &record.placement) {
@@ -55,7 +54,7 @@ pub fn condition_of(record: &MachineRecord, status: Option<&MachineStatus>) -> C
         MachineState::Running | MachineState::Restarting if status.restarts >= STARTS_MAX => {
             Condition::Broken(reason())
         }
-        // It is frozen for a moment, while it moves or its node is cut off.
+        // Machines are frozen briefly during a move or while their node is partitioned.
         MachineState::Frozen => Condition::Unknown,
         _ => Condition::Starting,
     }

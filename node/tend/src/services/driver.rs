@@ -1,7 +1,7 @@
-//! Gathers the facts for decisions about services, and proposes the resulting steps to the ledger.
+//! Gathers the inputs for service decisions and proposes the resulting steps to the ledger.
 //!
-//! Each service has one caretaker among the live voters and standbys, as each machine has. Services with nothing to do
-//! cost nothing. While machines of a service are replaced, their owners are asked for their status twice a second.
+//! Like machines, services are each assigned to one live voter or standby. Services with no pending work cost nothing.
+//! During a rollout, the owners of the machines are polled twice a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,17 +29,17 @@ use super::scaling::{Autoscaler, LoadSample};
 use super::{Condition, Facts, MachineFacts, NodeFacts, condition_of, decide, every_node_count, node_facts};
 use crate::rescheduler::{self, driver::reschedulers};
 
-/// Pause between two rounds while machines come, go or are replaced.
+/// Interval between passes while machines are being added, removed or replaced.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Least pause between two rounds, however often the ledger changes.
+/// Minimum interval between passes, however often the ledger changes.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tenant and name of a service.
 type Key = (Name, Name);
-/// A run of a machine: its id, its epoch and its start.
+/// One run of a machine: id, epoch and start time.
 type Run = (MachineId, u64, Option<u64>);
 
-/// Cares for services while this node is a voter or standby. Returns when the node stops.
+/// Reconciles services while this node is a voter or standby. Returns when the node stops.
 pub async fn run(context: Arc<Context>) {
     let cluster = &context.cluster;
     let mut changes = cluster.ledger.changed();
@@ -61,7 +61,7 @@ pub async fn run(context: Arc<Context>) {
     }
 }
 
-/// Earlier observations of this caretaker. A new caretaker starts without them, and so waits longer before it acts.
+/// Observations from earlier passes. A new controller starts without them, so it waits longer before acting.
 #[derive(Debug, Default)]
 struct History {
     /// When each run was first seen ready.
@@ -78,24 +78,21 @@ struct History {
 struct Usage {
     load: Autoscaler,
     at: Duration,
-    /// CPU time of each machine, in microseconds.
     cpu_micros: BTreeMap<MachineId, u64>,
 }
 
-/// A service with something to do.
+/// A service that needs reconciling.
 struct Work {
     nodes: BTreeMap<NodeId, NodeFacts>,
     service: ServiceRecord,
     records: BTreeMap<MachineId, MachineRecord>,
     taken: BTreeSet<u32>,
     due_ms: Option<u64>,
-    /// Whether the status of its machines is needed.
     needs_status: bool,
-    /// Whether its load is to be measured.
     needs_load: bool,
 }
 
-/// One round over all services of this caretaker; true if one of them needs another round soon.
+/// Runs one pass over the services assigned to this node. Returns true if another pass is needed soon.
 async fn reconcile(context: &Context, history: &mut History) -> bool {
     let Context { cluster, hosting, ingress, .. } = context;
     let controllers = reschedulers(cluster);
@@ -170,7 +167,7 @@ pub fn blocked_replacements(cluster: &Cluster, service: &ServiceRecord) -> BTree
     cluster.ledger.read(|state| state.blocked_replacements(service, &check))
 }
 
-/// Whether this node is the caretaker of a service.
+/// Whether this node is responsible for a service.
 fn is_assigned(service: &ServiceRecord, me: NodeId, controllers: &BTreeSet<NodeId>) -> bool {
     let Digest(hash) = Digest::of(format!("{}/{}", service.tenant, service.name).as_bytes());
     let mut key = MachineId::default();
@@ -178,7 +175,7 @@ fn is_assigned(service: &ServiceRecord, me: NodeId, controllers: &BTreeSet<NodeI
     rescheduler::rescheduler_of(key, controllers) == Some(me)
 }
 
-/// Gathers what a decision about a service needs; none if there is nothing to decide.
+/// Gathers the inputs for a decision about a service, or `None` if there is nothing to decide.
 fn work(state: &State, service: &ServiceRecord, history: &mut History, (now_ms, now): (u64, Duration)) -> Option<Work> {
     let key = (service.tenant.clone(), service.name.clone());
     let due_ms = match service.spec.job.is_some() {
@@ -208,19 +205,19 @@ fn work(state: &State, service: &ServiceRecord, history: &mut History, (now_ms, 
         return None;
     }
     let (taken, nodes) = (state.taken_numbers(service), node_facts(state, &service.tenant, now_ms));
-    // The ledger knows whether the machine of a job has ended, so its owner is not asked.
+    // The ledger records when a job's machine exits, so its owner is not polled.
     let needs_status = (is_rolling || is_changing) && service.spec.job.is_none();
     Some(Work { service: service.clone(), records, taken, due_ms, needs_status, needs_load, nodes })
 }
 
-/// When a job is due next. `known` caches the last answer.
+/// When a job is due next. `cache` holds the previous result.
 fn next_run(service: &ServiceRecord, cache: &mut ((u64, u64), Option<u64>)) -> Option<u64> {
     let job = service.spec.job.as_ref()?;
     let last = service.runs.last();
     if job.schedule.is_none() {
         return last.is_none().then_some(service.created_ms.min(service.rollout.since_ms));
     }
-    // One run makes up for all that were missed while no caretaker could begin them.
+    // A single run makes up for all runs missed while no controller was available.
     let after_ms = last.map_or(0, |last| last.due_ms.max(last.started_ms)).max(service.rollout.since_ms);
     let key = (after_ms, service.revision);
     if cache.0 != key {
@@ -229,8 +226,7 @@ fn next_run(service: &ServiceRecord, cache: &mut ((u64, u64), Option<u64>)) -> O
     cache.1
 }
 
-/// The last output of a machine's program. It is read only if the machine has ended in an open run of a job, or makes
-/// an update fail.
+/// A machine's last output. It is read only if the machine exited during an open job run or is failing an update.
 async fn last_lines(
     cluster: &Cluster,
     hosting: &Hosting,
@@ -250,7 +246,7 @@ async fn last_lines(
     past.map(|run| run.last_lines).unwrap_or_default()
 }
 
-/// Proposes a new number of machines if the load of a service asks for it.
+/// Proposes a new replica count if the service's load requires one.
 fn scale(
     usage: &mut Usage,
     service: &ServiceRecord,
@@ -263,7 +259,7 @@ fn scale(
     let ready = machines.values().filter(|machine| machine.condition == Condition::Ready);
     let used: BTreeMap<MachineId, u64> =
         ready.filter_map(|machine| Some((machine.record.id, statuses.get(&machine.record.id)?.cpu_micros))).collect();
-    // Only machines that were there at the last measurement, and have not started since, can be compared.
+    // Only machines that existed at the last measurement and have not restarted since can be compared.
     let deltas = used.iter().filter_map(|(id, now)| now.checked_sub(*usage.cpu_micros.get(id)?));
     let (count, micros) = deltas.fold((0_u64, 0_u64), |(count, sum), used| (count + 1, sum.saturating_add(used)));
     (usage.at, usage.cpu_micros) = (now, used);
@@ -279,7 +275,7 @@ fn scale(
         samples.push(sample(rates.of_machines(machines.keys()), u64::from(target) * 1_000));
     }
     if service.spec.scales_to_zero() {
-        // Clients reach this service only through front doors, so without requests its machines are not needed, even if
+        // Clients reach this service only through ingress, so without requests its machines are not needed, even if
         // busy.
         match rates.of_machines(machines.keys()) {
             0 => samples = vec![sample(0, 1)],
@@ -303,7 +299,7 @@ async fn propose(cluster: &Cluster, service: ServiceRecord, steps: Vec<ServiceSt
     let command = Command::Service { tenant: service.tenant, name: service.name.clone(), command: action };
     match cluster.submit(command).await {
         Ok(_) => {}
-        // Another caretaker was quicker, or the service has been changed: the next look decides anew.
+        // Another controller was faster, or the service changed. The next pass decides again.
         Err(refusal) if refusal.code == codes::REVISION || refusal.code == codes::NOT_FOUND => {}
         Err(refusal) => tracing::debug!(service = %service.name, reason = %refusal, "its machines wait"),
     }

@@ -1,4 +1,4 @@
-//! One machine on every node that runs machines.
+//! Every-node services: one machine on each node that runs machines.
 
 use fabric::ids::NodeId;
 use fabric::model::{RolloutState, UpdateOrder};
@@ -35,7 +35,7 @@ pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         nodes.iter().filter(|(node, _)| !has_replaced(*node) && (!has_old(*node) || has_any(&current, *node)));
     let mut budget = (service.spec.update.parallelism as usize).saturating_sub(pending.count());
     let template = match service.rollout.state {
-        // A paused update makes no more machines from its own template, which may be broken.
+        // A paused update creates no more machines from its own template, which may be broken.
         RolloutState::Paused => service.last_good.unwrap_or(service.template),
         _ => service.template,
     };

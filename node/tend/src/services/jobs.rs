@@ -1,4 +1,4 @@
-//! Runs of a job: begun when they are due, tried again when they fail, ended when they take too long.
+//! Job runs: started when due, retried on failure and stopped at their deadline.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use raft_store::command::ServiceStep;
 
 use super::{ActiveMachine, Facts};
 
-/// The machine of the last run stays for so long, so that its log can be read.
+/// How long the last run's machine is retained, so that its log can be read.
 const RETENTION_MS: u64 = 3_600_000;
 
 pub fn decide(facts: &Facts<'_>, job: &Job) -> Vec<ServiceStep> {
@@ -38,7 +38,7 @@ pub fn decide(facts: &Facts<'_>, job: &Job) -> Vec<ServiceStep> {
     steps
 }
 
-/// The next steps of a run that is not over.
+/// The next steps for an unfinished run.
 fn advance_run(
     facts: &Facts<'_>,
     job: &Job,
@@ -59,7 +59,7 @@ fn advance_run(
         let template = facts.service.template;
         return match run.not_before_ms > facts.now_ms {
             true => Vec::new(),
-            // It was deleted by hand, or with its node.
+            // The machine was deleted manually or together with its node.
             false if is_last => vec![end(Some("its machine was deleted".to_owned()))],
             false => {
                 let add = |number| ServiceStep::Add { number, template, node: None, run: run.number };

@@ -19,8 +19,8 @@ pub struct MetricTotal {
 }
 
 impl MetricTotal {
-    /// Adds up what owners observe. Machines that are leaving do not count, since they finish their own work; nor do
-    /// machines without a node, which have none.
+    /// Sums the values that owners report. Draining machines are skipped because they finish their own work, and
+    /// unplaced machines because they have no work.
     pub fn of<'a>(
         service: &ServiceRecord,
         machines: impl Iterator<Item = &'a MachineRecord>,
@@ -45,7 +45,7 @@ impl MetricTotal {
         total
     }
 
-    /// The metric as a load, from which the number of machines follows.
+    /// The metric as an input for the autoscaler.
     pub fn load_sample(&self, metric: &Metric) -> LoadSample {
         LoadSample { total: self.sum, target: metric.target_millis, is_partial: !self.unknown.is_empty() }
     }

@@ -1,8 +1,8 @@
-//! Services: the steps of a caretaker towards the number and version of machines that was asked for.
+//! The service controller: steps towards the desired number and version of machines.
 //!
-//! [`decide`] is pure: from the ledger's record of a service and the observed state of its machines it derives at most
-//! a few steps, which the ledger accepts or refuses. Every round compares everything, so that creation, an update, a
-//! failure and the loss of a node are one path. [`driver`] gathers the facts.
+//! [`decide`] is pure. From a service's ledger record and the observed state of its machines it derives a few steps,
+//! which the ledger accepts or refuses. Every pass compares everything, so creation, updates, failures and node loss
+//! share one code path. [`driver`] gathers the inputs.
 
 mod conditions;
 pub mod driver;
@@ -28,50 +28,45 @@ use raft_store::state::{Purpose, State};
 
 pub use conditions::{Condition, condition_of};
 
-/// Most steps at once: the rest follows at the next look.
+/// Maximum steps per pass. The rest follow in the next pass.
 const STEPS_MAX: usize = 64;
-/// An old machine to which no client is connected goes after this time: by then all nodes know that its ports and domains
-/// lead to others.
+/// Drain time for an old machine without connections. By then all nodes route its ports and domains to other machines.
 const IDLE_DRAIN_MS: u64 = 2_000;
-/// The same for a machine in a network, whose clients may keep the addresses behind names for five seconds.
+/// Like [`IDLE_DRAIN_MS`], for a machine in a network, whose clients may cache DNS records for five seconds.
 const NETWORK_IDLE_DRAIN_MS: u64 = 6_000;
 
-/// A machine of a service, as far as a decision needs it.
+/// The decision inputs for one machine of a service.
 #[derive(Debug, Clone)]
 pub struct MachineFacts {
-    /// Its record in the ledger.
     pub record: MachineRecord,
-    /// Whether it does its work.
     pub condition: Condition,
-    /// For how long it has been seen ready.
+    /// How long the machine has been observed to be ready.
     pub ready_for: Duration,
-    /// For how long its program has been seen running, without a restart.
+    /// How long the process has been observed running without a restart.
     pub up_for: Duration,
-    /// Whether clients have connections to it open. None when that is unknown.
+    /// Whether clients have open connections to the machine, if known.
     pub in_use: Option<bool>,
-    /// What its program printed before it ended.
+    /// The last output before the process exited.
     pub last_lines: Vec<String>,
 }
 
-/// A node as a place for machines.
+/// A node's zone and eligibility for machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// Its failure domain.
+    /// Failure domain.
     pub zone: String,
-    /// It keeps its machines: it is neither drained nor unable to run machines.
+    /// The node can run machines and is not drained.
     pub keeps_machines: bool,
-    /// It takes new machines.
+    /// The node accepts new machines.
     pub open: bool,
 }
 
-/// Everything that the decision needs.
+/// The inputs of [`decide`].
 #[derive(Debug)]
 pub struct Facts<'a> {
-    /// The service.
     pub service: &'a ServiceRecord,
-    /// Its machines.
     pub machines: &'a BTreeMap<MachineId, MachineFacts>,
-    /// Numbers in use: those that stand behind the service's name in the names of machines and other services.
+    /// Numeric suffixes of the service's name that machines or other services already use.
     pub taken: &'a BTreeSet<u32>,
     /// The admitted nodes.
     pub nodes: &'a BTreeMap<NodeId, NodeFacts>,
@@ -103,7 +98,7 @@ pub fn every_node_count(state: &State, service: &ServiceRecord, now_ms: u64) -> 
     state.nodes.keys().filter(|node| state.eligibility(**node, &service.tenant, purpose(*node)).is_ok()).count()
 }
 
-/// The next steps towards the machines that were asked for.
+/// The next steps towards the service's desired state.
 pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let mut steps = match &facts.service.spec.job {
         Some(job) => jobs::decide(facts, job),
@@ -127,13 +122,13 @@ impl ActiveMachine<'_> {
         matches!(self.facts.condition, Condition::Ready | Condition::Unknown)
     }
 
-    /// The step that removes it: after a drain time, in which it finishes what it has begun, or at once if it does not
-    /// run or no client reaches it.
+    /// The step that removes the machine: after a drain period for requests in flight, or immediately if it is not
+    /// running or no client can reach it.
     fn removal_step(&self) -> ServiceStep {
         let (machine, spec) = (self.id, &self.facts.record.spec);
         let is_reachable =
             spec.ports().next().is_some() || !spec.networks.is_empty() || !spec.options.domains.is_empty();
-        // A program may serve well although its health check fails.
+        // A process may serve requests even though its health check fails.
         let runs = match self.facts.condition {
             Condition::Ready | Condition::Unknown | Condition::Unhealthy(_) => true,
             Condition::Starting => !self.facts.up_for.is_zero(),
@@ -158,7 +153,7 @@ impl Facts<'_> {
         members.filter_map(|(id, member)| Some(ActiveMachine { id: *id, member, facts: self.existing(id)? })).collect()
     }
 
-    /// Number of machines, with those that are leaving, except for the ones that hold up no other.
+    /// Number of machines, including draining ones unless they may overlap with their replacements.
     fn occupied(&self) -> usize {
         let there = self.service.members.iter().filter(|(id, _)| self.existing(id).is_some());
         let (leaving, active): (Vec<_>, Vec<_>) = there.partition(|(_, member)| member.drain_start_ms.is_some());
@@ -177,8 +172,8 @@ impl Facts<'_> {
         drained.map(|(machine, _)| ServiceStep::Remove { machine: *machine }).collect()
     }
 
-    /// How long an old machine stays after ports and names lead to others: as long as the policy says, or less if no
-    /// client is connected to it.
+    /// How long an old machine keeps running after its traffic is rerouted: the policy's drain time, or less if no
+    /// client is connected.
     fn drain_ms(&self, facts: &MachineFacts) -> u64 {
         let (longest, spec) = (self.service.spec.update.drain_ms, &facts.record.spec);
         // Clients of a UDP port have no connections.
@@ -188,20 +183,19 @@ impl Facts<'_> {
         longest.min(if spec.networks.is_empty() { IDLE_DRAIN_MS } else { NETWORK_IDLE_DRAIN_MS })
     }
 
-    /// Whether machines are being replaced.
     fn is_rolling(&self) -> bool {
         matches!(self.service.rollout.state, RolloutState::Running | RolloutState::RollingBack)
     }
 
-    /// Whether a new machine has had its time to get ready.
+    /// Whether a new machine's readiness deadline has passed.
     fn is_overdue(&self, record: &MachineRecord) -> bool {
-        // The time begins with the machine, its present node or the update, whichever came last.
+        // The deadline counts from the latest of creation, placement and the start of the update.
         let placed_ms = record.placement.map_or(0, |placement| placement.since_ms);
         let since_ms = record.created_ms.max(placed_ms).max(self.service.rollout.since_ms);
         since_ms.saturating_add(self.service.spec.update.ready_within_ms) <= self.now_ms
     }
 
-    /// Whether a machine lacks nothing but a health check that passes, in a service that ignores it.
+    /// Whether the machine lacks only a passing health check, and its service ignores health checks.
     fn is_health_waived(&self, machine: &ActiveMachine<'_>) -> bool {
         let runs = match machine.facts.condition {
             Condition::Unhealthy(_) => true,
@@ -211,7 +205,7 @@ impl Facts<'_> {
         runs && self.service.spec.options.ignores_health
     }
 
-    /// Why a new machine does not get ready, if it does not.
+    /// Why a new machine has failed to become ready, if it has.
     fn machine_failure(&self, machine: &ActiveMachine<'_>) -> Option<String> {
         let (record, condition) = (&machine.facts.record, &machine.facts.condition);
         if *condition == Condition::Ready || self.is_health_waived(machine) {
@@ -230,13 +224,13 @@ impl Facts<'_> {
         })
     }
 
-    /// Whether the update may go on after this new machine: it has been ready for long enough, or its failure does not
-    /// matter.
+    /// Whether the update may proceed past this new machine: it has been ready for long enough, or its failure is
+    /// tolerated.
     fn is_settled(&self, machine: &ActiveMachine<'_>) -> bool {
         let (policy, facts) = (&self.service.spec.update, machine.facts);
         let monitored = Duration::from_millis(policy.monitor_ms);
         let is_stable = facts.condition == Condition::Ready && facts.ready_for >= monitored;
-        // While an old machine serves well, a new one gets the time that its health check takes.
+        // While an old machine is healthy, wait for the result of the new machine's health check.
         let is_decided = matches!(facts.condition, Condition::Unhealthy(_)) || self.is_overdue(&facts.record);
         let is_accepted =
             self.is_health_waived(machine) && facts.up_for >= monitored && (is_decided || !self.any_old_ready());
@@ -247,7 +241,8 @@ impl Facts<'_> {
             || (policy.on_failure == OnFailure::Continue && was_placed && self.machine_failure(machine).is_some())
     }
 
-    /// Whether an old machine may go for this new one: it has settled, or it fails like all that the service ever had.
+    /// Whether this new machine may replace an old one: it has settled, or it fails and the service has never had a
+    /// working version.
     fn can_replace(&self, machine: &ActiveMachine<'_>) -> bool {
         let never_worked = || self.service.last_good.is_none() && !self.any_old_ready();
         self.is_settled(machine) || (self.machine_failure(machine).is_some() && never_worked())
@@ -260,7 +255,8 @@ impl Facts<'_> {
         members.any(|(id, member)| member.template != self.service.template && is_ready(id))
     }
 
-    /// Why an update fails, if it does. The first version of a service does not, since there is none to return to.
+    /// Why the update has failed, if it has. A service's first version never fails, since there is nothing to roll back
+    /// to.
     fn failure(&self, new: &[ActiveMachine<'_>]) -> Option<String> {
         let service = self.service;
         let can_roll_back = match service.last_good {
@@ -275,7 +271,7 @@ impl Facts<'_> {
         new.iter().find_map(|machine| self.machine_failure(machine))
     }
 
-    /// Free numbers for new machines; none while the service waits because the last ones could not be made.
+    /// Free numbers for new machines. Empty while the service backs off after failing to create machines.
     fn free_numbers(&self) -> impl Iterator<Item = u32> + '_ {
         let in_backoff = self.service.not_before_ms > self.now_ms;
         (1..1_000_000).filter(|number| !self.taken.contains(number)).take(if in_backoff { 0 } else { STEPS_MAX })

@@ -1,4 +1,4 @@
-//! A number of machines on any nodes: made, replaced in turn, and removed if there are too many.
+//! Replicated services: creates machines on any node, replaces them in batches and removes surplus ones.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let mut steps = facts.remove_drained();
     let active = facts.active();
     if service.rollout.state == RolloutState::Paused {
-        // Existing machines stay as they are; missing ones are made from the last template that worked.
+        // Existing machines stay as they are. Missing ones are created from the last template that worked.
         let template = service.last_good.unwrap_or(service.template);
         steps.extend(add(facts, template, desired.saturating_sub(active.len())));
         steps.extend(scale_down(facts, &active, active.len().saturating_sub(desired)));
@@ -27,7 +27,7 @@ pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         return steps;
     }
     if service.rollout.state == RolloutState::RollingBack {
-        // Broken machines must not take the room of those that worked.
+        // Broken machines must not occupy capacity that the working version needs.
         let broken = old.extract_if(.., |machine| machine.facts.condition.problem().is_some());
         steps.extend(broken.map(|machine| ServiceStep::Remove { machine: machine.id }));
     }

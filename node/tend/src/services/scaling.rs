@@ -1,5 +1,5 @@
-//! The number of machines that a load needs: pure. It grows a short time after the last change, and shrinks only if
-//! fewer machines would have been enough all the time.
+//! Pure autoscaling logic. A service scales up a short time after the last change, and scales down only if fewer
+//! machines would have sufficed for a whole window.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub struct LoadSample {
     pub total: u64,
     /// Target for each machine, on average.
     pub target: u64,
-    /// Whether some machines have not reported their part.
+    /// Whether some machines have not reported their load.
     pub is_partial: bool,
 }
 
@@ -34,7 +34,7 @@ impl LoadSample {
     }
 }
 
-/// Numbers of machines that were needed lately. Only those that are larger than all later ones are kept.
+/// Tracks recently needed machine counts. Only counts larger than all later ones are stored.
 #[derive(Debug, Clone, Default)]
 pub struct Autoscaler {
     since: Option<Duration>,
@@ -42,8 +42,8 @@ pub struct Autoscaler {
 }
 
 impl Autoscaler {
-    /// Notes the load of the present `machines`, and returns their new number if it is to change. The burden that needs
-    /// most machines decides. `calm` is the time since the last change.
+    /// Records the current load and returns the new machine count if it should change. The sample that needs the most
+    /// machines decides.
     pub fn update(
         &mut self,
         scaling: &Scaling,
@@ -86,7 +86,7 @@ mod tests {
         LoadSample { total, target, is_partial: false }
     }
 
-    /// The numbers that follow from a load, which is given as seconds and percent of one machine's cores.
+    /// The machine counts that result from a load, given as pairs of seconds and percent of one machine's cores.
     fn simulate_cpu(first: u32, loads: &[(u64, u64)]) -> String {
         let loads: Vec<_> = loads.iter().map(|(seconds, percent)| (*seconds, vec![sample(*percent, 60)])).collect();
         simulate(first, &loads)

@@ -1,4 +1,4 @@
-//! Decisions about services, carried out as the ledger does it on machines that behave as they are told.
+//! Tests service decisions against a model of the ledger with scripted machines.
 
 use fabric::model::{Attachment, Job, JobRun, Publish, Rollout, ServiceSpec};
 use smartnode_member::fixtures;
@@ -16,15 +16,15 @@ struct World {
     broken: BTreeSet<u64>,
     /// Machines of these templates run, and never pass their health check.
     unhealthy: BTreeSet<u64>,
-    /// Whether clients have connections to machines that leave open; none when that is unknown.
+    /// Whether clients have open connections to draining machines, if known.
     in_use: Option<bool>,
     blocked: BTreeSet<MachineId>,
     overlaps_drain: bool,
     due_ms: Option<u64>,
     now_ms: u64,
-    /// Number of machines that were ever made.
+    /// Total number of machines created.
     created: u8,
-    /// Fewest machines that were ready at once, and most that were there.
+    /// Minimum number of ready machines and maximum number of existing machines.
     extremes: (usize, usize),
 }
 
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// A second passes: machines get ready, and the caretaker looks.
+    /// Advances one second: machines become ready and the controller runs one pass.
     fn tick(&mut self) {
         for (id, facts) in &mut self.machines {
             let template = self.service.members[id].template;
@@ -163,7 +163,7 @@ impl World {
         self.extremes = (min.min(serving.count()), max.max(self.machines.len()));
     }
 
-    /// Seconds pass until nothing is left to do.
+    /// Ticks until the service has converged. Returns the seconds taken.
     fn settle(&mut self) -> u64 {
         for seconds in 1..1_000 {
             self.tick();
@@ -297,7 +297,7 @@ fn new_version_replaces_one_that_never_worked() {
 #[test]
 fn ready_first_version_survives_failed_update() {
     let mut world = World::new(spec(1));
-    // It is ready, and has not been watched for long enough.
+    // The machine is ready, but its monitoring period has not ended.
     (0..3).for_each(|_| world.tick());
     assert_eq!((world.ready(), world.service.last_good), (1, None));
     world.update();
@@ -319,7 +319,7 @@ fn update_proceeds_when_health_checks_are_ignored() {
     world.update();
     assert!(world.settle() < 40);
     assert_eq!((world.templates(), world.service.rollout.state), (vec![2; 2], RolloutState::Done));
-    // A program that does not stay up is undone all the same.
+    // A version that crashes is still rolled back.
     world.update();
     world.broken = [3].into();
     world.settle();
@@ -344,7 +344,7 @@ fn healthy_old_machine_waits_for_new_health_check() {
     assert_eq!(run(&mut world, Condition::Starting), [], "its check may pass yet");
     let failed = run(&mut world, Condition::Unhealthy("no answer".into()));
     assert!(matches!(failed[..], [ServiceStep::Retire { machine }] if machine != new), "{failed:?}");
-    // One whose program has not started counts as a failure.
+    // A machine whose process never started counts as a failure.
     world.now_ms += world.service.spec.update.ready_within_ms;
     world.machines.get_mut(&new).unwrap().record.placement = None;
     let late = run(&mut world, Condition::Starting);

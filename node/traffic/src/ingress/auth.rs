@@ -1,4 +1,4 @@
-//! Takes knocks at a front door to a node that can decide about them, and remembers good passes for a moment.
+//! Forwards ingress authentication checks to a node that can decide them, and briefly caches valid sessions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,28 +17,27 @@ use tokio::time::Instant;
 use super::sessions::decide;
 use crate::context::{Context, Starting, started};
 
-/// Asks a voter about a knock.
+/// Sends an authentication check to a voter.
 const AUTH_CHECK: Kind = 380;
-/// A pass is checked again after the first time, and holds for the second while no voter answers.
+/// How long a cached session is trusted: normally, and while no voter responds.
 const CACHE_TTL: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
-/// Passes that are remembered.
+/// Maximum cached sessions.
 const CACHE_MAX: usize = 10_000;
-/// Knocks under way, of all tenants and of one.
+/// Maximum concurrent checks: in total, and per tenant.
 const CHECKS_MAX: [usize; 2] = [128, 16];
-/// How long a knock waits for its turn.
+/// How long a check waits for a permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The question of [`KNOCK`]: tenant, host, and what was shown.
+/// Request for [`AUTH_CHECK`]: tenant, host and the presented credentials.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct AuthCheckRequestV1(Name, String, AuthCheckV1);
 
-/// Its answer.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct AuthCheckResponseV1(AuthVerdictV1);
 
 records!(AuthCheckRequestV1 = (587, 1), AuthCheckResponseV1 = (588, 1));
 
-/// Serves [`KNOCK`].
+/// Serves [`AUTH_CHECK`].
 pub fn register(router: &mut Router, starting: &Starting) {
     let here = starting.clone();
     router.on(AUTH_CHECK, move |_, body| serve(here.clone(), body));
@@ -49,7 +48,7 @@ async fn serve(starting: Starting, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     Ok(wire::encode(&AuthCheckResponseV1(decide(&*started(&starting)?, &tenant, &host, check).await?)))
 }
 
-/// The knocks at one front door.
+/// Runs the authentication checks of one ingress.
 pub struct Authenticator {
     context: Arc<Context>,
     cache: Mutex<BTreeMap<Digest, (Instant, IdentityV1)>>,
@@ -57,7 +56,6 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// For this node.
     pub fn new(context: Arc<Context>) -> Self {
         Authenticator { context, cache: Mutex::default(), permits: Shares::new(CHECKS_MAX[0], CHECKS_MAX[1]) }
     }
@@ -75,7 +73,6 @@ impl Authenticator {
         response.await.ok().map(|AuthCheckResponseV1(verdict)| verdict)
     }
 
-    /// The verdict about a knock at a host of a tenant.
     pub async fn verdict(&self, tenant: &str, host: &str, check: AuthCheckV1) -> AuthVerdictV1 {
         let AuthCheckV1::Session(cookie) = &check else {
             return self.check_uncached(tenant, host, check).await.unwrap_or(AuthVerdictV1::Unavailable);

@@ -1,4 +1,4 @@
-//! Runs this node's front door: keeps its table and its ports as the ledger has them.
+//! Runs this node's ingress and keeps its routing table and ports in sync with the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -28,18 +28,16 @@ use super::upstreams::NodeUpstreams;
 use super::{orders, rates};
 use crate::context::Context;
 
-/// Health and published ports are looked at this often.
+/// Interval for checking health and published ports.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The table is made anew after this at the latest: certificates become valid, and orders end.
+/// The table is rebuilt at least this often, because certificates become valid and ACME orders expire.
 const REBUILD_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a starting front door waits for domains before it opens its ports. If there are none, nobody needs it
-/// meanwhile.
+/// How long a starting ingress waits for routes before opening its ports. If there are none, the delay is harmless.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause between two tries to tell the ledger the ports.
+/// Delay between attempts to record the ports in the ledger.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// A front door that runs.
 #[derive(Debug)]
 pub struct IngressHandle {
     stop: CancellationToken,
@@ -47,15 +45,15 @@ pub struct IngressHandle {
 }
 
 impl IngressHandle {
-    /// Closes it, and waits a moment for requests under way.
+    /// Stops the ingress, waiting briefly for requests in flight.
     pub async fn stop(self) {
         self.stop.cancel();
-        // It can only fail when the whole program ends.
+        // This only fails when the process is exiting.
         let _ = self.task.await;
     }
 }
 
-/// Makes this node a front door, if it is told to be one, which believes the `trusted` proxies before it.
+/// Starts the ingress if it is enabled. Forwarding headers are accepted from the `trusted` proxies.
 pub fn start(
     context: &Arc<Context>,
     setting: IngressPorts,
@@ -69,7 +67,7 @@ pub fn start(
     Some(IngressHandle { stop, task })
 }
 
-/// Tells the ledger the ports of this node's front door, or that it has none any more: tokens publish none of them.
+/// Records this node's ingress ports in the ledger, or that it has none, so that tokens cannot publish them.
 async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
     let (node, command) = (
         cluster.me,
@@ -126,7 +124,7 @@ async fn run(
     ingress.stop().await;
 }
 
-/// Follows the domains and certificates of the ledger.
+/// Watches the routes and certificates in the ledger.
 async fn watch_config(ledger: &Ledger, config_tx: &watch::Sender<Arc<IngressView>>) {
     loop {
         let current = config_tx.borrow().clone();
@@ -143,18 +141,18 @@ async fn order_certificates(cluster: &Cluster, acme: Option<Acme>, config: watch
     }
 }
 
-/// State between two looks.
+/// State carried between passes.
 #[derive(Default)]
 struct State {
     routes: TableBuilder,
     open: BTreeMap<u16, ListenerHandle>,
     /// Why ports are closed.
     closed: BTreeMap<u16, String>,
-    /// The last table was made of this and the next two fields.
+    /// This and the next two fields are the inputs of the current table.
     config: Arc<IngressView>,
     ready: BTreeSet<(NodeId, MachineId)>,
     https: Option<u16>,
-    /// All ports of machines in that table.
+    /// All machine ports in the current table.
     endpoints: BTreeSet<MachinePort>,
 }
 
@@ -170,7 +168,7 @@ struct Controller<'a> {
 impl Controller<'_> {
     async fn run(&mut self) {
         let mut built_at = None::<Instant>;
-        // Without a table, the front door would answer that there is nothing at the client's address.
+        // Without a table, the ingress would respond that the requested host does not exist.
         let _timed_out = timeout(STARTUP_TIMEOUT, self.config.changed()).await;
         let config = self.config.borrow_and_update().clone();
         (self.state.ready, self.state.config) = (self.ready(&config), config);
@@ -186,8 +184,8 @@ impl Controller<'_> {
                 (self.state.config, self.state.ready, self.state.https) = (config, ready, https);
                 self.rebuild_table();
             }
-            // A request to a machine that goes may have left its connection idle since the last look. The machine stays as
-            // long as it has any.
+            // A connection to a draining machine may have become idle since the last pass. The machine keeps running
+            // while it has any connection.
             self.ingress.prune(|endpoint| self.state.endpoints.contains(endpoint));
             tokio::select! {
                 biased;
@@ -197,7 +195,7 @@ impl Controller<'_> {
         }
     }
 
-    /// The machines that are ready, of those that domains lead to.
+    /// The route targets that are ready.
     fn ready(&self, config: &IngressView) -> BTreeSet<(NodeId, MachineId)> {
         let cluster = &self.context.cluster;
         let (active, supplements) = (cluster.membership.active(), cluster.gossip.supplements());
@@ -206,7 +204,7 @@ impl Controller<'_> {
         placed.filter(|(node, machine)| is_up(*node) && !supplements.is_unready(*node, *machine)).collect()
     }
 
-    /// The port of HTTPS, if it is open.
+    /// The HTTPS port, if open.
     fn https(&self) -> Option<u16> {
         self.state.open.contains_key(&self.ports[1]).then_some(self.ports[1])
     }
@@ -220,7 +218,7 @@ impl Controller<'_> {
         self.tables.send_replace(Arc::new(table));
     }
 
-    /// Opens the ports of the front door, and closes those that a machine publishes.
+    /// Opens the ingress ports, and closes any that a machine publishes.
     fn open_ports(&mut self) {
         let published = self.context.cluster.ledger.published_ports();
         let mut closed = BTreeMap::new();

@@ -1,9 +1,9 @@
-//! Front doors: nodes that accept HTTP and HTTPS for machines of all nodes, and forward requests by domain and path.
+//! Ingress: nodes that accept HTTP and HTTPS for machines on all nodes, and route requests by domain and path.
 //!
-//! The ledger says which machines a domain leads to, and keeps the certificates. [`routes`] makes a table of that, and
-//! is pure. [`driver`] keeps the table and the ports, which stay closed where a machine publishes them. [`rates`]
-//! reports how many requests come, and [`orders`] renews certificates. [`waking`] starts machines of services that have
-//! none. The package `node/door` speaks HTTP.
+//! The ledger stores the routes and certificates. [`routes`] builds a routing table from them and is pure. [`driver`]
+//! maintains the table and the ports, leaving closed any port that a machine publishes. [`rates`] reports request
+//! rates, [`orders`] renews certificates, and [`waking`] starts services that have scaled to zero. The HTTP proxy
+//! itself is in the package `node/door`.
 
 pub mod auth;
 pub mod driver;
@@ -19,16 +19,16 @@ use smartnode_door::metrics::IngressMetrics;
 
 use crate::context::Starting;
 
-/// Figures of front doors that every node has, whether it is one or not.
+/// Ingress statistics. Every node has them, whether or not it runs an ingress.
 #[derive(Debug, Default)]
 pub struct IngressStats {
-    /// Rates of requests at all front doors.
+    /// Request rates of all ingress nodes.
     pub rates: rates::RateReports,
-    /// Metrics of this node's front door.
+    /// Metrics of the local ingress.
     pub metrics: IngressMetrics,
 }
 
-/// Serves requests from front doors of other nodes.
+/// Registers the RPCs that other ingress nodes call.
 pub fn register(router: &mut Router, starting: &Starting) {
     auth::register(router, starting);
     rates::register(router, starting);

@@ -1,5 +1,5 @@
-//! Orders certificates from an ACME server when they are due. The ledger lets one front door at a time order for a
-//! domain.
+//! Orders certificates from an ACME server when they are due. The ledger lets only one ingress node at a time order for
+//! a domain.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +21,22 @@ use tokio::time::sleep;
 
 use super::routes::find;
 
-/// Domains are looked at this often when nothing changes.
+/// Interval for checking domains when nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Pause between the record of an order in the ledger and the order itself. By then all front doors have the record, so
-/// the server finds its answer at each of them.
+/// Delay between recording an order in the ledger and placing it, so that every ingress node can answer the ACME
+/// challenge.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
-/// Time after which another front door may repeat an order.
+/// Time after which another ingress node may repeat an order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
-/// A first order that failed is repeated after this, and each further one after four times as long: servers allow few an hour.
+/// Delay after the first failed order. It quadruples with each further failure, since servers allow few orders per
+/// hour.
 const BACK_OFF: Duration = Duration::from_secs(120);
-/// The same, at most.
 const BACK_OFF_MAX: Duration = Duration::from_secs(24 * 3600);
 /// An order that exceeds its tenant's share is retried after this time.
 const DEFERRAL: Duration = Duration::from_secs(1_800);
 
-/// Of each tenant the first domain that needs a new certificate: it has none, or less than a third of its validity is left.
-/// Domains whose tenant provides the certificate are left out.
+/// Each tenant's first domain that needs a certificate: it has none, or less than a third of the lifetime remains.
+/// Domains whose tenant provides the certificate are skipped.
 pub fn due(config: &IngressView, now_ms: u64) -> BTreeMap<&Name, &str> {
     let needs_order = |tenant: &Name, host: &str| {
         let is_fresh = |record: &CertificateRecord| {
@@ -72,7 +72,7 @@ pub fn due(config: &IngressView, now_ms: u64) -> BTreeMap<&Name, &str> {
     })
 }
 
-/// How long a domain rests after so many failures in a row.
+/// Retry delay after this many consecutive failures.
 fn retry_delay(failures: u32) -> Duration {
     BACK_OFF.saturating_mul(4_u32.saturating_pow(failures.min(8))).min(BACK_OFF_MAX)
 }
@@ -80,9 +80,9 @@ fn retry_delay(failures: u32) -> Duration {
 /// The cluster's account at the ACME server.
 #[derive(Default)]
 struct AccountCache {
-    /// Its credentials, and what orders certificates with them; none before the first order.
+    /// The credentials and the ACME client that uses them. `None` before the first order.
     account: Option<(String, AcmeClient)>,
-    /// Credentials that the server does not know any more.
+    /// Credentials that the server no longer recognizes.
     lost: Option<String>,
 }
 
@@ -100,13 +100,13 @@ impl AccountCache {
     }
 }
 
-/// Orders what is due until it is dropped: one after the other, and tenants in turn.
+/// Orders due certificates one at a time, round-robin over tenants, until dropped.
 pub async fn run(cluster: Cluster, acme: Acme, mut config: watch::Receiver<Arc<IngressView>>) {
     let mut cache = AccountCache::default();
     loop {
         let current = config.borrow_and_update().clone();
         for (tenant, domain) in due(&current, cluster.ledger.now_ms()) {
-            // On an error, another front door orders it, or the ledger cannot be reached: there will be another look.
+            // An error means that another node is ordering it or the ledger is unreachable. The next pass checks again.
             if let Err(refusal) = order(&cluster, &acme, &current, &mut cache, (tenant, domain)).await {
                 tracing::debug!(domain, reason = refusal.message, "its certificate is not ordered here");
             }
@@ -155,7 +155,7 @@ async fn order(
         if is_lost {
             cache.invalidate();
         }
-        // The server was set up anew, and knows no account of before. A new account takes the place of that one.
+        // The server was reset and has lost its accounts. Retry once with a new account.
         if !is_lost || is_retry {
             break ordered;
         }
@@ -180,13 +180,13 @@ async fn order(
     send(CertificateCommand::Fail { reason: failed, back_off_ms: back_off.as_millis() as u64 }).await.map(drop)
 }
 
-/// Credentials of the account that the ledger has at a server; none if they are `lost`.
+/// The credentials that the ledger stores for an ACME server, unless they are `lost`.
 fn stored_credentials<'a>(config: &'a IngressView, directory: &str, lost: Option<&str>) -> Option<&'a str> {
     let account = config.accounts.iter().find(|account| account.directory == directory)?;
     account.credentials.as_deref().filter(|credentials| Some(*credentials) != lost)
 }
 
-/// The cluster's account at the server, or a new one that the ledger remembers; with its credentials.
+/// Restores the cluster's ACME account, or registers one and stores it in the ledger. Also returns the credentials.
 async fn account(
     cluster: &Cluster,
     acme: &Acme,

@@ -1,5 +1,5 @@
-//! Rates of requests. Front doors report them to the voters and standbys, whose caretakers scale services by them;
-//! lists show them, too.
+//! Request rates. Ingress nodes report them to voters and standbys, which use them for autoscaling and show them in
+//! lists.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,54 +19,49 @@ use tokio::time::{Instant, sleep};
 
 use crate::context::{Starting, started};
 
-/// Reports the rates of a front door to a voter or standby. The answer has the sum of all front doors.
+/// Reports an ingress node's request rates to a voter or standby. The response holds the sum over all ingress nodes.
 pub const RATES: Kind = 335;
-/// How often front doors report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a report counts.
+/// How long a report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(16);
-/// Time-out for a report.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most machines, and most domains, in a report.
+/// Maximum machines, and maximum domains, in a report.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Requests in a thousand seconds, of machines and of domains that have any.
+/// Requests per 1,000 seconds, for the machines and domains that received any.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
 pub struct RatesV1 {
-    /// True in a front door's report of its own rates, and in an answer with the sum of all. False in a mere question,
-    /// and when no front door has reported.
+    /// True in an ingress node's report and in a response with the sum. False in a plain query, and if no ingress node
+    /// has reported.
     pub has_data: bool,
-    /// By machine.
     pub machines: Vec<(MachineId, u64)>,
-    /// By the name of the host.
     pub hosts: Vec<(String, u64)>,
 }
-/// Current version of rates.
 pub type Rates = RatesV1;
 
 records!(RatesV1 = (397, 1));
 
 impl RatesV1 {
-    /// Sum of the requests that some machines get in a thousand seconds. Services scale by it.
+    /// Total requests per 1,000 seconds to the given machines. Used for autoscaling.
     pub fn of_machines<'a>(&self, machines: impl Iterator<Item = &'a MachineId>) -> u64 {
         let rate = |machine: &MachineId| self.machines.binary_search_by_key(machine, |(key, _)| *key).ok();
         machines.filter_map(rate).map(|at| self.machines[at].1).sum()
     }
 
-    /// Reduces a worker's report to what it is trusted with: that machines are in use.
+    /// Reduces a worker's report to the only thing that workers are trusted to report: which machines are in use.
     fn usage_only(mut self) -> Self {
         self.machines.iter_mut().for_each(|(_, rate)| *rate = 1);
         self
     }
 
-    /// Requests that a domain gets in a thousand seconds.
+    /// Requests per 1,000 seconds to a domain.
     pub fn of_host(&self, host: &str) -> u64 {
         let found = self.hosts.binary_search_by(|(key, _)| key.as_str().cmp(host));
         found.map_or(0, |at| self.hosts[at].1)
     }
 }
 
-/// The last report of each front door to this node.
+/// The latest report from each ingress node.
 #[derive(Debug, Default)]
 pub struct RateReports(Mutex<BTreeMap<NodeId, (Instant, Rates)>>);
 
@@ -75,7 +70,6 @@ impl RateReports {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the report of a front door.
     pub fn record(&self, node: NodeId, rates: Rates) {
         let mut reports = self.lock();
         reports.retain(|_, (at, _)| at.elapsed() < REPORT_TTL);
@@ -84,7 +78,7 @@ impl RateReports {
         }
     }
 
-    /// The rates of machines at one front door.
+    /// Per-machine rates at one ingress node.
     pub fn of_node(&self, node: NodeId) -> Vec<(MachineId, u64)> {
         let reports = self.lock();
         reports
@@ -93,7 +87,7 @@ impl RateReports {
             .map_or_else(Vec::new, |(_, it)| it.machines.clone())
     }
 
-    /// The sum of all front doors, sorted by key. None when there is no front door, or none reports to this node.
+    /// The sum over all ingress nodes, sorted by key. `None` if none reports to this node.
     pub fn total(&self) -> Option<Rates> {
         let reports = self.lock();
         let valid: Vec<&Rates> =
@@ -114,7 +108,7 @@ fn sum_by_key<K: Ord>(rates: impl Iterator<Item = (K, u64)>) -> Vec<(K, u64)> {
     sums.into_iter().collect()
 }
 
-/// How fast counters grow.
+/// Converts counters to rates.
 #[derive(Debug)]
 pub struct RateMeter<K> {
     since: Instant,
@@ -128,7 +122,7 @@ impl<K: Ord + Clone> Default for RateMeter<K> {
 }
 
 impl<K: Ord + Clone> RateMeter<K> {
-    /// Growth in a thousand seconds since the last call, of those that have grown.
+    /// The increase per 1,000 seconds since the last call, for the counters that increased.
     pub fn sample(&mut self, counts: BTreeMap<K, u64>) -> Vec<(K, u64)> {
         let millis = self.since.elapsed().as_millis().max(1) as u64;
         let increase = counts.iter().filter_map(|(key, count)| {
@@ -160,7 +154,7 @@ async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>,
     Ok(wire::encode(&reports.total().unwrap_or_default()))
 }
 
-/// Reports the rates of a front door's table as long as the door is open.
+/// Reports the local request rates for as long as the ingress runs.
 pub async fn run(cluster: &Cluster, reports: &RateReports, tables: watch::Receiver<Arc<Table>>) {
     let (mut machines, mut hosts) = (RateMeter::default(), RateMeter::default());
     loop {
@@ -176,7 +170,7 @@ pub async fn run(cluster: &Cluster, reports: &RateReports, tables: watch::Receiv
     }
 }
 
-/// Reports the rates of this front door to all voters and standbys.
+/// Sends the local rates to all voters and standbys.
 async fn broadcast(cluster: &Cluster, reports: &RateReports, rates: Rates) {
     reports.record(cluster.me, rates.clone());
     let (status, body) = (cluster.ledger.status(), wire::encode(&rates));

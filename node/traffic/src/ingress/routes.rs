@@ -1,4 +1,4 @@
-//! Makes the table of a front door, from the ledger's records and the machines that are ready.
+//! Builds the ingress routing table from ledger records and machine readiness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,13 +17,12 @@ use smartnode_door::table::{MachinePort, Table, Target, VirtualHost};
 #[derive(Default)]
 pub struct TableBuilder {
     loads: BTreeMap<MachineId, Arc<Load>>,
-    /// Certificates that were read, by tenant and domain, each with the revision of its record. None for a certificate
-    /// that cannot be used.
+    /// Parsed certificates by tenant and domain, with their record's revision. `None` if the certificate is unusable.
     certificates: BTreeMap<(Name, String), (u64, Option<Certificate>)>,
 }
 
 impl TableBuilder {
-    /// Makes the table for the time `now_ms`. `is_ready` says whether a machine is ready on its node.
+    /// Builds the table for the time `now_ms`.
     pub fn build(
         &mut self,
         config: &IngressView,
@@ -99,7 +98,7 @@ impl TableBuilder {
     }
 }
 
-/// The record of a domain, in a list that is in the ledger's order.
+/// Finds a domain's record in a list sorted in ledger order.
 pub fn find<'a>(
     records: &'a [Arc<CertificateRecord>],
     (tenant, domain): &(Name, String),
@@ -123,7 +122,7 @@ mod tests {
     }
 
     fn record(domain: &str, not_after_ms: u64) -> CertificateRecord {
-        // This is no key: the record is read, but its certificate cannot be used.
+        // The key is invalid, so the record is read but its certificate is unusable.
         let certificate =
             command::Certificate { chain: "x".into(), key: Some("x".into()), not_before_ms: 0, not_after_ms };
         CertificateRecord {
@@ -165,7 +164,7 @@ mod tests {
         assert_eq!(early.hosts["b.example"].asleep, [("/api".to_owned(), vec![[0, 100]])].into());
         assert!(early.hosts["a.example"].key.is_none() && early.hosts["b.example"].thumbprint.is_none());
 
-        // A machine has one load, whatever leads to it, and keeps it.
+        // A machine's load counter is shared by all its routes and survives a rebuild.
         let busy = early.hosts["b.example"].paths[""][0].load.begin();
         let later = table(600);
         assert_eq!(later.hosts["a.example"].paths[""][0].load.busy(), 1);

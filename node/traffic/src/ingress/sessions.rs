@@ -1,6 +1,6 @@
-//! Decides who passes the login of a domain. This needs the key of the CA, so front doors without it ask a voter.
+//! Authenticates users of login-protected domains. This needs the CA key, so ingress nodes without it call a voter.
 //!
-//! A pass and a login under way are encrypted cookies for one host of one tenant, so no node remembers either.
+//! Sessions and pending logins are encrypted cookies bound to one tenant and host, so nodes store no state for them.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -21,29 +21,29 @@ use smartnode_outward::oidc::{self, LoginError, Person, Registration};
 
 use crate::context::Context;
 
-/// The purpose for which a client's secret is encrypted.
+/// Encryption label for the OIDC client secret.
 pub const CLIENT_SECRET: &str = raft_store::state::encryption::PROVIDER_LABEL;
 /// From this feature level on, every node understands versioned cookies, refusal reasons and device codes with PKCE.
 pub const LOGIN_LEVEL: u32 = 5;
-/// Bytes of the groups in a pass: browsers keep cookies of 4 KiB.
+/// Size limit for the groups in a session cookie: browsers limit cookies to 4 KiB.
 const GROUPS_BYTES_MAX: usize = 1_500;
-/// A replica that may be older than this lets nobody in, as it accepts no API token.
+/// A replica that may be staler than this rejects all logins, as it rejects all API tokens.
 const REPLICA_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(300);
 
 #[derive(Serialize, Deserialize)]
 enum Cookie {
-    /// A login under way: its verifier, its redirection, and the path that is wanted.
+    /// A pending login: PKCE verifier, redirect URI and requested path.
     #[serde(rename = "Begun")]
     Pending([String; 3]),
     Token([u8; 8]),
-    /// Issuer, subject, name; address; groups.
+    /// Issuer, subject and name; email address; groups.
     Person([String; 3], Option<String>, Vec<String>),
 }
 
-/// The cluster as a client of its provider.
+/// The cluster's OIDC client registration.
 ///
 /// # Errors
-/// When the client has a secret, and this node no key.
+/// Fails if the client has a secret and this node lacks the key to decrypt it.
 pub fn registration(state: &State, provider: &Provider) -> Result<Registration, Refusal> {
     let secret =
         if provider.sealed.is_empty() { None } else { policies::decrypt(state, CLIENT_SECRET, &provider.sealed)? };
@@ -57,7 +57,7 @@ pub fn registration(state: &State, provider: &Provider) -> Result<Registration, 
     })
 }
 
-/// The grants that fit a person, in their order.
+/// The grants that match a user, in configured order.
 pub fn grants<'a>(provider: &'a Provider, person: &'a Person) -> impl Iterator<Item = &'a Grant> {
     provider.grants.iter().filter(|grant| match grant.group.strip_prefix("email:") {
         Some(address) => person.email.as_ref().is_some_and(|email| email.eq_ignore_ascii_case(address)),
@@ -73,11 +73,12 @@ pub fn no_grant(person: &Person, tenant: Option<&Name>) -> String {
     reason
 }
 
-/// Who a pass stands for in a tenant now; none if its token or its grant is gone.
+/// The current identity behind a session cookie in a tenant. `None` if its token or grant no longer exists.
 fn identity(state: &State, tenant: &Name, cookie: Cookie, now_ms: u64) -> Option<IdentityV1> {
     match cookie {
         Cookie::Pending(_) => None,
-        // Tokens of others than the tenant's own members are refused, so that nobody types one at a page of this tenant.
+        // Only the tenant's own member tokens are accepted, so that users have no reason to enter other tokens on its
+        // pages.
         Cookie::Token(id) => {
             let token = state
                 .api_tokens
@@ -111,7 +112,7 @@ fn identity(state: &State, tenant: &Name, cookie: Cookie, now_ms: u64) -> Option
     }
 }
 
-/// The cookies of one host.
+/// Encrypts and decrypts the cookies of one host.
 struct CookieJar<'a> {
     context: &'a Context,
     label: String,
@@ -161,7 +162,7 @@ impl CookieJar<'_> {
         self.context.cluster.ledger.read(|state| identity(state, tenant, cookie?, self.now_ms))
     }
 
-    /// A pass, if it would let somebody in.
+    /// Issues the session cookie if it grants access.
     fn admit(&self, tenant: &Name, cookie: &Cookie, return_to: String) -> Result<AuthVerdictV1, Refusal> {
         let text = self.seal(cookie, SESSION_SECONDS)?;
         Ok(self
@@ -170,7 +171,7 @@ impl CookieJar<'_> {
     }
 }
 
-/// The pass of a person, with as many groups as fit: those with a grant first.
+/// Builds a user's session cookie with as many groups as fit, those with a grant first.
 fn session_cookie(provider: &Provider, mut person: Person) -> Cookie {
     person.groups.sort_by_key(|group| !provider.grants.iter().any(|grant| grant.group == *group));
     let mut bytes = 0;
@@ -182,10 +183,10 @@ fn session_cookie(provider: &Provider, mut person: Person) -> Cookie {
     Cookie::Person([provider.issuer.clone(), person.subject, person.name], person.email, person.groups)
 }
 
-/// Decides about a knock at a host of a tenant.
+/// Decides an authentication check for a tenant's host.
 ///
 /// # Errors
-/// `not-ready` when this node cannot decide.
+/// `not-ready` if this node cannot decide.
 pub async fn decide(
     context: &Context,
     tenant: &Name,

@@ -1,4 +1,4 @@
-//! Connects this node's front door to machines, as published ports are connected.
+//! Connects the local ingress to machines, using the same mechanism as published ports.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,13 +25,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connects from this node to all machines.
 pub struct NodeUpstreams {
-    /// Its peers.
     pub cluster: Cluster,
-    /// Its own machines.
     pub hosting: Hosting,
     /// Hosts and paths for which machines are being started.
     pub waking: Mutex<BTreeSet<(String, String)>>,
-    /// Visitors of domains with a login.
+    /// Checks requests to login-protected domains.
     pub auth: Authenticator,
 }
 

@@ -1,4 +1,4 @@
-//! Services that have no machines while there are no requests: the first request has a machine started.
+//! Scale from zero: the first request to a service without machines starts one.
 
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
@@ -15,15 +15,13 @@ use smartnode_member::schedule::{self, Inventory};
 
 use crate::context::{Starting, started};
 
-/// Asks a voter to have a machine started for a request. The answer repeats the question.
+/// Requests that a voter start a machine for an HTTP request. The response echoes the request.
 pub const WAKE: Kind = 336;
-/// Most numbers that are tried for a machine's name: machines that are being removed still have theirs.
+/// Maximum suffixes tried for a machine name. Machines that are being removed still hold theirs.
 const NUMBERS_MAX: u32 = 1_000;
 
-/// The request of [`WAKE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct WakeRequestV1 {
-    /// The host that a request has come for.
     pub host: String,
     /// The path prefix, as in the service's domain.
     pub path: String,
@@ -31,7 +29,7 @@ pub struct WakeRequestV1 {
 
 records!(WakeRequestV1 = (398, 1));
 
-/// The first machine of a service, with its number and its template; none if the service is to have a machine already.
+/// The first machine for a service, with its number and template. `None` if the service is already scaled above zero.
 fn first_machine(state: &State, service: &ServiceRecord) -> Option<(MachineRecord, u32, u64)> {
     if service.replicas() > 0 {
         return None;
@@ -45,7 +43,7 @@ fn first_machine(state: &State, service: &ServiceRecord) -> Option<(MachineRecor
         _ => service.template,
     };
     let (spec, image) = service.find_template(template)?;
-    // The ledger gives the machine another id. This one breaks ties between equal nodes, alike each time.
+    // The ledger assigns the real id. This one only breaks ties between equal nodes deterministically.
     let Digest(hash) = Digest::of(format!("{}/{}", service.tenant, service.name).as_bytes());
     let mut id = MachineId::default();
     id.0.copy_from_slice(&hash[..16]);
@@ -72,7 +70,7 @@ fn steps(after: u64, number: u32, template: u64, candidates: Vec<NodeId>) -> Ser
     ServiceSteps { after, steps: [ServiceStep::Scale { replicas: 1 }, add].into_iter().chain(place).collect() }
 }
 
-/// Has a machine started for each service that a domain leads to and that has none.
+/// Starts a machine for each service on this route that has none.
 pub async fn wake(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
     if cluster.ledger.status().role != RaftRole::Spare {
         return start(cluster, hosting, host, path).await;
@@ -95,7 +93,7 @@ async fn start(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
     for (name, after, (machine, number, template)) in asleep {
         let action =
             Box::new(ServiceCommand::Reconcile(steps(after, number, template, candidates(cluster, hosting, &machine))));
-        // Another front door may have been quicker. If not, the request asks again.
+        // Another ingress node may have been faster. Otherwise the waiting request retries.
         if let Err(refusal) = cluster.submit(Command::Service { tenant: machine.tenant, name, command: action }).await {
             tracing::debug!(host, reason = %refusal, "its service is not started yet");
         }
@@ -104,11 +102,11 @@ async fn start(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
 
 fn candidates(cluster: &Cluster, hosting: &Hosting, machine: &MachineRecord) -> Vec<NodeId> {
     if !machine.spec.options.volumes.is_empty() {
-        // The service's caretaker finds out which nodes have the volumes, and places the machine.
+        // The service controller finds the nodes that have the volumes and places the machine.
         return Vec::new();
     }
     let mut inventory = cluster.inventory(machine);
-    // Nodes gossip of some of their images only.
+    // Gossip lists only some of each node's images.
     if let Some(here) = inventory.get_mut(&cluster.me) {
         here.has_image = hosting.images.held().contains(&machine.image);
     }
@@ -121,8 +119,8 @@ pub fn register(router: &mut Router, starting: &Starting) {
     router.on(WAKE, move |_, body| serve(here.clone(), body));
 }
 
-/// Serves any node, since a worker may be a front door, too. It can only start machines that the service's tenant wants
-/// to be started at a request.
+/// Accepts any peer, since workers may run an ingress too. A caller can only start services that their tenant has
+/// configured to start on demand.
 async fn serve(starting: Starting, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let WakeRequestV1 { host, path } = rpc::read(&body)?;
     let context = started(&starting)?;

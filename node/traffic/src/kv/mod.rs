@@ -1,12 +1,9 @@
-//! Key-value stores of apps: each node that votes has a replica of all of them (`smartnode_kv`).
+//! Key-value stores for apps. Every voter has a replica of all stores (`smartnode_kv`).
 //!
-//! | client | its way to a store |
-//! |---|---|
-//! | a program in a machine | a socket that its node has put there, which leads to one store ([`sockets`]) |
-//! | a user | the admin port |
-//! | a node without a replica | a request to a voter: a worker may name stores of its own machines only |
+//! Processes in machines use a socket that their node binds to one store ([`sockets`]). Users use the admin port. Nodes
+//! without a replica send an RPC to a voter; a worker may only access the stores of its own machines.
 //!
-//! A replica has no file before an app uses a store.
+//! A replica creates its file only when an app first uses a store.
 
 pub mod sockets;
 
@@ -30,19 +27,17 @@ use tokio::sync::watch;
 
 use crate::context::{Context, Starting, started};
 
-/// Asks a voter to read or write a store.
+/// Reads or writes a store on a voter.
 pub const STORE_REQUEST: Kind = 341;
 /// Stores of deleted tenants are removed this often.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The request of [`ASK`]; the answer is an `AnswerV1`.
+/// Body of [`STORE_REQUEST`]. The store's response is returned unchanged.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct StoreRequestV1 {
     /// The tenant that owns the store.
     pub tenant: Name,
-    /// Its name.
     pub name: Name,
-    /// The request to the store.
     pub request: KvRequestV1,
 }
 
@@ -69,7 +64,7 @@ impl ReplicaEnv for NodeEnvironment {
         self.cluster.ledger.status().voters
     }
     fn is_alive(&self, node: NodeId) -> bool {
-        // A daemon that has just started also asks nodes that it has not met yet.
+        // A daemon that has just started also tries nodes that it has not contacted yet.
         !self.cluster.has_settled() || self.cluster.membership.active().contains_key(&node)
     }
     fn has_disk_space(&self) -> bool {
@@ -92,7 +87,7 @@ fn full_name(state: &State, tenant: &Name, name: &str) -> Option<String> {
     state.tenants.get(tenant).map(|tenant| format!("{}.{}/{name}", tenant.name, tenant.created_ms))
 }
 
-/// Whether the tenant of a store is there still.
+/// Whether the store's tenant still exists.
 fn tenant_exists(state: &State, store: &str) -> bool {
     let name = parse_store_id(store);
     name.is_some_and(|(tenant, name)| full_name(state, &tenant, name.as_str()).as_deref() == Some(store))
@@ -106,7 +101,6 @@ pub fn register(router: &mut Router, starting: &Starting) {
     router.on(STORE_REQUEST, move |peer, body| serve(here.clone(), peer, body));
 }
 
-/// Whether this node has a replica.
 fn has_replica(cluster: &Cluster) -> bool {
     cluster.ledger.status().voters.contains(&cluster.me)
 }
@@ -128,7 +122,7 @@ async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>,
     Ok(wire::encode(&execute_local(&context, &tenant, &name, request).await?))
 }
 
-/// Answers from this node's replica.
+/// Executes a request on the local replica.
 async fn execute_local(
     context: &Context,
     tenant: &Name,
@@ -140,10 +134,10 @@ async fn execute_local(
     context.kv.handle(&store, request).await
 }
 
-/// Answers a request to a store of a tenant, from this node's replica or by a voter.
+/// Executes a request on a tenant's store, using the local replica or a voter.
 ///
 /// # Errors
-/// When the request breaks a rule, or no replica can answer.
+/// Fails if the request is invalid or no replica is available.
 pub async fn request(
     context: &Context,
     tenant: &Name,
@@ -159,7 +153,7 @@ pub async fn request(
     }
     let body = wire::encode(&StoreRequestV1 { tenant: tenant.clone(), name: name.clone(), request });
     let result = context.cluster.call_voters(STORE_REQUEST, body).await;
-    // If no other node can answer either, the reason of this node's replica says more.
+    // If no other node responds either, the local replica's error is more informative.
     result.map_err(|refusal| reason.filter(|_| refusal.code == "unreachable").unwrap_or(refusal))
 }
 

@@ -1,7 +1,7 @@
-//! The sockets by which programs in machines reach their key-value stores.
+//! The sockets through which processes in machines reach their key-value stores.
 //!
-//! Each machine that names a store has a socket of its own, in a directory that no other machine sees. So the socket
-//! tells the node which store is meant: a program needs no secret for its own store, and cannot reach another one.
+//! Each machine that uses a store has its own socket, in a directory that no other machine sees. The socket therefore
+//! identifies the store: a process needs no secret for its own store and cannot reach any other.
 #![expect(clippy::disallowed_methods, reason = "makes sockets that machines see, which no seam covers")]
 
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ struct Socket {
     _serving: AbortOnDropHandle<()>,
 }
 
-/// The machines of this node that name a store.
+/// The store of each local machine that uses one.
 fn wanted(context: &Context) -> BTreeMap<MachineId, Store> {
     let me = context.cluster.me;
     context.cluster.ledger.read(|state| {
@@ -53,12 +53,13 @@ fn handler(context: Arc<Context>, (tenant, name): Store) -> KvHandler {
 
 fn open(context: &Arc<Context>, dir: &Path, store: Store) -> io::Result<Socket> {
     let path = dir.join(KV_SOCKET);
-    // The socket of an earlier daemon leads nowhere.
+    // Remove any stale socket left by an earlier daemon.
     let _ = fs::remove_file(&path);
     // A socket's address holds only 107 bytes, so a descriptor stands for the directory's path.
     let dir_file = fs::File::open(dir)?;
     let listener = UnixListener::bind(format!("/proc/self/fd/{}/{KV_SOCKET}", dir_file.as_raw_fd()))?;
-    // Only the machine sees directory and socket. Its programs have no rights on this host, so everybody gets access.
+    // Only the machine sees the directory and socket. Its processes have no rights on this host, so both are
+    // world-accessible.
     fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     let inode = fs::metadata(&path)?.ino();
@@ -67,7 +68,7 @@ fn open(context: &Arc<Context>, dir: &Path, store: Store) -> io::Result<Socket> 
 }
 
 impl Socket {
-    /// Whether it is the one that its machine sees: the directory may have been replaced by another one.
+    /// Whether the machine still sees this socket. The directory may have been replaced.
     fn is_current(&self) -> bool {
         fs::metadata(&self.path).is_ok_and(|meta| meta.ino() == self.inode)
     }

@@ -1,7 +1,7 @@
-//! Makes the host's networks agree with [`super::plan`], and plugs in machines that start.
+//! Reconciles the host's networks with [`super::plan`] and attaches machines as they start.
 //!
-//! One task looks whenever the ledger has news. A step that fails is tried again at the next look, at the latest after
-//! [`LOOK`].
+//! One task runs a pass whenever the ledger changes. A failed step is retried in the next pass, at most
+//! [`POLL_INTERVAL`] later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,15 +34,15 @@ use super::plan::{NetworkPlan, desired};
 use super::ready::WarmupTracker;
 use super::{Switch, Switches};
 
-/// Without news the node looks again this often.
+/// Interval between passes when the ledger does not change.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the host's rules are set again: without them, its machines could reach the host.
+/// How often the host's firewall rules are reapplied. Without them, machines could reach the host.
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(5);
-/// Nodes whose further addresses are remembered, including nodes that are gone.
+/// Maximum nodes whose additional addresses are cached, including removed nodes.
 const CACHED_NODES_MAX: usize = 2 * NODES_MAX;
-/// How often each network is checked for machines that are not plugged in as they should be.
+/// How often each network is checked for machines that are not fully attached.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a machine that starts waits until its networks are there.
+/// How long a starting machine waits for its networks.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The overlay networks of a node. Clones share them.
@@ -57,24 +57,24 @@ struct Inner {
     open: Mutex<BTreeMap<Vni, OpenNetwork>>,
     /// The newest view that has been applied to the host.
     view: watch::Sender<Arc<FeedView>>,
-    /// Why networks are not as they should be, since the last look.
+    /// Errors of the last pass, by network.
     failures: std::sync::Mutex<BTreeMap<Vni, String>>,
     guests: GuestListener,
 }
 
 struct OpenNetwork {
     switch: Arc<dyn Switch>,
-    /// The plan of this network by the newest view. Its rules are in place.
+    /// The plan from the newest view. Its rules have been applied.
     plan: NetworkPlan,
-    /// Why its machines have no way to the outside: none before it was tried, an empty text when they have one.
+    /// `None` before egress setup was attempted, empty if it succeeded.
     egress_error: Option<String>,
-    /// The services to which it leads, or why it leads to none.
+    /// The services being load-balanced, or why that failed.
     services: Result<Vec<Service>, String>,
     /// The subnets of other networks that it routes; none before they were set.
     routes: Option<Vec<Subnet>>,
-    /// When its machines were last seen to be plugged in.
+    /// When machine attachments were last verified.
     checked_at: Option<Instant>,
-    /// Accepts connections of its machines to this node, if some of them may open any.
+    /// Accepts connections from machines to this node, if any machine is allowed to connect.
     accepting: Option<JoinSet<()>>,
     _forwarder: AbortOnDropHandle<()>,
 }
@@ -86,7 +86,6 @@ impl std::fmt::Debug for Overlay {
 }
 
 impl Overlay {
-    /// Without networks yet.
     pub fn new(me: NodeId, plane: Plane, switches: Box<dyn Switches>) -> Self {
         let (open, view, guests) = (Mutex::default(), watch::Sender::default(), GuestListener::default());
         let failures = std::sync::Mutex::default();
@@ -110,22 +109,22 @@ impl Overlay {
         &self.0.plane
     }
 
-    /// Connections of programs in machines to this node.
+    /// Connections from machines to this node.
     pub fn guests(&self) -> &GuestListener {
         &self.0.guests
     }
 
-    /// Waits until the host agrees with the ledger at this index, since machines are plugged in by that view. Gives up
-    /// after some seconds.
+    /// Waits until the ledger state at `index` is applied to the host, since machines are attached from that view.
+    /// Gives up after [`READY_TIMEOUT`].
     pub async fn wait_for_index(&self, index: u64) {
         let mut view = self.0.view.subscribe();
         let _timed_out = timeout(READY_TIMEOUT, view.wait_for(|view| view.at.1 >= index)).await;
     }
 
-    /// Makes the port of a VPN client whose packets this node carries.
+    /// Creates the port for a VPN client that this node serves.
     ///
     /// # Errors
-    /// In the user's words; none while the network does not know the client yet.
+    /// A user-facing message, or `None` if the network does not list the client yet.
     pub async fn admit(&self, vni: Vni, client: MachineId) -> Result<(Port, Tap), Option<String>> {
         let open = self.0.open.lock().await;
         let opened = open.get(&vni).ok_or_else(|| self.failures().get(&vni).cloned())?;
@@ -160,8 +159,8 @@ impl Overlay {
         NetworkResponseV1 { drops: drops.into_iter().collect(), paths, egress_problem: problem }
     }
 
-    /// Follows the ledger until the node stops. `nodes` returns the addresses of nodes, and `runtime` knows the
-    /// machines that run. Services lead to machines that `is_unready` names only if there is no other one.
+    /// Reconciles until the node stops. `nodes` returns the node addresses. Services route to unready machines only if
+    /// they have no others.
     pub async fn run(
         self,
         ledger: Ledger,
@@ -175,8 +174,8 @@ impl Overlay {
         let (mut warned, mut newcomers) = (Vec::new(), WarmupTracker::default());
         loop {
             let mut failures = Vec::new();
-            // The rules are set before machines are let out, and again from time to time, since other programs may have
-            // removed them. The last addresses that a node told count even when it is silent: it may still be there.
+            // Apply the rules before machines get egress, and reapply them periodically in case other software removed
+            // them. A silent node's last reported addresses stay blocked, since it may still be there.
             let now = nodes();
             if reported.len() > CACHED_NODES_MAX {
                 reported.clear();
@@ -192,7 +191,7 @@ impl Overlay {
             }
             let mut view = ledger.local_view();
             newcomers.exclude_unready(&mut view.networks, Instant::now(), &is_unready);
-            // Before the node knows its own record, it does not know which networks of an earlier daemon are still
+            // Until the node has its own record, it cannot determine which networks left by an earlier daemon are still
             // needed.
             let has_record = view.node.is_some();
             let failed = self.reconcile(Arc::new(view), &*runtime, has_record && !swept).await;
@@ -212,7 +211,7 @@ impl Overlay {
         }
     }
 
-    /// Makes all networks agree with a view. Returns what failed, in words.
+    /// Applies a view to all networks. Returns the error messages.
     async fn reconcile(&self, view: Arc<FeedView>, runtime: &dyn Runtime, sweep: bool) -> Vec<String> {
         let wanted = desired(&view, self.0.me);
         let mut open = self.0.open.lock().await;
@@ -292,7 +291,7 @@ impl Overlay {
             let unchanged = (&opened.plan.local_ports, &opened.plan.tagged) == (&wanted.local_ports, &wanted.tagged);
             if unchanged { Ok(()) } else { opened.switch.set_firewall(&wanted.local_ports, &wanted.tagged).await }
         };
-        // If this fails, another program may have removed the network's rules: it is opened anew then.
+        // A failure may mean that other software removed the network's rules, so reopen the network.
         changed.await.inspect_err(|_: &String| opened.invalidate())?;
         let bridge: Arc<dyn Bridge> = opened.switch.clone();
         let result = self.0.plane.set(&wanted.full_network(), bridge, revision, wanted.endpoints.clone());
@@ -315,12 +314,12 @@ impl Overlay {
 }
 
 impl OpenNetwork {
-    /// Has the network opened anew at the next look.
+    /// Forces the next pass to reopen the network.
     fn invalidate(&mut self) {
         self.plan.network.mtu = 0;
     }
 
-    /// Why part of it does not work, if that is known.
+    /// Why egress or service addresses do not work, if known.
     fn problem(&self) -> Option<String> {
         let egress_error = self.egress_error.as_ref().filter(|reason| !reason.is_empty());
         let service_error = self.services.as_ref().err().filter(|reason| !reason.is_empty());
@@ -328,8 +327,8 @@ impl OpenNetwork {
         egress.or_else(|| service_error.map(|reason| format!("services have no addresses of their own: {reason}")))
     }
 
-    /// Leads the addresses of services to their machines. Returns false when this host cannot: then the names of services
-    /// have to stand for machines.
+    /// Routes service addresses to their machines. Returns false if this host cannot, in which case service names must
+    /// resolve to machine addresses.
     async fn set_services(&mut self, vni: Vni, services: &[Service]) -> bool {
         if self.services.as_deref() != Ok(services) {
             let result = self.switch.set_services(services).await.map(|()| services.to_vec());
@@ -351,8 +350,8 @@ impl OpenNetwork {
         self.egress_error = Some(why);
     }
 
-    /// Plugs in running machines that are not plugged in, or only in part: another program has removed the network or
-    /// its rules.
+    /// Reattaches running machines that are not fully attached, because other software removed the network or its
+    /// rules.
     async fn check(&mut self, vni: Vni, view: &FeedView, runtime: &dyn Runtime) -> Result<(), String> {
         if self.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
             return Ok(());
@@ -361,7 +360,7 @@ impl OpenNetwork {
         for port in detached {
             let record = view.machines.iter().find(|record| record.id == port.machine);
             let number = record.and_then(|it| it.interfaces.iter().position(|interface| interface.vni == vni));
-            // A machine that does not run is plugged in when it starts.
+            // A machine that is not running is attached when it starts.
             if let (Some(number), Some(namespace)) = (number, runtime.network(port.machine).await) {
                 tracing::info!(machine = %port.machine.short(), network = %vni, "plugged in");
                 self.switch.attach(&port, namespace, &format!("eth{number}"), number == 0).await?;
@@ -387,8 +386,8 @@ impl MachineNetworks for Overlay {
             return Err("this node does not know of its networks yet".into());
         };
         let record = view.machines.iter().find(|record| record.id == machine);
-        // A machine that has asked for no network of its own rather runs without a network than not at all. It is
-        // plugged in as soon as this host can have networks, and its status says what is missing.
+        // A machine that only uses the default network starts without networking rather than not at all. It is attached
+        // once the host supports networks, and its status reports what is missing.
         let default_only = record
             .is_some_and(|record| record.spec.networks.iter().all(|place| place.network.as_str() == DEFAULT_NETWORK));
         if default_only && self.0.switches.missing_requirement().is_some() {

@@ -1,5 +1,4 @@
-//! Accepts connections of programs in machines to their node, at the gateways of their networks. Another part of the
-//! node serves them.
+//! Accepts connections from machines to their node on each network's gateway addresses. Another component serves them.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,21 +8,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Connections that are served at once for one network. A further one is closed.
+/// Maximum concurrent connections per network. Further ones are closed.
 const CONNECTIONS_MAX: usize = 64;
-/// Connections of all networks that wait to be served.
+/// Maximum queued connections across all networks.
 const QUEUE_MAX: usize = 256;
-/// A gateway that cannot accept tries again after this.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A connection of a program in a machine, with its place.
+/// A connection from a process in a machine.
 #[derive(Debug)]
 pub struct GuestConnection {
-    /// The connection.
     pub stream: TcpStream,
-    /// The tenant of its network.
+    /// The tenant that owns the network.
     pub tenant: String,
-    /// Its place among those of its network, free for others once this is dropped.
+    /// Counts against the network's connection limit until dropped.
     pub permit: OwnedSemaphorePermit,
 }
 
@@ -42,7 +39,7 @@ impl Default for GuestListener {
 }
 
 impl GuestListener {
-    /// The connections that arrive from now on; none after the first call.
+    /// Takes the receiver of accepted connections. Returns `None` after the first call.
     pub fn take_receiver(&self) -> Option<mpsc::Receiver<GuestConnection>> {
         self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -63,7 +60,7 @@ async fn accept(listener: TcpListener, tenant: String, permits: Arc<Semaphore>, 
             Ok((stream, _)) => {
                 if let Ok(permit) = permits.clone().try_acquire_owned() {
                     let _ = stream.set_nodelay(true);
-                    // If there is no room in the queue, this closes the connection.
+                    // If the queue is full, this closes the connection.
                     let _ = sender.try_send(GuestConnection { stream, tenant: tenant.clone(), permit });
                 }
             }

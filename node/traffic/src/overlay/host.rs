@@ -1,4 +1,4 @@
-//! Switches of the real host, by [`netvirt::switch`].
+//! Switches on the real host, implemented with [`netvirt::switch`].
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,23 +24,23 @@ use tokio::sync::Mutex;
 use super::lan::Lan;
 use super::{Switch, Switches};
 
-/// Name of the count of frames that the firewall has dropped, beside the reasons of [`netvirt::drops::Reason`].
+/// Counter name for frames dropped by the firewall, in addition to those of [`netvirt::drops::Reason`].
 const DENIED: &str = "denied";
 
-/// Makes switches in network namespaces whose names say which node's they are.
+/// Creates switches in network namespaces whose names identify the node.
 #[derive(Debug)]
 pub struct HostSwitches {
     prefix: String,
     egress: Arc<SharedEgress>,
 }
 
-/// The host as the way of its networks to the outside.
+/// Egress through the host, shared by all networks.
 #[derive(Debug)]
 struct SharedEgress {
     node: NodeId,
-    /// Made with the first network, and ended with the last.
+    /// Created with the first network and removed with the last.
     uplink: Mutex<Option<Arc<EgressGateway>>>,
-    /// Addresses of nodes, which machines must not reach. Locked before `outside`.
+    /// Node addresses, which machines must not reach. Locked before `uplink`.
     nodes: Mutex<BTreeSet<IpAddr>>,
 }
 
@@ -55,8 +55,7 @@ impl SharedEgress {
         uplink.connect(switch, config).await
     }
 
-    /// Ends a network's way to the outside. Without `others` that still have one, also removes what the host keeps for
-    /// them all.
+    /// Removes a network's egress. If no `others` remain, also removes the shared host setup.
     async fn disable(&self, vni: Vni, others: bool) -> Result<(), SwitchError> {
         let mut uplink = self.uplink.lock().await;
         if let Some(uplink) = &*uplink {
@@ -141,7 +140,7 @@ impl Switches for HostSwitches {
 }
 
 struct HostSwitch {
-    /// Beginning of the names of all switches of this node.
+    /// Name prefix of all of this node's switches.
     prefix: String,
     name: String,
     vni: Vni,
@@ -225,7 +224,7 @@ impl Switch for HostSwitch {
 
     async fn close(&self) -> Result<(), String> {
         Netns::remove(&self.name).map_err(|error| format!("removing the network namespace {}: {error}", self.name))?;
-        // If the names cannot be read, there may be other networks: they keep their way out.
+        // If the names cannot be read, assume that other networks exist and keep their egress.
         let others = Netns::names(&self.prefix).map_or(true, |names| !names.is_empty());
         self.egress.disable(self.vni, others).await.map_err(|error| with_causes(&error))
     }

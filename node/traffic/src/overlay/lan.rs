@@ -1,4 +1,5 @@
-//! A network on a host's LAN. Its machines have cards of their own there, so the node carries, filters and answers nothing.
+//! A network on the host's LAN. Machines have their own NICs there, so the node does no forwarding, filtering or name
+//! resolution.
 
 use std::os::fd::OwnedFd;
 
@@ -14,7 +15,6 @@ use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Serv
 
 use super::Switch;
 
-/// Such a network on this host.
 pub(super) struct Lan(pub(super) Network);
 
 impl Bridge for Lan {

@@ -1,5 +1,5 @@
-//! Overlay networks of this node's machines. The ledger says which networks the node needs ([`plan`]), and a task makes
-//! the host agree ([`driver`]).
+//! Overlay networks for this node's machines. [`plan`] derives the required networks from the ledger, and [`driver`]
+//! applies them to the host.
 
 pub mod driver;
 pub mod guests;
@@ -27,137 +27,93 @@ use tokio::net::TcpListener;
 
 pub use self::host::HostSwitches;
 
-/// The seam of networks on this host: makes their switches.
+/// Creates this host's network switches. Errors are user-facing messages.
 #[async_trait]
 pub trait Switches: Send + Sync {
-    /// Makes the switch of a network, or reuses one that an earlier daemon has left. Ports that are not among `ports`
-    /// are unplugged.
-    ///
-    /// # Errors
-    /// In the user's words. Another try goes on with what is there.
+    /// Creates a network's switch, or reuses one left by an earlier daemon. Ports not in `ports` are detached. After an
+    /// error, a retry continues from the partial state.
     async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, String>;
 
-    /// Removes the switches that an earlier daemon has left, except those of these networks.
-    ///
-    /// # Errors
-    /// In the user's words; the others were still tried.
+    /// Removes switches left by an earlier daemon, except those of `networks`. One failure does not stop the other
+    /// removals.
     async fn retain(&self, networks: &BTreeSet<Vni>) -> Result<(), String>;
 
-    /// The requirement of networks that this host lacks; none when it has them all.
+    /// A networking requirement that this host does not meet, if any.
     fn missing_requirement(&self) -> Option<&'static str> {
         None
     }
 
-    /// Makes the cards of a virtual machine in its namespace. A simulated guest has none.
-    ///
-    /// # Errors
-    /// In the user's words.
+    /// Creates a VM's NICs in its namespace. Simulated guests have none.
     async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), String> {
         Ok(())
     }
 
-    /// Keeps machines from these addresses of nodes, whatever way they have to the outside.
-    ///
-    /// # Errors
-    /// In the user's words; the addresses of before stay out of reach.
+    /// Blocks machines from reaching these node addresses, regardless of egress mode. On error, the previous addresses
+    /// stay blocked.
     async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String>;
 }
 
-/// One network on this host.
+/// One network on this host. Errors are user-facing messages.
 #[async_trait]
 pub trait Switch: Bridge {
-    /// Plugs a machine in: its namespace gets this interface and, if `is_default`, the gateway as its default route.
-    ///
-    /// # Errors
-    /// In the user's words; another try does the rest.
+    /// Creates `interface` in the machine's namespace and, if `is_default`, a default route via the gateway. Safe to
+    /// retry.
     async fn attach(&self, port: &Port, namespace: OwnedFd, interface: &str, is_default: bool) -> Result<(), String>;
 
-    /// Does the slow part of [`Switch::attach`] ahead, for a machine that is still on another node.
-    ///
-    /// # Errors
-    /// In the user's words; attaching does the rest.
+    /// Does the slow part of [`Switch::attach`] in advance, for a machine that is still on another node. After an
+    /// error, `attach` does the rest.
     async fn prepare_attach(&self, _port: &Port, _namespace: OwnedFd, _interface: &str) -> Result<(), String> {
         Ok(())
     }
 
-    /// Lets the open connections of a machine pass that comes from another node while it runs.
-    ///
-    /// # Errors
-    /// In the user's words.
+    /// Allows the established connections of a machine that arrives by live migration.
     async fn adopt_connections(&self, _port: &Port) -> Result<(), String> {
         Ok(())
     }
 
-    /// Unplugs a machine, if it is plugged in.
-    ///
-    /// # Errors
-    /// In the user's words.
+    /// Detaches a machine if it is attached.
     async fn detach(&self, machine: MachineId) -> Result<(), String>;
 
-    /// Those of these machines that are not plugged in, or only in part.
-    ///
-    /// # Errors
-    /// In the user's words: the network has to be opened anew.
+    /// The ports that are not fully attached. After an error, the network must be reopened.
     async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, String>;
 
-    /// Replaces the firewall rules of all machines here.
-    ///
-    /// # Errors
-    /// In the user's words; the rules of before stay in force.
+    /// Replaces the firewall rules of all local machines. On error, the previous rules stay in force.
     async fn set_firewall(&self, guarded: &[MachineFirewall], tagged: &LabelsByAddress) -> Result<(), String>;
 
-    /// Leads the addresses of these services to their machines, and no others. Connections go on when that changes, unless
-    /// their machine has gone.
-    ///
-    /// # Errors
-    /// In the user's words; another try does the rest.
+    /// Replaces the set of service addresses that are routed to machines. Existing connections survive unless their
+    /// machine is gone. Safe to retry.
     async fn set_services(&self, services: &[Service]) -> Result<(), String>;
 
-    /// Passes packets for these subnets of other networks to the plane, and no others.
-    ///
-    /// # Errors
-    /// In the user's words; another try does the rest.
+    /// Replaces the set of other networks' subnets that are routed to the data plane. Safe to retry.
     async fn route(&self, _subnets: &[Subnet]) -> Result<(), String> {
         Ok(())
     }
 
-    /// Makes the port of a VPN client.
-    ///
-    /// # Errors
-    /// In the user's words.
+    /// Creates the port for a VPN client.
     async fn admit(&self, _port: &Port) -> Result<Tap, String> {
         Err("this network takes no VPN clients".into())
     }
 
-    /// Gives its machines this way to the outside.
-    ///
-    /// # Errors
-    /// In the user's words; its machines reach each other all the same, and another try does the rest.
+    /// Configures egress for the network. On error, its machines can still reach each other. Safe to retry.
     async fn set_egress(&self, egress: &EgressPolicy) -> Result<(), String>;
 
-    /// Sets the names that machines can look up in it.
+    /// Sets the DNS names that machines can resolve.
     fn set_names(&self, names: DnsZone);
 
-    /// Listens at its gateways for connections of its machines to this node. A simulated network has no sockets.
-    ///
-    /// # Errors
-    /// In the user's words.
+    /// Listens on the gateway addresses for connections from machines to this node. Simulated networks have no sockets.
     fn listen(&self, _port: u16) -> Result<Vec<TcpListener>, String> {
         Ok(Vec::new())
     }
 
-    /// Carries frames from the machines here to other nodes, until the switch is gone.
+    /// Forwards frames from local machines to other nodes until the switch is removed.
     async fn forward(&self, plane: Plane, vni: Vni);
 
-    /// Counts of frames that were dropped on their way into the network here, or by its rules, by reason.
+    /// Counts of frames dropped on entry or by firewall rules, by reason.
     async fn dropped(&self) -> Vec<(String, u64)>;
 
-    /// A setting of this host that may keep its machines from the outside, with a remedy.
+    /// A host setting that may block egress, with a remedy.
     async fn egress_obstacle(&self) -> Option<String>;
 
-    /// Ends the network here, with all ports.
-    ///
-    /// # Errors
-    /// In the user's words.
+    /// Removes the network and all its ports from this host.
     async fn close(&self) -> Result<(), String>;
 }

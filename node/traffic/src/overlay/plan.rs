@@ -18,26 +18,24 @@ pub fn shared_names(labels: &Labels) -> impl Iterator<Item = String> {
     names.map(|name| name.trim().to_ascii_lowercase()).filter(|name| !name.is_empty())
 }
 
-/// The plan of a network on a node.
+/// The desired state of one network on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkPlan {
-    /// The network itself.
     pub network: Network,
-    /// All machines in it, on whatever node.
+    /// All machines in the network, on any node.
     pub endpoints: Vec<Endpoint>,
-    /// This node's machines and VPN clients in it, with the rules that hold for them.
+    /// Local machines and VPN clients, with their firewall rules.
     pub local_ports: Vec<MachineFirewall>,
-    /// Labels of the machines in it by address, for rules that name labels.
+    /// Machine labels by address, for rules that match labels.
     pub tagged: LabelsByAddress,
-    /// The services that have addresses of their own in it.
+    /// Services that have their own addresses in the network.
     pub services: Vec<Service>,
-    /// Its routes to other networks.
     pub routes: Routes,
-    /// The names that machines can look up in it.
+    /// The DNS names that machines can resolve.
     pub names: DnsZone,
-    /// Some of this node's machines may use the API.
+    /// Whether any local machine may use the API.
     pub serves_api: bool,
-    /// How far its machines get outside.
+    /// Egress restrictions.
     pub egress: EgressPolicy,
 }
 
@@ -64,7 +62,6 @@ impl NetworkPlan {
         plan
     }
 
-    /// The plan without routes.
     fn without_routes(view: &NetworkView, me: NodeId, local: &BTreeMap<MachineId, &MachineRecord>) -> Self {
         let NetworkView { network, neighbours, services, extras: extension, .. } = view;
         let vni = network.vni;
@@ -127,7 +124,6 @@ impl NetworkPlan {
         }
     }
 
-    /// A network without machines.
     pub fn empty(network: Network) -> Self {
         let (endpoints, local_ports, tagged, services, routes, names, egress) = Default::default();
         NetworkPlan { network, endpoints, local_ports, tagged, services, routes, names, serves_api: false, egress }
@@ -146,7 +142,7 @@ impl NetworkPlan {
         network
     }
 
-    /// The names for a host that cannot lead to services: names of services stand for their machines.
+    /// Fallback for a host that cannot load-balance: service names resolve to machine addresses.
     pub fn fallback_names(&self) -> DnsZone {
         let (mut names, service_ips) = (self.names.clone(), self.full_network().services);
         for (name, addresses) in &mut names.hosts {
@@ -181,8 +177,8 @@ fn with_machines(services: &[NetworkService], neighbours: &[Neighbour]) -> Vec<S
     services.iter().map(build).collect()
 }
 
-/// Floating addresses as services of one machine each: the first that runs. Connections to the others end, so that no two of them
-/// serve at once.
+/// Models each floating address as a service with one machine: the first that is running. Connections to the others are
+/// closed, so that no two serve at once.
 fn floating_services(view: &NetworkView) -> impl Iterator<Item = Service> {
     view.extras.floating.iter().map(|(_, floating)| {
         let running = |name: &fabric::model::Name| view.neighbours.iter().find(|it| it.name == *name && it.is_running);
@@ -197,8 +193,8 @@ fn floating_services(view: &NetworkView) -> impl Iterator<Item = Service> {
     })
 }
 
-/// The addresses of names. The names of a service lead to its own address, and without one to those of its machines that
-/// run. A machine's own name takes precedence over a service's.
+/// Builds the DNS records. A service's names resolve to its own address, or to its running machines if it has none. A
+/// machine name takes precedence over a service name.
 fn records(services: &[NetworkService], neighbours: &[Neighbour]) -> HostTable {
     let (mut records, mut names_of) = (HostTable::new(), BTreeMap::new());
     for service in services {
@@ -221,12 +217,12 @@ fn records(services: &[NetworkService], neighbours: &[Neighbour]) -> HostTable {
     records
 }
 
-/// The networks in which `me` owns machines, or carries VPN clients.
+/// Plans the networks in which `me` owns machines or serves VPN clients.
 pub fn desired(view: &FeedView, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
     let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
     let local: BTreeMap<_, _> = view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
     let plans = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, me, &local)));
-    // A virtual machine stands while it is plugged in at its destination, so its networks are opened before.
+    // A migrating VM is paused while it is attached at the destination, so open its networks in advance.
     let is_incoming = |it: &&MachineRecord| {
         it.spec.options.is_vm() && it.placement.and_then(|placement| placement.moving).is_some_and(|to| to.to == me)
     };
@@ -241,7 +237,7 @@ pub fn desired(view: &FeedView, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
             EgressPolicy { allowed_ranges: bounds.is_restricted.then(|| bounds.allowed_ranges.clone()), traffic_bytes };
         own.iter_mut().for_each(|plan| plan.egress = egress.clone());
     }
-    // A machine in several networks can look up the names of all of them, in whichever it asks.
+    // A machine in several networks can resolve the names of all of them through any one's resolver.
     for machine in local.values().filter(|machine| machine.interfaces.len() > 1) {
         for interface in &machine.interfaces {
             let others = machine.interfaces.iter().filter(|other| other.vni != interface.vni);

@@ -1,4 +1,4 @@
-//! Services whose machines are not all ready: their names and addresses lead to those that are.
+//! Routes service names and addresses to ready machines when only some are ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,20 +8,20 @@ use fabric::model::SERVICE_LABEL;
 use raft_store::feed::{Neighbour, NetworkView};
 use tokio::time::Instant;
 
-/// For this long after its start, a machine gets no connections that another one can take: its program may not listen yet.
+/// For this long after starting, a machine gets no connections that another can take: its process may not be listening
+/// yet.
 const WARMUP: Duration = Duration::from_secs(5);
-/// Where all machines of a service are that new, those that have started this much after the first one get none.
+/// If all of a service's machines are warming up, those that started this long after the first get no connections.
 const START_SPREAD: Duration = Duration::from_millis(500);
 
-/// Machines that have started a moment ago, as far as this node can tell.
+/// Tracks recently started machines, as observed by this node.
 #[derive(Debug, Default)]
 pub struct WarmupTracker {
-    /// The machines that run, and since when; none for those that ran at the first look.
+    /// When each running machine started. `None` for those already running at the first update.
     running: Option<BTreeMap<MachineId, Option<Instant>>>,
 }
 
 impl WarmupTracker {
-    /// Looks at all machines.
     fn update<'a>(&mut self, neighbours: impl Iterator<Item = &'a Neighbour>, now: Instant) {
         let before = self.running.take();
         let since = |machine: MachineId| match &before {
@@ -32,7 +32,7 @@ impl WarmupTracker {
         self.running = Some(running.collect());
     }
 
-    /// Takes machines that are not ready out of services that have others, and then those that have just started.
+    /// Excludes unready machines, then those warming up, from services that have other machines.
     pub fn exclude_unready(
         &mut self,
         networks: &mut [NetworkView],
@@ -56,17 +56,16 @@ impl WarmupTracker {
         }
     }
 
-    /// Since when a machine runs; none if it ran at the first look.
+    /// When a machine started. `None` if it was already running at the first update.
     fn since(&self, machine: MachineId) -> Option<Instant> {
         self.running.as_ref().and_then(|running| *running.get(&machine)?)
     }
 
-    /// Whether a machine has just started.
     fn is_warming(&self, machine: MachineId, now: Instant) -> bool {
         self.since(machine).is_some_and(|since| now.duration_since(since) < WARMUP)
     }
 
-    /// Leaves the first of the machines that have just started, as when one update follows another.
+    /// Among machines that are warming up, keeps the earliest. This matters when one update follows another.
     fn prefer_first(&self, neighbours: &mut [Neighbour], now: Instant) {
         let new = |it: &Neighbour| {
             let since = self.since(it.machine).filter(|_| it.is_running && self.is_warming(it.machine, now));
@@ -83,7 +82,7 @@ impl WarmupTracker {
     }
 }
 
-/// Puts those machines of floating addresses last that are not ready, and before them those that have just started.
+/// Sorts each floating address's machines: ready ones first, then those warming up, then unready ones.
 fn rank_floating(network: &mut NetworkView, penalties: [&dyn Fn(NodeId, MachineId) -> bool; 2]) {
     for (_, floating) in &mut network.extras.floating {
         floating.machines.sort_by_cached_key(|name| {
@@ -93,8 +92,8 @@ fn rank_floating(network: &mut NetworkView, penalties: [&dyn Fn(NodeId, MachineI
     }
 }
 
-/// Takes machines that are not ready out of a service that has a ready one. Without one they stay: a machine that may
-/// answer is better than none.
+/// Excludes unready machines from a service that has a ready one. Otherwise they stay: a machine that might respond is
+/// better than none.
 fn prefer_ready(neighbours: &mut [Neighbour], is_unready: impl Fn(NodeId, MachineId) -> bool) {
     let service = |neighbour: &Neighbour| neighbour.labels.get(SERVICE_LABEL).map(|name| name.to_ascii_lowercase());
     let is_ready = |neighbour: &Neighbour| neighbour.is_running && !is_unready(neighbour.node, neighbour.machine);
@@ -123,7 +122,7 @@ mod tests {
         }
     }
 
-    /// Whether machines 1, 2, ... are found by their services.
+    /// Whether each of the machines 1, 2, ... receives its service's traffic.
     fn routed<const N: usize>(services: [&str; N], unready: &[u8]) -> [bool; N] {
         let mut number = 0;
         let mut neighbours = services.map(|service| {

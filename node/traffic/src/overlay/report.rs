@@ -1,4 +1,4 @@
-//! Tells other nodes how this one sees a network.
+//! Reports this node's view of a network to other nodes.
 
 use fabric::rpc::{Peer, Refusal};
 use fabric::wire;

@@ -10,34 +10,33 @@ use smartnode_api::backend::{HopView, PathView, TraceProbe, TraceView};
 
 use super::plan::shared_names;
 
-/// The target of a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TraceTarget {
     /// A machine of the tenant.
     Machine(Box<MachineRecord>),
-    /// An address, whatever has it.
+    /// Any IP address.
     Address(IpAddr),
 }
 
-/// How the sender's node reaches the other one.
+/// How the sender's node reaches the target's node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeLink {
     /// Both machines are on one node.
     Bridge,
-    /// By this path.
+    /// Through this overlay path.
     Path(PathView),
-    /// The sender's node does not answer.
+    /// The sender's node does not respond.
     SourceUnreachable,
-    /// The other node is down by membership.
+    /// Membership reports the target's node as down.
     TargetDown,
 }
 
-/// Both ends of a packet, as far as records tell.
+/// A packet's source and target, according to the ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TraceEndpoints {
-    /// The network by which it is sent.
+    /// The network on which the packet is sent.
     network: Option<NetworkRecord>,
-    /// It leaves for the outside.
+    /// Whether the packet leaves the overlay.
     is_egress: bool,
     source: IpAddr,
     target: IpAddr,
@@ -53,7 +52,6 @@ fn dropped(at: impl Into<String>, detail: impl Into<String>) -> HopView {
     HopView { at: at.into(), detail: detail.into(), passes: false }
 }
 
-/// Whether an address belongs to a single host, and packets are routed to it.
 fn is_routable_unicast(address: IpAddr) -> bool {
     let is_link_scoped = match address {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
@@ -62,7 +60,7 @@ fn is_routable_unicast(address: IpAddr) -> bool {
     !(is_link_scoped || address.is_loopback() || address.is_unspecified() || address.is_multicast())
 }
 
-/// Finds both ends of a packet.
+/// Resolves a packet's source and target.
 ///
 /// # Errors
 /// The hop at which the trace ends early.
@@ -121,7 +119,6 @@ pub fn find(state: &State, from: &MachineRecord, to: &TraceTarget) -> Result<Tra
     }
 }
 
-/// The hop at the address of a service.
 fn service_hop(state: &State, vni: Vni, service: &ServiceRecord) -> HopView {
     // A machine that is being replaced finishes its connections, and gets no new ones.
     let is_active =
@@ -166,7 +163,7 @@ fn firewall_hop<'a>(
     }
 }
 
-/// Whether a machine can send or receive.
+/// The hop that checks whether a machine can send or receive.
 fn machine_hop(machine: &MachineRecord, node: Option<&str>, ip: IpAddr) -> HopView {
     let at = node.map_or_else(|| machine.name.to_string(), |node| format!("{} on {node}", machine.name));
     let down = || dropped(&at, "it is not to run: smartnode machine start");
@@ -195,7 +192,7 @@ fn link_hop(nodes: [&str; 2], link: &NodeLink) -> HopView {
     }
 }
 
-/// Every step, up to the first at which the packet ends.
+/// All hops up to the first that drops the packet.
 pub fn hops(
     from: &MachineRecord,
     endpoints: &TraceEndpoints,
@@ -227,7 +224,7 @@ pub fn hops(
 }
 
 impl TraceEndpoints {
-    /// The machine that has the target's address; none outside.
+    /// The machine that has the target address. `None` for an external address.
     pub fn machine(&self) -> Option<&MachineRecord> {
         self.machine.as_deref()
     }
@@ -237,7 +234,6 @@ impl TraceEndpoints {
         self.network.as_ref().filter(|_| !self.is_egress).map(|network| network.vni)
     }
 
-    /// The address of the target.
     pub fn target(&self) -> IpAddr {
         self.target
     }

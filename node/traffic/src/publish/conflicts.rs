@@ -1,5 +1,5 @@
-//! Tells a client that waits for a machine which nodes could not open its published ports. Every node listens at these
-//! ports, and on each another program may use one.
+//! Reports which nodes could not open a machine's published ports, for a client that is waiting for the machine. Every
+//! node listens on these ports, and on any of them another process may already use one.
 
 use std::time::Duration;
 
@@ -16,36 +16,32 @@ use tokio::time::timeout;
 
 use crate::context::{Starting, started};
 
-/// Asks a node whether it could open the ports of a machine.
+/// Queries whether a node could open a machine's published ports.
 const PORT_CONFLICT: Kind = 324;
-/// How long a node waits before it answers: a port may be in use for a moment only.
+/// How long a node waits before responding, since a port may be in use only briefly.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time-out for other nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most other nodes that are asked.
+/// Maximum peers to query.
 const PEERS_MAX: usize = 64;
-/// Most nodes that are named.
+/// Maximum nodes named in the message.
 const NAMED_MAX: usize = 3;
 
-/// The request of [`TAKEN`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortConflictRequestV1 {
-    /// The machine.
     pub machine: MachineId,
-    /// Ledger index from which on it has these ports.
+    /// Ledger index at which the machine got these ports.
     pub revision: u64,
 }
 
-/// The answer to [`TAKEN`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct PortConflictResponseV1 {
-    /// Why the machine is not reachable through that node, in words; none when it is.
+    /// Why the machine is unreachable through the responding node, or `None` if it is reachable.
     pub reason: Option<String>,
 }
 
 records!(PortConflictRequestV1 = (560, 1), PortConflictResponseV1 = (561, 1));
 
-/// Serves [`TAKEN`].
+/// Serves [`PORT_CONFLICT`].
 pub fn register(router: &mut Router, starting: &Starting) {
     let here = starting.clone();
     router.on(PORT_CONFLICT, move |peer, body| serve(here.clone(), peer, body));
@@ -58,7 +54,7 @@ async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>,
     Ok(wire::encode(&PortConflictResponseV1 { reason }))
 }
 
-/// Why a machine is not reachable through this node, once that can be told.
+/// Waits for the ports to settle, then returns why the machine is unreachable through this node, if it is.
 async fn check_local(hosting: &Hosting, request: PortConflictRequestV1) -> Option<String> {
     let mut opening = hosting.port_progress.subscribe();
     let is_settled =

@@ -1,7 +1,7 @@
-//! Listens at the published ports of the whole cluster, and connects to the machines behind them.
+//! Listens on the published ports of the whole cluster and forwards connections to their machines.
 //!
-//! If a connection comes while its machine moves to another node, it waits for the machine there. So clients notice a
-//! takeover or a move as a delay, not as a refusal.
+//! A connection that arrives during a move waits for the machine on its new node, so clients see a takeover or move as
+//! a delay rather than a refusal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,16 +26,15 @@ use tokio::time::{Instant, sleep};
 
 use super::{Connect, ListenAddr, OpenPort, PortRoutes, Ports, Target, port_routes, round_robin};
 
-/// A port that could not be opened is tried again after so long.
+/// Retry interval for a port that could not be opened.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long another node may take to connect to its machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause before a port that will soon be free is tried again.
+/// Retry delay for a port that will soon be free.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// First pause before a connection is tried again that no machine behind a port has accepted: one may be about to
-/// start.
+/// Initial retry delay for a connection that no machine accepted: one may be about to start.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
-/// Later pauses grow: they are the time that the connection has waited, divided by this.
+/// Later delays are the time waited so far divided by this.
 const BACKOFF_DIVISOR: u32 = 4;
 
 /// How long a port that was closed may still be in use.
@@ -58,8 +57,8 @@ pub async fn run(
     let forwarder = Arc::new(forwarder);
     let mut open: BTreeMap<ListenAddr, OpenPort> = BTreeMap::new();
     let mut changes = cluster.ledger.changed();
-    // Ports that another part of this daemon may still use, with the time of the change: as a port that was published
-    // at other addresses, or as the front door's.
+    // Ports that this daemon may still be using, with the time of the change. They may have been published on other
+    // addresses, or used by the ingress.
     let mut closing = BTreeMap::new();
     loop {
         let at = *changes.borrow_and_update();
@@ -105,7 +104,7 @@ fn new_ports<'a>(wanted: &'a PortRoutes, current: &'a PortRoutes) -> impl Iterat
     wanted.keys().filter(|listen| !current.contains_key(listen)).map(|listen| listen.1.port())
 }
 
-/// Notes why a port is closed on this node.
+/// Records why a port is closed on this node.
 fn record_closed(
     closed: &mut BTreeMap<MachineId, String>,
     me: &Name,
@@ -120,7 +119,7 @@ fn record_closed(
     }
 }
 
-/// Reports changes of the ports that could not be opened: by an event, and in the machines' status.
+/// Reports changes to the set of ports that could not be opened, as events and in machine status.
 fn report_closed(cluster: &Cluster, hosting: &Hosting, events: &Events, closed: BTreeMap<MachineId, String>) {
     let current = hosting.port_errors.borrow().clone();
     if closed == current {
@@ -136,12 +135,12 @@ fn report_closed(cluster: &Cluster, hosting: &Hosting, events: &Events, closed: 
     hosting.port_errors.send_replace(closed);
 }
 
-/// The ways from this node's ports to the machines behind them.
+/// Forwards connections from local ports to their machines.
 struct Forwarder {
     cluster: Cluster,
     runtime: Arc<dyn Runtime>,
     routes: watch::Receiver<PortRoutes>,
-    /// Counts connections, so that machines behind a port take turns.
+    /// Connection counter for round-robin balancing.
     turn: AtomicUsize,
 }
 
@@ -178,7 +177,7 @@ impl Forwarder {
                 stream = attempt => if let Some(stream) = stream {
                     return Ok(stream);
                 },
-                // A node that is asked may be gone, and not answer for long. News about the machines end the attempt.
+                // The target node may be down and slow to time out, so a change of targets aborts the attempt.
                 changed = routes.wait_for(|routes| routes.get(&listen) != targets.as_ref()) => {
                     changed.map_err(|_| io::Error::from(io::ErrorKind::ConnectionAborted))?;
                     waits_since = Instant::now();
@@ -196,7 +195,7 @@ impl Forwarder {
     ) -> Option<Box<dyn Duplex>> {
         for target in targets {
             let stream = async {
-                // Programs that speak the PROXY protocol often trust it from a loopback address alone.
+                // Servers often trust the PROXY protocol only from a loopback address.
                 let is_proxy = target.kind == PortKind::Proxy;
                 let mut stream = self.connect_target(target, Some(client).filter(|_| !is_proxy)).await?;
                 if is_proxy {
@@ -232,7 +231,7 @@ impl Forwarder {
     }
 }
 
-/// The first line of a connection, with the client's address and the published one (PROXY protocol, version 1).
+/// The PROXY protocol v1 header, with the client's address and the published one.
 fn proxy_header(client: SocketAddr, listen: SocketAddr) -> String {
     let (from, to) = (client.ip().to_canonical(), listen.ip().to_canonical());
     let (family, any): (_, IpAddr) = match from {

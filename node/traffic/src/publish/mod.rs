@@ -1,7 +1,7 @@
-//! Published ports: every node listens at each of them, and forwards connections to the node where the machine runs.
+//! Published ports: every node listens on each of them and forwards connections to the node that runs the machine.
 //!
-//! The ledger says which ports there are and where they lead ([`doors`], pure); [`driver`] listens and connects.
-//! [`taken`] tells clients about ports that another program uses.
+//! [`port_routes`] derives the ports and their targets from the ledger and is pure. [`driver`] listens and connects.
+//! [`conflicts`] reports ports that another process is using.
 
 pub mod conflicts;
 pub mod driver;
@@ -20,7 +20,7 @@ use netvirt::udp_proxy::UdpProxy;
 use raft_store::feed::PublishedPort;
 use smartnode_runtime::Duplex;
 
-/// Protocol and address to listen at. Hosts have no ports of their own for the PROXY protocol, so TCP stands for it.
+/// Protocol and address to listen on. PROXY protocol ports count as TCP.
 pub type ListenAddr = (PortKind, SocketAddr);
 /// An open port: dropping it closes it.
 pub type OpenPort = Box<dyn Any + Send>;
@@ -28,12 +28,12 @@ pub type OpenPort = Box<dyn Any + Send>;
 /// limits how long that may take.
 pub type Connect = Arc<dyn Fn(SocketAddr) -> BoxFuture<io::Result<Box<dyn Duplex>>> + Send + Sync>;
 
-/// The seam of published ports: opens them on this host.
+/// Opens published ports on this host.
 pub trait Ports: Send + Sync {
-    /// Opens a port of this host. Each client there is joined with the connection that `connect` returns.
+    /// Opens a host port. Each client is proxied to the connection that `connect` returns.
     ///
     /// # Errors
-    /// When another program uses the port, or this node may not open it.
+    /// Fails if another process uses the port or this node lacks permission.
     fn open(&self, addr: ListenAddr, connect: Connect) -> Result<OpenPort, ProxyError>;
 }
 
@@ -54,22 +54,19 @@ impl Ports for HostPorts {
 /// A machine behind a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target {
-    /// The machine.
     pub machine: MachineId,
-    /// Its owner; none while it waits for a place.
+    /// The owner node. `None` while the machine is unplaced.
     pub node: Option<NodeId>,
-    /// Its own port.
+    /// The port inside the machine.
     pub port: u16,
-    /// The protocol of that port.
     pub kind: PortKind,
 }
 
 /// The ports that are to be open, and the machines behind each.
 pub type PortRoutes = BTreeMap<ListenAddr, Vec<Target>>;
 
-/// The ports to listen at, for what machines publish. Machines of one service may share a port. If one of them
-/// publishes it at every address, the others count as published there, too: nothing can listen at a single address
-/// beside that.
+/// Maps listen addresses to the machines that publish them. A service's machines may share a port. If one publishes it
+/// on all addresses, so do the others, since a specific address cannot be bound alongside the wildcard.
 pub fn port_routes(published: &[PublishedPort]) -> PortRoutes {
     let ip_of = |entry: &PublishedPort| entry.port.ip.filter(|ip| !ip.is_unspecified());
     let number = |entry: &PublishedPort| (entry.kind.host_protocol(), entry.port.host_port);
@@ -87,8 +84,8 @@ pub fn port_routes(published: &[PublishedPort]) -> PortRoutes {
     routes
 }
 
-/// The machines that are asked for a connection, one after the other. Each comes first in its turn. Those that are not
-/// ready come after the others, and those whose node does not answer come last.
+/// The order in which to try machines: round-robin, with unready machines after ready ones and those on unreachable
+/// nodes last.
 pub fn round_robin(
     targets: &[Target],
     turn: usize,

@@ -1,4 +1,5 @@
-//! Programs that got a wrong answer in earlier versions, some without an error. workerd answers the same, where it has the API.
+//! Regression tests: scripts that gave a wrong result in earlier versions, some silently. workerd responds identically
+//! where it has the API.
 
 use super::*;
 
@@ -93,7 +94,7 @@ async fn web_apis_conform_to_standards() {
     check(&PROGRAMS).await;
 }
 
-/// The first header of this name, and the decompressed content.
+/// Returns the `content-encoding` header and the decompressed body.
 async fn fetch_decoded(engine: &Engine, path: &str) -> (Option<String>, String) {
     let response = engine.fetch(request(path)).await.unwrap();
     let at = response.headers.iter().position(|name| name == "content-encoding");
@@ -133,7 +134,7 @@ async fn request_fails_only_if_its_promise_is_unreachable() {
     let fault = text(&engine, "/lost").await.unwrap_err();
     assert_eq!(fault, Fault::App("the answer waits for a promise that nothing can settle".to_owned()));
     let free = async {
-        // The engine has looked for what cannot be settled meanwhile.
+        // Once this request fails, the engine has checked for unreachable promises.
         text(&engine, "/lost").await.unwrap_err();
         text(&engine, "/free").await
     };
@@ -143,7 +144,7 @@ async fn request_fails_only_if_its_promise_is_unreachable() {
 
 #[tokio::test]
 async fn async_local_storage_survives_awaits() {
-    // As the bundler writes await.
+    // Uses `then`, which is what the bundler compiles `await` to.
     let source = "import { AsyncLocalStorage } from 'node:async_hooks';
         const storage = new AsyncLocalStorage();
         const wait = () => new Promise((done) => setTimeout(done, 2));

@@ -1,4 +1,4 @@
-//! The records that front doors need, on every node: from its own replica, or from a member by long polling.
+//! Provides the ingress view on every node, from the local replica or by long-polling a member.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::snapshot::CaKeys;
 use crate::tuning::{FEED_WAIT, RETRY_MAX};
 
 impl Ledger {
-    /// The records that front doors need, once they differ from `known`, which may take long.
+    /// Waits until the ingress view differs from `current`, which may take indefinitely.
     pub fn next_ingress_view(&self, current: Arc<IngressView>) -> BoxFuture<'_, Arc<IngressView>> {
         Box::pin(async move {
             let mut changes = self.changed();
@@ -49,7 +49,7 @@ impl Inner {
         IngressView::from_state(&machine.state, machine.position(), CaKeys::With)
     }
 
-    /// On a spare: the records from a member. If nothing is new, the member answers only after a while.
+    /// On a spare, long-polls a member for the view.
     async fn fetch_ingress_view(&self, current: &IngressView, attempt: usize) -> Option<IngressView> {
         let sources = self.sources();
         let target: NodeId = *sources.get(attempt % sources.len().max(1))?;

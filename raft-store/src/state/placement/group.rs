@@ -1,7 +1,7 @@
-//! Machines that share volumes get a node together, leave it together, and are taken over together.
+//! Places, moves and takes over machines that share volumes as a group.
 //!
-//! One entry changes the owner of all of them, and the home of their volumes. Otherwise two nodes could write to a
-//! volume, or two machines could wait for each other: each on a node that has a volume of the other one.
+//! One entry changes the owner of all machines and the primary of their volumes. Otherwise two nodes could write to one
+//! volume, or two machines could deadlock, each on a node that has the other's volume.
 
 use std::collections::BTreeSet;
 
@@ -14,21 +14,19 @@ use crate::codes;
 use crate::command::{Outcome, PlaceItem, PlaceResult};
 use crate::state::groups::runs_once;
 
-/// The id by which a move takes another machine along. The ids of one move differ as the ids of its machines do. So each
-/// of them names the whole move, and the destination can tell the disks of the machines apart.
+/// Derives the move id of another machine in the same group move, by XOR with both machine ids. Each id thus identifies
+/// the whole move, yet the destination can distinguish the machines' disks.
 pub fn move_id_for(id: MoveId, machine: MachineId, other: MachineId) -> MoveId {
     MoveId(std::array::from_fn(|at| id.0[at] ^ machine.0[at] ^ other.0[at]))
 }
 
-/// What a takeover does with the machines of a dead node.
 #[derive(Debug)]
 pub(super) struct TakeoverPlan {
     /// The new owner.
     node: NodeId,
-    /// The machines that it gets, each with its former placement, and whether it begins with a new disk.
+    /// The machines for the new owner, as (id, former placement, starts with a new disk).
     assigned: Vec<(MachineId, Option<Placement>, bool)>,
-    /// Machines that are stopped, or become so since they run once. They have no owner from now on, and get one when they
-    /// are started.
+    /// Stopped and run-once machines. They lose their owner until they are started again.
     released: Vec<(MachineId, Placement)>,
     /// Machines that were to be deleted.
     deleted: Vec<MachineId>,
@@ -42,13 +40,13 @@ impl State {
         self.group(machine).into_iter().skip(1).find(|other| other.placement.is_some_and(is_moving))
     }
 
-    /// Why a machine without an owner has to wait for a move, in words that follow its name; none when it need not.
+    /// Why an unscheduled machine must wait for a move, phrased to follow its name.
     pub fn waits_for_move(&self, machine: &MachineRecord) -> Option<String> {
         let other = self.migrating_peer(machine)?;
         Some(format!("waits for the move of machine {}, with which it shares volumes", other.name))
     }
 
-    /// The result for a machine that was placed in this entry already, together with one before it in the batch.
+    /// The result for a machine that was already placed with its group earlier in this batch.
     pub(super) fn already_placed(&self, item: &PlaceItem) -> Option<PlaceResult> {
         let machine = self.machines.get(&item.machine).filter(|_| self.has_groups())?;
         let placement = machine.placement.filter(|placement| placement.epoch == item.expected_epoch + 1)?;
@@ -66,7 +64,7 @@ impl State {
         self.apply_takeover_plan(TakeoverPlan { node, assigned, released: Vec::new(), deleted: Vec::new() })
     }
 
-    /// Carries out a succession. Returns the result for the first machine.
+    /// Returns the result for the first machine.
     fn apply_takeover_plan(&mut self, plan: TakeoverPlan) -> PlaceResult {
         let TakeoverPlan { node, assigned, released, deleted } = plan;
         deleted.into_iter().for_each(|id| self.delete_machine(id));
@@ -88,7 +86,7 @@ impl State {
             let placed = self.assign_to(*id, node, previous, *fresh);
             first.get_or_insert(placed);
         }
-        // Only now: the home of a volume does not follow while another machine that writes to it is elsewhere.
+        // Do this last: a volume's primary does not move while any of its writers is still elsewhere.
         assigned.iter().for_each(|(id, ..)| self.move_primaries(*id, node));
         first.unwrap_or_else(|| {
             let refusal = Refusal::internal("a group has no machine");
@@ -118,11 +116,11 @@ impl State {
         Ok(Outcome::Placed { items: vec![result] })
     }
 
-    /// The outcome of taking over a machine and its group from a dead node.
+    /// Plans the takeover of a machine and its group from a dead node.
     ///
-    /// After a move that is not settled, the machines' disks are at both of its ends. So they go back to the source, if
-    /// it has their volumes, too. If some of them have begun to write at the destination, it has not: then all go where
-    /// good copies of the volumes are.
+    /// After an unsettled move, both ends have the machines' disks, so the group returns to the source if that also has
+    /// the volumes. It does not once any machine has written at the destination: then the group goes to a node with
+    /// good copies.
     pub(super) fn plan_takeover(
         &self,
         machine: &MachineRecord,
@@ -166,7 +164,7 @@ impl State {
         let mut assigned: Vec<_> = assigned.collect();
         let others = stranded.into_iter().filter(|(other, _)| !group_ids.contains(&other.id));
         let (returning, released): (Vec<_>, Vec<_>) = others.partition(|(_, placement)| has_disk(placement));
-        // Another machine whose disk is there belongs there, too, and its resources are still reserved.
+        // Other machines whose disks are on that node return too; their resources are still reserved.
         assigned.extend(returning.into_iter().map(|(other, placement)| (other.id, Some(placement), false)));
         let released = released.into_iter().map(|(other, placement)| (other.id, placement)).collect();
         Ok(TakeoverPlan { node, assigned, released, deleted: deleted.into_iter().map(|(other, _)| other.id).collect() })
@@ -179,7 +177,7 @@ impl State {
             .hint(format!("bring {from} or {to} back"))
     }
 
-    /// As [`State::may_leave_disk`], in words that are true of every machine of the group.
+    /// Like [`State::check_abandon_disk`], with a message that suits every machine in the group.
     fn check_abandon_peer_disk(&self, machine: &MachineRecord, placement: &Placement) -> Result<(), Refusal> {
         self.check_abandon_disk(machine, placement).map_err(|refusal| {
             let message = format!("machine {}, with which it shares volumes, {}", machine.name, refusal.message);
@@ -187,7 +185,7 @@ impl State {
         })
     }
 
-    /// The machines that a move takes along from a node, by its id for one of them.
+    /// The machines on `node` that are part of a group move, given one machine and its move id.
     pub(in crate::state) fn machines_in_move(
         &self,
         node: NodeId,
@@ -203,7 +201,7 @@ impl State {
         self.machines_on(node).filter(is_in_move).map(|other| other.id).collect()
     }
 
-    /// Ends a move for all machines that it would take along with this one.
+    /// Aborts a move for all machines in the group.
     pub(super) fn abort_group_move(&mut self, machine: MachineId, placement: &Placement) {
         let Some(moving) = placement.moving.filter(|_| self.has_groups()) else { return };
         for other in self.machines_in_move(placement.node, (machine, moving.id)) {

@@ -1,12 +1,12 @@
-//! Addresses of services: one in each subnet of their networks, whatever machines they have.
+//! Virtual addresses of services: one per subnet of their networks, independent of their machines.
 //!
-//! Clients such as nginx and pools of database connections resolve a name once. So the name of a service leads to an
-//! address that stays the same while its machines come and go. It is reserved when the service is created or updated, and
-//! free again when the service or the network is deleted.
+//! Clients such as nginx and database connection pools resolve a name only once, so a service's address must outlive
+//! its machines. It is reserved when the service is created or updated, and released when the service or network is
+//! deleted.
 //!
-//! It follows from the service's name: a service that is deleted and created again mostly gets its former address, which
-//! clients may still use. It is in the upper half of the subnet, because machines get theirs from the lower end, and so do
-//! most addresses that users choose themselves.
+//! The address is derived from the service name, so a recreated service usually gets its old address, which clients may
+//! still use. It lies in the upper half of the subnet, because machine addresses and most user-chosen ones are at the
+//! lower end.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,9 +19,9 @@ use crate::state::networks::{NetworkMembers, last_offset};
 
 /// Since this feature level, services have addresses.
 const LEVEL: u32 = 4;
-/// Most addresses of services in one subnet: each node has rules for them.
+/// Maximum service addresses per subnet; every node needs rules for each.
 const ADDRESSES_MAX: u64 = 1_000;
-/// Services have one of this many addresses of a subnet at most.
+/// Services may use at most one in this many addresses of a subnet.
 const SHARE: u64 = 8;
 
 impl State {
@@ -36,8 +36,8 @@ impl State {
         holders.collect::<BTreeSet<_>>().into_iter().filter_map(|key| self.services.get(key))
     }
 
-    /// The service with an address in each of its networks that has room for one. In others its name leads to the
-    /// addresses of its machines, and so it does where these have addresses that the user chose.
+    /// Assigns an address in each of the service's networks that has space. Elsewhere, and where the user chose the
+    /// machines' addresses, the name resolves to the machines directly.
     pub(super) fn with_addresses(&self, mut service: ServiceRecord) -> ServiceRecord {
         if self.settings.feature_level < LEVEL || service.spec.job.is_some() {
             return service;
@@ -51,7 +51,7 @@ impl State {
         service
     }
 
-    /// A free address in each subnet of a network; none when one of them has no room.
+    /// A free address in each subnet of a network; `None` if any is too full.
     fn free_addresses(&self, network: &NetworkRecord, service: &ServiceRecord) -> Option<Vec<IpAddr>> {
         let empty = NetworkMembers::default();
         let members = self.index.members.get(&network.vni).unwrap_or(&empty);
@@ -61,9 +61,9 @@ impl State {
             Some(scaling) => scaling.max.into(),
             None => spec.replicas.into(),
         };
-        // The service's machines come first: those that it lacks, and those that replace others.
+        // The service's machines take priority: both missing replicas and replacements.
         let needed = (machines + u64::from(spec.update.parallelism)).saturating_sub(service.members.len() as u64);
-        // Some machines may not have been made yet that are to have an address of the user's choice.
+        // Avoid user-chosen addresses of machines that do not exist yet.
         let attachments = self.services_of(&service.tenant).flat_map(|other| &other.spec.machine.networks);
         let chosen = attachments
             .filter(|attachment| attachment.network == network.name)
@@ -90,7 +90,7 @@ impl State {
         }
     }
 
-    /// I3 for services: their addresses belong to networks of their tenants, and to nobody else.
+    /// Checks I3 for services: each address is in one of the tenant's networks and has no other owner.
     pub(in crate::state) fn check_addresses(&self) -> Result<(), String> {
         for service in self.services.values() {
             for (vni, addresses) in &service.options.addresses {
@@ -119,7 +119,7 @@ impl State {
     }
 }
 
-/// The number of the address in a subnet that a service gets if it is free.
+/// The offset of a service's preferred address in a subnet.
 fn preferred_offset(subnet: &Subnet, service: &Name) -> u64 {
     let Digest(hash) = Digest::of(service.as_str().as_bytes());
     let seed = hash.iter().take(8).fold(0u64, |number, byte| number << 8 | u64::from(*byte));

@@ -1,9 +1,8 @@
-//! The steps by which caretakers bring the machines of a service to its desired state.
+//! Applies the reconcile steps that controllers plan for a service.
 //!
-//! Steps are decided from observations of nodes, which the ledger does not have. Therefore each decision names the
-//! number of earlier steps, and is refused if there were others since: when several caretakers act at once, only one
-//! succeeds. The limits for the number of machines are checked here, whatever a caretaker assumes. Names and ids of new
-//! machines are derived from the entry.
+//! Steps are planned from node observations, which the ledger does not have. Each plan therefore carries the number of
+//! earlier steps and is rejected on a mismatch, so only one of several concurrent controllers succeeds. Replica limits
+//! are enforced here, whatever the controller assumed. Names and ids of new machines are derived from the entry.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +18,12 @@ use crate::limits::{BACKGROUND_DRAIN_LEVEL, REASON_BYTES_MAX};
 use crate::state::clip;
 use crate::state::service_tokens::issue_if_enabled;
 
-/// Most steps in one entry.
+/// Per log entry.
 const STEPS_MAX: usize = 128;
-/// Shortest and longest back-off after a machine could not be made, or a run has failed.
+/// Backoff range after a failed machine creation or job run.
 const BACK_OFF_FIRST_MS: u64 = 1_000;
 const BACK_OFF_MAX_MS: u64 = 300_000;
-/// Most lines that are kept of a job's last output, and most bytes of each.
+/// Limits on a job's stored output: line count and line length.
 const LINES_MAX: usize = 20;
 const LINE_BYTES_MAX: usize = 256;
 
@@ -135,7 +134,7 @@ impl State {
         self.check_changes(&before, &changed, token.as_ref()).inspect_err(|_| *self = before)
     }
 
-    /// Makes a machine of a service, unless the service has its largest number already.
+    /// Creates a machine for a service, unless the service is at its limit.
     fn add_member(&mut self, key: &ServiceKey, member: ServiceMember) -> Result<(), Refusal> {
         let Some(service) = self.services.get(key) else { return Ok(()) };
         let (tenant, service_name) = key;
@@ -183,7 +182,7 @@ impl State {
         Ok(())
     }
 
-    /// Places a machine of the service. If none of these nodes has the resources, the machine waits for its caretaker.
+    /// Places one of the service's machines. If no candidate has capacity, the machine waits for its rescheduler.
     fn place_member(&mut self, key: &ServiceKey, number: u32, candidates: &[NodeId]) -> Result<(), Refusal> {
         let mut members = self.services.get(key).into_iter().flat_map(|service| &service.members);
         let member = members.find(|(_, member)| member.number == number);
@@ -200,7 +199,7 @@ impl State {
         Ok(())
     }
 
-    /// Describes the result of a caretaker's steps, after the kind of its event.
+    /// Audit details for reconcile steps: the event kind, followed by a description.
     pub(in crate::state) fn reconcile_details(&self, command: &Command) -> Option<String> {
         let Command::Service { tenant, name, command: request } = command else { return None };
         let ServiceCommand::Reconcile(plan) = &**request else { return None };
@@ -233,7 +232,7 @@ impl State {
     }
 }
 
-/// Notes that an update is complete or has failed. Returns true when that changes the service's spec.
+/// Records that an update completed or failed. Returns true if that rolls back the spec.
 fn finish_update(service: &mut ServiceRecord, failure: Option<&str>, now_ms: u64) -> bool {
     let mut rolls_back = false;
     let state = match (service.rollout.state, failure) {
@@ -255,7 +254,7 @@ fn finish_update(service: &mut ServiceRecord, failure: Option<&str>, now_ms: u64
     rolls_back
 }
 
-/// Begins the run for a scheduled time. A second request for the same time is too late and has no effect.
+/// Starts the run for a scheduled time. A duplicate request for the same time is ignored.
 fn start_run(service: &mut ServiceRecord, due_ms: u64, skipped: bool, now_ms: u64) {
     if service.runs.last().is_some_and(|last| due_ms <= last.due_ms) {
         return;

@@ -49,7 +49,7 @@ fn token_is_removed_by_expiry_revocation_or_tenant_deletion() {
     world.ok(put_member("sub", "anna", AccessRole::Admin));
     world.ok(Command::DeleteTenant { name: name("sub"), expected_revision: None });
     assert!(world.state.api_tokens.is_empty() && world.state.members.is_empty());
-    // A token that has ended is kept for a day, so that its holder learns why it is refused.
+    // An expired token is kept for a day, so that its holder gets a specific error.
     world.ok(create(api_token(3, None, AccessRole::Operator)));
     world.at_ms += 2 * 3_600_000;
     world.ok(create(api_token(4, None, AccessRole::Operator)));
@@ -98,7 +98,7 @@ fn tenant_grants_access_only_within_its_subtree() {
     assert_eq!(send(put_member("acme", "anna", AccessRole::Admin)), Ok(()));
     assert_eq!(send(put_member("other", "anna", AccessRole::Admin)), denied);
     assert_eq!(send(access(AccessCommand::RevokeToken { id: TokenId([1; 8]) })), Ok(()));
-    // Tokens of others look as if they did not exist.
+    // Other tenants' tokens appear not to exist.
     for n in [2, 3, 9] {
         let revoked = send(access(AccessCommand::RevokeToken { id: TokenId([n; 8]) }));
         assert_eq!(revoked, Err(codes::NOT_FOUND.to_owned()), "{n}");

@@ -9,7 +9,7 @@ fn network(text: &str, subnets: &[&str]) -> Command {
     Command::CreateNetwork { tenant: name("default"), name: name(text), subnets, mtu: None, firewall: vec![] }
 }
 
-/// A cluster of this feature level with a network `lan` of 253 and many addresses.
+/// A cluster at this feature level with a dual-stack network `lan`.
 fn world(level: u32) -> World {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level });
@@ -100,7 +100,7 @@ fn machines_take_priority_in_small_subnets() {
         world.ok(create(service, spec_in(1, &["small"], &[])));
     }
     assert_eq!(["a", "b", "c"].map(|service| addresses(&world, service).len()), [1, 1, 0], "of thirteen");
-    // Where the user has chosen the machine's address, the name leads there.
+    // With a user-chosen machine address, the name resolves to that.
     world.ok(create("chosen", spec_in(1, &["lan"], &["10.0.0.200"])));
     assert!(addresses(&world, "chosen").is_empty());
     let job = Job { schedule: Some("0 3 * * *".into()), ..Job::default() };
@@ -114,7 +114,7 @@ fn machines_take_priority_in_small_subnets() {
 fn service_address_avoids_user_chosen_machine_addresses() {
     let mut world = world(4);
     let all: Vec<String> = (128..255).map(|last| format!("10.0.0.{last}")).collect();
-    // Their machines have not been made yet.
+    // Their machines do not exist yet.
     for (number, address) in all.iter().enumerate() {
         world.ok(create(&format!("s{number}"), spec_in(1, &["lan"], &[address])));
     }

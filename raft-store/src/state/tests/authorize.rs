@@ -88,7 +88,7 @@ fn tenant_token_is_limited_to_its_subtree() {
     assert_eq!(send(create("default")), denied);
     assert!(send(create("sub")).is_ok());
     assert!(send(set_desired(2, Desired::Stopped)).is_ok());
-    // Machines of other tenants look as if they did not exist.
+    // Other tenants' machines appear not to exist.
     assert_eq!(send(set_desired(1, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
     assert_eq!(send(set_desired(9, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
 }

@@ -97,7 +97,7 @@ fn only_one_ingress_node_orders_a_certificate_at_a_time() {
     assert_eq!(world.err_from(3, order()), codes::TOO_EARLY);
     world.at_ms += 5_000;
     world.ok_from(3, order());
-    // The front door that ordered has not delivered in time.
+    // The order has timed out.
     world.at_ms += 60_000;
     world.ok_from(2, order());
     assert_eq!(world.err_from(3, deliver()), codes::TOO_EARLY);

@@ -8,7 +8,7 @@ fn init_must_come_first_and_only_once() {
     world.ok(init(1));
     assert_eq!(world.state.settings.cluster_id, ClusterId([9; 16]));
     assert!(world.state.tenants.contains_key(&name("default")));
-    // After a crash before the answer, the same request comes again.
+    // The request is retried after a crash before the response.
     assert!(matches!(world.ok(init(1)), Outcome::Admitted { node } if node.id == node_id(1)));
     let mut other = init(1);
     if let Command::InitCluster { cluster_id, .. } = &mut other {

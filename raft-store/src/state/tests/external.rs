@@ -1,4 +1,4 @@
-//! Volumes whose content no node keeps, and volumes that each machine of a service has of its own.
+//! External volumes, and per-replica volumes of services.
 
 use fabric::wire::{decode, encode};
 
@@ -20,7 +20,7 @@ fn host_dir(n: u8) -> ExternalSource {
     ExternalSource::HostPath { node: node_id(n), path: "/srv/media".into() }
 }
 
-/// The volume `media` is a folder of node 3, and `films` is on a server.
+/// The volume `media` is a host directory on node 3, and `films` is an NFS export.
 fn world() -> World {
     let mut world = World::new();
     assert_eq!(world.err(mount(1, "media", host_dir(3))), codes::FEATURE_LEVEL);

@@ -1,4 +1,4 @@
-//! Machines that share volumes: one node, one lease, one fate.
+//! Placement groups: machines that share volumes are placed, moved and failed over together.
 
 use super::*;
 
@@ -33,7 +33,7 @@ fn primary(world: &World) -> (NodeId, u64, bool) {
     (primary.node, primary.epoch, primary.settled)
 }
 
-/// Tells that these nodes have good copies of `up`.
+/// Reports that these nodes have good copies of `up`.
 fn copy_to(world: &mut World, nodes: &[u8]) {
     let (owner, epoch, _) = primary(world);
     let volume = world.state.volume_by_name(&name("default"), &name("up")).unwrap().id;
@@ -74,7 +74,7 @@ fn volume_writers_wait_for_a_node_that_fits_all() {
     };
     let placed = |n| PlaceResult::Placed { machine: machine_id(n), node: node_id(3), epoch: 1 };
     assert_eq!(items, [placed(2), placed(1)]);
-    // Later ones join them, if there is room.
+    // Later machines join the group if there is capacity.
     world.create(4, mounting(&["up:/srv"], 3));
     assert_eq!(rejection(world.place(4, &[3])), "needs 3 GiB guaranteed, the freest node n3 has 2 GiB");
     assert!(rejection(world.place(4, &[1, 2])).contains("waits for n3, which has its volume up"));
@@ -111,7 +111,7 @@ fn one_entry_moves_running_and_stopped_members() {
     (1..=3).for_each(|n| confirm(&mut world, n));
     assert!(matches!(world.place(4, &[2, 3]), PlaceResult::Placed { node, .. } if node == node_id(3)));
 
-    // The ids of a move differ as those of the machines do, and each names the whole move.
+    // Each member has its own move id, and any of them identifies the whole move.
     confirm(&mut world, 4);
     world.ok(move_begin(1, 2, 1, 1));
     world.ok(move_abort(2, 2, 2));
@@ -148,7 +148,7 @@ fn takeover_moves_the_whole_group() {
     assert_eq!(owners(&world, [1, 2, 3]), [Some(node_id(3)), None, Some(node_id(3))]);
     assert_eq!(primary(&world), (node_id(3), 2, false));
     assert_eq!(world.err(takeover(1, 1, 2, &[1], 1)), codes::STALE_EPOCH);
-    // The stopped one has let go of the dead node, and follows when it is started.
+    // The stopped machine was released from the dead node, and joins the group when started.
     assert!(world.machine(2).spec.options.history.abandoned_disk_in(1));
     (1..=3).filter(|n| *n != 2).for_each(|n| confirm(&mut world, n));
     world.ok(set_desired(2, Desired::Running));

@@ -120,7 +120,7 @@ fn image_change_resets_the_disk_unless_keep_disk_is_set() {
     let placement = world.placement(1);
     assert_eq!((placement.node, placement.epoch, placement.fresh), (node_id(2), 2, true));
     assert_eq!(error_of(change(&mut world, 1, image("none", false))).0, codes::NOT_FOUND);
-    // The name now stands for another image. The machine follows that only when it is asked to.
+    // The name now points to another image. The machine picks it up only with `pull`.
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 2 });
     world.ok(put_image("default", "shell", 3));
     change(&mut world, 1, |update| update.spec.exclusive = true).unwrap();

@@ -276,7 +276,7 @@ fn machine_history_records_moves_and_downtime() {
     world.ok_from(3, measured(3));
     assert_eq!(last(&world), ("n3".into(), "n4".into(), 3, Some(120)));
     assert_eq!(world.state.audit.back().unwrap().result, "ok: has moved from n3 to n4 and was down for 120 ms");
-    // The way back: a worker reports its own move.
+    // A worker reports its own move.
     world.ok_from(4, move_begin(1, 3, 3, 1));
     world.ok_from(4, move_switch(1, 3, 3));
     world.ok_from(4, measured(4));

@@ -177,7 +177,7 @@ impl World {
         self.apply_from(n, command).unwrap()
     }
 
-    /// The code of the expected refusal.
+    /// Expects a rejection and returns its error code.
     pub fn err(&mut self, command: Command) -> String {
         self.apply(command).unwrap_err().code
     }
@@ -294,7 +294,7 @@ pub fn create(n: u8, spec: MachineSpec) -> Command {
     Command::CreateMachine { id: machine_id(n), tenant, name, spec: Box::new(spec), desired: Desired::Running }
 }
 
-/// Another spec for machine `n`, made from the machine's given revision.
+/// Updates the spec of machine `n`, based on `revision`.
 pub fn update(n: u8, spec: MachineSpec, revision: u64) -> Command {
     let update = MachineUpdate { spec, restart: true, pull: false, keep_disk: false };
     Command::UpdateMachine { machine: machine_id(n), update: Box::new(update), revision }
@@ -367,7 +367,7 @@ pub fn setting(command: SettingCommand) -> Command {
     Command::Setting(Box::new(command))
 }
 
-/// A problem of a machine of the tenant `default`, which begins or ends.
+/// Raises or resolves an alert about a machine in the tenant `default`.
 pub fn alert_command(machine: &str, raise: bool) -> Command {
     let key = AlertKey {
         tenant: Some(name("default")),
@@ -426,7 +426,7 @@ pub fn fencing_token(request: u8, number: u64) -> FencingToken {
     FencingToken { request: fabric::ids::OperationId([request; 16]), number }
 }
 
-/// Begins order `n`, which brings about version `n`.
+/// Deployment request `n`, which creates version `n`.
 pub fn new_request(n: u8, revision: u64) -> NewDeploymentRequest {
     let (id, kind, content_tail) = (fencing_token(n, 1).request, "up".to_owned(), b"taskwishes".to_vec());
     NewDeploymentRequest {
@@ -467,7 +467,7 @@ pub fn put_member(tenant: &str, member: &str, role: AccessRole) -> Command {
     access(AccessCommand::PutMember { tenant: name(tenant), name: name(member), role })
 }
 
-/// An order for token `n`, which lives an hour.
+/// The spec of token `n`, valid for an hour.
 pub fn api_token(n: u8, tenant: Option<&str>, role: AccessRole) -> ApiTokenSpec {
     ApiTokenSpec {
         id: TokenId([n; 8]),

@@ -63,7 +63,7 @@ fn published_port_belongs_to_one_machine_or_service() {
     };
     let mut world = World::new();
     world.create(1, publishing(None, 8080, Some("web")));
-    // The unspecified address conflicts with every address, and a machine of another service is another machine.
+    // The unspecified address conflicts with every address, and a different service cannot share the port.
     for (ip, service) in [(Some([127, 0, 0, 1]), None), (Some([0, 0, 0, 0]), None), (None, Some("mail"))] {
         let taken = world.apply(create(2, publishing(ip, 8080, service))).unwrap_err();
         assert_eq!((taken.code.as_str(), &*taken.message), (codes::EXISTS, "port 8080 is published by machine m1"));
@@ -261,7 +261,7 @@ fn takeover_increments_the_epoch_and_uses_a_new_disk() {
     assert!(placement.fresh && !placement.confirmed);
     assert_eq!(placement.previous.map(|p| (p.node, p.epoch)), Some((node_id(2), 1)));
     assert_eq!(world.state.free_capacity(node_id(2)).memory_bytes, 8 * GIB, "a dead owner keeps no room");
-    // A second caretaker is too late, because the epoch has changed.
+    // A second rescheduler is too late, because the epoch has changed.
     assert_eq!(world.err(takeover(1, 1, 2, &[1], 99)), codes::STALE_EPOCH);
     // The new owner dies before it confirms.
     assert!(matches!(world.takeover(1, 3, &[1], 99), Ok(PlaceResult::Placed { epoch: 3, .. })));
@@ -301,7 +301,7 @@ fn takeover_checks_absence_desired_state_and_owner() {
 #[test]
 fn node_with_a_failed_start_ranks_last_regardless_of_zone() {
     let zone = |zone: &str| NodePatch { zone: Some(zone.into()), ..NodePatch::default() };
-    // Below level 4, nodes sort by zones only, as earlier programs do.
+    // Below level 4, nodes are sorted by zone only, as in older binaries.
     for (level, second) in [(3, 3), (4, 2)] {
         let mut world = World::new();
         world.ok(Command::SetFeatureLevel { level });

@@ -18,7 +18,7 @@ fn budget(tenant: &str) -> Command {
     policy(PolicyCommand::Put { key, policy: Policy::Budget { micros: 1, stops: true } })
 }
 
-/// Notes a mark at the only policy of a kind.
+/// Sets the watermark of the only policy of this kind.
 fn set_watermark(world: &mut World, kind: PolicyKind, mark: u64) {
     let record = world.state.policies_of(kind).next().unwrap().clone();
     world.ok(policy(PolicyCommand::UpdateStatus(vec![PolicyStatus {

@@ -1,4 +1,4 @@
-//! Homes of volumes that no machine uses, and volumes that are lost with a node.
+//! Primaries of unused volumes, and volumes that are lost with a node.
 
 use super::*;
 
@@ -71,7 +71,7 @@ fn removal_error_lists_machines_and_last_copies() {
     world.run(2, spec(GIB), 2);
     let refusal = world.apply(remove(2, false)).unwrap_err();
     assert_eq!(refusal.message, "node n2 has 1 machine and the only copy of volume default/data");
-    // An unused volume without content does not keep its node.
+    // An unused, empty volume does not block the removal.
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: 4 });
     let (id, tenant, name) = (VolumeId([1; 16]), name("default"), name("new"));

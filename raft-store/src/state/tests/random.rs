@@ -79,7 +79,7 @@ fn mounts() -> impl Strategy<Value = Vec<String>> {
     proptest::collection::vec(mount, 0..3)
 }
 
-/// Volumes whose content no node keeps.
+/// External volumes.
 fn mount_command() -> impl Strategy<Value = VolumeCommand> {
     (small(), tenant(), volume(), small(), any::<bool>()).prop_map(|(n, tenant, name, node, is_nfs)| {
         let external = match is_nfs {
@@ -585,7 +585,7 @@ proptest! {
     fn random_histories_preserve_invariants(level in 3..6_u32, inputs in proptest::collection::vec(any_entry(), 1..60)) {
         let mut world = World::new();
         if level >= 4 {
-            // Only there do several machines write to one volume.
+            // Multi-writer volumes require level 4.
             world.ok(Command::SetFeatureLevel { level });
         }
         let mut twin = world.state.clone();
@@ -596,7 +596,7 @@ proptest! {
             let key = input.key.map(|n| IdempotencyKey([n; 16]));
             let envelope = Envelope { actor, idempotency: key, at_ms: world.at_ms, command };
             let entry = EntryContext::of(world.index + 1, world.term, &envelope);
-            // `ask_as` checks the invariants, and that a refusal changes nothing.
+            // `apply_as` checks the invariants, and that a rejection changes nothing.
             let response = world.apply_as(envelope.actor.clone(), envelope.idempotency, envelope.command.clone());
             prop_assert_eq!(response, twin.apply(entry, &envelope));
         }

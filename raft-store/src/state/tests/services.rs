@@ -16,7 +16,7 @@ fn add(number: u32, template: u64) -> ServiceStep {
     ServiceStep::Add { number, template, node: None, run: 0 }
 }
 
-/// Sends steps as a caretaker that knows the present state.
+/// Sends steps as a controller that has the current state.
 fn apply_steps(world: &mut World, steps: Vec<ServiceStep>) -> Result<Outcome, Refusal> {
     let after = web(world).steps;
     world.apply(reconcile("web", after, steps))

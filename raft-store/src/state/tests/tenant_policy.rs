@@ -1,4 +1,4 @@
-//! What the token of one tenant can take from another.
+//! Tenant policy: one tenant's token cannot take another's resources.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn world() -> World {
     world
 }
 
-/// What a token of a tenant is told: `ok`, or the code and the message.
+/// Applies a command with a tenant's token. Returns `ok`, or the error code and message.
 fn by_token(world: &mut World, tenant: &str, command: Command) -> String {
     let actor = Actor { node: node_id(1), subject: "token".into(), tenant: Some(name(tenant)) };
     world.apply_as(actor, None, command).map_or_else(|it| format!("{}: {}", it.code, it.message), |_| "ok".into())

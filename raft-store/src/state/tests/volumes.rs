@@ -128,7 +128,7 @@ fn lost_volume_that_reappears_is_usable_again() {
     let mut world = writer_world();
     lose(&mut world, true);
     assert_eq!(world.err(create_volume("trial", Some("data"), 0)), codes::IN_USE, "there is nothing to copy");
-    // The disk had only not been mounted.
+    // The disk was merely unmounted.
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });
     assert!(!volume(&world, "data").primary.unwrap().lost);
     world.ok(create_volume("trial", Some("data"), 0));

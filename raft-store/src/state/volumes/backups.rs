@@ -8,7 +8,7 @@ use super::super::{State, clip};
 use super::total_bytes;
 use crate::command::{Outcome, VolumeCommand};
 
-/// Most bytes that are kept of a backup's problem.
+/// Backup error messages are truncated to this length.
 const PROBLEM_BYTES_MAX: usize = 500;
 
 /// A new schedule. It keeps the time of the last backup only if the destination is the same.
@@ -18,7 +18,6 @@ pub(in crate::state) fn new_schedule(plan: &BackupPlan, current: Option<&BackupP
     Ok(BackupPlan { last_ms, last_attempt_ms: 0, problem: None, ..plan.clone() })
 }
 
-/// Notes the result of a scheduled backup.
 pub(in crate::state) fn record_result(
     plan: &mut BackupPlan,
     now_ms: u64,
@@ -31,7 +30,7 @@ pub(in crate::state) fn record_result(
 }
 
 impl State {
-    /// A node has received the whole content of a new volume, and becomes its home.
+    /// A node has received a new volume's whole content and becomes its primary.
     pub(super) fn import_volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
         let VolumeCommand::Import { id, tenant, name, size_bytes, copies, sync_interval_ms } = command else {
             return Err(Refusal::internal("another command imports no volume"));

@@ -1,8 +1,8 @@
-//! Volumes whose content no node keeps: folders of hosts, and exports of NFS servers.
+//! External volumes: host directories and NFS exports.
 //!
-//! They never have a home or copies. A machine that uses a folder runs on the folder's node, while every node reaches an
-//! export. Any number of machines may write to such a volume: the host's file system or the server takes care of that.
-//! All of this needs feature level 4.
+//! They have no primary and no copies. A machine that uses a host directory runs on that node, while an export is
+//! reachable from every node. Any number of machines may write; the host file system or the server coordinates them.
+//! Requires feature level 4.
 
 use fabric::ids::NodeId;
 use fabric::model::{
@@ -16,7 +16,7 @@ use super::volume_error;
 use crate::codes;
 use crate::command::{MountVolume, Outcome, VolumeCommand};
 
-/// Refuses volumes that only machines of services have.
+/// Rejects per-replica volume names (`#`) outside services.
 pub(super) fn check_no_replica_volumes(spec: &MachineSpec) -> Result<(), Refusal> {
     match spec.options.mounts().find(VolumeMount::is_per_replica) {
         Some(mount) => Err(Refusal::new(
@@ -29,7 +29,7 @@ pub(super) fn check_no_replica_volumes(spec: &MachineSpec) -> Result<(), Refusal
     }
 }
 
-/// Checks that such a volume has nothing that only volumes of nodes have.
+/// Checks that an external volume has no content, copies or backups.
 pub(super) fn check_rules(volume: &VolumeRecord) -> Result<(), String> {
     let has_content = volume.primary.is_some() || !volume.copies.is_empty() || volume.copies_wanted > 0;
     if has_content || volume.size_bytes > 0 || volume.snapshot_of.is_some() || volume.backup.is_some() {
@@ -38,7 +38,7 @@ pub(super) fn check_rules(volume: &VolumeRecord) -> Result<(), String> {
     Ok(())
 }
 
-/// The node that has the folder of a volume, and the folder.
+/// The node and path of a host directory volume.
 fn host_dir(volume: &VolumeRecord) -> Option<(NodeId, &str)> {
     match volume.options.outside.as_ref()? {
         ExternalSource::HostPath { node, path } => Some((*node, path)),
@@ -47,7 +47,7 @@ fn host_dir(volume: &VolumeRecord) -> Option<(NodeId, &str)> {
 }
 
 impl State {
-    /// Creates a volume whose content no node keeps.
+    /// Creates an external volume.
     pub(super) fn create_external_volume(&mut self, request: &MountVolume) -> Result<Outcome, Refusal> {
         let MountVolume { id, tenant, name, external } = request;
         self.check_new_volume(*id, (tenant, name), 0)?;
@@ -62,10 +62,7 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// Refuses a request for something that only volumes have whose content a node keeps.
-    ///
-    /// # Errors
-    /// Says where the content is.
+    /// Rejects an external volume, with an error that names its location.
     pub fn check_not_external(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
         let location = match &volume.options.outside {
             None => return Ok(()),
@@ -76,7 +73,7 @@ impl State {
         Err(volume_error(codes::INVALID, name, format!("volume {name} is {location}: {lacks}")))
     }
 
-    /// The same for the volume that a request is about, or whose content it wants.
+    /// Applies [`State::check_not_external`] to a command's target or source volume.
     pub(super) fn check_command_volume(&self, command: &VolumeCommand) -> Result<(), Refusal> {
         let (tenant, name) = match command {
             VolumeCommand::Create { tenant, source: Some(name), .. }
@@ -89,7 +86,7 @@ impl State {
         self.volume_by_name(tenant, name).map_or(Ok(()), |volume| self.check_not_external(volume))
     }
 
-    /// The nodes that have the folders which a machine uses as volumes.
+    /// The nodes that have the host directories that a machine mounts.
     pub(in crate::state) fn host_dir_nodes<'a>(
         &'a self,
         machine: &'a MachineRecord,
@@ -97,7 +94,7 @@ impl State {
         self.mounts_of(machine).filter_map(|(_, volume)| host_dir(volume).map(|(node, _)| node))
     }
 
-    /// Why a node lacks a folder that a machine uses as a volume, in words that follow the machine's name.
+    /// Why `node` lacks a host directory that a machine mounts, phrased to follow the machine's name.
     pub(in crate::state) fn missing_host_dir(&self, machine: &MachineRecord, node: NodeId) -> Option<String> {
         self.mounts_of(machine).find_map(|(_, volume)| {
             let (at, path) = host_dir(volume).filter(|(at, _)| *at != node)?;
@@ -109,7 +106,7 @@ impl State {
         })
     }
 
-    /// Refuses to move a machine away from a folder that it uses as a volume.
+    /// Rejects moving a machine away from a host directory that it mounts.
     pub(super) fn check_host_dirs(&self, machine: &MachineRecord, to: NodeId) -> Result<(), Refusal> {
         let is_elsewhere = |volume: &VolumeRecord| host_dir(volume).is_some_and(|(at, _)| at != to);
         match self.mounts_of(machine).find(|(_, volume)| is_elsewhere(volume)) {
@@ -123,7 +120,7 @@ impl State {
         }
     }
 
-    /// Checks that a machine can use such a volume. `at` is the machine's owner.
+    /// Checks that a machine can mount an external volume. `at` is the machine's owner.
     pub(super) fn check_external_mount(
         &self,
         mount: &VolumeMount,

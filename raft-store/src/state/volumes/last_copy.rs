@@ -18,7 +18,7 @@ use crate::command::Command;
 
 /// From this feature level on, a node with the last copy of a volume cannot be removed.
 const LAST_COPY_LEVEL: u32 = 4;
-/// Largest number of volumes that a text names.
+/// Maximum volumes listed in a message.
 const LISTED_MAX: usize = 8;
 
 /// Whether a volume has content or is getting some. A new volume has none until a machine has used it.
@@ -41,7 +41,7 @@ fn describe_volumes<'a>(volumes: impl Iterator<Item = &'a VolumeRecord>) -> Opti
 }
 
 impl State {
-    /// The nodes of the cluster with a good copy of a volume, including its home; none when it has no content.
+    /// The cluster nodes with a good copy of a volume, including its primary. Empty if it has no content.
     pub fn good_nodes(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
         let Some(primary) = volume.primary.filter(|_| has_content(volume)) else { return BTreeSet::new() };
         let is_superseded = volume.damage().is_some() && !self.standby_nodes(volume).is_empty();
@@ -63,13 +63,13 @@ impl State {
         self.volumes_on(node).filter(move |volume| self.good_nodes(volume).into_iter().eq([node]))
     }
 
-    /// The names of these volumes as text, if there are any.
+    /// Lists the volumes whose only good copy is on `node`, for messages.
     pub fn describe_last_copies(&self, node: NodeId) -> Option<String> {
         describe_volumes(self.last_copies_on(node))
     }
 
-    /// The home of a volume that is being deleted, which keeps the content for a while. If the home is gone, a node
-    /// with a good copy takes its place.
+    /// The node that retains a deleted volume's content for a while: the primary or, if that is gone, a node with a
+    /// good copy.
     pub(super) fn retaining_primary(&self, volume: &VolumeRecord) -> Option<VolumePrimary> {
         let primary = volume.primary?;
         let is_available = !primary.lost && self.nodes.contains_key(&primary.node);
@@ -100,7 +100,7 @@ impl State {
             .hint("drain it first: `smartnode node drain`, or give up what it has with --force"))
     }
 
-    /// A node was removed from the cluster with everything on it.
+    /// Removes a departed node from all volume records.
     pub(in crate::state) fn remove_node_from_volumes(&mut self, node: NodeId) {
         let (on_node, reports_loss) = (self.volumes_on(node).cloned(), self.settings.feature_level >= LAST_COPY_LEVEL);
         for volume in on_node.collect::<Vec<_>>() {
@@ -112,7 +112,7 @@ impl State {
         }
     }
 
-    /// Describes for people which volumes were just lost with a node, in words that follow the node's name.
+    /// Audit details listing the volumes lost with a removed node, phrased to follow the node's name.
     pub(in crate::state) fn lost_volume_details(&self, command: &Command) -> Option<String> {
         let Command::RemoveNode { .. } = command else { return None };
         if self.settings.feature_level < LAST_COPY_LEVEL {

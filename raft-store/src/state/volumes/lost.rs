@@ -1,7 +1,7 @@
-//! Contents of volumes that a living node has lost, because its disk was replaced or its volumes were removed.
+//! Volume content lost by a live node, because its disk was replaced or its volumes were removed.
 //!
-//! Copies replace them, as after the node's death. But the machine's own disk still exists, so the machine moves to a
-//! node with a copy and takes its disk along.
+//! Copies take over, as after a node failure. But the machine's own disk still exists, so the machine migrates with it
+//! to a node that has a copy.
 
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, VolumePrimary, VolumeRecord, VolumeRepair};
@@ -13,13 +13,13 @@ use crate::codes;
 use crate::command::{Command, Outcome, VolumeCommand};
 
 impl State {
-    /// The home of a volume reports that it no longer has the content.
+    /// The primary reports that it no longer has the content.
     pub(super) fn lose_content(&mut self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<Outcome, Refusal> {
         let volumes = self.abandoned(self.volume_on_primary(actor, id, epoch)?);
         Ok(self.put_changed(volumes))
     }
 
-    /// Why a machine that cannot get this volume waits, in words that follow its name.
+    /// Why a machine is waiting for this volume, phrased to follow its name.
     pub(in crate::state) fn volume_wait_reason(&self, volume: &VolumeRecord, primary: VolumePrimary) -> String {
         let name = &volume.name;
         let holder = if primary.lost { good_copies(volume, primary).next() } else { Some(primary.node) };
@@ -33,7 +33,7 @@ impl State {
         }
     }
 
-    /// Refuses to move machines whose owner has lost a volume to a node without a copy of it.
+    /// After its owner has lost a volume, a machine may move only to a node with a copy.
     pub(super) fn check_copy(
         &self,
         (machine, group): (&MachineRecord, &PlacementGroup<'_>),
@@ -50,8 +50,8 @@ impl State {
             .hint(format!("smartnode volume inspect {name}")))
     }
 
-    /// The machines of a node that do not start there because their volumes are on other nodes: the node has lost them,
-    /// or another machine has taken them along. A requested repair also moves running and stopped machines.
+    /// The machines on a node that cannot start because their volumes are elsewhere: the node lost them, or they moved
+    /// with another machine. After a repair request, this includes running and stopped machines.
     pub fn stranded_machines(&self, node: NodeId) -> impl Iterator<Item = &MachineRecord> + '_ {
         let is_requested = |volume: &VolumeRecord| volume.repair() == Some(VolumeRepair::FromCopy);
         let has_repairs = self.volumes_on(node).any(is_requested);
@@ -71,8 +71,7 @@ impl State {
         })
     }
 
-    /// Describes for people how old the copy was with which a volume just continued, in words that follow the name of
-    /// its node.
+    /// Audit details with the age of the copy that a volume resumed from, phrased to follow the node's name.
     pub(in crate::state) fn resume_details(&self, command: &Command) -> Option<String> {
         let Command::Volume(command) = command else { return None };
         let VolumeCommand::Resume { volume, as_of_ms, .. } = **command else { return None };

@@ -1,5 +1,4 @@
-//! Volumes whose home or content changes while no machine uses them: they move to another node, or get content that a
-//! node keeps aside.
+//! Changes to unused volumes: moving the primary to another node, and restoring retained content.
 
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Desired, EpochOrigin, MachineRecord, Role, VolumePrimary, VolumeRecord, check_volume};
@@ -15,16 +14,16 @@ use crate::command::{Outcome, RestoreRetained};
 const SERVICE_HINTS_LEVEL: u32 = 4;
 
 impl State {
-    /// The machine that keeps a volume where it is, because it has an owner that is part of the cluster.
+    /// A machine that pins the volume to its node, because its owner is still in the cluster.
     pub fn held_by(&self, volume: &VolumeRecord) -> Option<&MachineRecord> {
         let is_placed =
             |user: &&MachineRecord| user.placement.is_some_and(|placement| self.nodes.contains_key(&placement.node));
         self.users_of(volume).into_iter().find(is_placed)
     }
 
-    /// Makes another node the home of a volume that no machine uses. The present home requests this once the other node
-    /// has the whole content. Other nodes may request it when they have judged the home to be dead, as in a takeover;
-    /// the new home must then have a good copy.
+    /// Changes the primary of an unused volume. The current primary requests this once the target has all content.
+    /// Other nodes may request it after declaring the primary dead, as in a takeover; the target must then have a good
+    /// copy.
     pub(super) fn set_volume_primary(
         &mut self,
         actor: NodeId,
@@ -64,7 +63,7 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// Gives a volume content that a node keeps aside. Creates the volume if there is none with that name.
+    /// Restores a volume from content retained on a node. Creates the volume if it does not exist.
     pub(super) fn restore_retained(&mut self, request: &RestoreRetained) -> Result<Outcome, Refusal> {
         let RestoreRetained {
             tenant,
@@ -116,8 +115,8 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    /// Checks that a volume can get other content on a node: its present content must be there, so that it can be kept
-    /// aside, or there must be none.
+    /// Checks that a volume's content can be replaced on `node`. Any current content must be on that node, so that it
+    /// can be retained.
     fn check_replaceable(&self, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
         let (name, to) = (&volume.name, self.name_of(node));
         let refuse = |message: String, hint: String| Err(volume_error(codes::IN_USE, name, message).hint(hint));
@@ -157,7 +156,7 @@ impl State {
         }
     }
 
-    /// The command by which a user stops a machine from using a volume.
+    /// A hint for removing a machine that uses a volume.
     pub(super) fn delete_hint(&self, machine: &MachineRecord) -> String {
         let service =
             self.index.machine_services.get(&machine.id).filter(|_| self.settings.feature_level >= SERVICE_HINTS_LEVEL);
@@ -169,8 +168,7 @@ impl State {
         }
     }
 
-    /// The command by which a user stops a machine. A machine of a service would be made again, so the service has to
-    /// be stopped.
+    /// A hint for stopping a machine. A service would recreate its machine, so the service must be stopped instead.
     pub(super) fn stop_hint(&self, machine: &MachineRecord) -> String {
         match self.index.machine_services.get(&machine.id) {
             Some((_, service)) => format!("stop its service first: smartnode service scale {service}=0"),

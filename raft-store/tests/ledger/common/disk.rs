@@ -1,6 +1,6 @@
-//! A disk in memory that can lose power: as on real disks, unsynced writes survive in part.
+//! An in-memory disk that can lose power. As on real disks, some unsynced writes survive.
 //!
-//! After a power cut all handles of the running node fail, so that none of its writes can reach the platter any more.
+//! After a power cut all open handles fail, so the running node can persist nothing more.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -144,7 +144,7 @@ impl Inner {
     }
 }
 
-/// The disk. Clones are the same disk.
+/// Clones share the same disk.
 #[derive(Clone)]
 pub struct MemoryDisk {
     inner: Arc<Mutex<Inner>>,
@@ -208,7 +208,7 @@ impl MemoryDisk {
         self.inner().full = full;
     }
 
-    /// Whether the power was cut since this handle was made.
+    /// Whether the power was cut since this handle was created.
     pub fn is_off(&self) -> bool {
         self.inner().boot != self.boot
     }
@@ -234,7 +234,6 @@ impl MemoryDisk {
         found
     }
 
-    /// The present content of a file.
     pub fn bytes(&self, name: &str) -> Vec<u8> {
         self.inner().files[name].cached.clone()
     }

@@ -36,7 +36,7 @@ pub async fn poll_pause() {
     tokio::time::sleep(Duration::from_millis(5)).await;
 }
 
-/// Waits until `look` returns a value.
+/// Waits until `check` returns a value.
 pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + testing::deadline();
     loop {
@@ -48,14 +48,14 @@ pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> 
     }
 }
 
-/// The network. Calls from or to a node that is down, or across a cut, are never answered.
+/// Simulated network. Calls from or to a stopped node, or across a partition, never get a response.
 #[derive(Default)]
 pub struct Net {
     routers: Mutex<BTreeMap<NodeId, Router>>,
     roles: Mutex<BTreeMap<NodeId, Role>>,
-    /// Cuts in one direction.
+    /// One-way partitions, as `(from, to)`.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
-    /// Calls of this kind from this node are never answered.
+    /// Calls of this kind from this node never get a response.
     pub muted: Mutex<BTreeSet<(NodeId, Kind)>>,
     /// Nodes that were called, with the kinds of the calls.
     pub called: Mutex<BTreeSet<(NodeId, Kind)>>,
@@ -90,7 +90,7 @@ impl Net {
     }
 }
 
-/// The network of one node.
+/// One node's connection to the network.
 pub struct Link {
     pub net: Arc<Net>,
     pub me: NodeId,
@@ -116,7 +116,7 @@ impl Rpc for Link {
             // A handler continues after its caller has given up, as on a real network.
             let peer = Peer { id: self.me, role };
             let response = tokio::spawn(async move { router.serve(peer, kind, body).await }).await;
-            // The answer needs a connection, too.
+            // The response needs a working link too.
             if muted() || self.net.route(to, self.me).is_none() {
                 return std::future::pending().await;
             }
@@ -126,7 +126,6 @@ impl Rpc for Link {
     }
 }
 
-/// Entropy from a seed.
 #[derive(Debug)]
 struct SeededEntropy(Mutex<SmallRng>);
 
@@ -155,18 +154,17 @@ impl GossipHints for TestEnvironment {
     }
 }
 
-/// One host.
 pub struct Host {
     pub id: NodeId,
     pub disk: MemoryDisk,
     pub ledger: Option<Ledger>,
     pub role: Role,
     pub seed: u64,
-    /// How far its wall clock is behind, from its next start on.
+    /// Wall clock lag, effective from the host's next start.
     pub clock_lag: Duration,
 }
 
-/// A wall clock that is wrong.
+/// A wall clock that lags by a fixed duration.
 #[derive(Debug)]
 struct LaggingClock(Duration);
 
@@ -179,7 +177,6 @@ impl Clock for LaggingClock {
     }
 }
 
-/// The cluster.
 pub struct Cluster {
     pub net: Arc<Net>,
     pub hosts: Vec<Host>,
@@ -250,7 +247,7 @@ pub fn place(machine: MachineId, expected_epoch: u64, on: NodeId) -> Command {
 }
 
 impl Cluster {
-    /// `count` hosts (numbered from 1) that are running and know each other, without a cluster yet.
+    /// Starts `count` connected hosts, numbered from 1, without initializing a cluster.
     pub async fn new(count: u8) -> Self {
         Cluster::with_roles(&vec![Role::Voter; count.into()]).await
     }
@@ -275,7 +272,7 @@ impl Cluster {
         cluster
     }
 
-    /// The same with a cluster: the first host has created it, and all others were admitted.
+    /// Starts `count` hosts, initializes a cluster on the first and admits the others.
     pub async fn bootstrap(count: u8) -> Self {
         let cluster = Cluster::new(count).await;
         cluster.init().await;
@@ -375,7 +372,7 @@ impl Cluster {
         }
     }
 
-    /// Ends a host in the way of SIGKILL: unsynced writes stay in the kernel, so nothing is lost.
+    /// Stops a host as SIGKILL would: unsynced writes stay in the kernel, so nothing is lost.
     pub async fn kill(&mut self, at: usize) {
         let host = &mut self.hosts[at];
         self.net.routers.lock().unwrap().remove(&host.id);
@@ -384,7 +381,7 @@ impl Cluster {
         }
     }
 
-    /// The leader, which considers itself the leader and has the answers of a majority.
+    /// Waits for a leader and returns its host index.
     pub async fn leader(&self) -> usize {
         eventually("somebody leads", || self.current_leader()).await
     }

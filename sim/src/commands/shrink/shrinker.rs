@@ -1,9 +1,8 @@
-//! Chooses the next smaller run to try. It is pure: the caller reports the result of each run.
+//! Chooses the next smaller run to try. Pure: the caller reports each result.
 //!
-//! Any change of the settings changes the whole run, so nothing is monotonic, and every candidate has to be run. The
-//! most useful reductions come first: nodes one by one, then whole kinds of faults, then seconds and operations by
-//! halves, then actions of the plan in chunks of half, a quarter and so on, down to single ones. After a success the
-//! round begins again.
+//! Any change of settings changes the whole run, so nothing is monotonic and every candidate must be run. The most
+//! useful reductions come first: nodes one by one, then whole fault kinds, then seconds and operations by halves, then
+//! plan actions in halves, quarters and so on down to single ones. After each successful reduction the search restarts.
 
 use smartnode_sim::faults::{Fault, Faults, Skip};
 use smartnode_sim::limits::OPERATIONS_MAX;
@@ -26,12 +25,12 @@ pub struct Shrinker {
     /// Smaller variants of the smallest failing run, in the order in which they are tried.
     candidates: Vec<Settings>,
     next: usize,
-    /// Whether a run without any fault succeeded: smaller ones would hardly fail.
+    /// A run without faults has passed, so smaller fault-free runs are not tried.
     needs_faults: bool,
 }
 
 impl Shrinker {
-    /// Starts at a run that fails, and its report.
+    /// Starts from a failing run and its report.
     pub fn new(smallest: Settings, report: Option<&Report>) -> Self {
         let (actions, operations) = sizes(report);
         let mut shrinker =
@@ -50,7 +49,8 @@ impl Shrinker {
         self.candidates.get(self.next).cloned()
     }
 
-    /// Takes the result of the run from [`Shrinker::candidate`]: the report if that run failed in the same way.
+    /// Records the result of the run from [`Shrinker::candidate`]: `Some` with its report if it failed with the same
+    /// kind of violation.
     pub fn record(&mut self, failed: Option<Option<&Report>>) {
         let Some(report) = failed else {
             self.needs_faults |= self.candidates[self.next].faults == Faults::of([]);
@@ -87,7 +87,7 @@ impl Shrinker {
         all
     }
 
-    /// Leaves out halves of the remaining actions, then quarters, down to single ones.
+    /// Skips halves of the remaining actions, then quarters, down to single ones.
     fn fewer_actions(&self) -> Vec<Settings> {
         let skip = self.smallest.skip.clone().unwrap_or_default();
         let left: Vec<u64> = (0..self.actions).filter(|action| !skip.has(*action)).collect();

@@ -35,7 +35,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(250);
 const EPISODE_US: std::ops::Range<u64> = 5_000_000..10_000_000;
 /// Most outages outlast a lease, and so cause a failover.
 const OUTAGE_US: std::ops::Range<u64> = 6_000_000..14_000_000;
-/// Episodes and dedications end this long before the calm, which leaves time for repairs.
+/// Episodes and dedications end this long before the fault-free phase, which leaves time for repairs.
 const WIND_DOWN_US: u64 = 8_000_000;
 /// A tenant without machines, so that dedicating a node to it confines no other workload.
 const OTHER_TENANT: &str = "register-0";

@@ -1,4 +1,4 @@
-//! The console through an update, a death and a partition; all its forms; and from a laptop.
+//! The console during an update, a node failure and a partition; all its forms; and remote access.
 #![expect(clippy::disallowed_methods, reason = "writes the files of a project")]
 
 use std::io::{BufRead, BufReader};
@@ -93,7 +93,7 @@ fn console_reflects_update_node_death_and_partition() {
     browser.wait_text("This session is over");
 }
 
-/// Forms with what is typed into them, in an order in which each is possible.
+/// Forms and their inputs, ordered so that each one is valid when reached.
 const FORMS: &[(&str, &[(&str, &str)])] = &[
     ("tenant-create", &[("Name", "acme"), ("Memory", "2g")]),
     ("tenant-change/acme", &[("Machines", "5"), ("Memory", "")]),
@@ -167,7 +167,7 @@ fn forms_and_their_cli_equivalents_work() {
     }
 }
 
-/// A command that ends with the test.
+/// Kills the process on drop.
 struct ChildGuard(Child);
 
 impl Drop for ChildGuard {

@@ -1,6 +1,5 @@
-//! Databases that are written to all the time, while they move and lose their hosts. After a move they have every
-//! acknowledged write, and after a host's death every acknowledged write older than the copy from which the database
-//! continues.
+//! Databases under continuous writes while they move and lose their hosts. A move keeps every acknowledged write. A
+//! failover keeps every acknowledged write older than the copy that it resumes from.
 #![expect(clippy::disallowed_methods, reason = "clients of databases, with threads, files and clocks of their own")]
 
 mod postgres;
@@ -23,7 +22,7 @@ const WRITES_MIN: u64 = 50;
 /// The cluster's time may be ahead of the clock by this much.
 const CLOCK_SLACK_MS: u64 = 5;
 
-/// A client: the number of its run, and its number in that run.
+/// Run number, and client number within that run.
 type Client = (u32, u32);
 /// The last write of each client. Each writes 1, 2, 3 and so on.
 type LastWrites = BTreeMap<Client, u64>;
@@ -32,7 +31,7 @@ type LastWrites = BTreeMap<Client, u64>;
 struct Receipt {
     client: Client,
     write: u64,
-    /// Its time, by the clock of all hosts.
+    /// Wall clock time, which all hosts share.
     at_ms: u64,
 }
 
@@ -42,7 +41,7 @@ trait Database {
     fn create(&self, cluster: &Cluster);
     /// Starts clients on a host, which write until their connections end.
     fn write(&self, cluster: &Cluster, at: usize, run: u32) -> JoinHandle<Vec<Receipt>>;
-    /// The writes in the database, read from a host; `None` while there is no answer. Panics when the data is damaged.
+    /// Reads the stored writes through a host, or `None` if the database does not respond. Panics on damaged data.
     fn last_writes(&self, cluster: &Cluster, at: usize) -> Option<LastWrites>;
 }
 
@@ -54,7 +53,7 @@ fn db_node(cluster: &Cluster, at: usize) -> usize {
     owner(&cluster.inspect(at, "db").expect("it is known")).expect("it has a node")
 }
 
-/// Time of the newest complete copy, once that is later than `after`.
+/// Waits for a complete copy newer than `after`, and returns its time.
 fn wait_copy(cluster: &Cluster, at: usize, after: u64) -> u64 {
     let check = || {
         let volume: Value = cluster.get(at, "/v1/tenants/default/volumes/data")?;
@@ -74,7 +73,7 @@ fn start_clients(cluster: &Cluster, database: &dyn Database, at: usize, run: u32
     clients
 }
 
-/// Asserts that the database has all its earlier writes, and those acknowledged before this time. Returns its writes.
+/// Asserts that the database has its `previous` writes and those acknowledged before `until_ms`. Returns its writes.
 fn expect_writes(
     cluster: &Cluster,
     database: &dyn Database,

@@ -1,4 +1,4 @@
-//! Virtual machines as people bring them: a cloud image of Debian, and a CD under UEFI.
+//! Real-world VMs: a Debian cloud image, and a CD under UEFI.
 #![expect(clippy::disallowed_methods, reason = "writes the files that a user brings")]
 
 use std::fs;
@@ -12,7 +12,7 @@ use smartnode_tests::routers::shell;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, poll};
 
-/// The first boot of Debian under emulation.
+/// Timeout for Debian's first boot under emulation.
 const FIRST_BOOT: Duration = Duration::from_secs(600);
 const USER_DATA: &str = "#cloud-config
 write_files:
@@ -84,7 +84,7 @@ fn a_cloud_image_boots_serves_moves_live_and_outlives_its_host() {
 fn a_cd_boots_by_uefi_without_virtio_and_moves_live() {
     let cluster = Cluster::new(2, "uefi");
     let at = cluster.path("cd").display().to_string();
-    // The kernel is a program of UEFI, which the firmware's shell starts.
+    // The kernel is a UEFI application, which the firmware's shell starts.
     shell(&format!(
         "mkdir {at}; cd {at}; mcopy -i {0} ::vmlinuz linux.efi; mcopy -i {0} ::initrd initrd
          echo 'fs0:\\linux.efi initrd=initrd console=ttyS0 quiet tsc=reliable' > startup.nsh

@@ -1,4 +1,4 @@
-//! Tests that take minutes, with programs that people run: `make proofs`.
+//! End-to-end tests with real third-party software, which take minutes: `make proofs`.
 
 mod cold_start;
 mod console;

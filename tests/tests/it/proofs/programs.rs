@@ -1,5 +1,5 @@
-//! Programs from ordinary images: a Debian with nginx, PostgreSQL, Redis and a Python application, built by umoci and
-//! pulled from a registry. Each does its job, is moved, and continues with its data.
+//! Real applications from ordinary images: Debian with nginx, PostgreSQL, Redis and a Python app, built by umoci and
+//! pulled from a registry. Each serves requests, is moved, and keeps its data.
 #![expect(clippy::disallowed_methods, reason = "makes trees of files")]
 
 use std::path::PathBuf;
@@ -47,11 +47,11 @@ END
 
 struct Program {
     name: &'static str,
-    /// Its published port, and the port in the machine.
+    /// `HOST_PORT:MACHINE_PORT`.
     publish: &'static str,
-    /// The configuration in its image, as options of `umoci config`.
+    /// Image configuration, as `umoci config` options.
     config: &'static [&'static str],
-    /// A request to it on the same host. If the program can count, it answers with the number of such requests.
+    /// A client command for the same host. Stateful applications respond with the number of such requests.
     probe: &'static [&'static str],
 }
 
@@ -115,7 +115,7 @@ const PROGRAMS: [Program; 4] = [
 /// Time-out for fetching, unpacking and moving hundreds of megabytes.
 const TRANSFER_TIMEOUT: &str = "10m";
 
-/// The Debian that `scripts/setup images` creates beside the programs under test.
+/// The Debian root file system that `scripts/setup images` creates in the target directory.
 fn debian() -> PathBuf {
     let root = smartnode().ancestors().nth(2).expect("a target directory").join("proofs/debian");
     assert!(root.exists(), "{} is not there: scripts/setup images", root.display());
@@ -143,7 +143,7 @@ pub fn push(cluster: &Cluster, registry: &Registry) {
     }
 }
 
-/// The answer of a program to a client on a host, once there is one.
+/// Waits until the application responds to a client on a host, and returns the response.
 fn wait_response(cluster: &Cluster, at: usize, program: &Program) -> String {
     let probe = || {
         let reply = cluster.run_on(at, "timeout", &[&["10"][..], program.probe].concat());

@@ -116,7 +116,7 @@ fn a_memory_alarm_is_explained(cluster: &Cluster) {
 #[ignore = "needs root and namespaces"]
 fn rabbitmq_loses_no_record_and_its_refusals_are_explained() {
     let cluster = Cluster::new(1, "amqp");
-    // The broker would start one that outlives it.
+    // Otherwise the broker would start an epmd that outlives it.
     let _epmd = serve(&cluster, "epmd", "", &[]);
     let _broker = serve(&cluster, "/usr/lib/rabbitmq/bin/rabbitmq-server", "", &environment(&cluster));
     poll::until("the broker starts", || (queues(&cluster, "bind smartnode #").code == 0).then_some(()));

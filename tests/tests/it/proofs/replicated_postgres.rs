@@ -1,4 +1,4 @@
-//! The example in docs/volumes.md for data of which not even a second may be lost: PostgreSQL with its own replication.
+//! The zero-data-loss example in docs/volumes.md: PostgreSQL with its own replication.
 #![expect(clippy::disallowed_methods, reason = "reads a page, and writes a compose file")]
 
 use std::path::Path;

@@ -38,7 +38,7 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Runs a server until it answers with these words.
+/// Runs a server until it responds with `expected`.
 fn expect_response(cluster: &Cluster, mut command: Command, port: u16, expected: &str) {
     let _running = ChildGuard(command.stdin(Stdio::null()).process_group(0).spawn().expect("it starts"));
     let url = format!("http://127.0.0.1:{port}/");

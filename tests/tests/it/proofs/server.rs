@@ -1,4 +1,4 @@
-//! Servers of others that end with their proof.
+//! Third-party servers that stop with their test.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-/// A program that is killed with its handle, together with those that it has started.
+/// A process that is killed on drop, together with its children.
 pub struct Server(Child);
 
 impl Server {

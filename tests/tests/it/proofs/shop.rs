@@ -1,5 +1,5 @@
-//! A shop of programs that people run: a proxy, web servers, a queue in Redis, a worker, and PostgreSQL on a volume
-//! with a copy. Updates and moves do not affect its customers, and it survives the death of any node.
+//! A realistic shop: a proxy, web servers, a Redis queue, a worker, and PostgreSQL on a volume with a copy. Updates and
+//! moves do not affect customers, and the shop survives the death of any node.
 #![expect(clippy::disallowed_methods, reason = "times what customers meet")]
 
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ const PROXY: &str = r"
         exit;
     }";
 
-/// A web server that answers with its release, and puts orders into the queue.
+/// A web server that responds with its release and puts orders into the queue.
 const WEB: &str = r"
     socket(S, 2, 1, 0) && bind(S, pack('S n x12', 2, 80)) && listen(S, 128) or die $!;
     while (accept(C, S)) {

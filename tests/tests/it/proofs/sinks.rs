@@ -9,7 +9,7 @@ use smartnode_tests::{Cluster, poll};
 
 use super::server::Server;
 
-/// Debian's own, which has its libraries.
+/// Debian's Python, which has the required libraries.
 pub const PYTHON: &str = "/usr/bin/python3";
 
 /// Starts a server on the host. Its output goes to the file `out`.

@@ -1,14 +1,14 @@
-//! The init process of a machine, and the health and past runs of its program.
+//! A machine's init process, health checks and past runs.
 
 use fabric::model;
 use serde::{Deserialize, Serialize};
 
-/// What a machine is.
+/// The kind of machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
-    /// Programs on the kernel of their host.
+    /// A container that shares the host's kernel.
     #[default]
     Container,
     /// A virtual machine, with a kernel of its own.
@@ -16,7 +16,6 @@ pub enum MachineKind {
 }
 
 impl MachineKind {
-    /// Whether it is the default.
     pub fn is_default(&self) -> bool {
         *self == MachineKind::default()
     }
@@ -39,19 +38,18 @@ impl From<model::MachineKind> for MachineKind {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Init {
-    /// One of the fabric's, unless the machine's program is one that has to be pid 1, such as systemd.
+    /// The built-in init, unless the command must be pid 1, such as systemd.
     #[default]
     Auto,
-    /// One of the fabric's, which reaps what the program leaves behind and passes signals on.
+    /// The built-in init, which reaps orphans and forwards signals.
     Reaper,
-    /// The program itself.
+    /// The command itself.
     Program,
-    /// The program itself, which is systemd: with control groups of its own, and `/run` and `/tmp` in memory.
+    /// The command itself, set up for systemd: with its own cgroups, and `/run` and `/tmp` in memory.
     Systemd,
 }
 
 impl Init {
-    /// Whether it is the default.
     pub fn is_default(&self) -> bool {
         *self == Init::default()
     }
@@ -79,7 +77,7 @@ impl From<model::Init> for Init {
     }
 }
 
-/// How a machine's health is checked. Where it is silent, the image decides.
+/// A machine's health check. Unset fields use the image's values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -88,19 +86,19 @@ pub struct HealthCheck {
     /// image's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub test: Vec<String>,
-    /// Between two checks; 0 means the image's, or 30 s.
+    /// Interval between checks. 0 uses the image's value, or 30 s.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub interval_ms: u64,
-    /// A check that takes longer has failed; 0 means the image's, or 30 s.
+    /// Timeout of one check. 0 uses the image's value, or 30 s.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub timeout_ms: u64,
-    /// Checks that fail so soon after the start do not count.
+    /// Failures within this period after the start are ignored.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub start_period_ms: u64,
-    /// So many failures in a row make it unhealthy; 0 means the image's, or 3.
+    /// Consecutive failures that mark the machine unhealthy. 0 uses the image's value, or 3.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub retries: u64,
-    /// An unhealthy program is left running instead of being started again.
+    /// Leave an unhealthy process running instead of restarting it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub report_only: bool,
 }
@@ -110,7 +108,7 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl HealthCheck {
-    /// Whether it leaves everything to the image.
+    /// Whether no field overrides the image.
     pub fn is_default(&self) -> bool {
         *self == HealthCheck::default()
     }
@@ -130,16 +128,16 @@ impl From<model::HealthCheck> for HealthCheck {
     }
 }
 
-/// What the health checks of a machine say.
+/// The result of a machine's health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
     /// No check has passed yet.
     Starting,
-    /// The last ones passed.
+    /// Recent checks passed.
     Healthy,
-    /// Too many failed in a row.
+    /// Too many consecutive checks failed.
     Unhealthy,
 }
 
@@ -153,19 +151,19 @@ impl From<model::Health> for Health {
     }
 }
 
-/// A run of a machine's program that is over.
+/// A finished run of a machine's main process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct PastRun {
-    /// When it began; 0 when the program did not start.
+    /// Start time, or 0 if the process did not start.
     pub started_ms: u64,
-    /// When it ended.
+    /// Exit time.
     pub ended_ms: u64,
     /// Exit code, or 128 + signal.
     pub exit_code: i32,
-    /// Why it ended.
+    /// Why the process exited.
     pub reason: String,
-    /// What it printed last.
+    /// The last lines of output.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_lines: Vec<String>,
 }

@@ -3,51 +3,51 @@
 use fabric::model;
 use serde::{Deserialize, Serialize};
 
-/// In what order a machine is replaced.
+/// The order of steps when a machine is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum UpdateOrder {
-    /// The new one is ready before the old one goes.
+    /// The new machine is ready before the old one stops.
     StartFirst,
-    /// The old one is gone before the new one starts.
+    /// The old machine is removed before the new one starts.
     StopFirst,
 }
 
-/// What follows when new machines do not get ready.
+/// The action to take when new machines do not become ready.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
-    /// Machines are again made of what was well before.
+    /// Revert to the last healthy template.
     #[default]
     Rollback,
-    /// All stay as they are, until somebody decides.
+    /// Pause until a user intervenes.
     Pause,
-    /// The next ones are replaced all the same.
+    /// Keep replacing machines.
     Continue,
 }
 
-/// How the machines of a service are replaced by others.
+/// The rolling update policy of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct UpdatePolicy {
-    /// Machines that are replaced at once.
+    /// Number of machines replaced concurrently.
     pub parallelism: u32,
-    /// Absent: `stop-first` for machines that are exclusive or have an address of their own, else `start-first`.
+    /// Defaults to `stop-first` for machines that are exclusive or have a static address, otherwise `start-first`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<UpdateOrder>,
-    /// What follows when a new machine does not get ready.
+    /// The action to take when a new machine does not become ready.
     pub on_failure: OnFailure,
-    /// A new machine stays ready for so long before it counts.
+    /// How long a new machine must stay ready to count as successful.
     pub monitor_ms: u64,
-    /// A new machine that is not ready by then has failed.
+    /// How long a new machine may take to become ready.
     pub ready_within_ms: u64,
-    /// A machine that goes serves for so long what it has begun, while ports and names lead to others already. One without
-    /// open connections goes earlier.
+    /// How long an old machine may finish in-flight work after it stops receiving traffic. It stops earlier if it has
+    /// no open connections.
     pub drain_ms: u64,
-    /// A new machine that runs takes the place of an old one even if its health check fails.
+    /// Let a running new machine replace an old one even if its health check fails.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_health: bool,
 }
@@ -60,7 +60,7 @@ impl Default for UpdatePolicy {
 
 impl From<UpdatePolicy> for model::UpdatePolicy {
     fn from(policy: UpdatePolicy) -> Self {
-        // Whether health checks matter is an option of the service there.
+        // The model stores `ignore_health` in the service options.
         let UpdatePolicy { parallelism, order, on_failure, monitor_ms, ready_within_ms, drain_ms, ignore_health: _ } =
             policy;
         let order = order.map(|order| match order {

@@ -21,7 +21,7 @@ use crate::output;
 use crate::progress::Progress;
 use crate::session::Session;
 
-/// Simultaneous writes: those that arrive together share a transaction.
+/// Concurrent writes. Writes that arrive together share a transaction.
 const CONCURRENCY: usize = 32;
 
 /// A request that writes one key.
@@ -30,7 +30,7 @@ struct KeyWrite {
     value: Vec<u8>,
 }
 
-/// The requests that write the keys of one store to `app`. Keys that have expired since the backup are left out.
+/// Builds the requests that write one store's keys to `app`. Skips keys that have expired since the backup.
 fn key_writes(session: &Session, app: &str, part: PushV1, now_ms: u64, keys: &mut BTreeSet<String>) -> Vec<KeyWrite> {
     let mut writes = Vec::new();
     for entry in part.entries {
@@ -44,7 +44,6 @@ fn key_writes(session: &Session, app: &str, part: PushV1, now_ms: u64, keys: &mu
     writes
 }
 
-/// `app kv restore`.
 pub async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { app, source, of, replace } = args;
     get_app(session, &app).await?;

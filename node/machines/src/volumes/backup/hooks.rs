@@ -1,7 +1,7 @@
-//! Commands that run before and after the content for a backup is taken, in the machine that writes to the volume: a
-//! database can bring its files into order, or write a dump.
+//! Commands that run before and after a backup's capture, in the machine that writes to the volume, so that a database
+//! can flush its files or write a dump.
 //!
-//! Only operators make backups, and they may run programs in any machine. No part of a command is put together from
+//! Only operators create backups, and they may already run commands in any machine. No part of a command is built from
 //! names or other input.
 
 use std::time::Duration;
@@ -17,19 +17,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 
-/// How long a command may take.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(1_800);
-/// How long the output of a command is read after its end.
+/// How long a command's output is read after it exits.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Most bytes of the output in an error.
+/// Maximum output included in an error.
 const OUTPUT_TAIL_BYTES: usize = 300;
-/// Bytes that are read at once.
 const READ_BYTES: usize = 4_096;
-/// Most arguments of a command, and most bytes of all of them.
+/// Limits on a command's argument count and total size.
 const ARGUMENTS_MAX: usize = 64;
 const COMMAND_BYTES_MAX: usize = 4_096;
 
-/// The commands of a backup, each a program with its arguments; empty for none.
+/// A backup's hooks, each as an argv. Empty means no hook.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Hooks {
     /// Runs before the backup. If it fails, there is no backup.
@@ -41,15 +39,11 @@ pub struct Hooks {
 }
 
 impl Hooks {
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.before.is_empty() && self.after.is_empty()
     }
 
-    /// Checks their limits.
-    ///
-    /// # Errors
-    /// When a command exceeds them; names it.
+    /// Validates both commands.
     pub fn check(&self) -> Result<(), Refusal> {
         for (field, command) in [("before", &self.before), ("after", &self.after)] {
             let bytes: usize = command.iter().map(String::len).sum();
@@ -68,10 +62,10 @@ impl Hooks {
         Ok(())
     }
 
-    /// Does `work` between the two commands. If only the second one fails, its error is given beside the result.
+    /// Runs `work` between the two hooks. If only `after` fails, its error is returned along with the result.
     ///
     /// # Errors
-    /// When the first command fails; those of `work`.
+    /// Fails if `before` or `work` fails.
     pub async fn around<T>(
         &self,
         (context, volume): (&Context, &VolumeRecord),
@@ -109,7 +103,7 @@ fn hook_error(what: &str, why: &str) -> Refusal {
     Refusal::new("command-failed", format!("{what} {why}"))
 }
 
-/// The machine of this node that writes to a volume, if it is to run. Of several, the first by name.
+/// The local machine that writes to a volume and is meant to run; the first by name if there are several.
 fn writer_of(context: &Context, volume: &VolumeRecord) -> Option<MachineId> {
     let writes = |machine: &&MachineRecord| {
         machine.tenant == volume.tenant
@@ -122,7 +116,7 @@ fn writer_of(context: &Context, volume: &VolumeRecord) -> Option<MachineId> {
     })
 }
 
-/// Reads the output of a program, and keeps its end.
+/// Reads to EOF and keeps the last bytes.
 async fn read_tail(mut reader: impl AsyncRead + Unpin, output: &mut Vec<u8>) {
     let mut bytes = [0; READ_BYTES];
     while let Ok(count @ 1..) = reader.read(&mut bytes).await {
@@ -131,7 +125,7 @@ async fn read_tail(mut reader: impl AsyncRead + Unpin, output: &mut Vec<u8>) {
     }
 }
 
-/// Runs a command to its end; gives why it has failed.
+/// Runs a command to completion.
 async fn run(context: &Context, machine: MachineId, command: &[String]) -> Result<(), String> {
     if command.is_empty() {
         return Ok(());
@@ -142,7 +136,7 @@ async fn run(context: &Context, machine: MachineId, command: &[String]) -> Resul
     wait_for_exit(session.process, HOOK_TIMEOUT).await
 }
 
-/// Waits for a program, and ends it when it takes too long.
+/// Waits for a process, and kills it after `limit`.
 async fn wait_for_exit(process: ExecStream, limit: Duration) -> Result<(), String> {
     let ExecStream { stdin, stdout, stderr, mut exit } = process;
     drop(stdin);
@@ -159,7 +153,7 @@ async fn wait_for_exit(process: ExecStream, limit: Duration) -> Result<(), Strin
             (&mut exit).await
         };
         let code = timeout(limit, exited).await;
-        // Processes that it has started may keep its outputs open.
+        // Child processes may keep the outputs open.
         if !at_eof && matches!(code, Ok(Ok(1..))) {
             let _ = timeout(DRAIN_TIMEOUT, reading).await;
         }
@@ -185,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs a program with this output and exit code; without a code, it does not end, and keeps its output open.
+    /// Simulates a process with this output and exit code. Without a code, it never exits or closes its output.
     async fn run_mock(stdout: &str, stderr: &str, code: Option<i32>) -> Result<(), String> {
         let (exit_tx, exit) = oneshot::channel();
         let (near, _far) = tokio::io::duplex(64);

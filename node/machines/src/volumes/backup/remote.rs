@@ -1,4 +1,4 @@
-//! Asks a volume's home to back it up, and follows the progress there.
+//! Forwards a backup request to the volume's primary and relays its progress.
 
 use std::time::Duration;
 
@@ -18,35 +18,31 @@ use super::create;
 use crate::context::{Context, Starting, started};
 use crate::operations::Progress;
 
-/// A stream that asks a volume's home for a backup.
+/// Requests a backup from a volume's primary and streams its progress.
 pub const BACKUP: Kind = 366;
 
-/// How long that node may take to begin.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// [`BACKUP`].
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct BackupRequestV1 {
-    /// The volume.
     pub volume: VolumeId,
     /// The request as the API's JSON: new versions can add fields to it.
     pub json: Vec<u8>,
 }
 
-/// The home's messages on that stream.
+/// A progress message from the primary.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct BackupProgressV1 {
-    /// The phase of the backup.
     pub phase: String,
     /// 0 to 1000.
     pub permille: u32,
-    /// None while the backup is under way; then its end, with the refusal if it failed.
+    /// `None` while in progress; then `Some(None)` on success, or the error.
     pub outcome: Option<Option<Refusal>>,
 }
 
 records!(BackupRequestV1 = (494, 1), BackupProgressV1 = (495, 1));
 
-/// The result for a client: an error also if the backup is made, but a later step has failed.
+/// Also returns an error if the backup was created but a later step failed.
 fn to_result(created: Result<StoredBackup, Refusal>) -> Result<(), Refusal> {
     match created?.warning {
         None => Ok(()),
@@ -57,10 +53,10 @@ fn to_result(created: Result<StoredBackup, Refusal>) -> Result<(), Refusal> {
     }
 }
 
-/// Backs up a volume, whichever node is its home.
+/// Backs up a volume through its primary.
 ///
 /// # Errors
-/// When there is no backup, or not everything was done as requested.
+/// Fails if no backup was created or any requested step failed.
 pub async fn execute(
     context: &Context,
     volume: &VolumeRecord,

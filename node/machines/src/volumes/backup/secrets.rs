@@ -1,7 +1,7 @@
-//! The secrets of scheduled backups: credentials and keys of their places, and the commands before and after them.
+//! The secrets of scheduled backups: their targets' credentials and keys, and their hooks.
 //!
-//! The ledger stores them encrypted, with a key that is derived from the cluster's CA key, which only some nodes have.
-//! A worker asks one of these when a backup of one of its volumes is due, and stores nothing.
+//! The ledger stores them encrypted with a key derived from the cluster's CA key, which only some nodes have. A worker
+//! requests them from such a node when a backup is due, and stores nothing.
 
 use fabric::ids::VolumeId;
 use fabric::model::{BackupPlan, VolumeRecord};
@@ -19,17 +19,15 @@ use super::hooks::Hooks;
 use crate::context::{Starting, started};
 use crate::secrets::keys::derive_keys;
 
-/// Ask a node that has the CA's key for the place of a volume's backups.
+/// Requests a volume's backup secrets from a node with the CA key.
 pub const OPEN: Kind = 349;
 
-/// [`OPEN`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TargetRequestV1 {
     /// A volume of the requesting node.
     pub volume: VolumeId,
 }
 
-/// The answer to [`OPEN`].
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct TargetResponseV1 {
     /// The API's JSON: new versions can add fields to it.
@@ -41,15 +39,14 @@ records!(TargetRequestV1 = (492, 1), TargetResponseV1 = (493, 1));
 /// The secret part of a schedule.
 #[derive(Default)]
 pub struct ScheduleSecrets {
-    /// Where backups go, with credentials and keys.
+    /// Includes credentials and keys.
     pub target: BackupTarget,
-    /// Commands before and after each.
     pub hooks: Hooks,
     /// Whether a backup of the cluster includes the content of images.
     pub images: bool,
 }
 
-/// The form in which [`Kept`] is encrypted.
+/// The serialized form of [`ScheduleSecrets`].
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(untagged)]
 enum Sealed {
@@ -60,7 +57,7 @@ enum Sealed {
         #[serde(default)]
         images: bool,
     },
-    /// The only form that version 0.3 knows.
+    /// The only form that version 0.3 supports.
     Plain(BackupTarget),
 }
 
@@ -68,10 +65,7 @@ fn keys(cluster: &Cluster) -> Vec<[u8; 32]> {
     cluster.ledger.read(|state| derive_keys(state, BACKUPS_CONTEXT, &[]))
 }
 
-/// Encrypts what a schedule needs for the ledger; `about` is the id of its volume or cluster.
-///
-/// # Errors
-/// On a node without the CA's key.
+/// Encrypts a schedule's secrets for the ledger. `label` is the ID of its volume or cluster. Fails without the CA key.
 pub fn seal(
     cluster: &Cluster,
     label: &str,
@@ -90,7 +84,7 @@ pub fn seal(
     Ok(seal::seal(&key, label, json, entropy))
 }
 
-/// Decrypts what a schedule needs; none if this node lacks the CA's key.
+/// Decrypts a schedule's secrets. `None` without the CA key.
 fn open_local(cluster: &Cluster, label: &str, plan: &BackupPlan) -> Result<Option<Vec<u8>>, Refusal> {
     let keys = keys(cluster);
     if keys.is_empty() {
@@ -116,10 +110,7 @@ fn plan_of(volume: &VolumeRecord) -> Result<&BackupPlan, Refusal> {
     volume.backup.as_deref().ok_or_else(none)
 }
 
-/// The secrets of a volume's scheduled backups.
-///
-/// # Errors
-/// When no voter can be asked for it.
+/// Returns the secrets of a volume's backup schedule, through a voter if needed.
 pub async fn open(cluster: &Cluster, volume: &VolumeRecord) -> Result<ScheduleSecrets, Refusal> {
     let json = match open_local(cluster, &volume.id.to_string(), plan_of(volume)?)? {
         Some(json) => json,
@@ -142,10 +133,7 @@ pub fn open_cluster(cluster: &Cluster, plan: &BackupPlan) -> Result<ScheduleSecr
     parse(&json.ok_or_else(|| Refusal::new("not-ready", "this node has no key of the CA"))?)
 }
 
-/// Serves [`OPEN`], only for the volume's home.
-///
-/// # Errors
-/// For any other node.
+/// Serves [`OPEN`], only to the volume's primary.
 pub async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let context = started(&starting)?;
     let TargetRequestV1 { volume } = rpc::read(&body)?;

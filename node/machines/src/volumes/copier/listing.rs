@@ -1,4 +1,4 @@
-//! Decides which copies of a volume set the ledger lists after a round. Pure.
+//! Decides which copies of a volume set the ledger lists after a sync. No IO.
 //!
 //! The ledger changes one volume per entry, and the primary may die between two entries. A node that has the whole set
 //! therefore stays listed until its replacement is listed for every member.
@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 use fabric::ids::NodeId;
 use fabric::model::VOLUME_COPIES_MAX;
 
-/// The copies of one member after a round.
+/// The copies of one member after a sync.
 #[derive(Debug, Clone)]
 pub struct MemberCopies {
     /// The configured number of copies.
     pub wanted: usize,
     /// Listed nodes that still have their copy.
     pub listed: BTreeSet<NodeId>,
-    /// Nodes that have committed this round.
+    /// Nodes that have committed this sync.
     pub committed: BTreeSet<NodeId>,
 }
 

@@ -25,7 +25,7 @@ fn load(number: u8, on: u8, gib: u64) -> MachineLoad {
     }
 }
 
-/// Nodes with what these machines leave free on them.
+/// Subtracts the machines' guarantees from the nodes' free capacity.
 fn inventory(nodes: impl IntoIterator<Item = Candidate>, machines: &[MachineLoad]) -> Inventory {
     let with_free = nodes.into_iter().map(|mut node| {
         for machine in machines.iter().filter(|machine| machine.node == node.id) {
@@ -41,7 +41,6 @@ fn nodes(count: u8) -> Vec<Candidate> {
     (1..=count).map(fixtures::candidate).collect()
 }
 
-/// The machines where a plan brings them.
 fn apply_plan(machines: &[MachineLoad], steps: &[PlannedMove]) -> Vec<MachineLoad> {
     let to = |machine: &MachineLoad| steps.iter().find(|step| step.machine == machine.machine).map(|step| step.to);
     machines
@@ -126,7 +125,7 @@ fn load_is_the_larger_of_usage_and_guarantee() {
     assert_eq!(MachineLoad::of(&MachineRecord { placement: None, ..record }, None, 0), None);
 }
 
-/// Up to six nodes of several sizes, some of which take no part, and machines on them.
+/// Up to six nodes of various sizes, some ineligible, with machines on them.
 fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<MachineLoad>)> {
     let node = (1u64..16, any::<bool>(), prop::bool::weighted(0.2), prop::bool::weighted(0.1));
     let machine = (0u8..6, 1u64..4, prop::bool::weighted(0.2), prop::bool::weighted(0.2), 0u8..4);
@@ -155,8 +154,7 @@ fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<MachineLoad>)> {
 }
 
 proptest! {
-    /// In any cluster, no node gets fuller than the fullest or emptier than the emptiest was, fixed machines stay, and
-    /// machines that move have room. Plan after plan, it ends.
+    /// The load range never widens, fixed machines stay, moved machines fit, and repeated planning terminates.
     #[test]
     fn balancing_never_worsens_loads_and_terminates((nodes, machines) in clusters()) {
         let mut machines = machines;
@@ -185,7 +183,6 @@ proptest! {
         }
     }
 
-    /// Loads that go up and down a little move nothing.
     #[test]
     fn small_load_gap_causes_no_moves((nodes, machines) in clusters()) {
         let all = inventory(nodes, &machines);

@@ -1,5 +1,4 @@
-//! How the supervisor cares for its machine's health: it runs the checks, decides whether the machine is ready, and
-//! restarts a program that is stuck.
+//! The supervisor's health handling: runs checks, determines readiness and restarts an unhealthy process.
 
 use std::time::Duration;
 
@@ -10,11 +9,11 @@ use crate::limits::READY_UPTIME;
 use crate::supervisor::checks::{HealthChecker, NextCheck};
 use crate::supervisor::report;
 
-/// Default grace period of a program that is stuck.
+/// Default stop grace period for an unhealthy process.
 const UNHEALTHY_GRACE: Duration = Duration::from_secs(10);
 
 impl Supervisor {
-    /// Begins a health check that is due. Returns the time of the next step.
+    /// Starts a health check if one is due. Returns the next wakeup time.
     pub(super) fn poll_health(&mut self, now: Duration) -> Option<Duration> {
         let is_stopping = self.kill_at.or(self.health_kill_at).is_some();
         let checkable = self.status.state == MachineState::Running && !self.should_freeze() && !is_stopping;
@@ -38,8 +37,7 @@ impl Supervisor {
         }
     }
 
-    /// Decides whether the machine is ready: its checks pass or, without checks, it has run for a moment. Returns when
-    /// to look again.
+    /// A machine is ready when its checks pass or, without checks, after a short uptime. Returns the next wakeup time.
     pub(super) fn update_readiness(&mut self, now: Duration) -> Option<Duration> {
         let running = self.status.state == MachineState::Running && !self.should_freeze();
         let health = self.checks.as_ref().map(HealthChecker::health);
@@ -49,7 +47,7 @@ impl Supervisor {
         (running && health.is_none() && now < ready_at).then_some(ready_at)
     }
 
-    /// Handles the end of a health check. An unhealthy program is stopped to be started again, if its restart policy allows that.
+    /// Handles a finished health check. Stops an unhealthy process if its restart policy will start it again.
     pub(super) fn on_check_result(&mut self, now: Duration) {
         let Some(checks) = self.checks.as_ref().filter(|_| self.status.state == MachineState::Running) else { return };
         if checks.health() != Health::Unhealthy {
@@ -69,11 +67,11 @@ impl Supervisor {
         }
     }
 
-    /// Handles the end of the program. True if it was stopped because it was stuck.
+    /// Resets the health state after an exit. Returns whether the process was stopped for being unhealthy.
     pub(super) fn reset_health(&mut self) -> bool {
         let was_stuck = self.health_kill_at.take().is_some();
         if !was_stuck && !self.killed && self.status.health == Some(Health::Unhealthy) {
-            // The program has ended by itself, so its failed checks are not the reason.
+            // The process exited on its own, so the failed checks are not the reason.
             self.status.reason = None;
         }
         (self.status.health, self.status.ready) = (None, Some(false));

@@ -1,4 +1,4 @@
-//! How a virtual machine gets another launch while it is up: at the end of a live move.
+//! Applies a new launch to a running VM at the end of a live migration.
 
 use std::ffi::CString;
 use std::os::fd::OwnedFd;
@@ -12,7 +12,7 @@ use crate::supervisor::clock::boottime;
 use crate::{Frozen, lease, rootfs, sys};
 
 impl Supervisor {
-    /// Returns a copy of the volumes' mounts, out of which no path leads.
+    /// Returns a detached clone of the volume mounts, which no path can escape.
     pub(super) fn reload(&mut self) -> io::Result<OwnedFd> {
         let launch: LaunchRecord = fabric::extension::decode(&fs::read(START)?).map_err(io::Error::other)?;
         let namespaces = self.namespaces.as_ref().filter(|_| self.machine.is_some() && launch.spec.options.is_vm());

@@ -55,7 +55,7 @@ pub fn choose(archive: Archive, options: &ImportOptions) -> Result<SelectedImage
     from_docker_save(archive, saved, options, &platform)
 }
 
-/// Whether a request means this name: both have the same text, or stand for the same reference.
+/// Whether two names are equal or parse to the same reference.
 fn names_match(requested: &str, name: &str) -> bool {
     let full = |text: &str| text.parse::<Reference>().map(|reference| reference.to_string());
     requested == name || full(requested).is_ok_and(|requested| full(name) == Ok(requested))

@@ -1,4 +1,4 @@
-//! Tests that exported archives can be read, by this program and by other tools.
+//! Tests that smartnode and other tools can read exported archives.
 
 use std::sync::Arc;
 

@@ -16,20 +16,20 @@ use crate::oci::fixtures::{Tar, entry, gzip, store};
 
 const USER: &str = "Basic bWU6c2VjcmV0"; // me:secret
 
-/// A misbehaviour of the registry, in place of one answer.
+/// A fault that replaces one response.
 enum InjectedFault {
-    /// Sends so many bytes of a larger file, then closes the connection.
+    /// Sends this many bytes of a larger file, then closes the connection.
     Truncate(usize),
     /// Sends nothing until the client gives up.
     Stall,
-    /// Sends another answer, including headers.
+    /// Sends this status line, with any headers, and this body.
     Respond(&'static str, Vec<u8>),
 }
 
 struct FakeRegistry {
     /// Files by path.
     files: BTreeMap<String, Vec<u8>>,
-    /// The next misbehaviours, each for a request whose path contains the text.
+    /// Pending faults, each for a request whose path contains the string.
     faults: Mutex<VecDeque<(&'static str, InjectedFault)>>,
     /// Paths and ranges of the received requests.
     requests: Mutex<Vec<String>>,
@@ -191,7 +191,7 @@ async fn an_image_is_pulled_once_for_all_its_names() {
     assert!(!fake.requests.lock().unwrap().iter().any(|path| path.contains("blobs")), "nothing is fetched twice");
     assert_eq!(again.rootfs_name(&digest), image.rootfs_name(&digest));
 
-    // Although the image is here, it does not run on another processor.
+    // The image is local, but does not run on another architecture.
     let pinned = request(&fake, &format!("app@{}", origin.manifest), true);
     let error =
         run_pull(&store, &PullRequest { platform: Some("amd64".parse().unwrap()), ..pinned }).await.unwrap_err();

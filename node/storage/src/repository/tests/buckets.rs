@@ -9,7 +9,7 @@ use super::server::{ACCESS, BUCKET, Manner, REGION, Server};
 use super::*;
 use crate::registry::Timeouts;
 
-/// A server whose pages have room for only a few names.
+/// A server whose listing pages hold only a few names.
 const SMALL_PAGES: Manner = Manner {
     page: 3,
     fails_every: 0,

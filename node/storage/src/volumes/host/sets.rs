@@ -39,7 +39,7 @@ async fn acknowledge(primary: &mut Pipe, stamp: Stamp) -> Result<(), StreamError
 }
 
 impl HostVolumes {
-    /// Runs a round with all members locked. Urgent work on any of them interrupts it.
+    /// Runs a sync with all members locked. Urgent work on any of them preempts it.
     pub(super) async fn send_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
         let states: BTreeMap<_, _> =
             set.members.iter().map(|member| (member.volume, self.state(member.volume))).collect();
@@ -70,7 +70,7 @@ impl HostVolumes {
         }
     }
 
-    /// Runs a round for one volume and all of its joined copies.
+    /// Syncs one volume to all its joined copies.
     #[cfg(test)]
     pub(crate) async fn sync_one(&self, volume: VolumeId, stamp: Stamp) -> Result<SyncResult, VolumeError> {
         let copies = self.state(volume).live.lock().await.replicas.keys().copied().collect();
@@ -124,7 +124,7 @@ impl HostVolumes {
             locked.push(live);
             dirs.push(self.dir(volume));
         }
-        // There is no second attempt: after a disk error, a member may discard its round.
+        // There is no second attempt: after a disk error, a member may discard its journal.
         locked.iter_mut().for_each(|live| live.prepared = None);
         let recorded = blocking(move || {
             let _locked = locked;

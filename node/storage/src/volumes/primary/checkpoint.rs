@@ -1,4 +1,4 @@
-//! One round for a volume set on its primary: send changes, pause all members, and commit them on each node.
+//! One sync of a volume set on its primary: send changes, pause all members, and commit them on each node.
 
 use std::io;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::volumes::messages::{CommitV1, VolumeMeta};
 use crate::volumes::set::{PendingCommit, SetMember, SetSync, commit_set, member_failed};
 use crate::volumes::{SyncResult, VolumeError, is_real_node};
 
-/// Most passes of a round before writers are paused.
+/// Maximum passes per sync before writers are paused.
 const PASSES_MAX: usize = 3;
 
 /// A locked member of the set.
@@ -33,7 +33,6 @@ pub struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// Wraps a member before its round.
     pub fn new(member: &'a SetMember, dir: VolumeDir, live: OwnedMutexGuard<LiveVolume>) -> Self {
         Source { member, dir, live, chunks: 0, ready: Vec::new(), result: SyncResult::default() }
     }

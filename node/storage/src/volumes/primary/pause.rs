@@ -12,9 +12,9 @@ use crate::volumes::device::Device;
 use crate::volumes::freeze::FreezeGuard;
 use crate::volumes::image::CHUNK_BLOCKS;
 
-/// Most blocks of one volume that are read into memory during a pause: 64 MiB.
+/// Maximum blocks of one volume read into memory during a pause: 64 MiB.
 const VOLUME_BLOCKS_MAX: u64 = 16_384;
-/// The same for all volumes together: 256 MiB.
+/// Maximum blocks of all volumes read during a pause: 256 MiB.
 const SET_BLOCKS_MAX: u64 = 65_536;
 
 /// A volume to pause.
@@ -32,7 +32,6 @@ pub(super) struct Delta {
     pub is_unmounted: bool,
 }
 
-/// The result of a pause.
 #[derive(Default)]
 pub(super) struct Capture {
     /// One for each target; none if too much has changed, or reading it took too long.

@@ -1,4 +1,4 @@
-//! Every way to create or enlarge something that a limit counts.
+//! Test cases for every command that creates or enlarges a limited resource.
 
 use super::super::*;
 
@@ -241,7 +241,7 @@ fn deployments(kind: DeploymentKind) -> Vec<GrowthCase> {
     ]
 }
 
-/// All ways, for a world in which machine 1 runs on the volume `old` in the network `lan`.
+/// All cases, for a world in which machine 1 runs with the volume `old` in the network `lan`.
 pub fn all(world: &World) -> Vec<GrowthCase> {
     let (projects, apps) = (deployments(DeploymentKind::Project), deployments(DeploymentKind::App));
     [machines(world.machine(1).revision), services(), volumes(), others(), projects, apps]

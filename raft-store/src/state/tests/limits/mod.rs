@@ -1,4 +1,4 @@
-//! Crosses every quota, limit and share with every way to create a resource.
+//! Tests every quota, limit and share against every command that creates a resource.
 
 mod cases;
 mod completeness;
@@ -106,7 +106,8 @@ fn fill(state: &mut State, table: SharedTable, total: u64) {
     }
 }
 
-/// Checks one cell of the table. `start` and `end` are the states around the way's command when nothing limits it.
+/// Checks one case against one cap. `start` and `end` are the states before and after the case's command without any
+/// limit.
 fn check_cell(case: &cases::GrowthCase, cap: Cap, tenant: &str, start: &State, end: &State) -> Result<(), String> {
     let (before, after, resource) = (cap.used(start, tenant), cap.used(end, tenant), cap.resource());
     if case.increases(&resource) != (after > before) {

@@ -15,7 +15,7 @@ const TRANSACTION: &str = "\\set write :write + 1\n\\set account random(1, 10000
      INSERT INTO written VALUES (:run, :client_id, :write, :delta);\nCOMMIT;\n";
 const TABLE: &str =
     "CREATE TABLE written (run int, client int, write int, delta int, PRIMARY KEY (run, client, write))";
-/// One line for each client with its writes, and whether the accounts have exactly the sum of all writes.
+/// Returns one row per client with its writes, and whether the account balances equal the sum of all writes.
 const WRITES_QUERY: &str = "SELECT run, client, count(*), max(write), \
      (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(delta) FROM written) FROM written GROUP BY run, client";
 
@@ -26,10 +26,10 @@ pub struct Postgres {
     pub transactions_per_second: u32,
 }
 
-/// One volume, and as many writes as copies every second can follow on a small host.
+/// One volume, at a write rate that one-second syncs can keep up with on a small host.
 pub const POSTGRES: Postgres = Postgres { flags: &[], transactions_per_second: 300 };
 
-/// Parses the client's number, its transaction's number, two times, and the time of the answer in seconds and
+/// Parses a pgbench log line: client, transaction, two unused fields, and the completion time in seconds and
 /// microseconds.
 fn receipt(line: &str, run: u32) -> Option<Receipt> {
     let fields: Vec<u64> = line.split(' ').map(|field| field.parse().ok()).collect::<Option<_>>()?;

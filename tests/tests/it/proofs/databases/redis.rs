@@ -12,7 +12,7 @@ use super::{Database, LastWrites, Receipt, now_ms};
 
 const PORT: u16 = 6379;
 
-/// Redis that syncs each write to disk before it answers.
+/// Redis that syncs each write to disk before it responds.
 pub struct Redis;
 
 /// Counts in the database until the connection ends.
@@ -54,7 +54,7 @@ impl Database for Redis {
     }
 
     fn last_writes(&self, cluster: &Cluster, at: usize) -> Option<LastWrites> {
-        // A port without a machine behind it accepts the connection, but does not answer for a while.
+        // A port without a machine behind it accepts the connection but does not respond for a while.
         let reply = cluster.run_on(at, "timeout", &["5", "redis-cli", "-e", "--raw", "HGETALL", "written"]);
         let numbers: Vec<u64> = reply.stdout.lines().filter_map(|line| line.parse().ok()).collect();
         let written = numbers.chunks_exact(2).map(|pair| ((pair[0] as u32, 0), pair[1])).collect();

@@ -1,5 +1,5 @@
-//! A bad day of a DBA: the database's node dies ten times, in a cluster with a node that is too small for the database,
-//! while copies are damaged and the volume grows.
+//! The database's node dies ten times, in a cluster with one node too small for the database, while copies are damaged
+//! and the volume grows.
 
 use std::fs::OpenOptions;
 use std::net::TcpListener;
@@ -23,9 +23,8 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy)]
 enum Damage {
     None,
-    /// Its file is truncated.
     Truncated,
-    /// A mebibyte in its middle is altered.
+    /// One MiB in the middle is overwritten.
     Corrupted,
 }
 
@@ -59,7 +58,7 @@ fn damage(cluster: &mut Cluster, at: usize, victim: usize, damage: Damage) {
     cluster.wait_ready(victim);
 }
 
-/// A bucket in the network of the first host, whose server returns pages as the specification allows.
+/// Starts an S3 mock with short list pages in the first host's network.
 fn bucket(cluster: &Cluster) -> Server {
     let address = (cluster.lab.host(0).address, 9000);
     let listener = cluster.in_network(Some(0), || TcpListener::bind(address).expect("a free port"));
