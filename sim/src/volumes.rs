@@ -17,7 +17,7 @@ use smartnode_storage::images::Pipe;
 use smartnode_storage::stream::{IDLE_TIMEOUT, finish, read_record};
 use smartnode_storage::transfer::SpaceCheck;
 use smartnode_storage::volumes::{
-    AttachedVolume, CopyHelloV1, LocalVolume, RetainedVolume, RetentionInfo, ScrubResult, SetSync, Stamp, SyncResult,
+    AttachedVolume, CopyHelloV1, LocalVolume, RetainedContent, RetentionInfo, ScrubResult, SetSync, Stamp, SyncResult,
     VolumeError, VolumeIdentity, Volumes,
 };
 
@@ -323,11 +323,11 @@ impl Volumes for FakeVolumes {
         Ok(())
     }
 
-    async fn list_retained(&self) -> Result<Vec<RetainedVolume>, VolumeError> {
+    async fn list_retained(&self) -> Result<Vec<RetainedContent>, VolumeError> {
         let retained = self.store.lock().retained.get(&self.me).cloned().unwrap_or_default();
         let to_info = |RetainedEntry { volume, stored, quarantine }: RetainedEntry| {
             let (epoch, as_of_ms) = (stored.epoch, quarantine.since_ms);
-            RetainedVolume {
+            RetainedContent {
                 retention: quarantine,
                 volume,
                 identity: None,

@@ -93,7 +93,7 @@ pub fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "a copy every 5 s of an idle volume of 10 GiB with 100,000 files: of a core of its node";
     let mut cpu = Row::new("copy-cpu", title, "%", &[Goal::at_most(Statistic::Median, 1.0)]);
     let title = "the same: for how long writers would stand still";
-    let mut pause = Row::new("copy-pause", title, "ms", &[Goal::at_most(Statistic::Max, 30.0)]);
+    let mut pause_row = Row::new("copy-pause", title, "ms", &[Goal::at_most(Statistic::Max, 30.0)]);
     cpu.note("CPU time of the node's daemon beyond what it took just before, when the volume had no copies");
     let cluster = Cluster::new(2, "bcopy");
     cluster.cli(0, &["image", "from-host", "files", "/bin/sh", "/bin/mkdir", "/bin/sleep"]).ok();
@@ -119,11 +119,11 @@ pub fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
     cpu.ours = vec![(with - without).max(0.0)];
     for _ in 0..3 {
         let (as_of_ms, pause_ms) = until_copied(&cluster, 0, "files", last);
-        pause.ours.push(pause_ms);
+        pause_row.ours.push(pause_ms);
         last = as_of_ms;
     }
-    log.info(&format!("{without:.2} % without copies, {with:.2} % with them; pauses {:.1?} ms", pause.ours));
-    Ok(vec![cpu, pause])
+    log.info(&format!("{without:.2} % without copies, {with:.2} % with them; pauses {:.1?} ms", pause_row.ours));
+    Ok(vec![cpu, pause_row])
 }
 
 const ROUNDS: usize = 5;

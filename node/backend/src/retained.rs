@@ -29,7 +29,7 @@ use smartnode_machines::volumes::retained::{
 };
 use smartnode_machines::volumes::volume_move::{self, move_volume};
 use smartnode_member::liveness::liveness;
-use smartnode_storage::volumes::RetainedVolume;
+use smartnode_storage::volumes::RetainedContent;
 
 use super::orphans::Orphan;
 use super::{NodeBackend, views};
@@ -41,7 +41,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 struct RetainedOnNode {
     node: NodeId,
-    retained: RetainedVolume,
+    retained: RetainedContent,
 }
 
 impl RetainedOnNode {
@@ -89,7 +89,7 @@ impl NodeBackend {
         (found, unreachable)
     }
 
-    async fn query_retained(&self, node: NodeId) -> Option<Vec<RetainedVolume>> {
+    async fn query_retained(&self, node: NodeId) -> Option<Vec<RetainedContent>> {
         if node == self.cluster.me {
             return retained::list(&self.context).await.ok();
         }
@@ -102,7 +102,7 @@ impl NodeBackend {
     }
 
     /// Tenant and name of the data's original volume, from the ledger or from the metadata stored with the data.
-    fn retained_owner(&self, retained: &RetainedVolume) -> Option<(Name, Name)> {
+    fn retained_owner(&self, retained: &RetainedContent) -> Option<(Name, Name)> {
         let recorded = self.cluster.ledger.read(|state| {
             state.volumes.get(&retained.volume).map(|volume| (volume.tenant.clone(), volume.name.clone()))
         });

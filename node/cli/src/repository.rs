@@ -32,7 +32,7 @@ use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 use smartnode_storage::repository::{
-    Backup, BackupEnv, BackupKey, BackupTarget, LockHolder, RepoError, Repository, Writer, login,
+    Backup, BackupEnv, BackupKey, LockHolder, RepoError, Repository, StoreConfig, Writer, login,
 };
 use tokio_util::io::ReaderStream;
 
@@ -188,17 +188,17 @@ impl AccessArgs {
     }
 
     /// Builds the backup target for a URL or directory, with the user's credentials if it needs any.
-    pub fn target(&self, location: &str) -> Result<BackupTarget, CliError> {
+    pub fn target(&self, location: &str) -> Result<StoreConfig, CliError> {
         let is_bucket = location.starts_with("s3://");
         let (endpoint, region) = (self.endpoint.clone(), self.region.clone());
         let login = if is_bucket { login::find().map_err(repository_error)? } else { None };
         let to = if is_bucket { location.to_owned() } else { std::path::absolute(location)?.display().to_string() };
-        Ok(BackupTarget { location: to, endpoint, region, login })
+        Ok(StoreConfig { location: to, endpoint, region, login })
     }
 }
 
 /// Converts a target for storage in a schedule. Rejects temporary credentials.
-pub fn for_schedule(target: BackupTarget, key: &BackupKey) -> Result<BackupTarget, CliError> {
+pub fn for_schedule(target: StoreConfig, key: &BackupKey) -> Result<BackupTarget, CliError> {
     let target = for_nodes(target, key);
     if target.session_token.is_some() {
         let message = "these credentials are good for a while only, and a schedule needs others";
@@ -213,9 +213,9 @@ pub fn host_env() -> BackupEnv {
 }
 
 /// Converts a target into the form that nodes need to write backups. The secret key is not included.
-fn for_nodes(target: BackupTarget, key: &BackupKey) -> BackupTarget {
+fn for_nodes(target: StoreConfig, key: &BackupKey) -> BackupTarget {
     let (recipient, write_key) = key.write_key().parts();
-    let BackupTarget { location: to, endpoint, region, login } = target;
+    let StoreConfig { location: to, endpoint, region, login } = target;
     let target = BackupTarget { to, endpoint, region, recipient, write_key, ..BackupTarget::default() };
     match login {
         None => target,
@@ -636,7 +636,7 @@ mod tests {
     async fn stored_backups(backups: &[(&str, u64)]) -> Vec<StoredBackup> {
         let (directory, key) = (tempfile::tempdir().unwrap(), BackupKey::generate().parse::<BackupKey>().unwrap());
         let env = host_env();
-        let target = BackupTarget { location: directory.path().display().to_string(), ..BackupTarget::default() };
+        let target = StoreConfig { location: directory.path().display().to_string(), ..StoreConfig::default() };
         let store: Arc<dyn Store> = target.open(env.clock.clone()).unwrap();
         let repository = Repository::create(&store, "1", key.write_key(), &env).await.unwrap();
         let backup = |(volume, made_ms): &(&str, u64)| Backup {

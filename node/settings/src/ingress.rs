@@ -16,7 +16,7 @@ const OFF: &str = "off";
 
 /// The ports on which a node accepts HTTP and HTTPS for machines on all nodes. `None` disables the ingress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Written", into = "String")]
+#[serde(try_from = "RawPorts", into = "String")]
 pub struct IngressPorts(pub Option<[u16; 2]>);
 
 /// `true`, `false`, or the ports.

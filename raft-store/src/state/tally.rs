@@ -84,7 +84,7 @@ fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         ($($($field:tt).+: |$it:ident| $tenant:expr, $tally:expr;)*) => {$(
             for (old, new) in changes(&before.$($field).+, &after.$($field).+) {
                 let sides = [old, new].map(|record| record.and_then(|$it| Some((Option::<&Name>::from($tenant)?, $tally))));
-                note_change(&mut found, sides);
+                push_change(&mut found, sides);
             }
         )*};
     }

@@ -234,8 +234,7 @@ impl SinkBackend for NodeBackend {
         if for_ms > MUTE_MS_MAX {
             return Err(Failure::invalid("for_ms", for_ms, "30 days at most"));
         }
-        let mute =
-            (for_ms > 0).then(|| Policy::Mute { until_ms: self.cluster.ledger.now_ms() + for_ms, reason: reason });
+        let mute = (for_ms > 0).then(|| Policy::Mute { until_ms: self.cluster.ledger.now_ms() + for_ms, reason });
         self.set_policy(write, PolicyKey::new(PolicyKind::Mute, tenant, &target), mute).await
     }
 }

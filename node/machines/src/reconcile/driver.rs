@@ -156,7 +156,7 @@ impl Reconciler {
         match outcome {
             ActionResult::Succeeded(_) => drop(self.cooldowns.remove(&machine)),
             ActionResult::Failed(_, revision) => {
-                drop(self.cooldowns.insert(machine, (Instant::now() + RETRY_DELAY, revision)))
+                self.cooldowns.insert(machine, (Instant::now() + RETRY_DELAY, revision));
             }
             ActionResult::Absent(_) => drop(self.absent.insert(machine)),
         }

@@ -23,7 +23,7 @@ use raft_store::state::State;
 use smartnode_api::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::places::{StoredBackup, merge_warnings};
 use smartnode_storage::repository::{
-    Backup, BackupEnv, BackupGroup, BackupTarget, LockHolder, RepoError, Repository, S3Credentials, Store,
+    Backup, BackupEnv, BackupGroup, LockHolder, RepoError, Repository, S3Credentials, Store, StoreConfig,
     VolumeCheckpoint, WriteKey, Writer, pre_copy, read_checkpoint,
 };
 use smartnode_storage::space::usable_bytes;
@@ -75,7 +75,7 @@ pub fn open(target: &BackupTarget, clock: Arc<dyn Clock>) -> Result<Arc<dyn Stor
     let BackupTarget { to, endpoint, region, access_key, secret_key, session_token, .. } = target.clone();
     let login = access_key.zip(secret_key);
     let login = login.map(|(access_key, secret_key)| S3Credentials { access_key, secret_key, session_token });
-    Ok(BackupTarget { location: to, endpoint, region, login }.open(clock)?)
+    Ok(StoreConfig { location: to, endpoint, region, login }.open(clock)?)
 }
 
 /// Does some work, unless the client cancels it.

@@ -184,7 +184,7 @@ async fn evacuate_one(context: &Arc<Context>, volume: &VolumeRecord, node: NodeI
             Err(refusal) => {
                 let message = format!("{}: {}", cluster.node_name(to), refusal.message);
                 tracing::info!(volume = %volume.name, reason = message, "a volume does not leave yet");
-                failed.get_or_insert(Refusal { message: message, ..refusal });
+                failed.get_or_insert(Refusal { message, ..refusal });
             }
         }
     }

@@ -21,7 +21,7 @@ use smartnode_member::cluster::Cluster;
 use smartnode_member::rpc;
 use smartnode_runtime::DualTimestamp;
 use smartnode_storage::volumes::{
-    LocalVolume, RetainedVolume, RetainedVolumeV1, RetentionInfo, VolumeError, VolumeIdentity,
+    LocalVolume, RetainedContent, RetainedContentV1, RetentionInfo, VolumeError, VolumeIdentity,
 };
 
 use crate::cleanup::driver::{QUARANTINE, quarantine_time};
@@ -54,7 +54,7 @@ pub const RESTORED: &str = "restored";
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ListRetainedResponseV1 {
     /// Oldest first.
-    pub retained: Vec<RetainedVolumeV1>,
+    pub retained: Vec<RetainedContentV1>,
 }
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,7 +179,7 @@ pub(crate) async fn retain_orphans(context: &Context) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// If the disk cannot be read.
-pub async fn list(context: &Context) -> Result<Vec<RetainedVolume>, Refusal> {
+pub async fn list(context: &Context) -> Result<Vec<RetainedContent>, Refusal> {
     // Listing must also work without a quorum. The volume controller retries after a failure.
     let _ = tokio::time::timeout(ORPHANS_TIMEOUT, retain_orphans(context)).await;
     Ok(context.hosting.volumes.list_retained().await?)
@@ -234,7 +234,7 @@ fn is_restore_source(state: &State, retained: VolumeId) -> bool {
     })
 }
 
-fn name_of(retained: &RetainedVolume) -> String {
+fn name_of(retained: &RetainedContent) -> String {
     retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
 }
 
@@ -264,7 +264,7 @@ pub async fn sweep(context: &Context) {
 pub(crate) async fn evict_oldest(cluster: &Cluster, hosting: &Hosting) -> Option<NewEvent> {
     let all = hosting.volumes.list_retained().await.ok()?;
     let is_evictable =
-        |retained: &RetainedVolume| !cluster.ledger.read(|state| is_restore_source(state, retained.retention.id));
+        |retained: &RetainedContent| !cluster.ledger.read(|state| is_restore_source(state, retained.retention.id));
     let oldest = all.into_iter().find(is_evictable)?;
     if let Err(error) = hosting.volumes.remove_retained(oldest.retention.id).await {
         tracing::warn!(volume = name_of(&oldest), %error, "a content that is kept aside could not be removed");

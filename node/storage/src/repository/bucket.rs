@@ -18,7 +18,7 @@ use reqwest::{Method, Response, StatusCode, Url, redirect};
 use super::listing::{self, Page, element};
 use super::sign::{self, BodyChecksum, S3Credentials, UnsignedRequest};
 use super::store::{Object, Store, StoreError};
-use super::target::BackupTarget;
+use super::target::StoreConfig;
 use crate::registry::{RetryClass, Timeouts, connect_to};
 
 const DEFAULT_REGION: &str = "us-east-1";
@@ -107,13 +107,13 @@ impl Bucket {
     ///
     /// # Errors
     /// When the name is invalid, or there are no credentials.
-    pub fn open(target: &BackupTarget, to: &str, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
+    pub fn open(target: &StoreConfig, to: &str, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
         let timeouts = Timeouts { idle: IDLE_TIMEOUT, ..Timeouts::default() };
         Self::with_timeouts(target, to, clock, timeouts)
     }
 
     pub(super) fn with_timeouts(
-        target: &BackupTarget,
+        target: &StoreConfig,
         to: &str,
         clock: Arc<dyn Clock>,
         timeouts: Timeouts,

@@ -54,7 +54,7 @@ pub use read::VerifyReport;
 pub use repo::{Backup, BackupContent, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, Repository};
 pub use sign::S3Credentials;
 pub use store::{Object, Store, StoreError};
-pub use target::BackupTarget;
+pub use target::StoreConfig;
 pub use writer::Writer;
 
 /// Why an operation on backups failed.

@@ -11,7 +11,7 @@ use super::sign::S3Credentials;
 use super::store::{Store, StoreError};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BackupTarget {
+pub struct StoreConfig {
     /// A directory, or `s3://BUCKET/PREFIX`.
     pub location: String,
     /// The bucket's server, if it is not Amazon's. If its host begins with the bucket's name, the bucket is addressed by
@@ -21,7 +21,7 @@ pub struct BackupTarget {
     pub login: Option<S3Credentials>,
 }
 
-impl BackupTarget {
+impl StoreConfig {
     /// Opens the target without contacting a server.
     ///
     /// # Errors

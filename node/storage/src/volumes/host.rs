@@ -33,7 +33,7 @@ use super::scrub::{CopyCheck, RECHECK_CHUNKS, ScrubProgress, ScrubResult};
 use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
 use super::{
-    AttachedVolume, LocalVolume, RetainedVolume, RetentionInfo, SyncResult, VolumeError, VolumeIdentity, Volumes,
+    AttachedVolume, LocalVolume, RetainedContent, RetentionInfo, SyncResult, VolumeError, VolumeIdentity, Volumes,
     boottime, check, folder, retained,
 };
 use crate::images::Pipe;
@@ -725,7 +725,7 @@ impl Volumes for HostVolumes {
         blocking(move || retained::saved_record(&root, id)).await.ok()?
     }
 
-    async fn list_retained(&self) -> Result<Vec<RetainedVolume>, VolumeError> {
+    async fn list_retained(&self) -> Result<Vec<RetainedContent>, VolumeError> {
         let root = self.root.clone();
         Ok(blocking(move || retained::list(&root)).await??)
     }

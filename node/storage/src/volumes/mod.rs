@@ -60,7 +60,7 @@ pub(crate) use image::{CHUNK_BLOCKS, Image, digest};
 pub(crate) use messages::{BlockRunV1, CompareRequestV1, CompareResponseV1};
 pub use messages::{CommitAckV1, CommitV1, CopyHelloV1, DecideV1, PrepareV1, Stamp, StampV1};
 pub use retained::{
-    RetainedVolume, RetainedVolumeV1, RetentionInfo, RetentionInfoV1, VolumeIdentity, VolumeIdentityV1, in_data_dir,
+    RetainedContent, RetainedContentV1, RetentionInfo, RetentionInfoV1, VolumeIdentity, VolumeIdentityV1, in_data_dir,
 };
 pub use scrub::{CopyCheck, ScrubResult};
 pub use set::{PendingCommit, SET_VOLUMES_MAX, SetMember, SetSync, commit_set, member_failed};
@@ -357,7 +357,7 @@ pub trait Volumes: Send + Sync {
     }
 
     /// Lists retained content, oldest first.
-    async fn list_retained(&self) -> Result<Vec<RetainedVolume>, VolumeError>;
+    async fn list_retained(&self) -> Result<Vec<RetainedContent>, VolumeError>;
 
     /// Retains the volume's local content if it is complete, and returns whether it did; incomplete content is removed.
     /// With `for_copy`, a copy is about to be received: content is then retained only if no other node has it, and

@@ -56,7 +56,7 @@ pub type RetentionInfo = RetentionInfoV1;
 
 /// Volume content that a node retains.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct RetainedVolumeV1 {
+pub struct RetainedContentV1 {
     pub retention: RetentionInfoV1,
     /// The volume that the content belonged to.
     pub volume: VolumeId,
@@ -73,9 +73,9 @@ pub struct RetainedVolumeV1 {
     #[rkyv(with = rkyv::with::Skip)]
     pub created_host_ms: u64,
 }
-pub type RetainedVolume = RetainedVolumeV1;
+pub type RetainedContent = RetainedContentV1;
 
-records!(VolumeIdentityV1 = (530, 1), RetentionInfoV1 = (531, 1), RetainedVolumeV1 = (532, 1));
+records!(VolumeIdentityV1 = (530, 1), RetentionInfoV1 = (531, 1), RetainedContentV1 = (532, 1));
 
 /// The ledger record of a deleted volume, encoded with its extension fields.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -130,7 +130,7 @@ fn sync(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-fn read(dir: PathBuf) -> Option<RetainedVolume> {
+fn read(dir: PathBuf) -> Option<RetainedContent> {
     let (volume, id) = parse_ids(&dir)?;
     let volume_dir = VolumeDir(dir);
     let image = fs::metadata(volume_dir.file(IMAGE)).ok()?;
@@ -143,7 +143,7 @@ fn read(dir: PathBuf) -> Option<RetainedVolume> {
     // Some file systems record no creation time, and a copy of the data directory resets it.
     let identity_mtime = fs::metadata(volume_dir.file(IDENTITY_FILE)).and_then(|metadata| metadata.modified());
     let earliest = image.created().into_iter().chain(identity_mtime).min().unwrap_or(UNIX_EPOCH);
-    Some(RetainedVolume {
+    Some(RetainedContent {
         retention: RetentionInfo { id, ..retention },
         volume,
         identity: volume_dir.read(IDENTITY_FILE).ok().flatten(),
@@ -156,8 +156,8 @@ fn read(dir: PathBuf) -> Option<RetainedVolume> {
 }
 
 /// Lists the retained content below `root`, oldest first.
-pub fn list(root: &Path) -> io::Result<Vec<RetainedVolume>> {
-    let mut all: Vec<RetainedVolume> = entries(root)?.into_iter().filter_map(read).collect();
+pub fn list(root: &Path) -> io::Result<Vec<RetainedContent>> {
+    let mut all: Vec<RetainedContent> = entries(root)?.into_iter().filter_map(read).collect();
     all.sort_by_key(|retained| (retained.retention.since_ms, retained.retention.id));
     all.truncate(LISTED_MAX);
     Ok(all)

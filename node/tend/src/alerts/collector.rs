@@ -104,7 +104,7 @@ pub async fn collect(cluster: &Cluster, hosting: &Hosting) -> AlertSnapshot {
         found.alerts.iter_mut().for_each(|alert| fill_since(state, alert));
         found
     });
-    AlertSnapshot { report, unreachable: unreachable }
+    AlertSnapshot { report, unreachable }
 }
 
 /// Fills in a missing start time from the ledger.
@@ -131,5 +131,5 @@ pub fn visible_to(
     let count = report.alerts.len() as u32;
     report.alerts.truncate(SHOWN_MAX);
     let items = report.alerts.into_iter().map(Alert::into_api).collect();
-    AlertSummary { machines: report.machines.values().sum(), items, count, unreachable: unreachable }
+    AlertSummary { machines: report.machines.values().sum(), items, count, unreachable }
 }

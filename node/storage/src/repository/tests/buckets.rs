@@ -5,23 +5,23 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use super::super::bucket::Bucket;
-use super::server::{ACCESS, BUCKET, Manner, REGION, Server};
+use super::server::{ACCESS, BUCKET, REGION, Server, ServerOptions};
 use super::*;
 use crate::registry::Timeouts;
 
 /// A server whose listing pages hold only a few names.
-const SMALL_PAGES: Manner = Manner {
-    page: 3,
+const SMALL_PAGES: ServerOptions = ServerOptions {
+    page_size: 3,
     fails_every: 0,
-    knows_markers_alone: false,
+    list_v1_only: false,
     is_locked: false,
-    knows_md5_alone: false,
+    md5_only: false,
     may_delete: true,
     stops_early: false,
 };
 
-fn serve(options: Manner) -> Server {
-    Server::on(TcpListener::bind("127.0.0.1:0").unwrap(), options)
+fn serve(options: ServerOptions) -> Server {
+    Server::start(TcpListener::bind("127.0.0.1:0").unwrap(), options)
 }
 
 fn open(server: &Server, secret_key: &str) -> Arc<dyn Store> {
@@ -30,7 +30,7 @@ fn open(server: &Server, secret_key: &str) -> Arc<dyn Store> {
         secret_key: secret_key.into(),
         session_token: Some("for a while".into()),
     };
-    let target = BackupTarget {
+    let target = StoreConfig {
         location: format!("s3://{BUCKET}/of/mine"),
         endpoint: Some(server.endpoint.clone()),
         region: Some(REGION.into()),
@@ -61,10 +61,10 @@ async fn count_intact(operator: &Operator, store: &Arc<dyn Store>) -> usize {
 fn backups_work_with_every_server_variant() {
     run(async {
         for options in [
-            Manner { fails_every: 4, ..SMALL_PAGES },
-            Manner { knows_markers_alone: true, ..SMALL_PAGES },
-            Manner { is_locked: true, ..SMALL_PAGES },
-            Manner { is_locked: true, knows_md5_alone: true, ..SMALL_PAGES },
+            ServerOptions { fails_every: 4, ..SMALL_PAGES },
+            ServerOptions { list_v1_only: true, ..SMALL_PAGES },
+            ServerOptions { is_locked: true, ..SMALL_PAGES },
+            ServerOptions { is_locked: true, md5_only: true, ..SMALL_PAGES },
         ] {
             let (scratch, server) = (tempfile::tempdir().unwrap(), serve(options));
             let operator = Operator::new(scratch.path());
@@ -119,11 +119,11 @@ fn incomplete_listing_loses_no_backup() {
         let (operator, store) = (Operator::new(scratch.path()), open(&server, ACCESS.1));
         back_up(&operator, &store, 1..5, 9).await;
         add_deleted_names(&server);
-        server.bucket().manner.stops_early = true;
+        server.bucket().options.stops_early = true;
         let mut content = vec![4; CHUNK_BYTES];
         let result = operator.back_up(&store, &mut content, (&vec![], 9, 1)).await;
         assert!(matches!(result, Err(RepoError::Unlisted(_))), "{result:?}");
-        server.bucket().manner.stops_early = false;
+        server.bucket().options.stops_early = false;
         assert!(count_intact(&operator, &store).await >= 4);
     });
 }
@@ -131,7 +131,8 @@ fn incomplete_listing_loses_no_backup() {
 #[test]
 fn append_only_credentials_can_back_up_repeatedly() {
     run(async {
-        let (scratch, server) = (tempfile::tempdir().unwrap(), serve(Manner { may_delete: false, ..SMALL_PAGES }));
+        let (scratch, server) =
+            (tempfile::tempdir().unwrap(), serve(ServerOptions { may_delete: false, ..SMALL_PAGES }));
         let (operator, store) = (Operator::new(scratch.path()), open(&server, ACCESS.1));
         back_up(&operator, &store, 1..6, 9).await;
         let locks = |server: &Server| server.bucket().names().iter().filter(|name| name.contains("/locks/")).count();
@@ -141,7 +142,7 @@ fn append_only_credentials_can_back_up_repeatedly() {
         let error = other.prune(2, None).await.unwrap_err();
         assert!(error.to_string().contains("cannot be deleted: AccessDenied"), "{error}");
         assert_eq!(count_intact(&operator, &store).await, 5);
-        server.bucket().manner.may_delete = true;
+        server.bucket().options.may_delete = true;
         assert_eq!(other.prune(2, None).await.unwrap(), 3);
         other.close().await.unwrap();
         assert_eq!(count_intact(&operator, &store).await, 2);
@@ -151,7 +152,7 @@ fn append_only_credentials_can_back_up_repeatedly() {
 #[test]
 fn object_lock_preserves_versions_from_before_an_attack() {
     run(async {
-        let (scratch, server) = (tempfile::tempdir().unwrap(), serve(Manner { is_locked: true, ..SMALL_PAGES }));
+        let (scratch, server) = (tempfile::tempdir().unwrap(), serve(ServerOptions { is_locked: true, ..SMALL_PAGES }));
         let (operator, store) = (Operator::new(scratch.path()), open(&server, ACCESS.1));
         let (last, content) = back_up(&operator, &store, 1..4, 2).await;
         let version_count = server.bucket().versions.len();
