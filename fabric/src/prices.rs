@@ -11,9 +11,23 @@ pub struct PriceList {
     pub price_micros: BTreeMap<String, u64>,
 }
 
-/// Parses `12`, `0.5`, `0,012` or `12.50 EUR` into millionths and an optional currency. Errors are user-facing
-/// messages.
-pub fn parse_amount(text: &str) -> Result<(u64, Option<String>), String> {
+/// An invalid amount or price list.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PriceError {
+    #[error("invalid amount {text:?}: expected a number with up to six decimals and a currency, such as 0.012 EUR")]
+    InvalidAmount { text: String },
+    #[error("{meter}: {error}")]
+    InvalidPrice { meter: String, error: Box<PriceError> },
+    #[error("{meter} is in {found}, and other prices are in {expected}: a list has one currency")]
+    MixedCurrencies { meter: String, found: String, expected: String },
+    #[error("{meter} has two prices")]
+    Duplicate { meter: String },
+    #[error("no price names a currency, as in cpu-reserved=0.012EUR")]
+    NoCurrency,
+}
+
+/// Parses `12`, `0.5`, `0,012` or `12.50 EUR` into millionths and an optional currency.
+pub fn parse_amount(text: &str) -> Result<(u64, Option<String>), PriceError> {
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let currency = Some(text[number.len()..].to_ascii_uppercase()).filter(|currency| !currency.is_empty());
     let (whole, fraction) = number.trim().split_once(['.', ',']).unwrap_or((number.trim(), ""));
@@ -25,16 +39,13 @@ pub fn parse_amount(text: &str) -> Result<(u64, Option<String>), String> {
         Ok(micros) if is_valid && !is_ambiguous && currency.as_ref().is_none_or(|it| it.len() == 3) => {
             Ok((micros, currency))
         }
-        _ => Err(format!(
-            "invalid amount {text:?}: expected a number with up to six decimals and a currency, such as 0.012 EUR"
-        )),
+        _ => Err(PriceError::InvalidAmount { text: text.to_owned() }),
     }
 }
 
 /// Parses entries such as `cpu-used=0.012EUR`, or file lines with a meter, amount and currency separated by spaces,
-/// `=`, `;` or `,`. `#` starts a comment, and a first line that starts with `meter` is a header. Errors are user-facing
-/// messages.
-pub fn parse_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, String> {
+/// `=`, `;` or `,`. `#` starts a comment, and a first line that starts with `meter` is a header.
+pub fn parse_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, PriceError> {
     let (mut prices, is_separator) = (PriceList::default(), |c: char| c.is_whitespace() || "=;,:".contains(c));
     for entry in entries.map(|entry| entry.split('#').next().unwrap_or_default().replace('"', "")) {
         let entry = entry.trim_matches(is_separator);
@@ -46,23 +57,20 @@ pub fn parse_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceLis
         let number = price.trim_end_matches(|c: char| c.is_ascii_alphabetic());
         let (micros, currency) =
             parse_amount(&format!("{}{}", number.trim_matches(is_separator), &price[number.len()..]))
-                .map_err(|error| format!("{meter}: {error}"))?;
+                .map_err(|error| PriceError::InvalidPrice { meter: meter.clone(), error: Box::new(error) })?;
         match currency {
             Some(other) if !prices.currency.is_empty() && other != prices.currency => {
-                return Err(format!(
-                    "{meter} is in {other}, and other prices are in {}: a list has one currency",
-                    prices.currency
-                ));
+                return Err(PriceError::MixedCurrencies { meter, found: other, expected: prices.currency });
             }
             Some(currency) => prices.currency = currency,
             None => {}
         }
         if prices.price_micros.insert(meter.clone(), micros).is_some() {
-            return Err(format!("{meter} has two prices"));
+            return Err(PriceError::Duplicate { meter });
         }
     }
     match prices.currency.is_empty() {
-        true => Err("no price names a currency, as in cpu-reserved=0.012EUR".to_owned()),
+        true => Err(PriceError::NoCurrency),
         false => Ok(prices),
     }
 }
@@ -99,7 +107,7 @@ mod tests {
             ("disk=99999999999999999999EUR", "invalid amount"),
             ("disk=€1", "invalid amount"),
         ] {
-            assert!(parse_list(text.lines()).unwrap_err().contains(expected), "{text}");
+            assert!(parse_list(text.lines()).unwrap_err().to_string().contains(expected), "{text}");
         }
     }
 }

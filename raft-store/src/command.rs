@@ -453,7 +453,7 @@ pub enum CommandV1 {
     /// A request about a project or an app.
     Deploy(Box<DeployCommand>),
     /// Changes tenant policy.
-    Wall(Box<TenantPolicyCommand>),
+    TenantPolicy(Box<TenantPolicyCommand>),
     /// A request about policies or usage.
     Policy(Box<PolicyCommand>),
 }
@@ -513,7 +513,7 @@ impl CommandV1 {
             Alert(ask) => ask.verb(),
             Access(ask) => ask.verb(),
             Deploy(deploy) => deploy.verb(),
-            Wall(ask) => ask.verb(),
+            TenantPolicy(ask) => ask.verb(),
             Policy(ask) => ask.verb(),
         }
     }
@@ -573,7 +573,7 @@ impl CommandV1 {
             Access(ask) => ask.audit_target(),
             Policy(ask) => ask.audit_target(),
             Deploy(deploy) => format!("{}/{}", deploy.key.tenant, deploy.audit_target()),
-            Wall(ask) => match ask.subject() {
+            TenantPolicy(ask) => match ask.subject() {
                 (Some(tenant), about) => format!("{tenant}/{about}"),
                 (None, about) => about,
             },
@@ -603,8 +603,8 @@ impl CommandV1 {
             CommandV1::Volume(command) => command.needs_level(),
             CommandV1::Ingress { .. } | CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
-            CommandV1::Wall(ask) if matches!(**ask, TenantPolicyCommand::RequireDedicated { .. }) => 5,
-            CommandV1::Alert(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::Wall(_) => 4,
+            CommandV1::TenantPolicy(ask) if matches!(**ask, TenantPolicyCommand::RequireDedicated { .. }) => 5,
+            CommandV1::Alert(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::TenantPolicy(_) => 4,
             CommandV1::Policy(ask) if matches!(**ask, PolicyCommand::Report(_)) => 5,
             CommandV1::Policy(_) | CommandV1::CreateToken { role: Role::Witness, .. } => 4,
             CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_LEVEL_2 => {

@@ -24,7 +24,7 @@ pub use credentials::{Credentials, FILE as CERTIFICATE_FILE};
 pub use key::{FILE as KEY_FILE, NodeKey};
 pub use trust::{FILE as TRUST_FILE, SharedTrust, Trust};
 
-pub(crate) use certificate::{parse_server_name as wanted_node, server_name};
+pub(crate) use certificate::{parse_server_name, server_name};
 
 /// Why a key or certificate was refused.
 #[derive(Debug, Error)]

@@ -124,8 +124,13 @@ impl PortGrantV1 {
     }
 }
 
+/// The message describes the expected syntax.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("ports such as 8080, 8000-8099 or 192.0.2.7:443, at no loopback address")]
+pub struct ParsePortGrantError;
+
 impl FromStr for PortGrantV1 {
-    type Err = &'static str;
+    type Err = ParsePortGrantError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let read = || {
@@ -136,9 +141,7 @@ impl FromStr for PortGrantV1 {
             let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
             Some(PortGrant { ip, first: first.parse().ok()?, last: last.parse().ok()? })
         };
-        read()
-            .filter(PortGrant::is_valid)
-            .ok_or("ports such as 8080, 8000-8099 or 192.0.2.7:443, at no loopback address")
+        read().filter(PortGrant::is_valid).ok_or(ParsePortGrantError)
     }
 }
 

@@ -81,7 +81,8 @@ async fn dispatch(shared: Arc<Shared>, connection: Connection, alpn: Alpn, permi
     match identify(&shared, &connection) {
         Ok((peer, _)) if peer.id == shared.me.id => connection.close(CLOSE_REFUSED, b"it is this node itself"),
         Ok((peer, certificate)) => install(&shared, Link::new(connection, peer, class, false, certificate)),
-        Err(cause) => {
+        Err(error) => {
+            let cause = error.to_string();
             tracing::info!(from = %connection.remote_address(), cause, "a peer was refused");
             connection.close(CLOSE_REFUSED, cause.as_bytes());
         }

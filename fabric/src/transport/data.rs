@@ -129,7 +129,7 @@ impl Transport {
     /// [`CallError::Unreachable`] if no connection is established within `timeout`.
     pub async fn data_path(&self, to: NodeId, timeout: Duration) -> Result<DataPath, CallError> {
         let link = dial::connect(&self.shared, to, Class::Data, Instant::now() + timeout).await;
-        let link = link.map_err(|cause| CallError::Unreachable { node: to, cause })?;
+        let link = link.map_err(|error| CallError::Unreachable { node: to, cause: error.to_string() })?;
         if link.is_relayed() {
             let retry = self.shared.pool().retry_direct_if_due(to, Class::Data);
             if let Some((attempt, address)) = retry {

@@ -18,24 +18,45 @@ use super::pool::{Checkout, Pool};
 use super::protocols::{Alpn, Class};
 use super::shared::Shared;
 use super::{nat, serving};
-use crate::identity::{Trust, server_name};
+use crate::identity::{IdentityError, Trust, server_name};
 use crate::ids::NodeId;
 use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_AFTER, RELAY_NAT_AFTER};
 use crate::rpc::{Peer, Refusal};
 
-/// Returns an open connection to a peer, dialing if needed. The error is a human-readable cause.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialError {
+    /// The pool refuses to dial, or reports the failure of a shared attempt.
+    #[error("{cause}")]
+    Unavailable { cause: String },
+    #[error("no connection in time")]
+    TimedOut,
+    #[error("node {node:?} answers at {address}")]
+    WrongNode { node: NodeId, address: SocketAddr },
+    #[error("too many peers are reached through others")]
+    RelayFull,
+    #[error(transparent)]
+    Connect(#[from] quinn::ConnectError),
+    #[error("{}", fault::describe(.0))]
+    Handshake(quinn::ConnectionError),
+    #[error("it showed no certificate")]
+    NoCertificate,
+    #[error(transparent)]
+    Untrusted(#[from] IdentityError),
+}
+
+/// Returns an open connection to a peer, dialing if needed.
 pub(super) async fn connect(
     shared: &Arc<Shared>,
     to: NodeId,
     class: Class,
     deadline: Instant,
-) -> Result<Arc<Link>, String> {
+) -> Result<Arc<Link>, DialError> {
     let mut first_attempt = None;
     loop {
         let checkout = shared.pool().checkout(to, class);
         let (attempt, mut status) = match checkout {
             Checkout::Ready(link) => return Ok(link),
-            Checkout::Unavailable(cause) => return Err(cause),
+            Checkout::Unavailable(cause) => return Err(DialError::Unavailable { cause }),
             Checkout::Wait(attempt, status) => (attempt, status),
             Checkout::Dial(attempt, address, status) => {
                 tokio::spawn(dial(shared.clone(), to, class, attempt, address));
@@ -45,11 +66,11 @@ pub(super) async fn connect(
         let first = *first_attempt.get_or_insert(attempt);
         let changed = timeout_at(deadline, status.changed()).await;
         if changed.is_err() {
-            return Err("no connection in time".into());
+            return Err(DialError::TimedOut);
         }
         if let Some(cause) = Pool::failure(first, &status) {
             // The peer may have connected to this node at the same moment.
-            return shared.pool().ready(to, class).ok_or(cause);
+            return shared.pool().ready(to, class).ok_or(DialError::Unavailable { cause });
         }
     }
 }
@@ -81,7 +102,7 @@ async fn connect_direct(
     to: NodeId,
     class: Class,
     advertised: SocketAddr,
-) -> Result<Connection, String> {
+) -> Result<Connection, DialError> {
     let public = shared.nat().nodes.get(&to).map(|nat| nat.address);
     let observed = shared.pool().observed_address(to);
     let candidates: BTreeSet<SocketAddr> = [advertised].into_iter().chain(observed).chain(public).collect();
@@ -92,7 +113,7 @@ async fn connect_direct(
     let try_address = |address| async move {
         let connection = handshake(shared, to, Alpn::of(class), address).await?;
         let (peer, _) = identify(shared, &connection)?;
-        if peer.id == to { Ok(connection) } else { Err(format!("node {:?} answers at {address}", peer.id)) }
+        if peer.id == to { Ok(connection) } else { Err(DialError::WrongNode { node: peer.id, address }) }
     };
     select_ok(candidates.into_iter().map(|address| try_address(address).boxed()))
         .await
@@ -103,12 +124,12 @@ async fn connect_direct(
 async fn direct_or_relayed(
     shared: &Shared,
     (to, class): (NodeId, Class),
-    direct: impl Future<Output = Result<Connection, String>> + Send,
+    direct: impl Future<Output = Result<Connection, DialError>> + Send,
     relay_delay: Duration,
-) -> Result<Connection, String> {
+) -> Result<Connection, DialError> {
     let relayed = async {
         sleep(relay_delay).await;
-        let address = shared.relay.address_of(to).ok_or("too many peers are reached through others")?;
+        let address = shared.relay.address_of(to).ok_or(DialError::RelayFull)?;
         handshake(shared, to, Alpn::of(class), address).await
     };
     select_ok([direct.boxed(), relayed.boxed()]).await.map(|(connection, _)| connection)
@@ -141,7 +162,7 @@ fn finish_dial(
     (to, class): (NodeId, Class),
     attempt: u64,
     address: SocketAddr,
-    result: Result<Result<Connection, String>, Elapsed>,
+    result: Result<Result<Connection, DialError>, Elapsed>,
 ) {
     match result {
         Ok(Ok(connection)) => match identify(shared, &connection) {
@@ -152,9 +173,15 @@ fn finish_dial(
             }
             Ok((peer, _)) => {
                 connection.close(CLOSE_REFUSED, b"another node was wanted");
-                shared.pool().dial_failed(to, class, attempt, format!("node {:?} answers at {address}", peer.id));
+                shared.pool().dial_failed(
+                    to,
+                    class,
+                    attempt,
+                    DialError::WrongNode { node: peer.id, address }.to_string(),
+                );
             }
-            Err(cause) => {
+            Err(error) => {
+                let cause = error.to_string();
                 connection.close(CLOSE_REFUSED, cause.as_bytes());
                 shared.pool().dial_failed(to, class, attempt, cause);
             }
@@ -171,18 +198,18 @@ pub(super) async fn handshake(
     to: NodeId,
     alpn: Alpn,
     address: SocketAddr,
-) -> Result<Connection, String> {
+) -> Result<Connection, DialError> {
     let config = shared.clients.get(alpn);
     let connecting = shared.endpoint.connect_with(config, address, &server_name(to));
-    connecting.map_err(|error| error.to_string())?.await.map_err(|error| fault::describe(&error))
+    connecting?.await.map_err(DialError::Handshake)
 }
 
 /// The peer at the other end, if its certificate is valid now.
-pub(super) fn identify(shared: &Shared, connection: &Connection) -> Result<(Peer, Vec<u8>), String> {
+pub(super) fn identify(shared: &Shared, connection: &Connection) -> Result<(Peer, Vec<u8>), DialError> {
     let now = shared.seams.clock.wall();
     let trust = shared.trust.read().unwrap_or_else(PoisonError::into_inner);
-    let certificate = peer_certificate(connection, &trust).ok_or("it showed no certificate")?;
-    let peer = trust.verify(&certificate, now).map_err(|error| error.to_string())?;
+    let certificate = peer_certificate(connection, &trust).ok_or(DialError::NoCertificate)?;
+    let peer = trust.verify(&certificate, now)?;
     Ok((peer, certificate))
 }
 

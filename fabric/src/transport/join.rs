@@ -294,7 +294,8 @@ pub(super) async fn renew(shared: &Shared, to: NodeId, time_limit: Duration) -> 
     let unreachable = |cause: String| CallError::Unreachable { node: to, cause };
     let address = shared.pool().address_of(to).ok_or_else(|| unreachable("its address is not known".into()))?;
     let dialled = timeout(time_limit.min(HANDSHAKE_TIMEOUT), handshake(shared, to, Alpn::Renew, address)).await;
-    let connection = dialled.map_err(|_| unreachable("no answer".into()))?.map_err(unreachable)?;
+    let connection =
+        dialled.map_err(|_| unreachable("no answer".into()))?.map_err(|error| unreachable(error.to_string()))?;
     let exported = channel_binding(&connection).ok_or_else(|| unreachable("TLS exports nothing".into()))?;
     let request = RenewRequest { public_key: shared.key.public_key(), proof: shared.key.sign(&exported) };
     let result = call_while_alive(&connection, KIND_RENEW, &wire::encode(&request), deadline).await;
@@ -326,9 +327,9 @@ fn malformed(error: wire::WireError) -> Refusal {
 }
 
 fn verify_proof(connection: &Connection, public_key: &[u8; 32], proof: &[u8]) -> Result<(), Refusal> {
-    let proven = channel_binding(connection).is_some_and(|exported| verify_signature(public_key, &exported, proof));
+    let is_valid = channel_binding(connection).is_some_and(|exported| verify_signature(public_key, &exported, proof));
     let refusal = || Refusal::new("proof-failed", "the request is not signed by the key that it names");
-    if proven { Ok(()) } else { Err(refusal()) }
+    if is_valid { Ok(()) } else { Err(refusal()) }
 }
 
 async fn serve_join(shared: &Shared, connection: &Connection, body: &[u8]) -> Result<Vec<u8>, Refusal> {

@@ -12,6 +12,9 @@
 //! A peer is dialed at its known address and must prove that it has the expected node id. Connections are opened on
 //! demand and closed when idle. When two members cannot reach each other, a third relays their overlay packets
 //! ([`relay`]), or all packets if one is behind NAT ([`nat`]). quinn's types stay inside this module.
+//!
+//! Overlay traffic uses quinn too. quinn-proto on dedicated threads was no faster, since a small packet spends most of
+//! its time in the kernel's bridge, firewall and sockets (`make bench-overlay`).
 
 mod accept;
 mod admission;
@@ -425,7 +428,7 @@ impl Transport {
         let mut can_retry = true;
         loop {
             let link = dial::connect(&self.shared, to, class, deadline).await;
-            let link = link.map_err(|cause| CallError::Unreachable { node: to, cause })?;
+            let link = link.map_err(|error| CallError::Unreachable { node: to, cause: error.to_string() })?;
             match attempt(link).await {
                 Ok(done) => return Ok(done),
                 Err(RequestError::NotSent { retryable: true, .. }) if can_retry => can_retry = false,

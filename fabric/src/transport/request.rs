@@ -203,8 +203,8 @@ fn encode_error(refusal: &Refusal) -> Vec<u8> {
 }
 
 /// Sends a response and finishes the stream. Resets the stream if the peer does not read it in time.
-pub(super) async fn respond(send: &mut SendStream, answer: Result<&[u8], &Refusal>, time_limit: Duration) {
-    match timeout(time_limit, write_response(send, answer)).await {
+pub(super) async fn respond(send: &mut SendStream, response: Result<&[u8], &Refusal>, time_limit: Duration) {
+    match timeout(time_limit, write_response(send, response)).await {
         Ok(Ok(())) => drop(send.finish()),
         Ok(Err(_)) | Err(_) => drop(send.reset(fault::RESET_UNFINISHED)),
     }

@@ -17,7 +17,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
 use super::protocols::Alpn;
-use crate::identity::{Credentials, IdentityError, SharedTrust, Trust, wanted_node};
+use crate::identity::{Credentials, IdentityError, SharedTrust, Trust, parse_server_name};
 use crate::ids::Digest;
 use crate::model::Role;
 use crate::seams::Clock;
@@ -152,8 +152,8 @@ impl ServerCertVerifier for PeerVerifier {
         let verified =
             if self.allow_expired { trust.verify_allow_expired(certificate) } else { trust.verify(certificate, now) };
         let peer = verified.map_err(tls_error)?;
-        let want =
-            wanted_node(&name.to_str()).ok_or_else(|| tls_error(IdentityError::Malformed("no node was wanted")))?;
+        let want = parse_server_name(&name.to_str())
+            .ok_or_else(|| tls_error(IdentityError::Malformed("no node was wanted")))?;
         if peer.id != want {
             return Err(tls_error(IdentityError::WrongNode { found: peer.id, want }));
         }

@@ -85,7 +85,7 @@ impl Inner {
         let mut candidates = self.candidates(&metrics);
         voters::select_witness(&membership, &mut candidates);
         let Some(change) = voters::plan(&membership, &candidates, &voters::Config::default()) else { return };
-        tracing::info!(?change, "the ledger's members change");
+        tracing::info!(name: "members-change", ?change, "the ledger's members change");
         match change {
             Change::AddLearner(node) => {
                 let member_address = |it: &NodeRecord| {
@@ -132,7 +132,7 @@ impl Inner {
         if level <= current {
             return;
         }
-        tracing::info!(level, "every node can follow a higher feature level: raising it");
+        tracing::info!(name: "level-raised", level, "every node can follow a higher feature level: raising it");
         let envelope = Envelope {
             actor: Actor::fabric(self.me),
             idempotency: None,

@@ -13,6 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::cluster::millis;
 use super::resources::Resource;
+use super::violation::{Invariant, Violation};
 use super::{State, check_name, clip, retain};
 use crate::codes;
 use crate::command::{AccessCommand, ApiTokenSpec, Outcome};
@@ -275,16 +276,18 @@ impl State {
     }
 
     /// Every member and every token belongs to a tenant that exists, and a member's token to a member that exists.
-    pub(super) fn check_access(&self) -> Result<(), String> {
+    pub(super) fn check_access(&self) -> Result<(), Violation> {
         for ((tenant, name), member) in &self.members {
             if (&member.tenant, &member.name) != (tenant, name) || !self.tenants.contains_key(tenant) {
-                return Err(format!("member {name} is under another name, or tenant {tenant} is gone"));
+                return Err(Invariant::Access
+                    .violated(format!("member {name} is under another name, or tenant {tenant} is gone")));
             }
         }
         for (id, token) in &self.api_tokens {
             let has_tenant = token.tenant.as_ref().is_none_or(|tenant| self.tenants.contains_key(tenant));
             if token.id != *id || !has_tenant || self.role_of(token).is_none() {
-                return Err(format!("API token {id} is under another id, or its tenant or member is gone"));
+                return Err(Invariant::Access
+                    .violated(format!("API token {id} is under another id, or its tenant or member is gone")));
             }
         }
         Ok(())

@@ -237,7 +237,7 @@ impl State {
             Access(request) => self.access_subject(request),
             Policy(request) => (request.key().and_then(|key| key.tenant.clone()), request.audit_target()),
             Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.audit_target()),
-            Wall(request) => self.tenant_policy_subject(request),
+            TenantPolicy(request) => self.tenant_policy_subject(request),
             RevokeToken { .. } | SetFeatureLevel { .. } | AddCa { .. } => (None, command.audit_target()),
         }
     }

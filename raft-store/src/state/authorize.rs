@@ -69,7 +69,7 @@ impl State {
             MoveMeasured { machine, epoch, .. } => self.has_moved_away(node, *machine, *epoch),
             // Reports of a node about its own volumes.
             Volume(command) => command.volume().is_some(),
-            Wall(request) => {
+            TenantPolicy(request) => {
                 matches!(&**request, TenantPolicyCommand::IngressPorts { node: subject, .. } if *subject == node)
             }
             Policy(request) => matches!(**request, PolicyCommand::Usage { .. }),
@@ -159,7 +159,7 @@ impl State {
                 _ => false,
             },
             Deploy(deploy) => deploy.is_from_client() && self.is_within(&deploy.key.tenant, actor),
-            Wall(request) => self.allows_tenant_policy_command(actor, request),
+            TenantPolicy(request) => self.allows_tenant_policy_command(actor, request),
             Policy(request) => self.allows_policy_command(actor, request),
             Access(request) => match &**request {
                 AccessCommand::PutMember { tenant, .. } | AccessCommand::RemoveMember { tenant, .. } => {

@@ -15,6 +15,7 @@ use fabric::rpc::Refusal;
 
 use super::networks::{NetworkMembers, last_offset};
 use super::policies::{PolicyRecord, no_policy};
+use super::violation::{Invariant, Violation};
 use super::{State, check_name, retain};
 use crate::codes;
 use crate::command::{Actor, FloatingAddress, Policy, PolicyKey, PolicyKind, VpnClient};
@@ -338,23 +339,29 @@ impl State {
     }
 
     /// Checks I3 for VPN clients and floating addresses, and that no network has routes to overlapping networks.
-    pub(super) fn check_connectivity(&self) -> Result<(), String> {
+    pub(super) fn check_connectivity(&self) -> Result<(), Violation> {
         let mut reserved = 0;
         for network in self.networks.values() {
             let (members, mut seen) = (self.index.members.get(&network.vni), BTreeSet::new());
             for (address, key) in self.reserved_in(network) {
                 let fits = network.subnets.iter().any(|subnet| subnet.is_assignable(address));
                 if !fits || !seen.insert(address) || members.is_some_and(|members| !members.is_free(&address)) {
-                    return Err(format!("I3: {address} of {key:?} is somebody else's, or not of its network"));
+                    return Err(Invariant::Connectivity
+                        .violated(format!("I3: {address} of {key:?} is somebody else's, or not of its network")));
                 }
                 reserved += 1;
             }
             let reached: Vec<_> = self.peered_networks(network).chain([network]).collect();
             if reached.iter().any(|one| reached.iter().any(|other| one.vni != other.vni && overlap(one, other))) {
-                return Err(format!("the routes of network {} lead to networks that overlap", network.name));
+                return Err(Invariant::Connectivity
+                    .violated(format!("the routes of network {} lead to networks that overlap", network.name)));
             }
         }
         let all: usize = self.policies.values().filter_map(|record| Some(record.attachment()?.1.len())).sum();
-        if all == reserved { Ok(()) } else { Err("an address is reserved in a network that is gone".into()) }
+        if all == reserved {
+            Ok(())
+        } else {
+            Err(Invariant::Connectivity.violated("an address is reserved in a network that is gone"))
+        }
     }
 }

@@ -13,6 +13,7 @@ use fabric::rpc::Refusal;
 use fabric::{extension, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::violation::{Invariant, Violation};
 use super::{State, clip, units};
 use crate::codes;
 use crate::command::{
@@ -353,11 +354,13 @@ impl State {
     }
 
     /// Checks that every deployment's tenant exists, and that only its latest request is in progress.
-    pub(super) fn check_deployments(&self) -> Result<(), String> {
+    pub(super) fn check_deployments(&self) -> Result<(), Violation> {
         for (key, record) in &self.deployments {
             let older_finished = record.requests.iter().rev().skip(1).all(|request| request.result.is_some());
             if record.key != *key || !self.tenants.contains_key(&key.tenant) || !older_finished {
-                return Err(format!("{key:?} is under another name, has lost its tenant, or has two orders under way"));
+                return Err(Invariant::Deployments.violated(format!(
+                    "{key:?} is under another name, has lost its tenant, or has two orders under way"
+                )));
             }
         }
         Ok(())

@@ -9,6 +9,7 @@ use super::claims::reservations;
 use super::nodes::FORMER_NODES_MAX;
 use super::secrets::SECRETS_MAX;
 use super::services::SERVICES_MAX;
+use super::violation::{Invariant, Violation};
 use super::{ALERTS_MAX, NodeClaims, State};
 use crate::command::AlertKey;
 
@@ -18,7 +19,7 @@ impl State {
     ///
     /// # Errors
     /// The first rule that is broken, with the object.
-    pub fn check_invariants(&self) -> Result<(), String> {
+    pub fn check_invariants(&self) -> Result<(), Violation> {
         self.check_names()?;
         self.check_placements()?;
         self.check_capacity()?;
@@ -35,74 +36,93 @@ impl State {
         self.check_tenant_policies()?;
         self.check_bounds()?;
         if self.derive_index() != self.index {
-            return Err(format!("the index is {:?}, the records imply {:?}", self.index, self.derive_index()));
+            return Err(Invariant::Index.violated(format!(
+                "the index is {:?}, the records imply {:?}",
+                self.index,
+                self.derive_index()
+            )));
         }
         Ok(())
     }
 
-    fn check_names(&self) -> Result<(), String> {
+    fn check_names(&self) -> Result<(), Violation> {
         let mut machines = BTreeMap::new();
         for (id, machine) in self.machines.iter() {
             if machine.id != *id || !self.tenants.contains_key(&machine.tenant) {
-                return Err(format!("machine {id:?} is under another id, or its tenant {} is gone", machine.tenant));
+                return Err(Invariant::Names.violated(format!(
+                    "machine {id:?} is under another id, or its tenant {} is gone",
+                    machine.tenant
+                )));
             }
             if let Some(other) = machines.insert((&machine.tenant, &machine.name), id) {
-                return Err(format!("machines {id:?} and {other:?} are both named {}", machine.name));
+                return Err(
+                    Invariant::Names.violated(format!("machines {id:?} and {other:?} are both named {}", machine.name))
+                );
             }
         }
         let mut nodes = BTreeMap::new();
         for (id, node) in &self.nodes {
             if node.id != *id || self.tombstones.contains_key(id) {
-                return Err(format!("node {id:?} is under another id, or removed"));
+                return Err(Invariant::Names.violated(format!("node {id:?} is under another id, or removed")));
             }
             if let Some(other) = nodes.insert(&node.name, id) {
-                return Err(format!("nodes {id:?} and {other:?} are both named {}", node.name));
+                return Err(
+                    Invariant::Names.violated(format!("nodes {id:?} and {other:?} are both named {}", node.name))
+                );
             }
         }
         if let Some((tenant, domain)) = self.certificates.keys().find(|(tenant, _)| !self.tenants.contains_key(tenant))
         {
-            return Err(format!("tenant {tenant} of the certificate for {domain} is gone"));
+            return Err(Invariant::Names.violated(format!("tenant {tenant} of the certificate for {domain} is gone")));
         }
         if let Some((tenant, name)) = self.secrets.keys().find(|(tenant, _)| !self.tenants.contains_key(tenant)) {
-            return Err(format!("tenant {tenant} of secret {name} is gone"));
+            return Err(Invariant::Names.violated(format!("tenant {tenant} of secret {name} is gone")));
         }
         let tenant_of = |key: &AlertKey| key.tenant.clone().filter(|tenant| !self.tenants.contains_key(tenant));
         if let Some(tenant) = self.alerts.keys().find_map(tenant_of) {
-            return Err(format!("tenant {tenant} of a trouble is gone"));
+            return Err(Invariant::Names.violated(format!("tenant {tenant} of a trouble is gone")));
         }
         match self.tenants.values().find(|t| t.parent.as_ref().is_some_and(|p| !self.tenants.contains_key(p))) {
-            Some(orphan) => Err(format!("the parent of tenant {} is gone", orphan.name)),
+            Some(orphan) => Err(Invariant::Names.violated(format!("the parent of tenant {} is gone", orphan.name))),
             None => Ok(()),
         }
     }
 
-    fn check_placements(&self) -> Result<(), String> {
+    fn check_placements(&self) -> Result<(), Violation> {
         if let Some(placed) = self.placement_revisions.values().find(|p| p.revision > self.settings.index) {
-            return Err(format!("the placements of node {:?} change in the future", placed.node));
+            return Err(Invariant::Placements
+                .violated(format!("the placements of node {:?} change in the future", placed.node)));
         }
         if let Some(gone) = self.placement_revisions.keys().find(|node| !self.nodes.contains_key(*node)) {
-            return Err(format!("node {gone:?} is removed, and its placements have a revision"));
+            return Err(
+                Invariant::Placements.violated(format!("node {gone:?} is removed, and its placements have a revision"))
+            );
         }
         for machine in self.machines.values() {
             let Some(placement) = &machine.placement else { continue };
             if self.nodes.contains_key(&placement.node) && !self.placement_revisions.contains_key(&placement.node) {
-                return Err(format!("the placements of node {:?} have no revision", placement.node));
+                return Err(Invariant::Placements
+                    .violated(format!("the placements of node {:?} have no revision", placement.node)));
             }
             if placement.epoch != machine.epoch {
-                return Err(format!("machine {:?} is placed in an old epoch", machine.id));
+                return Err(
+                    Invariant::Placements.violated(format!("machine {:?} is placed in an old epoch", machine.id))
+                );
             }
             if placement.previous.is_some_and(|p| p.epoch >= placement.epoch || placement.confirmed) {
-                return Err(format!("machine {:?} has a previous owner of no earlier epoch", machine.id));
+                return Err(Invariant::Placements
+                    .violated(format!("machine {:?} has a previous owner of no earlier epoch", machine.id)));
             }
             if placement.moving.is_some_and(|m| m.to == placement.node || !self.nodes.contains_key(&m.to)) {
-                return Err(format!("machine {:?} moves to its owner or to nowhere", machine.id));
+                return Err(Invariant::Placements
+                    .violated(format!("machine {:?} moves to its owner or to nowhere", machine.id)));
             }
         }
         Ok(())
     }
 
     /// I4 for nodes. It does not hold for tenants, since a quota can be lowered to less than the tenant uses.
-    fn check_capacity(&self) -> Result<(), String> {
+    fn check_capacity(&self) -> Result<(), Violation> {
         let mut reserved: BTreeMap<NodeId, NodeClaims> = BTreeMap::new();
         for machine in self.machines.values() {
             let Some(placement) = &machine.placement else { continue };
@@ -116,7 +136,8 @@ impl State {
             let Some(record) = self.nodes.get(&node) else { continue };
             let capacity = record.capacity;
             if sum.cpu_millis > u64::from(capacity.cpu_millis) || sum.memory_bytes > capacity.memory_bytes {
-                return Err(format!("I4: node {} promised more than it has: {sum:?}", record.name));
+                return Err(Invariant::Capacity
+                    .violated(format!("I4: node {} promised more than it has: {sum:?}", record.name)));
             }
         }
         Ok(())
@@ -124,34 +145,42 @@ impl State {
 
     /// I3 for published ports: no two machines of different services have the same port at the same address. Also
     /// checks that no domain belongs to two tenants.
-    fn check_published(&self) -> Result<(), String> {
+    fn check_published(&self) -> Result<(), Violation> {
         for machine in self.machines.values() {
             if let Some((port, other)) = self.taken_port(machine.id, &machine.tenant, &machine.spec) {
-                return Err(format!("I3: machines {:?} and {other:?} both publish port {port}", machine.id));
+                return Err(Invariant::PublishedPorts
+                    .violated(format!("I3: machines {:?} and {other:?} both publish port {port}", machine.id)));
             }
             if let Some(host) = self.taken_domain(&machine.tenant, &machine.spec) {
-                return Err(format!("domain {host} is of several tenants, {} among them", machine.tenant));
+                return Err(Invariant::PublishedPorts
+                    .violated(format!("domain {host} is of several tenants, {} among them", machine.tenant)));
             }
         }
         Ok(())
     }
 
     /// Every machine of a service exists, and belongs to that service only.
-    fn check_services(&self) -> Result<(), String> {
+    fn check_services(&self) -> Result<(), Violation> {
         let mut owners = BTreeMap::new();
         for ((tenant, name), service) in &self.services {
             if (&service.tenant, &service.name) != (tenant, name) || !self.tenants.contains_key(tenant) {
-                return Err(format!("service {name} is under another name, or its tenant {tenant} is gone"));
+                return Err(Invariant::Services
+                    .violated(format!("service {name} is under another name, or its tenant {tenant} is gone")));
             }
             if service.history.iter().any(|earlier| earlier.number == service.template) {
-                return Err(format!("service {name} has its template {} twice", service.template));
+                return Err(
+                    Invariant::Services.violated(format!("service {name} has its template {} twice", service.template))
+                );
             }
             for machine in service.members.keys() {
                 if self.machines.get(machine).is_none_or(|record| record.tenant != *tenant) {
-                    return Err(format!("machine {machine:?} of service {name} is not there"));
+                    return Err(
+                        Invariant::Services.violated(format!("machine {machine:?} of service {name} is not there"))
+                    );
                 }
                 if let Some(other) = owners.insert(*machine, name) {
-                    return Err(format!("services {name} and {other} both have machine {machine:?}"));
+                    return Err(Invariant::Services
+                        .violated(format!("services {name} and {other} both have machine {machine:?}")));
                 }
             }
         }
@@ -159,19 +188,25 @@ impl State {
     }
 
     /// Every value of a secret can be decrypted with a key that still exists.
-    fn check_secrets(&self) -> Result<(), String> {
+    fn check_secrets(&self) -> Result<(), Violation> {
         for secret in self.secrets.values() {
             let is_lost = |key: u64| key > 0 && !self.secret_keys.contains_key(&key);
             match secret.versions.iter().find(|version| is_lost(version.key)) {
-                Some(lost) => return Err(format!("key {} of secret {} is gone", lost.key, secret.name)),
-                None if secret.versions.is_empty() => return Err(format!("secret {} has no value", secret.name)),
+                Some(lost) => {
+                    return Err(
+                        Invariant::Secrets.violated(format!("key {} of secret {} is gone", lost.key, secret.name))
+                    );
+                }
+                None if secret.versions.is_empty() => {
+                    return Err(Invariant::Secrets.violated(format!("secret {} has no value", secret.name)));
+                }
                 None => {}
             }
         }
         Ok(())
     }
 
-    fn check_bounds(&self) -> Result<(), String> {
+    fn check_bounds(&self) -> Result<(), Violation> {
         use fabric::limits::*;
         let bounds = [
             ("nodes", self.nodes.len(), NODES_MAX),
@@ -192,8 +227,12 @@ impl State {
             ("audit entries", self.audit.len(), super::AUDIT_FOR_SINKS_MAX),
         ];
         match bounds.iter().find(|(_, actual, max)| actual > max) {
-            Some((what, actual, max)) => Err(format!("{actual} {what}, at most {max} are allowed")),
-            None if self.idempotency.len() != self.idempotency_order.len() => Err("an answer has no place".into()),
+            Some((what, actual, max)) => {
+                Err(Invariant::TableSizes.violated(format!("{actual} {what}, at most {max} are allowed")))
+            }
+            None if self.idempotency.len() != self.idempotency_order.len() => {
+                Err(Invariant::TableSizes.violated("an answer has no place"))
+            }
             None => Ok(()),
         }
     }

@@ -4,6 +4,12 @@
 //! random numbers (ids come with the command) or on the order of a hash map. A refusal changes nothing except the audit
 //! log and the idempotency records. Data that would cost more than O(log n) to compute is updated incrementally in
 //! [`claims`]; [`invariants`] recomputes it and compares.
+//!
+//! Reasons and refusals are replicated and hosts are upgraded one by one, so changing their text needs a new feature
+//! level.
+//!
+//! An entry's time is its stamp minus a replicated offset. Stamps order data and never decrease. A time correction only
+//! changes the offset, so other entries keep their format and size.
 
 mod access;
 mod acme;
@@ -52,6 +58,7 @@ mod tenants;
 pub(crate) mod tests;
 mod units;
 pub(crate) mod usage_gaps;
+mod violation;
 mod volumes;
 
 use std::sync::Arc;
@@ -86,7 +93,7 @@ pub use secrets::*;
 pub use sinks::{LogError, SINK_HEALTH_LEVEL, SinkHealth};
 pub use table::Table;
 pub use tenant_policy::{TenantPolicyRecord, TenantPolicyRecordV1};
-pub use units::{bytes as words_of_bytes, cores as words_of_cores};
+pub use violation::{Invariant, Violation};
 pub use volumes::impact::RemovalImpact;
 
 use crate::codes;
@@ -282,7 +289,7 @@ impl State {
             Alert(request) => self.apply_alerts(request),
             Access(request) => self.apply_access(request),
             Deploy(deploy) => self.apply_deploy(actor, deploy),
-            Wall(request) => self.apply_tenant_policy(request),
+            TenantPolicy(request) => self.apply_tenant_policy(request),
             Policy(request) => self.apply_policy(actor, request),
         }
     }

@@ -18,6 +18,7 @@ use fabric::rpc::Refusal;
 
 use super::machines::no_machine;
 use super::services::ServiceKey;
+use super::violation::{Invariant, Violation};
 use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::Outcome;
@@ -420,37 +421,45 @@ impl State {
     }
 
     /// Checks the ledger's part of I3: every address is inside its network and has one owner.
-    pub(super) fn check_networks(&self) -> Result<(), String> {
+    pub(super) fn check_networks(&self) -> Result<(), Violation> {
         for (vni, network) in &self.networks {
             let is_consistent = network.vni == *vni && network.last_assigned.len() == network.subnets.len();
             if !is_consistent || !self.tenants.contains_key(&network.tenant) {
-                return Err(format!("network {vni:?} is under another number, or its tenant is gone: {network:?}"));
+                return Err(Invariant::Networks
+                    .violated(format!("network {vni:?} is under another number, or its tenant is gone: {network:?}")));
             }
             let overlaps = |other: &NetworkRecord| {
                 other.vni != *vni && network.subnets.iter().any(|one| other.subnets.iter().any(|two| one.overlaps(two)))
             };
             if let Some(other) = self.networks_of(&network.tenant).find(|other| overlaps(other)) {
-                return Err(format!("networks {} and {} of one tenant overlap", network.name, other.name));
+                return Err(Invariant::Networks
+                    .violated(format!("networks {} and {} of one tenant overlap", network.name, other.name)));
             }
         }
         let mut owners = BTreeMap::new();
         for machine in self.machines.values() {
             if machine.interfaces.len() != machine.spec.networks.len() {
-                return Err(format!("machine {:?} has other interfaces than networks", machine.id));
+                return Err(Invariant::Networks
+                    .violated(format!("machine {:?} has other interfaces than networks", machine.id)));
             }
             for interface in &machine.interfaces {
                 let network = self.networks.get(&interface.vni).filter(|network| network.tenant == machine.tenant);
                 let Some(network) = network else {
-                    return Err(format!("machine {:?} is in no network of its tenant: {interface:?}", machine.id));
+                    return Err(Invariant::Networks
+                        .violated(format!("machine {:?} is in no network of its tenant: {interface:?}", machine.id)));
                 };
                 let fits = |(subnet, address): (&Subnet, &IpAddr)| subnet.is_assignable(*address);
                 let all_fit = network.subnets.iter().zip(&interface.addresses).all(fits);
                 if !all_fit || network.subnets.len() != interface.addresses.len() {
-                    return Err(format!("machine {:?} has addresses of another network: {interface:?}", machine.id));
+                    return Err(Invariant::Networks.violated(format!(
+                        "machine {:?} has addresses of another network: {interface:?}",
+                        machine.id
+                    )));
                 }
                 for address in interface.claims(machine.id) {
                     if let Some(other) = owners.insert((interface.vni, address), machine.id) {
-                        return Err(format!("I3: {address} belongs to machines {other:?} and {:?}", machine.id));
+                        return Err(Invariant::Networks
+                            .violated(format!("I3: {address} belongs to machines {other:?} and {:?}", machine.id)));
                     }
                 }
             }

@@ -5,6 +5,7 @@ use fabric::model::{NodeRecord, Role};
 use fabric::rpc::Refusal;
 
 use super::State;
+use super::violation::{Invariant, Violation};
 use crate::codes;
 use crate::command::{Actor, LabelPatch, NodePatch};
 
@@ -74,14 +75,16 @@ impl State {
     }
 
     /// Part of [`State::check_invariants`].
-    pub(super) fn check_node_lock_invariants(&self) -> Result<(), String> {
+    pub(super) fn check_node_lock_invariants(&self) -> Result<(), Violation> {
         let settings = &self.settings.extension;
         let is_open = |node: &&NodeId| !self.nodes.get(*node).is_some_and(|record| record.cordoned);
         if let Some(node) = settings.self_cordoned.iter().find(is_open) {
-            return Err(format!("node {node} is marked as self-cordoned but has no cordon"));
+            return Err(
+                Invariant::NodeLocks.violated(format!("node {node} is marked as self-cordoned but has no cordon"))
+            );
         }
         match settings.locked_zones.iter().chain(&settings.locked_labels).find(|node| !self.nodes.contains_key(*node)) {
-            Some(node) => Err(format!("removed node {node} has locked settings")),
+            Some(node) => Err(Invariant::NodeLocks.violated(format!("removed node {node} has locked settings"))),
             None => Ok(()),
         }
     }

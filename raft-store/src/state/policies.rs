@@ -10,6 +10,7 @@ use fabric::records;
 use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::violation::{Invariant, Violation};
 use super::{SinkHealth, State, clip, retain};
 use crate::codes;
 use crate::command::{
@@ -249,14 +250,13 @@ impl State {
     }
 
     /// Part of [`State::check_invariants`].
-    pub(super) fn check_policies(&self) -> Result<(), String> {
+    pub(super) fn check_policies(&self) -> Result<(), Violation> {
         let is_wrong = |(key, record): &(&PolicyKey, &Arc<PolicyRecord>)| {
             let has_owner = key.tenant.as_ref().is_none_or(|tenant| self.tenants.contains_key(tenant));
             record.key != **key || record.policy.kind() != key.kind || !has_owner
         };
-        self.policies
-            .iter()
-            .find(is_wrong)
-            .map_or(Ok(()), |(key, _)| Err(format!("{key:?} is misfiled, or has no tenant")))
+        self.policies.iter().find(is_wrong).map_or(Ok(()), |(key, _)| {
+            Err(Invariant::Policies.violated(format!("{key:?} is misfiled, or has no tenant")))
+        })
     }
 }

@@ -154,7 +154,9 @@ fn may_grow_usage(command: &Command) -> bool {
             request => matches!(request, DeployAction::Stage { .. }),
         },
         Policy(request) => matches!(**request, PolicyCommand::Put { .. } | PolicyCommand::Attach { .. }),
-        Wall(request) => matches!(**request, TenantPolicyCommand::Create { .. } | TenantPolicyCommand::Claim { .. }),
+        TenantPolicy(request) => {
+            matches!(**request, TenantPolicyCommand::Create { .. } | TenantPolicyCommand::Claim { .. })
+        }
         _ => false,
     }
 }

@@ -13,6 +13,7 @@ use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
+use super::violation::{Invariant, Violation};
 use crate::codes;
 use crate::command::{Outcome, TenantChange, TenantPolicyCommand};
 
@@ -244,7 +245,7 @@ impl State {
     }
 
     /// Part of [`State::check_invariants`].
-    pub(super) fn check_tenant_policies(&self) -> Result<(), String> {
+    pub(super) fn check_tenant_policies(&self) -> Result<(), Violation> {
         self.check_node_lock_invariants()?;
         let owners = self
             .tenant_policies
@@ -252,7 +253,7 @@ impl State {
             .chain(&self.settings.extension.require_dedicated)
             .chain(self.domains.values().map(|domain| &domain.tenant));
         if let Some(gone) = owners.into_iter().find(|tenant| !self.tenants.contains_key(*tenant)) {
-            return Err(format!("tenant {gone} is gone, and has walls or domains"));
+            return Err(Invariant::TenantPolicies.violated(format!("tenant {gone} is gone, and has walls or domains")));
         }
         let granted: Vec<_> = self
             .tenant_policies
@@ -263,7 +264,9 @@ impl State {
             .iter()
             .find(|(owner, one)| granted.iter().any(|(other, grant)| owner != other && grant.overlaps(one)))
         {
-            Some((_, grant)) => Err(format!("two tenants were given the ports {grant}")),
+            Some((_, grant)) => {
+                Err(Invariant::TenantPolicies.violated(format!("two tenants were given the ports {grant}")))
+            }
             None => Ok(()),
         }
     }

@@ -31,6 +31,7 @@ use fabric::rpc::Refusal;
 use self::deletion::Retention;
 use super::groups::good_copies;
 use super::placement::{not_settled, unsettled_move};
+use super::violation::{Invariant, Violation};
 use super::{PlacementGroup, State, check_name, check_revision, units};
 use crate::codes;
 use crate::command::{Outcome, VolumeCommand};
@@ -649,14 +650,18 @@ impl State {
     }
 
     /// Checks that all of a volume's writers are on its primary. Before placement groups there is at most one.
-    pub(super) fn check_volume_rules(&self) -> Result<(), String> {
+    pub(super) fn check_volume_rules(&self) -> Result<(), Violation> {
         for (id, volume) in &self.volumes {
             let name = &volume.name;
             if volume.id != *id || volume.primary.is_some_and(|primary| primary.settled && primary.from.is_some()) {
-                return Err(format!("volume {name} is under another id, or settled and not"));
+                return Err(
+                    Invariant::Volumes.violated(format!("volume {name} is under another id, or settled and not"))
+                );
             }
             if !volume.deleted && self.volume_by_name(&volume.tenant, name).map(|found| found.id) != Some(*id) {
-                return Err(format!("two volumes of tenant {} are named {name}", volume.tenant));
+                return Err(
+                    Invariant::Volumes.violated(format!("two volumes of tenant {} are named {name}", volume.tenant))
+                );
             }
             if volume.options.outside.is_some() {
                 external::check_rules(volume)?;
@@ -666,7 +671,9 @@ impl State {
             let writers: Vec<&MachineRecord> = self.users_of(volume).into_iter().filter(writes).collect();
             let are_too_many = writers.len() > 1 && !self.has_groups();
             if are_too_many || writers.iter().any(|writer| !writer.spec.exclusive) {
-                return Err(format!("volume {name} has too many writers, or one without a lease"));
+                return Err(
+                    Invariant::Volumes.violated(format!("volume {name} has too many writers, or one without a lease"))
+                );
             }
             // A machine that is being deleted stays behind when the others of its group move.
             let writers = writers.iter().filter(|writer| !self.has_groups() || writer.desired != Desired::Deleted);
@@ -676,7 +683,9 @@ impl State {
                 self.nodes.contains_key(&owner) && volume.primary.is_none_or(|primary| primary.node != owner)
             };
             if owners.any(is_elsewhere) {
-                return Err(format!("volume {name} is not where a machine is that writes to it"));
+                return Err(
+                    Invariant::Volumes.violated(format!("volume {name} is not where a machine is that writes to it"))
+                );
             }
         }
         Ok(())

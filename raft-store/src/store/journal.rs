@@ -199,6 +199,25 @@ pub(super) fn create(disk: &dyn Disk, ledger: IdentityV1) -> Result<(), StoreErr
     write_file().map_err(disk_failed(JOURNAL, "making it"))
 }
 
+/// Damage to one record of the journal.
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error("it is missing")]
+    Missing,
+    #[error("it says that it is record {found}")]
+    WrongNumber { found: u64 },
+    #[error("records that were written after it are there")]
+    Gap,
+    #[error("it is another head's")]
+    WrongHead,
+    #[error("the sector at byte {offset} differs from what was written")]
+    CorruptSector { offset: usize },
+    #[error("it is no frame")]
+    InvalidFrame,
+    #[error(transparent)]
+    Decode(#[from] wire::WireError),
+}
+
 fn damaged(what: impl Into<String>, cause: impl ToString) -> StoreError {
     StoreError::Damaged { file: JOURNAL, what: what.into(), cause: cause.to_string() }
 }
@@ -218,8 +237,8 @@ fn record_commit(file: &dyn StorageBackend, commit: CommitV1) -> Result<(), Stor
 /// Rejects a database that is older than the last recorded commit. Returns false if it is one commit ahead, because the
 /// node stopped before recording it.
 fn is_commit_recorded(bytes: &[u8], found: CommitV1) -> Result<bool, StoreError> {
-    let recorded = frame_at(bytes, COMMIT_OFFSET).ok_or("it is missing".to_owned());
-    let recorded = recorded.and_then(|frame| wire::decode::<CommitV1>(frame).map_err(|cause| cause.to_string()));
+    let recorded = frame_at(bytes, COMMIT_OFFSET).ok_or(RecordError::Missing);
+    let recorded = recorded.and_then(|frame| wire::decode::<CommitV1>(frame).map_err(RecordError::Decode));
     let CommitV1 { number } = recorded.map_err(|cause| damaged("the number of the last commit", cause))?;
     if found.number == number || Some(found.number) == number.checked_add(1) {
         return Ok(found.number == number);
@@ -233,13 +252,13 @@ fn is_commit_recorded(bytes: &[u8], found: CommitV1) -> Result<bool, StoreError>
 /// The records of `head`, in order.
 fn scan(bytes: &[u8], head: JournalHeadV1) -> Result<Vec<JournalRecordV1>, StoreError> {
     let (tag, mut records, mut offset) = (tag(head), Vec::new(), RECORDS_OFFSET);
-    let corrupt = |number: usize, cause: String| damaged(format!("record {number}"), cause);
+    let corrupt = |number: usize, cause: RecordError| damaged(format!("record {number}"), cause);
     while let Some((frame, length)) =
         read_sealed_frame(bytes, offset, &tag).map_err(|cause| corrupt(records.len(), cause))?
     {
         let record = decode_record(&frame, head).map_err(|cause| corrupt(records.len(), cause))?;
         if record.number != records.len() as u64 {
-            return Err(corrupt(records.len(), format!("it says that it is record {}", record.number)));
+            return Err(corrupt(records.len(), RecordError::WrongNumber { found: record.number }));
         }
         records.push(record);
         offset += length;
@@ -250,14 +269,14 @@ fn scan(bytes: &[u8], head: JournalHeadV1) -> Result<Vec<JournalRecordV1>, Store
         Err(_) => true,
     };
     if (offset..bytes.len()).step_by(SECTOR).any(has_record) {
-        return Err(corrupt(records.len(), "records that were written after it are there".to_owned()));
+        return Err(corrupt(records.len(), RecordError::Gap));
     }
     Ok(records)
 }
 
-fn decode_record(frame: &[u8], head: JournalHeadV1) -> Result<JournalRecordV1, String> {
-    let record: JournalRecordV1 = wire::decode(frame).map_err(|cause| cause.to_string())?;
-    if record.head == head { Ok(record) } else { Err("it is another head's".to_owned()) }
+fn decode_record(frame: &[u8], head: JournalHeadV1) -> Result<JournalRecordV1, RecordError> {
+    let record: JournalRecordV1 = wire::decode(frame)?;
+    if record.head == head { Ok(record) } else { Err(RecordError::WrongHead) }
 }
 
 /// The tag of all sectors under a head.
@@ -296,14 +315,14 @@ struct Chunk<'a> {
 }
 
 /// The sector at an offset, if it was written under this tag. An error means that it was damaged since.
-fn chunk_at<'a>(bytes: &'a [u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<Chunk<'a>>, String> {
+fn chunk_at<'a>(bytes: &'a [u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<Chunk<'a>>, RecordError> {
     let Some(sector) = bytes.get(offset..offset + SECTOR) else { return Ok(None) };
     let flipped_bits: u32 = sector.iter().zip(tag).map(|(one, other)| (one ^ other).count_ones()).sum();
     if flipped_bits > FLIPPED_BITS_MAX {
         return Ok(None);
     }
     if flipped_bits > 0 || sector[TAG_BYTES..][..8] != checksum(sector) {
-        return Err(format!("the sector at byte {offset} differs from what was written"));
+        return Err(RecordError::CorruptSector { offset });
     }
     let word = |offset: usize| u16::from_le_bytes([sector[offset], sector[offset + 1]]);
     let (number, chunks) = (word(SEAL_BYTES - 4), word(SEAL_BYTES - 2));
@@ -312,7 +331,11 @@ fn chunk_at<'a>(bytes: &'a [u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result
 
 /// The complete frame at an offset, and its size in the file. Client data is always inside sealed sectors, so it can
 /// neither slow this down nor imitate a record.
-fn read_sealed_frame(bytes: &[u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<(Vec<u8>, usize)>, String> {
+fn read_sealed_frame(
+    bytes: &[u8],
+    offset: usize,
+    tag: &[u8; TAG_BYTES],
+) -> Result<Option<(Vec<u8>, usize)>, RecordError> {
     let Some(first) = chunk_at(bytes, offset, tag)?.filter(|chunk| chunk.number == 0) else { return Ok(None) };
     let mut frame = first.payload.to_vec();
     for number in 1..first.chunks {
@@ -322,7 +345,7 @@ fn read_sealed_frame(bytes: &[u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Resu
         };
         frame.extend_from_slice(chunk.payload);
     }
-    let length = frame_at(&frame, 0).ok_or("it is no frame")?.len();
+    let length = frame_at(&frame, 0).ok_or(RecordError::InvalidFrame)?.len();
     frame.truncate(length);
     Ok(Some((frame, usize::from(first.chunks) * SECTOR)))
 }

@@ -309,7 +309,7 @@ impl RaftStateMachine<TC> for StateMachine {
         let installed = self.store.write_snapshot(meta, snapshot).await;
         self.or_halt(installed)?;
         self.shared.replace(machine);
-        tracing::info!(last = ?meta.last_log_id, "took over a snapshot of the ledger");
+        tracing::info!(name: "snapshot-installed", last = ?meta.last_log_id, "took over a snapshot of the ledger");
         Ok(())
     }
 
@@ -332,7 +332,7 @@ impl RaftSnapshotBuilder<TC> for StateMachine {
         drop(state);
         let written = self.store.write_snapshot(&meta, snapshot.clone()).await;
         self.or_halt(written)?;
-        tracing::info!(last = ?meta.last_log_id, bytes = snapshot.len(), "made a snapshot of the ledger");
+        tracing::info!(name: "snapshot-made", last = ?meta.last_log_id, bytes = snapshot.len(), "made a snapshot of the ledger");
         Ok(Snapshot { meta, snapshot })
     }
 }

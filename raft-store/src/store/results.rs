@@ -94,7 +94,7 @@ fn written_record(state: &State, command: &Command, revision: u64) -> Option<Any
         | MoveAbort { machine, .. } => Some(state.machines.share(machine).filter(|it| it.revision <= revision)?),
         UpdateNode { node, .. } => copy(state.nodes.get(node), revision),
         CreateTenant { name, .. } | SetQuota { name, .. } => tenant_record(name),
-        Wall(request) => tenant_record(request.subject().0?),
+        TenantPolicy(request) => tenant_record(request.subject().0?),
         Service { tenant, name, .. } => copy(state.service(tenant, name), revision),
         CreateNetwork { tenant, name, .. } | SetNetworkFirewall { tenant, name, .. } => {
             copy(state.network_by_name(tenant, name), revision)

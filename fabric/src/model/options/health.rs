@@ -51,6 +51,11 @@ pub enum Probe {
     Http(u16, String),
 }
 
+/// A health check's `test` is malformed. The message lists the accepted forms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(r#"["CMD", PROGRAM, ARG...], ["CMD-SHELL", LINE], ["TCP", PORT], ["HTTP", PORT, PATH] or ["NONE"]"#)]
+pub struct InvalidProbe;
+
 impl HealthCheck {
     /// Default time between two checks, and default time-out of a check.
     const DEFAULT_DURATION: Duration = Duration::from_secs(30);
@@ -65,11 +70,9 @@ impl HealthCheck {
     ///
     /// # Errors
     /// When `test` has none of the accepted forms.
-    pub fn probe(&self) -> Result<Option<Probe>, &'static str> {
-        const FORMS: &str =
-            "[\"CMD\", PROGRAM, ARG...], [\"CMD-SHELL\", LINE], [\"TCP\", PORT], [\"HTTP\", PORT, PATH] or [\"NONE\"]";
+    pub fn probe(&self) -> Result<Option<Probe>, InvalidProbe> {
         let args: Vec<&str> = self.test.iter().map(String::as_str).collect();
-        let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0).ok_or(FORMS);
+        let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0).ok_or(InvalidProbe);
         Ok(Some(match args[..] {
             [] | ["NONE"] => return Ok(None),
             ["CMD", program, ..] if !program.is_empty() => Probe::Exec(self.test[1..].to_vec()),
@@ -79,7 +82,7 @@ impl HealthCheck {
             ["HTTP", number, path] if path.starts_with('/') && !path.contains(|c: char| c.is_control() || c == ' ') => {
                 Probe::Http(port(number)?, path.to_owned())
             }
-            _ => return Err(FORMS),
+            _ => return Err(InvalidProbe),
         }))
     }
 
@@ -105,7 +108,7 @@ impl HealthCheck {
 
     pub(in crate::model) fn check(&self) -> Result<(), Invalid> {
         arguments("health.test", &self.test, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
-        self.probe().map_err(|forms| invalid("health.test", format!("{:?}", self.test), forms))?;
+        self.probe().map_err(|forms| invalid("health.test", format!("{:?}", self.test), forms.to_string()))?;
         let interval = Duration::from_millis(self.interval_ms);
         if self.interval_ms > 0 && !(INTERVAL_MIN..=TIME_MAX).contains(&interval) {
             return Err(invalid("health.interval_ms", self.interval_ms, "1 second to 24 hours"));

@@ -16,6 +16,7 @@ use fabric::model::{Name, NetworkRecord, ServiceRecord, Subnet, Vni};
 
 use super::State;
 use crate::state::networks::{NetworkMembers, last_offset};
+use crate::state::violation::{Invariant, Violation};
 
 /// Since this feature level, services have addresses.
 const LEVEL: u32 = 4;
@@ -91,26 +92,30 @@ impl State {
     }
 
     /// Checks I3 for services: each address is in one of the tenant's networks and has no other owner.
-    pub(in crate::state) fn check_addresses(&self) -> Result<(), String> {
+    pub(in crate::state) fn check_addresses(&self) -> Result<(), Violation> {
         for service in self.services.values() {
             for (vni, addresses) in &service.options.addresses {
                 let name = &service.name;
                 let network = self.networks.get(vni).filter(|network| network.tenant == service.tenant);
                 let Some(network) = network else {
-                    return Err(format!("service {name} has addresses in network {vni}, which its tenant lacks"));
+                    return Err(Invariant::Addresses
+                        .violated(format!("service {name} has addresses in network {vni}, which its tenant lacks")));
                 };
                 let fits = |(subnet, address): (&Subnet, &IpAddr)| subnet.is_assignable(*address);
                 if network.subnets.len() != addresses.len() || !network.subnets.iter().zip(addresses).all(fits) {
-                    return Err(format!("service {name} has addresses of another network: {addresses:?}"));
+                    return Err(Invariant::Addresses
+                        .violated(format!("service {name} has addresses of another network: {addresses:?}")));
                 }
                 let members = self.index.members.get(vni);
                 for address in addresses {
                     if let Some(machine) = members.and_then(|members| members.addresses.get(address)) {
-                        return Err(format!("I3: {address} belongs to service {name} and machine {machine:?}"));
+                        return Err(Invariant::Addresses
+                            .violated(format!("I3: {address} belongs to service {name} and machine {machine:?}")));
                     }
                     let holder = members.and_then(|members| members.services.get(address));
                     if holder.is_none_or(|(tenant, holder)| (tenant, holder) != (&service.tenant, name)) {
-                        return Err(format!("I3: {address} belongs to service {name} and {holder:?}"));
+                        return Err(Invariant::Addresses
+                            .violated(format!("I3: {address} belongs to service {name} and {holder:?}")));
                     }
                 }
             }

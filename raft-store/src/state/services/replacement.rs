@@ -8,10 +8,23 @@ use fabric::rpc::Refusal;
 
 use crate::codes;
 use crate::state::State;
-use crate::state::eligibility::{ELIGIBILITY_LEVEL, Purpose};
+use crate::state::eligibility::{ELIGIBILITY_LEVEL, Ineligible, Purpose};
 
 /// Returns an obstacle on a node that the ledger does not record, such as a full disk.
 type NodeCheck<'a> = &'a dyn Fn(NodeId) -> Option<String>;
+
+/// Why a node cannot run a replacement. The message follows the node's name and is part of the replicated state.
+#[derive(Debug, thiserror::Error)]
+enum Unfit {
+    #[error(transparent)]
+    Ineligible(#[from] Ineligible),
+    #[error("{reason}")]
+    Obstacle { reason: String },
+    #[error("has too little free CPU")]
+    Cpu,
+    #[error("has too little free memory")]
+    Memory,
+}
 
 impl State {
     /// The outdated machines that a stop-first update must not stop, each with the reason.
@@ -65,13 +78,12 @@ impl State {
         let mut vacated = free_on(owner);
         vacated.cpu_millis = vacated.cpu_millis.saturating_add(released.cpu_millis);
         vacated.memory_bytes = vacated.memory_bytes.saturating_add(released.memory_bytes);
-        let remaining = |node| -> Result<Capacity, String> {
-            self.eligibility(node, &new.tenant, Purpose::Failover).map_err(|reason| reason.to_string())?;
-            obstacle(node).map_or(Ok(()), Err)?;
+        let remaining = |node| -> Result<Capacity, Unfit> {
+            self.eligibility(node, &new.tenant, Purpose::Failover)?;
+            obstacle(node).map_or(Ok(()), |reason| Err(Unfit::Obstacle { reason }))?;
             let before = if node == owner { vacated } else { free_on(node) };
-            let cpu_millis = before.cpu_millis.checked_sub(needed.cpu_millis).ok_or("has too little free CPU")?;
-            let memory_bytes =
-                before.memory_bytes.checked_sub(needed.memory_bytes).ok_or("has too little free memory")?;
+            let cpu_millis = before.cpu_millis.checked_sub(needed.cpu_millis).ok_or(Unfit::Cpu)?;
+            let memory_bytes = before.memory_bytes.checked_sub(needed.memory_bytes).ok_or(Unfit::Memory)?;
             Ok(Capacity { cpu_millis, memory_bytes, ..before })
         };
         // A copy is enough: it catches up once the old machine has stopped.

@@ -447,7 +447,7 @@ pub fn step(token: FencingToken, command: Command) -> DeployAction {
 }
 
 pub fn tenant_policy(command: TenantPolicyCommand) -> Command {
-    Command::Wall(Box::new(command))
+    Command::TenantPolicy(Box::new(command))
 }
 
 pub fn change_tenant(tenant: &str, change: TenantChange) -> Command {

@@ -15,6 +15,7 @@ use super::super::State;
 use super::volume_error;
 use crate::codes;
 use crate::command::{MountVolume, Outcome, VolumeCommand};
+use crate::state::violation::{Invariant, Violation};
 
 /// Rejects per-replica volume names (`#`) outside services.
 pub(super) fn check_no_replica_volumes(spec: &MachineSpec) -> Result<(), Refusal> {
@@ -30,10 +31,11 @@ pub(super) fn check_no_replica_volumes(spec: &MachineSpec) -> Result<(), Refusal
 }
 
 /// Checks that an external volume has no content, copies or backups.
-pub(super) fn check_rules(volume: &VolumeRecord) -> Result<(), String> {
+pub(super) fn check_rules(volume: &VolumeRecord) -> Result<(), Violation> {
     let has_content = volume.primary.is_some() || !volume.copies.is_empty() || volume.copies_wanted > 0;
     if has_content || volume.size_bytes > 0 || volume.snapshot_of.is_some() || volume.backup.is_some() {
-        return Err(format!("no node keeps volume {}, and it has content, copies or backups", volume.name));
+        return Err(Invariant::Volumes
+            .violated(format!("no node keeps volume {}, and it has content, copies or backups", volume.name)));
     }
     Ok(())
 }

@@ -11,20 +11,21 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("Command", "SetFeatureLevel Setting SetQuota DeleteTenant DeleteImage DeleteNetwork SetDesired RestartMachine"),
     ("Command", "Forget ForgetLost Place Confirm Failed Ended Release Takeover UseDisk"),
     ("Command", "MoveBegin MoveSwitch MoveAbort MoveMeasured"),
-    ("AccessAsk", "RemoveMember RevokeToken"),
-    ("CertificateAsk", "Delete Deliver"),
-    ("DeployAsk", "Claim End Cancel"),
-    ("DoorAsk", "Account"),
+    ("AccessCommand", "RemoveMember RevokeToken"),
+    ("CertificateCommand", "Delete Issued"),
+    ("DeployAction", "Claim End Cancel"),
+    ("IngressCommand", "Account"),
     ("GroupAction", "Restore"),
-    ("PolicyAsk", "Delete Test Note Carry Report"),
-    ("SecretAsk", "Delete Rotate Reseal"),
-    ("ServiceAsk", "Delete"),
-    ("ServiceStep", "Retire Remove Settle Retry End Place"),
-    ("VolumeCommand", "Restore Delete Settle Forget BackedUp Lost Resume Rehome PassRetention Damaged Repair"),
-    ("WallAsk", "Change Dedicate Door Lapse Release Enter RequireDedicated"),
+    ("PolicyCommand", "Delete Test UpdateStatus SetGateway Report"),
+    ("SecretCommand", "Delete Rotate Reseal"),
+    ("ServiceCommand", "Delete"),
+    ("ServiceStep", "Retire Remove FinishUpdate Retry EndRun Place"),
+    ("VolumeCommand", "Restore Delete ReportCopies Forget BackedUp Lost Resume SetPrimary"),
+    ("VolumeCommand", "PassRetention Damaged Repair"),
+    ("TenantPolicyCommand", "Change Dedicate IngressPorts ProofLost Release AuditAccess RequireDedicated"),
 ];
 /// Reports by nodes, which have their own tests in `shares`.
-const REPORTS: [&str; 3] = ["Command::Trouble", "PolicyAsk::Usage", "CertificateAsk::Fail"];
+const REPORTS: [&str; 3] = ["Command::Alert", "PolicyCommand::Usage", "CertificateCommand::Fail"];
 
 fn source(path: &str) -> String {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
@@ -53,19 +54,19 @@ fn variants(command: &Command) -> Vec<String> {
     let mut add = |kind: &str, value: &dyn Debug| found.push(format!("{kind}::{}", identifier(&format!("{value:?}"))));
     add("Command", command);
     match command {
-        Command::Access(inner) => add("AccessAsk", inner),
-        Command::Deploy(deploy) => add("DeployAsk", &deploy.action),
-        Command::Policy(inner) => add("PolicyAsk", inner),
-        Command::Secret(inner) => add("SecretAsk", inner),
-        Command::Wall(inner) => add("WallAsk", inner),
+        Command::Access(inner) => add("AccessCommand", inner),
+        Command::Deploy(deploy) => add("DeployAction", &deploy.action),
+        Command::Policy(inner) => add("PolicyCommand", inner),
+        Command::Secret(inner) => add("SecretCommand", inner),
+        Command::TenantPolicy(inner) => add("TenantPolicyCommand", inner),
         Command::Ingress { command: inner } => {
-            add("DoorAsk", inner);
+            add("IngressCommand", inner);
             if let IngressCommand::Certificate { command: inner, .. } = &**inner {
-                add("CertificateAsk", inner);
+                add("CertificateCommand", inner);
             }
         }
         Command::Service { command: inner, .. } => {
-            add("ServiceAsk", inner);
+            add("ServiceCommand", inner);
             if let ServiceCommand::Reconcile(plan) = &**inner {
                 plan.steps.iter().for_each(|step| add("ServiceStep", step));
             }
@@ -91,7 +92,7 @@ fn every_command_has_a_case_or_adds_nothing() {
         declared.extend(members(&source, &format!("enum {kind}V1")).iter().map(|name| format!("{kind}::{name}")));
     }
     let unlisted: Vec<_> = declared.symmetric_difference(&covered).collect();
-    assert!(unlisted.is_empty(), "add these to ways.rs or to NO_GROWTH: {unlisted:?}");
+    assert!(unlisted.is_empty(), "add these to cases.rs or to NO_GROWTH: {unlisted:?}");
 }
 
 #[test]
@@ -105,15 +106,16 @@ fn every_limit_has_a_case() {
     for limit in resources.into_iter().chain(members(&model, "enum LimitV1")) {
         assert!(caps().iter().any(|cap| cap.resource() == limit), "{limit} is not limited");
         let is_reported = ["Alerts", "UsageLines"].contains(&limit);
-        assert!(is_reported || cases.iter().any(|case| case.increases(limit)), "no way increases {limit}");
+        assert!(is_reported || cases.iter().any(|case| case.increases(limit)), "no case increases {limit}");
     }
 }
 
 #[test]
 fn every_table_is_counted_or_cannot_be_filled_by_tenants() {
-    let operator_only = "settings cas nodes absences placed tombstones former_nodes tokens accounts secret_keys";
+    let operator_only =
+        "settings cas nodes absences placement_revisions tombstones former_nodes tokens accounts secret_keys";
     // One record per tenant; tested in `shares`; rings that drop their oldest record; derived data.
-    let others = "walls metering audit idempotency idempotency_order index";
+    let others = "tenant_policies metering audit idempotency idempotency_order index";
     let (state, counting) = (source("src/state/mod.rs"), source("src/state/tally.rs"));
     let counted: Vec<_> =
         counting.lines().filter(|it| it.contains(": |it| ")).map(|it| identifier(it.trim())).collect();

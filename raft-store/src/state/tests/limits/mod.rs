@@ -139,7 +139,7 @@ fn check_case(mut start: State, case: &cases::GrowthCase) -> Result<(), String> 
     case.setup.iter().try_for_each(|command| apply(&mut start, command.clone()))?;
     let mut end = start.clone();
     apply(&mut end, case.command.clone())?;
-    end.check_invariants()?;
+    end.check_invariants().map_err(|violation| violation.to_string())?;
     for cap in caps() {
         for tenant in ["top", "default"].into_iter().filter(|it| *it == "top" || !matches!(cap, Cap::Share(_))) {
             check_cell(case, cap, tenant, &start, &end).map_err(|error| format!("{cap:?} of {tenant}: {error}"))?;
