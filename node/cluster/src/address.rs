@@ -4,7 +4,7 @@
 //! derives it from the routes to its peers, at startup and while running, since a host's address may change at any
 //! time. Peers learn a new address first through membership, and then reconnect.
 
-mod tracking;
+pub mod tracking;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -19,8 +19,6 @@ use tokio::sync::watch;
 
 use crate::host::Host;
 use crate::start::{NodeConfig, StartError, known_peers, parse_address};
-
-pub use tracking::{track_host, track_peers};
 
 /// Maximum number of peers whose routes are checked.
 const ROUTES_MAX: usize = 8;
@@ -106,7 +104,7 @@ pub struct StartupAddress {
 ///
 /// # Errors
 /// Fails if the recorded address is invalid and none is configured.
-pub fn at_start(
+pub fn address_at_start(
     seams: &Seams,
     config: &NodeConfig,
     file: &ClusterFile,
@@ -171,7 +169,7 @@ fn sources(udp: &dyn Udp, listen: SocketAddr, peers: impl Iterator<Item = Socket
 
 /// The address for bootstrapping or joining: the configured one, else the listen address, else the source address of
 /// the route to the peer.
-pub fn initial(udp: &dyn Udp, options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
+pub fn initial_address(udp: &dyn Udp, options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
     if let Some(configured) = options.advertise {
         return Ok(configured);
     }

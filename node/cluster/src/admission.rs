@@ -1,4 +1,8 @@
 //! Serves joins and renewals: the ledger admits a node, and a node with the CA key signs its certificate.
+//!
+//! Peers accept a node by its certificate, since a member list would lag behind a join. A signed tombstone revokes the
+//! certificate and spreads without the ledger, so removal works during a partition. Nodes without the CA key request
+//! signatures from a voter.
 
 use std::net::SocketAddr;
 
@@ -54,15 +58,15 @@ pub async fn admit(
     };
     validate_token(&cluster, request.token, token.secret_hash()).await?;
     let command = Command::AdmitNode { token: request.token, secret_hash: token.secret_hash(), node: Box::new(node) };
-    let written = cluster.ledger.write(Actor::fabric(cluster.me), None, command).await;
+    let written = cluster.ledger().write(Actor::fabric(cluster.me()), None, command).await;
     let admitted = match written?.outcome {
         Outcome::Admitted { node } => node,
         other => return Err(Refusal::new("internal", format!("the ledger answered with {other:?}"))),
     };
-    cluster.transport.set_peer_address(id, request.address);
+    cluster.transport().set_peer_address(id, request.address);
     let issued = issue(&cluster, &admitted, Issuer::Oldest).await?;
     Ok(JoinResponse {
-        cluster: cluster.id,
+        cluster: cluster.id(),
         certificate: issued.certificate,
         ca: issued.ca,
         cas: cas(&cluster),
@@ -75,10 +79,10 @@ pub async fn admit(
 
 /// Rejects an unknown token before writing to the ledger, since joins are unauthenticated.
 async fn validate_token(cluster: &Cluster, token: TokenId, secret_hash: Digest) -> Result<(), Refusal> {
-    let check = || cluster.ledger.read(|state| state.check_token(token, secret_hash).map(drop));
+    let check = || cluster.ledger().read(|state| state.check_token(token, secret_hash).map(drop));
     if check().is_err() {
         // This node's replica may be older than the token.
-        cluster.ledger.linearizable().await?;
+        cluster.ledger().linearizable().await?;
         check()?;
     }
     Ok(())
@@ -93,7 +97,7 @@ pub async fn renew(starting: Starting<Cluster>, peer: Peer, request: RenewReques
     if NodeId::from_public_key(&request.public_key) != peer.id {
         return Err(Refusal::new("denied", "a node renews its own certificate alone"));
     }
-    let record = cluster.ledger.read(|state| state.nodes.get(&peer.id).cloned());
+    let record = cluster.ledger().read(|state| state.nodes.get(&peer.id).cloned());
     let record = record.ok_or_else(|| Refusal::new("denied", "this node is not admitted"))?;
     let issued = issue(&cluster, &record, Issuer::Oldest).await?;
     Ok(RenewResponse { certificate: issued.certificate, ca: issued.ca, cas: cas(&cluster) })
@@ -128,7 +132,7 @@ pub fn sign(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Option<Issu
 }
 
 pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> IssueResponseV1 {
-    let certificate = ca.issue(&node.public_key, node.role, cluster.clock.wall(), CERTIFICATE_TTL);
+    let certificate = ca.issue(&node.public_key, node.role, cluster.clock().wall(), CERTIFICATE_TTL);
     IssueResponseV1 { certificate, ca: ca.cert_der().to_vec() }
 }
 
@@ -140,11 +144,11 @@ pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<
     let cluster = started(&starting)?;
     let request: IssueRequestV1 = super::rpc::read(&body)?;
     let id = NodeId::from_public_key(&request.public_key);
-    let find = || cluster.ledger.read(|state| state.nodes.get(&id).cloned());
+    let find = || cluster.ledger().read(|state| state.nodes.get(&id).cloned());
     let mut record = find();
     if record.is_none() {
         // The node may have been admitted through another one a moment ago, and this replica may lag behind.
-        cluster.ledger.linearizable().await?;
+        cluster.ledger().linearizable().await?;
         record = find();
     }
     let record = record.ok_or_else(|| Refusal::new("denied", "this key is not admitted"))?;
@@ -169,8 +173,8 @@ pub async fn serve_revoke(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>
 
 /// A CA key from this node's replica. The replica may be outdated, so CAs that this node has retired are skipped.
 fn ca_key(cluster: &Cluster, issuer: Issuer) -> Option<CaKey> {
-    let cas = cluster.ledger.read(|state| state.cas.clone());
-    let trust = cluster.trust.read().expect("no holder of this lock panics");
+    let cas = cluster.ledger().read(|state| state.cas.clone());
+    let trust = cluster.trust().read().expect("no holder of this lock panics");
     let (_, oldest) = cas.iter().filter(|(id, _)| trust.has_ca(**id)).min_by_key(|(_, ca)| ca.revision)?;
     key_of(if issuer == Issuer::Newest { cas.values().max_by_key(|ca| ca.revision)? } else { oldest })
 }
@@ -186,18 +190,18 @@ pub fn key_of(ca: &CaRecord) -> Option<CaKey> {
 /// While the node starts.
 pub async fn tombstones(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
-    let trust = cluster.trust.read().expect("no holder of this lock panics");
+    let trust = cluster.trust().read().expect("no holder of this lock panics");
     let tombstones = trust.tombstones().values().cloned().collect();
     Ok(wire::encode(&TombstonesV1 { tombstones }))
 }
 
 fn cas(cluster: &Cluster) -> Vec<Vec<u8>> {
-    let trust = cluster.trust.read().expect("no holder of this lock panics");
+    let trust = cluster.trust().read().expect("no holder of this lock panics");
     trust.cas().map(<[u8]>::to_vec).collect()
 }
 
 fn peers(cluster: &Cluster) -> Vec<(NodeId, SocketAddr)> {
-    let own = (cluster.me, cluster.advertise.current());
-    let others = cluster.membership.active().into_iter().filter(|(node, _)| *node != cluster.me);
+    let own = (cluster.me(), cluster.advertise().current());
+    let others = cluster.membership().active().into_iter().filter(|(node, _)| *node != cluster.me());
     std::iter::once(own).chain(others).take(PEERS_MAX).collect()
 }

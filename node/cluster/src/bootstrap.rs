@@ -4,6 +4,8 @@
 //! The key is written first and never replaced. The `cluster` file is written last and is the commit point. On the
 //! first node, it also holds the initial ledger command until the ledger has it.
 
+mod local;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -18,11 +20,12 @@ use fabric::wire;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raft_store::command::{Actor, Ca, Command, Envelope};
-use smartnode_api::failure::Class;
+use smartnode_api_types::failure::Class;
 use smartnode_settings::dir::{ClusterFile, DirError, SavedOptions};
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 
+pub use self::local::{local_node, lock_data_dir};
 use crate::host::{Host, offered};
 use crate::start::load_trust;
 

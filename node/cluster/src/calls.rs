@@ -14,7 +14,7 @@ const SHORT_ID_DIGITS: usize = 10;
 impl Cluster {
     /// Sends a request to a node.
     pub async fn call(&self, node: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, Refusal> {
-        self.transport.call(node, kind, body, timeout).await.map_err(|error| self.refusal(error))
+        self.transport().call(node, kind, body, timeout).await.map_err(|error| self.refusal(error))
     }
 
     /// Opens a stream to a node.
@@ -26,7 +26,7 @@ impl Cluster {
         header: Vec<u8>,
         timeout: Duration,
     ) -> Result<Stream, Refusal> {
-        self.transport.open(node, class, kind, header, timeout).await.map_err(|error| self.refusal(error))
+        self.transport().open(node, class, kind, header, timeout).await.map_err(|error| self.refusal(error))
     }
 
     /// Turns a failed request into a refusal with the names of nodes.
@@ -40,7 +40,7 @@ impl Cluster {
     /// Replaces short node IDs in an error with names. Nodes up to version 0.3 write short IDs, as do components
     /// without ledger access, such as the image store.
     pub fn with_node_names(&self, refusal: Refusal) -> Refusal {
-        let message = self.ledger.read(|state| {
+        let message = self.ledger().read(|state| {
             let node = |short: &str| state.nodes.values().find(|node| node.id.short() == short);
             replace_ids(&refusal.message, |short| node(short).map(|node| node.name.to_string()))
         });

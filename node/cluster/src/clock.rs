@@ -33,15 +33,15 @@ pub async fn serve(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
 }
 
 /// How far this host's clock is ahead of its peers', in milliseconds. `None` if no peer responds.
-pub async fn ahead_ms(cluster: &Cluster) -> Option<i64> {
-    let others = cluster.membership.active().into_keys().filter(|node| *node != cluster.me);
+pub async fn clock_ahead_ms(cluster: &Cluster) -> Option<i64> {
+    let others = cluster.membership().active().into_keys().filter(|node| *node != cluster.me());
     let offsets = join_all(others.take(PEERS_MAX).map(|node| measure_offset(cluster, node))).await;
     median(offsets.into_iter().flatten().collect())
 }
 
 async fn measure_offset(cluster: &Cluster, node: NodeId) -> Option<i64> {
     let before = cluster.now_ms();
-    let response = cluster.transport.call(node, CLOCK, Vec::new(), TIMEOUT).await.ok()?;
+    let response = cluster.transport().call(node, CLOCK, Vec::new(), TIMEOUT).await.ok()?;
     // The other node has read its clock about half-way.
     let ours = before.midpoint(cluster.now_ms());
     let theirs: ClockResponseV1 = rpc::read(&response).ok()?;

@@ -16,7 +16,7 @@
 //! No other node can force a daemon out of the cluster: responses are signed with the node's key and cover the
 //! requester's incarnation.
 
-mod detector;
+pub mod detector;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -41,8 +41,6 @@ use tokio::time::{Instant, timeout};
 use super::address::{AdvertisedAddress, StartupAddress};
 use super::rpc;
 use crate::start::StartError;
-
-pub use detector::watch;
 
 /// Requests the incarnation that listens at an address.
 const IDENTIFY: Kind = 320;

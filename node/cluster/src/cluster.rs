@@ -13,12 +13,13 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::membership::Membership;
 use fabric::model::{MachineRecord, Name, Role};
 use fabric::rpc::{CallError, Kind, Refusal, Rpc};
-use fabric::seams::Clock;
+use fabric::seams::{Clock, Seams};
 use fabric::transport::Transport;
 use fabric::wire::Record;
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::ledger::{Applied, Ledger};
 use raft_store::state::State;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -53,9 +54,8 @@ impl NodeAddresses {
     }
 }
 
-/// A node's membership. Clones share it.
-#[derive(Clone)]
-pub struct Cluster {
+/// The components from which a [`Cluster`] is built.
+pub struct ClusterParts {
     /// This node.
     pub me: NodeId,
     pub name: Name,
@@ -79,17 +79,19 @@ pub struct Cluster {
     /// The trusted CAs, and the nodes that were removed.
     pub trust: SharedTrust,
     pub events: Events,
-    pub clock: Arc<dyn Clock>,
-    /// When this daemon started.
-    pub started: Instant,
-    /// Start time in Unix milliseconds.
-    pub started_ms: u64,
-    /// Nodes that may still be booting after a cold start; `None` until this daemon has reached a quorum.
-    pub booting: tokio::sync::watch::Sender<Option<BTreeSet<NodeId>>>,
-    /// Held while nodes are chosen for machines of services.
-    pub placement_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Cancelled when the node stops.
-    pub shutdown: CancellationToken,
+    pub seams: Seams,
+}
+
+/// A node's membership. Clones share it.
+#[derive(Clone)]
+pub struct Cluster(Arc<Inner>);
+
+struct Inner {
+    parts: ClusterParts,
+    started: Instant,
+    started_ms: u64,
+    booting: watch::Sender<Option<BTreeSet<NodeId>>>,
+    shutdown: CancellationToken,
 }
 
 fabric::declare_send_sync!(Cluster);
@@ -98,15 +100,15 @@ fabric::declare_send_sync!(Cluster);
 pub async fn pause(cluster: &Cluster, duration: Duration) -> bool {
     tokio::select! {
         biased;
-        () = cluster.shutdown.cancelled() => false,
+        () = cluster.shutdown().cancelled() => false,
         () = tokio::time::sleep(duration) => true,
     }
 }
 
 /// Waits until the ledger meets a condition.
 pub async fn wait_for_ledger(cluster: &Cluster, condition: impl Fn(&State) -> bool) {
-    let mut changed = cluster.ledger.changed();
-    while !cluster.ledger.read(&condition) {
+    let mut changed = cluster.ledger().changed();
+    while !cluster.ledger().read(&condition) {
         if changed.changed().await.is_err() {
             return;
         }
@@ -114,14 +116,104 @@ pub async fn wait_for_ledger(cluster: &Cluster, condition: impl Fn(&State) -> bo
 }
 
 impl Cluster {
+    pub fn new(parts: ClusterParts) -> Self {
+        Cluster(Arc::new(Inner {
+            started: Instant::now(),
+            started_ms: parts.seams.clock.wall().as_millis() as u64,
+            booting: watch::Sender::default(),
+            shutdown: CancellationToken::new(),
+            parts,
+        }))
+    }
+
+    pub fn me(&self) -> NodeId {
+        self.0.parts.me
+    }
+
+    pub fn name(&self) -> &Name {
+        &self.0.parts.name
+    }
+
+    pub fn version(&self) -> &'static str {
+        self.0.parts.version
+    }
+
+    pub fn role(&self) -> Role {
+        self.0.parts.role
+    }
+
+    pub fn id(&self) -> ClusterId {
+        self.0.parts.id
+    }
+
+    pub fn advertise(&self) -> &AdvertisedAddress {
+        &self.0.parts.advertise
+    }
+
+    pub fn clone_detector(&self) -> &CloneDetector {
+        &self.0.parts.clone_detector
+    }
+
+    pub fn ledger(&self) -> &Ledger {
+        &self.0.parts.ledger
+    }
+
+    pub fn transport(&self) -> &Transport {
+        &self.0.parts.transport
+    }
+
+    pub fn membership(&self) -> &Membership {
+        &self.0.parts.membership
+    }
+
+    pub fn gossip(&self) -> &Gossip {
+        &self.0.parts.gossip
+    }
+
+    pub fn trust(&self) -> &SharedTrust {
+        &self.0.parts.trust
+    }
+
+    pub fn events(&self) -> &Events {
+        &self.0.parts.events
+    }
+
+    pub fn seams(&self) -> &Seams {
+        &self.0.parts.seams
+    }
+
+    pub fn clock(&self) -> &Arc<dyn Clock> {
+        &self.0.parts.seams.clock
+    }
+
+    /// When this daemon started.
+    pub fn started(&self) -> Instant {
+        self.0.started
+    }
+
+    /// Start time in Unix milliseconds.
+    pub fn started_ms(&self) -> u64 {
+        self.0.started_ms
+    }
+
+    /// Nodes that may still be booting after a cold start; `None` until this daemon has reached a quorum.
+    pub(crate) fn booting(&self) -> &watch::Sender<Option<BTreeSet<NodeId>>> {
+        &self.0.booting
+    }
+
+    /// Cancelled when the node stops.
+    pub fn shutdown(&self) -> &CancellationToken {
+        &self.0.shutdown
+    }
+
     /// The wall clock, Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
-        self.clock.wall().as_millis() as u64
+        self.clock().wall().as_millis() as u64
     }
 
     /// Whether this daemon has been up long enough to have seen all live nodes.
     pub fn has_settled(&self) -> bool {
-        self.started.elapsed() > STARTUP_GRACE
+        self.started().elapsed() > STARTUP_GRACE
     }
 
     /// A ledger write by the fabric itself.
@@ -139,7 +231,7 @@ impl Cluster {
 
     /// Like [`Cluster::propose`], but idempotent: a command with a repeated key returns the earlier outcome.
     pub async fn propose_once(&self, key: Option<IdempotencyKey>, command: Command) -> Result<Applied, Refusal> {
-        let applied = self.ledger.write(Actor::fabric(self.me), key, command).await?;
+        let applied = self.ledger().write(Actor::fabric(self.me()), key, command).await?;
         self.catch_up(applied.index).await;
         Ok(applied)
     }
@@ -147,10 +239,10 @@ impl Cluster {
     /// Waits until this node's view of the ledger has reached `index`, however long that takes. Returns false when the
     /// node stops before.
     pub async fn wait_for_index(&self, index: u64) -> bool {
-        while self.ledger.wait_applied(index).await.is_err() {
+        while self.ledger().wait_applied(index).await.is_err() {
             tokio::select! {
                 biased;
-                () = self.shutdown.cancelled() => return false,
+                () = self.shutdown().cancelled() => return false,
                 () = tokio::time::sleep(LEDGER_RETRY_DELAY) => {}
             }
         }
@@ -160,7 +252,7 @@ impl Cluster {
     /// Waits briefly for a write to reach this node's replica, so that the writer can read it back. Clients see any
     /// further lag as staleness.
     pub async fn catch_up(&self, index: u64) {
-        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.ledger.wait_applied(index)).await;
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.ledger().wait_applied(index)).await;
     }
 
     /// Sends a request to the other voters in turn, live ones first, until one responds.
@@ -172,12 +264,12 @@ impl Cluster {
         T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
             + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
     {
-        let alive = self.membership.active();
-        let mut voters = self.ledger.status().voters;
-        voters.retain(|voter| *voter != self.me);
+        let alive = self.membership().active();
+        let mut voters = self.ledger().status().voters;
+        voters.retain(|voter| *voter != self.me());
         voters.sort_by_key(|voter| !alive.contains_key(voter));
         for voter in voters {
-            match self.transport.call(voter, kind, request.clone(), CALL_TIMEOUT).await {
+            match self.transport().call(voter, kind, request.clone(), CALL_TIMEOUT).await {
                 Ok(response) => return rpc::read(&response),
                 // A voter that is starting, or that lags behind its peers, is `not-ready`.
                 Err(CallError::Refused(refusal)) if refusal.code != "not-ready" => {
@@ -195,8 +287,8 @@ impl Cluster {
         let announced: Vec<NodeId> =
             states.values().filter(|state| state.images.contains(&digest)).map(|state| state.node).collect();
         // Gossip covers only some images and lags by seconds, so try the other nodes too.
-        let others = self.membership.active().into_keys().filter(|node| !announced.contains(node));
-        announced.iter().copied().chain(others).filter(|node| *node != self.me).collect()
+        let others = self.membership().active().into_keys().filter(|node| !announced.contains(node));
+        announced.iter().copied().chain(others).filter(|node| *node != self.me()).collect()
     }
 
     /// The ledger index, and the records of this node's machines and of `others`. Returns `None` while the view is
@@ -205,9 +297,9 @@ impl Cluster {
         &self,
         others: impl Iterator<Item = MachineId>,
     ) -> Option<(u64, BTreeMap<MachineId, MachineRecord>)> {
-        let me = self.me;
-        let published = *self.ledger.changed().borrow();
-        self.ledger.read_at(|index, state| {
+        let me = self.me();
+        let published = *self.ledger().changed().borrow();
+        self.ledger().read_at(|index, state| {
             let own = state.machines_on(me).chain(state.machines_reserved_on(me));
             let requested = others.filter_map(|id| state.machines.get(&id));
             let records = own.chain(requested).map(|record| (record.id, record.clone()));
@@ -218,13 +310,14 @@ impl Cluster {
     /// Whether the ledger has machines on this node, or reserved for it by a move: such a machine starts as soon as it
     /// arrives.
     pub fn has_machines(&self) -> bool {
-        self.ledger.read(|state| state.machines_on(self.me).chain(state.machines_reserved_on(self.me)).next().is_some())
+        self.ledger()
+            .read(|state| state.machines_on(self.me()).chain(state.machines_reserved_on(self.me())).next().is_some())
     }
 
     /// Like [`Cluster::has_machines`], for exclusive machines only.
     pub fn has_exclusive_machines(&self) -> bool {
-        self.ledger.read(|state| {
-            let mut machines = state.machines_on(self.me).chain(state.machines_reserved_on(self.me));
+        self.ledger().read(|state| {
+            let mut machines = state.machines_on(self.me()).chain(state.machines_reserved_on(self.me()));
             machines.any(|record| record.spec.exclusive)
         })
     }
@@ -235,18 +328,18 @@ impl Cluster {
     /// # Errors
     /// Fails if no leader is reachable.
     pub async fn is_absent(&self, machine: MachineId) -> Result<bool, Refusal> {
-        self.ledger.linearizable().await?;
-        Ok(self.ledger.read(|state| !state.machines.contains_key(&machine)))
+        self.ledger().linearizable().await?;
+        Ok(self.ledger().read(|state| !state.machines.contains_key(&machine)))
     }
 
     /// The name of a current or recently removed node, or else its short ID.
     pub fn node_name(&self, node: NodeId) -> String {
-        self.ledger.read(|state| state.name_of(node))
+        self.ledger().read(|state| state.name_of(node))
     }
 
     /// Whether a node was removed from the cluster. Always false on a worker, which has no records of other nodes.
     pub fn is_removed(&self, node: NodeId) -> bool {
-        self.role == Role::Voter && self.ledger.read(|state| !state.nodes.contains_key(&node))
+        self.role() == Role::Voter && self.ledger().read(|state| !state.nodes.contains_key(&node))
     }
 
     /// The addresses of all known nodes, including those that they gossip.
@@ -256,12 +349,12 @@ impl Cluster {
 
     /// Like [`Cluster::node_addresses`], for a caller that already has this host's addresses.
     pub fn node_addresses_with(&self, host_addresses: &[IpAddr]) -> NodeAddresses {
-        let recorded = self.ledger.read(|state| {
+        let recorded = self.ledger().read(|state| {
             let addresses = state.nodes.values().filter_map(|node| node.address.parse::<SocketAddr>().ok());
             addresses.map(|address| address.ip()).collect::<Vec<_>>()
         });
-        let active = self.membership.active().into_values().map(|address| address.ip());
-        let own = host_addresses.iter().copied().chain([self.advertise.current().ip()]);
+        let active = self.membership().active().into_values().map(|address| address.ip());
+        let own = host_addresses.iter().copied().chain([self.advertise().current().ip()]);
         let gossiped = self.gossip_states();
         NodeAddresses {
             trusted: recorded.into_iter().chain(active).chain(own).collect(),
@@ -274,6 +367,6 @@ impl Cluster {
 
     /// The state that every node gossips.
     pub fn gossip_states(&self) -> Arc<States> {
-        self.gossip.states()
+        self.gossip().states()
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Hosts boot at different speeds after a power cut, and a failover to a copy would lose writes that are safe on the
 //! primary's disk. A node that no voter has seen since its own start is therefore presumed to be booting, until
-//! [`GRACE`] after the quorum returned. A voter that stayed up ends the delay, so a single restart postpones no
+//! [`COLD_START_GRACE`] after the quorum returned. A voter that stayed up ends the delay, so a single restart postpones no
 //! failover. Wall clocks are not used, because they are often wrong after a power cut.
 
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ pub const BOOTING_NODES: Kind = 392;
 /// The feature level from which voters serve [`BOOTING_NODES`].
 const BOOTING_NODES_LEVEL: u32 = 5;
 /// Time that a primary has to return after a cold start.
-pub const GRACE: Duration = Duration::from_secs(90);
+pub const COLD_START_GRACE: Duration = Duration::from_secs(90);
 /// Poll interval and request timeout.
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -40,30 +40,30 @@ records!(BootingNodesV1 = (629, 1));
 
 /// Whether a node may still be booting, so that its volumes must not fail over yet.
 pub fn is_booting(cluster: &Cluster, node: NodeId) -> bool {
-    let is_awaited = cluster.booting.borrow().as_ref().is_none_or(|nodes| nodes.contains(&node));
-    is_awaited && node != cluster.me && !cluster.membership.members().borrow().contains_key(&node)
+    let is_awaited = cluster.booting().borrow().as_ref().is_none_or(|nodes| nodes.contains(&node));
+    is_awaited && node != cluster.me() && !cluster.membership().members().borrow().contains_key(&node)
 }
 
 /// Maintains [`Cluster::booting`]. Returns when the node stops.
 pub async fn run(cluster: Cluster) {
     tokio::select! {
         biased;
-        () = cluster.shutdown.cancelled() => {}
-        () = track(&cluster) => cluster.shutdown.cancelled().await,
+        () = cluster.shutdown().cancelled() => {}
+        () = track(&cluster) => cluster.shutdown().cancelled().await,
     }
 }
 
 async fn track(cluster: &Cluster) {
     // A linearizable read would make every spare fetch the whole ledger.
     while pause(cluster, INTERVAL).await
-        && cluster.ledger.status().role != RaftRole::Spare
-        && cluster.ledger.linearizable().await.is_err()
+        && cluster.ledger().status().role != RaftRole::Spare
+        && cluster.ledger().linearizable().await.is_err()
     {}
-    let deadline = Instant::now() + GRACE;
-    let mut booting: BTreeSet<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
+    let deadline = Instant::now() + COLD_START_GRACE;
+    let mut booting: BTreeSet<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
     loop {
         booting.retain(|node| Instant::now() < deadline && is_booting(cluster, *node));
-        cluster.booting.send_replace(Some(booting.clone()));
+        cluster.booting().send_replace(Some(booting.clone()));
         if booting.is_empty() || !pause(cluster, INTERVAL).await {
             return;
         }
@@ -74,11 +74,11 @@ async fn track(cluster: &Cluster) {
 }
 
 async fn query_voters(cluster: &Cluster) -> Vec<BootingNodesV1> {
-    if cluster.ledger.read(|state| state.settings.feature_level < BOOTING_NODES_LEVEL) {
+    if cluster.ledger().read(|state| state.settings.feature_level < BOOTING_NODES_LEVEL) {
         return Vec::new();
     }
-    let active = cluster.membership.active();
-    let mut voters = cluster.ledger.status().voters;
+    let active = cluster.membership().active();
+    let mut voters = cluster.ledger().status().voters;
     voters.retain(|voter| active.contains_key(voter));
     let responses =
         join_all(voters.into_iter().map(|voter| cluster.call(voter, BOOTING_NODES, Vec::new(), INTERVAL))).await;
@@ -93,7 +93,7 @@ pub fn register(router: &mut Router, starting: &Starting<Cluster>) {
 
 async fn serve(starting: Starting<Cluster>, peer: Peer) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let booting = started(&starting)?.booting.borrow().clone();
+    let booting = started(&starting)?.booting().borrow().clone();
     let booting = booting.ok_or_else(|| Refusal::new("not-ready", "this node has not reached a quorum yet"))?;
     Ok(wire::encode(&BootingNodesV1 { nodes: booting.into_iter().collect() }))
 }

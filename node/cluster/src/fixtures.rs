@@ -2,12 +2,10 @@
 
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{
-    Capacity, MachineRecord, MachineSpec, MachineState, MachineStatus, Placement, Pressure, Rollout, ServiceRecord,
-    ServiceSpec, VolumePrimary, VolumeRecord,
+    MachineRecord, MachineSpec, MachineState, MachineStatus, Placement, Rollout, ServiceRecord, ServiceSpec,
+    VolumePrimary, VolumeRecord,
 };
 use smartnode_runtime::{Frozen, Observed};
-
-use crate::schedule::{Candidate, ImageFit};
 
 /// A confirmed placement.
 pub fn placed(node: NodeId, epoch: u64) -> Placement {
@@ -55,31 +53,5 @@ pub fn observed(status: MachineStatus) -> Observed {
         lost: false,
         limits: None,
         status,
-    }
-}
-
-/// A scheduling candidate with free capacity.
-pub fn candidate(number: u8) -> Candidate {
-    let capacity = Capacity { cpu_millis: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
-    Candidate {
-        id: NodeId([number; 32]),
-        name: format!("n{number}").parse().unwrap(),
-        zone: String::new(),
-        declared: capacity,
-        free: capacity,
-        alive: true,
-        disk_full: false,
-        unschedulable: None,
-        outdated: false,
-        has_image: false,
-        hypervisor: None,
-        image_fit: ImageFit::Enough,
-        failure_rank: 0,
-        has_copies: false,
-        load_millis: 0,
-        pressure: Pressure::default(),
-        available_bytes: None,
-        siblings: 0,
-        zone_siblings: 0,
     }
 }

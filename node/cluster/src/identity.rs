@@ -29,7 +29,7 @@ impl Identity {
 
     /// A copy, so that handshakes do not wait for the disk.
     fn trust(&self) -> Trust {
-        self.cluster.trust.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cluster.trust().read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(crate) fn save_trust(&self) -> Result<(), IdentityError> {
@@ -46,7 +46,7 @@ impl Identity {
 
     /// Rejects an expired certificate, since the issuer's clock may be wrong.
     fn verify(&self, current: &Credentials, issued: IssueResponseV1) -> Result<Credentials, IdentityError> {
-        Trust::new([issued.ca.clone()])?.verify(&issued.certificate, self.cluster.clock.wall())?;
+        Trust::new([issued.ca.clone()])?.verify(&issued.certificate, self.cluster.clock().wall())?;
         Credentials::new(current.key.clone(), issued.certificate, issued.ca)
     }
 
@@ -67,7 +67,7 @@ impl Identity {
             updated.next = Some(Box::new(renewed));
         }
         updated.save(&*self.disk)?;
-        self.cluster.transport.set_credentials(&updated);
+        self.cluster.transport().set_credentials(&updated);
         *current = updated;
         Ok(true)
     }
@@ -89,8 +89,8 @@ impl Identity {
                 _ => current.original_cas.clone(),
             };
             updated.save(&*self.disk)?;
-            self.cluster.trust.write().unwrap_or_else(PoisonError::into_inner).set_cas(updated.cas())?;
-            self.cluster.transport.set_credentials(&updated);
+            self.cluster.trust().write().unwrap_or_else(PoisonError::into_inner).set_cas(updated.cas())?;
+            self.cluster.transport().set_credentials(&updated);
             tracing::info!(revision, trusted_cas = updated.all().count(), "installed a CA change");
             *current = updated;
         }

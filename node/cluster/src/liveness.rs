@@ -2,7 +2,7 @@
 
 use fabric::ids::NodeId;
 use fabric::membership::State as MemberState;
-use smartnode_api::backend::Liveness;
+use smartnode_api_types::backend::Liveness;
 
 use crate::address::reports_unreachable;
 use crate::cluster::Cluster;
@@ -14,13 +14,13 @@ pub fn liveness(cluster: &Cluster, node: NodeId) -> (Liveness, u64) {
         Some(state) if reports_unreachable(state) => Liveness::Suspect,
         _ => Liveness::Alive,
     };
-    if node == cluster.me {
-        return (reported, cluster.started_ms);
+    if node == cluster.me() {
+        return (reported, cluster.started_ms());
     }
-    let members = cluster.membership.members();
+    let members = cluster.membership().members();
     let members = members.borrow();
     match members.get(&node) {
-        None => (Liveness::Unknown, cluster.started_ms),
+        None => (Liveness::Unknown, cluster.started_ms()),
         Some(member) => {
             let liveness = match member.state {
                 MemberState::Alive => reported,

@@ -15,8 +15,8 @@ use fabric::model::Name;
 use fabric::rpc::Refusal;
 use fabric::seams::{Clock, Entropy, random_bytes};
 use raft_store::codes;
-use smartnode_api::backend::{OperationState, OperationView};
-use smartnode_api::types::{MachineMove, VolumeMove};
+use smartnode_api_types::backend::{OperationState, OperationView};
+use smartnode_api_types::types::{MachineMove, VolumeMove};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

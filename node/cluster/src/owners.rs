@@ -28,12 +28,12 @@ pub fn is_absent(node: &NodeRecord, now_ms: u64) -> bool {
 
 /// The states of all nodes in the ledger.
 pub fn owners(cluster: &Cluster) -> BTreeMap<NodeId, OwnerState> {
-    let members = cluster.membership.members();
+    let members = cluster.membership().members();
     let members = members.borrow();
-    let now_ms = cluster.ledger.time().as_millis() as u64;
+    let now_ms = cluster.ledger().time().as_millis() as u64;
     let classify = |state: &State, node: NodeId| {
         let absent = state.nodes.get(&node).is_some_and(|record| is_absent(record, now_ms));
-        if node == cluster.me {
+        if node == cluster.me() {
             return OwnerState::Alive;
         }
         match members.get(&node).map(|member| member.state) {
@@ -44,5 +44,5 @@ pub fn owners(cluster: &Cluster) -> BTreeMap<NodeId, OwnerState> {
             _ => OwnerState::Away,
         }
     };
-    cluster.ledger.read(|state| state.nodes.keys().map(|node| (*node, classify(state, *node))).collect())
+    cluster.ledger().read(|state| state.nodes.keys().map(|node| (*node, classify(state, *node))).collect())
 }

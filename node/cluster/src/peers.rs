@@ -43,18 +43,18 @@ fn peers_to_save(admitted: &[(NodeId, SocketAddr)], mut active: BTreeMap<NodeId,
 pub async fn persist_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: ClusterFile) {
     let mut dirty = false;
     loop {
-        let advertise = cluster.advertise.to_string();
+        let advertise = cluster.advertise().to_string();
         if file.advertise != advertise {
             (file.advertise, dirty) = (advertise, true);
         }
-        let admitted = admitted(cluster.me, &cluster.ledger);
-        let mut active = cluster.membership.active();
-        active.remove(&cluster.me);
+        let admitted = admitted(cluster.me(), cluster.ledger());
+        let mut active = cluster.membership().active();
+        active.remove(&cluster.me());
         for (node, address) in admitted.iter().filter(|(node, _)| !active.contains_key(node)) {
             // The transport's address is newer than the ledger's.
-            let address = cluster.transport.address_of(*node).unwrap_or(*address);
-            cluster.transport.set_peer_address(*node, address);
-            cluster.membership.add_peer(*node, address);
+            let address = cluster.transport().address_of(*node).unwrap_or(*address);
+            cluster.transport().set_peer_address(*node, address);
+            cluster.membership().add_peer(*node, address);
         }
         let peers = peers_to_save(&admitted, active);
         // An empty list is not recorded: a node that is cut off needs the old one most.

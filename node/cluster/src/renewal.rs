@@ -19,7 +19,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn renew_certificate(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
     loop {
-        let (current, now) = (identity.credentials().clone(), cluster.clock.wall());
+        let (current, now) = (identity.credentials().clone(), cluster.clock().wall());
         if current.renewal_due(now) {
             renew(&identity).await;
         }
@@ -35,15 +35,15 @@ pub async fn renew_certificate(identity: Arc<Identity>) {
 async fn renew(identity: &Identity) {
     let cluster = &identity.cluster;
     let others: BTreeSet<NodeId> =
-        cluster.ledger.status().voters.into_iter().chain(cluster.membership.active().into_keys()).collect();
-    for node in others.into_iter().filter(|node| *node != cluster.me) {
-        let Ok(response) = cluster.transport.renew(node, RENEWAL_TIMEOUT).await else { continue };
+        cluster.ledger().status().voters.into_iter().chain(cluster.membership().active().into_keys()).collect();
+    for node in others.into_iter().filter(|node| *node != cluster.me()) {
+        let Ok(response) = cluster.transport().renew(node, RENEWAL_TIMEOUT).await else { continue };
         if install_renewed(identity, IssueResponseV1 { certificate: response.certificate, ca: response.ca }) {
             return;
         }
     }
     // A cluster's only voter has to sign its own certificate.
-    let own = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned());
+    let own = cluster.ledger().read(|state| state.nodes.get(&cluster.me()).cloned());
     let signed = own.and_then(|own| admission::sign(cluster, &own, Issuer::Oldest));
     if !signed.is_some_and(|signed| install_renewed(identity, signed)) {
         tracing::warn!("the certificate is due for renewal and no peer has renewed it yet");
@@ -53,7 +53,7 @@ async fn renew(identity: &Identity) {
 /// Renews the certificate of the new CA, since a rotation may last longer than a certificate.
 async fn renew_next(identity: &Identity) {
     let cluster = &identity.cluster;
-    let Some(own) = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned()) else { return };
+    let Some(own) = cluster.ledger().read(|state| state.nodes.get(&cluster.me()).cloned()) else { return };
     match admission::issue(cluster, &own, Issuer::Newest).await {
         Ok(issued) => _ = install_renewed(identity, issued),
         Err(error) => tracing::warn!(%error, "failed to renew the certificate of the new CA"),

@@ -2,6 +2,9 @@
 //!
 //! During a rotation a node presents both certificates, so nodes can be updated in any order, and clients that know either
 //! CA keep working. All progress is in the ledger, from which a new leader resumes.
+//!
+//! Trusted CAs come from the leader with a ledger index, never from the local replica, which may be old enough to
+//! contain a retired CA.
 
 use std::time::Duration;
 
@@ -61,9 +64,9 @@ async fn install(identity: Starting<Identity>, peer: Peer, body: Vec<u8>) -> Res
         None => identity.install(revision, current, None),
     };
     let members: Vec<_> = members.into_iter().map(|(id, role)| Peer { id, role }).collect();
-    identity.cluster.transport.close_untrusted(&members);
+    identity.cluster.transport().close_untrusted(&members);
     installed.map_err(|error| Refusal::internal(human::with_causes(&error)))?;
-    identity.cluster.ledger.checkpoint(revision, purge_to).await?;
+    identity.cluster.ledger().checkpoint(revision, purge_to).await?;
     Ok(Vec::new())
 }
 
@@ -73,7 +76,7 @@ pub async fn run(cluster: Cluster) {
         let mut logged = Vec::new();
         loop {
             wait_for_ledger(&cluster, |state| state.nodes_pending_ca().next().is_some()).await;
-            if cluster.ledger.status().leader == Some(cluster.me) {
+            if cluster.ledger().status().leader == Some(cluster.me()) {
                 distribute(&cluster, &mut logged).await;
             }
             if !pause(&cluster, RETRY_INTERVAL).await {
@@ -81,17 +84,17 @@ pub async fn run(cluster: Cluster) {
             }
         }
     };
-    cluster.shutdown.run_until_cancelled(work).await;
+    cluster.shutdown().run_until_cancelled(work).await;
 }
 
 /// `logged` holds the nodes whose failure was logged already.
 async fn distribute(cluster: &Cluster, logged: &mut Vec<NodeId>) {
-    let (state, alive) = (cluster.ledger.read(State::clone), cluster.membership.active());
+    let (state, alive) = (cluster.ledger().read(State::clone), cluster.membership().active());
     let Some(revision) = state.settings.extension.ca_rotation.as_ref().map(|rotation| rotation.revision) else {
         return;
     };
     let pending: Vec<_> =
-        state.nodes_pending_ca().filter(|node| *node == cluster.me || alive.contains_key(node)).collect();
+        state.nodes_pending_ca().filter(|node| *node == cluster.me() || alive.contains_key(node)).collect();
     logged.retain(|node| pending.contains(node));
     for batch in pending.chunks(BATCH_NODES) {
         let results = join_all(batch.iter().map(|node| send(cluster, &state, revision, *node))).await;

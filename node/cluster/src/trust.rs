@@ -20,7 +20,7 @@ const TRUST_PEERS_MAX: usize = 3;
 /// as either source reports it.
 pub async fn sync_tombstones(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
-    let (mut ledger, mut gossip) = (cluster.ledger.changed(), cluster.gossip.changed());
+    let (mut ledger, mut gossip) = (cluster.ledger().changed(), cluster.gossip().changed());
     let (mut applied, mut last_peer) = (u64::MAX, None);
     loop {
         let index = *ledger.borrow_and_update();
@@ -31,7 +31,7 @@ pub async fn sync_tombstones(identity: Arc<Identity>) {
         from_peers(&identity, &mut last_peer).await;
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             changed = ledger.changed() => if changed.is_err() { return },
             changed = gossip.changed() => if changed.is_err() { return },
         }
@@ -40,9 +40,9 @@ pub async fn sync_tombstones(identity: Arc<Identity>) {
 
 fn from_ledger(identity: &Identity) {
     let cluster = &identity.cluster;
-    let recorded = cluster.ledger.read(|state| state.tombstones.clone());
+    let recorded = cluster.ledger().read(|state| state.tombstones.clone());
     let missing = {
-        let trust = cluster.trust.read().expect("no holder of this lock panics");
+        let trust = cluster.trust().read().expect("no holder of this lock panics");
         recorded
             .values()
             .filter(|tombstone| trust.has_ca(tombstone.ca) && !trust.is_removed(tombstone.node))
@@ -54,16 +54,18 @@ fn from_ledger(identity: &Identity) {
 
 async fn from_peers(identity: &Identity, last_peer: &mut Option<NodeId>) {
     let cluster = &identity.cluster;
-    let own = cluster.trust.read().expect("no holder of this lock panics").digest();
+    let own = cluster.trust().read().expect("no holder of this lock panics").digest();
     // Dead nodes stay in gossip for a while, but do not respond.
-    let alive = cluster.membership.active();
+    let alive = cluster.membership().active();
     let differing: BTreeSet<NodeId> =
         cluster.gossip_states().values().filter(|state| state.tombstones != own).map(|state| state.node).collect();
-    let differing = differing.into_iter().filter(|node| *node != cluster.me && alive.contains_key(node)).collect();
+    let differing = differing.into_iter().filter(|node| *node != cluster.me() && alive.contains_key(node)).collect();
     // One response per pass is enough: if it was incomplete, another pass follows.
     for node in round_robin(differing, last_peer).into_iter().take(TRUST_PEERS_MAX) {
         *last_peer = Some(node);
-        let Ok(response) = cluster.transport.call(node, TOMBSTONES, Vec::new(), TRUST_TIMEOUT).await else { continue };
+        let Ok(response) = cluster.transport().call(node, TOMBSTONES, Vec::new(), TRUST_TIMEOUT).await else {
+            continue;
+        };
         let Ok(response) = wire::decode::<TombstonesV1>(&response) else { continue };
         return accept(identity, response.tombstones);
     }
@@ -82,7 +84,7 @@ fn round_robin(mut nodes: BTreeSet<NodeId>, last: &Option<NodeId>) -> Vec<NodeId
 fn accept(identity: &Identity, mut tombstones: Vec<fabric::model::Tombstone>) {
     let cluster = &identity.cluster;
     let removed: Vec<NodeId> = {
-        let mut trust = cluster.trust.write().expect("no holder of this lock panics");
+        let mut trust = cluster.trust().write().expect("no holder of this lock panics");
         // During a rotation, peers may have tombstones of a CA that this node has retired or not installed yet.
         tombstones.retain(|tombstone| trust.has_ca(tombstone.ca) && !trust.is_removed(tombstone.node));
         let nodes: Vec<NodeId> = tombstones.iter().map(|tombstone| tombstone.node).collect();
@@ -97,9 +99,9 @@ fn accept(identity: &Identity, mut tombstones: Vec<fabric::model::Tombstone>) {
         tracing::warn!(%error, "whom to trust could not be written down; it is in force all the same");
     }
     for node in removed {
-        tracing::info!(node = %node.short(), "cut off: it was removed from the cluster");
-        cluster.transport.block_peer(node);
-        let membership = cluster.membership.clone();
+        tracing::info!(name: "removed", node = %node.short(), "cut off: it was removed from the cluster");
+        cluster.transport().block_peer(node);
+        let membership = cluster.membership().clone();
         tokio::spawn(async move { membership.remove(node).await });
     }
 }

@@ -1,0 +1,18 @@
+//! Chooses nodes for machines, and reschedules the machines of dead nodes.
+//!
+//! Start with [`plan`] in `placement`, which ranks the nodes for a machine. `failover` decides which machines need a
+//! new node. Both are pure; `failover/driver.rs` proposes their results to the ledger.
+
+mod failover;
+#[cfg(any(test, feature = "fixtures"))]
+pub mod fixtures;
+mod placement;
+mod scheduler;
+
+pub use failover::driver::reschedulers;
+pub use failover::rescheduler_of;
+pub use placement::inventory::{image_fit, inventory};
+pub use placement::{
+    Candidate, ImageFit, Inventory, ScheduleError, Unschedulable, balance, count_zones, obstacle, plan, preflight,
+};
+pub use scheduler::{Scheduler, VolumeLocality};

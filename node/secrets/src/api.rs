@@ -5,12 +5,11 @@ use fabric::model::Name;
 use fabric::seams::random_bytes;
 use raft_store::command::{Command, Resealed, SecretCommand, SecretKey};
 use raft_store::state::{SecretRecord, State};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{RotatedSecrets, Secret};
-use smartnode_machines::secrets::{self, SealRequestV1};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{RotatedSecrets, Secret};
 
-use super::NodeBackend;
+use crate::encryption::{self, SealRequestV1, Secrets};
 
 /// Re-encrypted values are written to the ledger in batches. A batch ends with the value that reaches this size.
 const BATCH_BYTES: usize = 64 << 10;
@@ -35,25 +34,25 @@ fn secret_view(state: &State, record: &SecretRecord) -> Secret {
     }
 }
 
-impl NodeBackend {
+impl Secrets {
     fn find_secret(&self, tenant: &Name, name: &Name) -> Option<Secret> {
-        self.cluster.ledger.read(|state| state.secret(tenant, name).map(|record| secret_view(state, record)))
+        self.cluster().ledger().read(|state| state.secret(tenant, name).map(|record| secret_view(state, record)))
     }
 
     /// Re-encrypts all values that do not use the newest key. Returns their number.
     async fn reencrypt_secrets(&self, write: &Write) -> Result<u64> {
-        let outdated = self.cluster.ledger.read(secrets::outdated);
+        let outdated = self.cluster().ledger().read(encryption::outdated);
         let (mut renewed, mut bytes, mut values) = (0, 0, Vec::<Resealed>::new());
         let mut remaining = outdated.iter().peekable();
         while let Some((tenant, used)) = remaining.next() {
-            if let Some(value) = secrets::reseal(&self.context, tenant, used) {
+            if let Some(value) = encryption::reseal(self.cluster(), tenant, used) {
                 (renewed, bytes) = (renewed + 1, bytes + value.sealed.len() + VALUE_OVERHEAD_BYTES);
                 values.push(value);
             }
             if bytes >= BATCH_BYTES || (remaining.peek().is_none() && !values.is_empty()) {
-                let key = self.cluster.ledger.read(State::secret_key);
+                let key = self.cluster().ledger().read(State::secret_key);
                 let request = SecretCommand::Reseal { key, values: std::mem::take(&mut values) };
-                self.write(write, command(request)).await?;
+                self.requests.write(write, command(request)).await?;
                 bytes = 0;
             }
         }
@@ -62,28 +61,29 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl SecretBackend for NodeBackend {
+impl SecretBackend for Secrets {
     async fn list_secrets(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Secret>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let all: Vec<_> = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let all: Vec<_> = self.cluster().ledger().read(|state| {
             let own = state.secrets.values().filter(|record| record.tenant == *tenant);
             own.map(|record| (record.name.to_string(), record.clone())).collect()
         });
-        let Page { items, more, staleness_ms, unreachable, partial } = self.page(query, all.into_iter());
-        let items = self.cluster.ledger.read(|state| items.iter().map(|record| secret_view(state, record)).collect());
+        let Page { items, more, staleness_ms, unreachable, partial } = self.requests.page(query, all.into_iter());
+        let items =
+            self.cluster().ledger().read(|state| items.iter().map(|record| secret_view(state, record)).collect());
         Ok(Page { items, more, staleness_ms, unreachable, partial })
     }
 
     async fn secret(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Secret>> {
-        self.prepare_read(read).await?;
+        self.requests.prepare_read(read).await?;
         let existing = self.find_secret(tenant, name);
-        existing.map(|secret| self.one(secret)).ok_or_else(|| Failure::not_found("secret", name))
+        existing.map(|secret| self.requests.one(secret)).ok_or_else(|| Failure::not_found("secret", name))
     }
 
     async fn set_secret(&self, write: &Write, tenant: &Name, name: &Name, value: Vec<u8>) -> Result<Secret> {
         let request = SealRequestV1 { tenant: tenant.clone(), name: name.clone(), value };
-        let sealed = secrets::seal(&self.context, &request).await?;
+        let sealed = encryption::seal(self.cluster(), &request).await?;
         let before = self.find_secret(tenant, name);
         if let Some(same) = before.clone().filter(|existing| Some(existing.version) == sealed.unchanged_version) {
             return Ok(same);
@@ -95,9 +95,9 @@ impl SecretBackend for NodeBackend {
             sealed: sealed.sealed,
             expected_revision: write.if_revision,
         };
-        let applied = self.write_at(write, command(request)).await?;
+        let applied = self.requests.write_at(write, command(request)).await?;
         if write.dry_run {
-            let now_ms = self.cluster.now_ms();
+            let now_ms = self.cluster().now_ms();
             return Ok(match before {
                 Some(before) => Secret { version: before.version + 1, changed_ms: now_ms, ..before },
                 None => Secret {
@@ -111,7 +111,7 @@ impl SecretBackend for NodeBackend {
                 },
             });
         }
-        let ledger = &self.cluster.ledger;
+        let ledger = self.cluster().ledger();
         if ledger.read(|state| state.settings.index < applied.index) {
             // Specs refer to a value by version, which a lagging replica may not have yet.
             ledger.linearizable().await?;
@@ -123,21 +123,21 @@ impl SecretBackend for NodeBackend {
 
     async fn delete_secret(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let (tenant, name, expected_revision) = (tenant.clone(), name.clone(), write.if_revision);
-        self.write(write, command(SecretCommand::Delete { tenant, name, expected_revision })).await.map(drop)
+        self.requests.write(write, command(SecretCommand::Delete { tenant, name, expected_revision })).await.map(drop)
     }
 
     async fn rotate_secrets(&self, write: &Write) -> Result<RotatedSecrets> {
-        secrets::check_key(&self.cluster)?;
-        self.cluster.ledger.linearizable().await?;
-        let key = self.cluster.ledger.read(State::secret_key) + 1;
-        let part = Some(random_bytes(&*self.context.seams.entropy));
+        encryption::check_key(self.cluster())?;
+        self.cluster().ledger().linearizable().await?;
+        let key = self.cluster().ledger().read(State::secret_key) + 1;
+        let part = Some(random_bytes(&*self.cluster().seams().entropy));
         // Omit the idempotency key: each request generates a new key part, so the ledger would reject a replay as a
         // different command with the same key.
         let unkeyed = Write { idempotency: None, if_revision: None, ..write.clone() };
-        self.write(&unkeyed, command(SecretCommand::Rotate(SecretKey { number: key, part }))).await?;
+        self.requests.write(&unkeyed, command(SecretCommand::Rotate(SecretKey { number: key, part }))).await?;
         if write.dry_run {
             let values =
-                self.cluster.ledger.read(|state| state.secrets.values().map(|it| it.versions.len()).sum::<usize>());
+                self.cluster().ledger().read(|state| state.secrets.values().map(|it| it.versions.len()).sum::<usize>());
             return Ok(RotatedSecrets { key, values: values as u64 });
         }
         Ok(RotatedSecrets { key, values: self.reencrypt_secrets(&unkeyed).await? })

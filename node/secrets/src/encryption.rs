@@ -4,25 +4,23 @@
 //! key rotation. A node without the CA key has a voter decrypt its machines' secrets and encrypt clients' values, and
 //! stores neither.
 
-pub mod keys;
-pub mod policies;
+use std::sync::Arc;
 
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, Name, SecretRef, default_secret_mount};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::transport::StreamRouter;
 use fabric::{records, wire};
 use raft_store::command::Resealed;
 use raft_store::state::State;
 use raft_store::state::encryption::{SECRETS_CONTEXT, secret_label};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_cluster::{Cluster, Requests, Starting, rpc, started};
 use smartnode_runtime::SecretFiles;
 use smartnode_storage::repository::seal;
 
-use self::keys::derive_keys;
-use crate::context::{Context, Starting, started};
-use crate::tokens;
+use crate::keys::{derive_keys, no_key};
+use crate::service_tokens;
 
 /// Requests a machine's decrypted secrets from a node with the CA key.
 const OPEN: Kind = 307;
@@ -60,8 +58,23 @@ pub struct SealedV1 {
 
 records!(OpenRequestV1 = (383, 1), SealRequestV1 = (384, 1), SealedV1 = (385, 1));
 
+/// Serves the secrets API, and the requests of nodes that lack the CA key.
+pub struct Secrets {
+    pub(crate) requests: Requests,
+}
+
+impl Secrets {
+    pub fn new(requests: Requests) -> Arc<Self> {
+        Arc::new(Secrets { requests })
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        self.requests.cluster()
+    }
+}
+
 /// Serves other nodes' requests about secrets.
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, _: &mut StreamRouter, starting: &Starting<Secrets>) {
     let handle = starting.clone();
     router.on(OPEN, move |peer, body| serve_open(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -76,11 +89,6 @@ fn keys_of(state: &State, number: u64) -> Vec<[u8; 32]> {
         None if number == 0 => derive_keys(state, SECRETS_CONTEXT, &[]),
         None => Vec::new(),
     }
-}
-
-fn no_key() -> Refusal {
-    Refusal::new("not-ready", "this node does not have the key with which the ledger keeps secrets")
-        .hint("send the request to a voter: smartnode status names them")
 }
 
 /// An encrypted value with its candidate keys. Decrypted later, so as not to block the ledger.
@@ -126,7 +134,7 @@ fn find(state: &State, machine: &MachineRecord) -> Option<MachineSecrets> {
     let service = state.service_of(machine.id).filter(|_| machine.spec.options.api);
     Some(MachineSecrets {
         secrets: secrets.collect(),
-        token: service.and_then(|service| tokens::token(state, service)),
+        token: service.and_then(|service| service_tokens::token(state, service)),
     })
 }
 
@@ -147,7 +155,7 @@ pub async fn for_machine(cluster: &Cluster, machine: &MachineRecord) -> Result<S
     if machine.spec.options.secrets.is_empty() && !machine.spec.options.api {
         return Ok(SecretFiles::default());
     }
-    match cluster.ledger.read(|state| find(state, machine)) {
+    match cluster.ledger().read(|state| find(state, machine)) {
         Some(found) => decrypt_all(found),
         None => {
             let request = OpenRequestV1 { machine: machine.id, revision: machine.revision };
@@ -157,10 +165,10 @@ pub async fn for_machine(cluster: &Cluster, machine: &MachineRecord) -> Result<S
 }
 
 /// Serves [`OPEN`], only for the node that owns the machine.
-async fn serve_open(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let context = started(&starting)?;
+async fn serve_open(starting: Starting<Secrets>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let secrets = started(&starting)?;
     let request: OpenRequestV1 = rpc::read(&body)?;
-    let ledger = &context.cluster.ledger;
+    let ledger = secrets.cluster().ledger();
     let lookup = || {
         ledger.read(|state| {
             let machine =
@@ -181,38 +189,38 @@ async fn serve_open(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec
 }
 
 /// Encrypts a value. `None` without a CA key.
-fn seal_local(context: &Context, request: &SealRequestV1) -> Option<SealedV1> {
+fn seal_local(cluster: &Cluster, request: &SealRequestV1) -> Option<SealedV1> {
     let SealRequestV1 { tenant, name, value } = request;
-    let (key, keys, current) = context.cluster.ledger.read(|state| {
+    let (key, keys, current) = cluster.ledger().read(|state| {
         let key = state.secret_key();
         let number = state.secret(tenant, name).map(|secret| secret.version());
         let current = EncryptedSecret::lookup(state, tenant, &SecretRef { name: name.clone(), version: number });
         (key, keys_of(state, key), number.zip(current))
     });
     let existing = current.filter(|(_, encrypted)| encrypted.decrypt().is_ok_and(|existing| existing == *value));
-    let sealed = seal::seal(keys.first()?, &secret_label(tenant, name), value.clone(), &*context.seams.entropy);
+    let sealed = seal::seal(keys.first()?, &secret_label(tenant, name), value.clone(), &*cluster.seams().entropy);
     Some(SealedV1 { unchanged_version: existing.map(|(number, _)| number), key, sealed })
 }
 
 /// Encrypts a value for the ledger. Fails if no node with the key responds.
-pub async fn seal(context: &Context, request: &SealRequestV1) -> Result<SealedV1, Refusal> {
-    match seal_local(context, request) {
+pub async fn seal(cluster: &Cluster, request: &SealRequestV1) -> Result<SealedV1, Refusal> {
+    match seal_local(cluster, request) {
         Some(sealed) => Ok(sealed),
-        None => context.cluster.call_voters(SEAL, wire::encode(request)).await,
+        None => cluster.call_voters(SEAL, wire::encode(request)).await,
     }
 }
 
 /// Serves [`SEAL`].
-async fn serve_seal(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_seal(starting: Starting<Secrets>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
-    let sealed = seal_local(&context, &rpc::read(&body)?);
+    let secrets = started(&starting)?;
+    let sealed = seal_local(secrets.cluster(), &rpc::read(&body)?);
     sealed.map(|sealed| wire::encode(&sealed)).ok_or_else(no_key)
 }
 
 /// Fails if this node has no CA key and so cannot encrypt secrets.
 pub fn check_key(cluster: &Cluster) -> Result<(), Refusal> {
-    let has_none = cluster.ledger.read(|state| derive_keys(state, SECRETS_CONTEXT, &[]).is_empty());
+    let has_none = cluster.ledger().read(|state| derive_keys(state, SECRETS_CONTEXT, &[]).is_empty());
     if has_none { Err(no_key()) } else { Ok(()) }
 }
 
@@ -230,27 +238,25 @@ pub fn outdated(state: &State) -> Vec<(Name, SecretRef)> {
 }
 
 /// Re-encrypts a value with the newest key. `None` if it was deleted or can no longer be decrypted.
-pub fn reseal(context: &Context, tenant: &Name, used: &SecretRef) -> Option<Resealed> {
-    let (keys, encrypted) = context.cluster.ledger.read(|state| {
+pub fn reseal(cluster: &Cluster, tenant: &Name, used: &SecretRef) -> Option<Resealed> {
+    let (keys, encrypted) = cluster.ledger().read(|state| {
         let keys = keys_of(state, state.secret_key());
         (keys, EncryptedSecret::lookup(state, tenant, used))
     });
     let encrypted = encrypted?;
-    let sealed = seal::seal(keys.first()?, &encrypted.label, encrypted.decrypt().ok()?, &*context.seams.entropy);
+    let sealed = seal::seal(keys.first()?, &encrypted.label, encrypted.decrypt().ok()?, &*cluster.seams().entropy);
     Some(Resealed { tenant: tenant.clone(), name: used.name.clone(), version: used.version?, sealed })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use fabric::ids::Digest;
     use fabric::seams::real::KernelEntropy;
     use raft_store::command::SecretKey;
     use raft_store::state::{CaRecord, SecretRecord, SecretVersion};
 
     use super::*;
-    use smartnode_member::fixtures::machine;
+    use smartnode_cluster::fixtures::machine;
 
     fn ca(revision: u64) -> CaRecord {
         let key = vec![u8::try_from(revision).unwrap(); 40];

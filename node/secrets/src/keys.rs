@@ -1,5 +1,6 @@
 //! Keys derived from the cluster's CA keys. They are never stored, and only nodes with a CA key can derive them.
 
+use fabric::rpc::Refusal;
 use raft_store::state::State;
 use raft_store::state::encryption::derive_key;
 
@@ -7,4 +8,9 @@ use raft_store::state::encryption::derive_key;
 pub fn derive_keys(state: &State, purpose: &str, part: &[u8]) -> Vec<[u8; 32]> {
     let cas = state.current_ca().into_iter().chain(state.previous_ca());
     cas.filter_map(|(_, ca)| derive_key(ca, purpose, part)).collect()
+}
+
+pub fn no_key() -> Refusal {
+    Refusal::new("not-ready", "this node does not have the key with which the ledger keeps secrets")
+        .hint("send the request to a voter: smartnode status names them")
 }

@@ -1,0 +1,20 @@
+//! Encrypts secrets for the ledger, and decrypts them for the machines that use them.
+//!
+//! Start with `encryption`. All keys and service tokens derive from the cluster's CA key (`keys`), so there is no
+//! second key to distribute or back up.
+
+mod api;
+mod encryption;
+mod keys;
+mod policies;
+mod service_tokens;
+
+pub use encryption::{Secrets, check_key, for_machine, register};
+pub use keys::derive_keys;
+pub use policies::{decrypt_policy, encrypt_policy};
+pub use service_tokens::service_of;
+
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::encryption::{OpenRequestV1, SealRequestV1, SealedV1};
+}

@@ -5,7 +5,7 @@ use fabric::model::{Name, ServiceRecord};
 use fabric::rpc::Refusal;
 use raft_store::state::State;
 
-use crate::secrets::keys;
+use crate::keys;
 
 /// Context of the key derivation. Changing it invalidates all tokens.
 const PURPOSE: &str = "smartnode tokens of services v1";
@@ -49,7 +49,7 @@ mod tests {
     use raft_store::state::CaRecord;
 
     use super::*;
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     #[test]
     fn token_is_valid_until_rotated_or_api_is_disabled() {

@@ -15,33 +15,33 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Tracks the host's address until shutdown.
 pub async fn track_host(cluster: Cluster, udp: Arc<dyn Udp>, listen: SocketAddr) {
     while pause(&cluster, POLL_INTERVAL).await {
-        let members = cluster.membership.members().borrow().clone();
+        let members = cluster.membership().members().borrow().clone();
         let peers = members.values().map(|member| member.address);
-        let before = cluster.advertise.current();
+        let before = cluster.advertise().current();
         let address = detect(before.ip(), listen, &sources(&*udp, listen, peers));
         if address != before {
             tracing::info!(%before, now = %address, "this host has another address");
-            cluster.advertise.address.send_replace(address);
-            cluster.transport.close_inbound();
-            cluster.membership.set_address(address).await;
+            cluster.advertise().address.send_replace(address);
+            cluster.transport().close_inbound();
+            cluster.membership().set_address(address).await;
         }
     }
 }
 
 /// Passes peers' address changes to the transport until shutdown.
 pub async fn track_peers(cluster: Cluster) {
-    let (mut members, mut addresses) = (cluster.membership.members(), BTreeMap::new());
+    let (mut members, mut addresses) = (cluster.membership().members(), BTreeMap::new());
     loop {
         let current = members.borrow_and_update().clone();
         for (node, member) in current.iter().filter(|(_, member)| member.is_active()) {
             if addresses.insert(*node, member.address).is_some_and(|before| before != member.address) {
-                cluster.transport.relocate(*node, member.address);
+                cluster.transport().relocate(*node, member.address);
             }
         }
         addresses.retain(|node, _| current.contains_key(node));
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             changed = members.changed() => if changed.is_err() { return },
         }
     }

@@ -6,11 +6,11 @@ use fabric::ids::{Digest, NodeId};
 use fabric::model::{MachineRecord, Name};
 use raft_store::command::{Ca, CaCommand, PolicyKind};
 use raft_store::state::{CaRecord, State};
-use smartnode_api::backend::{CaBackend, One, Read, Result, Write};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{CaImpact, CaStatus};
+use smartnode_api_types::backend::{CaBackend, One, Read, Result, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{CaImpact, CaStatus};
 
-use super::NodeBackend;
+use crate::requests::Requests;
 
 fn usable_old_tokens(state: &State, now_ms: u64) -> Vec<String> {
     let ids = state.settings.extension.ca_rotation.iter().flat_map(|rotation| &rotation.old_tokens);
@@ -75,9 +75,9 @@ fn impact(state: &State, new: &CaRecord, pending_nodes: &[String], now_ms: u64) 
     all
 }
 
-impl NodeBackend {
+impl Requests {
     fn describe_ca(&self) -> Result<CaStatus> {
-        let state = self.cluster.ledger.read(State::clone);
+        let state = self.cluster().ledger().read(State::clone);
         let (fingerprint, current) = state.current_ca().ok_or_else(|| {
             Failure::new("not-ready", "this node has no replica of the ledger").hint("run the command on a voter")
         })?;
@@ -88,15 +88,15 @@ impl NodeBackend {
             names.sort();
             names
         };
-        let (pending_nodes, alive) = (names(&|_| true), self.cluster.membership.active());
-        let now_ms = self.cluster.ledger.now_ms();
+        let (pending_nodes, alive) = (names(&|_| true), self.cluster().membership().active());
+        let now_ms = self.cluster().ledger().now_ms();
         Ok(CaStatus {
             fingerprint: fingerprint.to_string(),
             created_ms: current.added_ms,
             previous: previous.map(|(fingerprint, _)| fingerprint.to_string()),
             pem: Trust::new(cas).map_err(|error| Failure::internal(error.to_string()))?.to_pem(),
             nodes: state.nodes.len() as u64,
-            offline_nodes: names(&|node| *node != self.cluster.me && !alive.contains_key(node)),
+            offline_nodes: names(&|node| *node != self.cluster().me() && !alive.contains_key(node)),
             impact: previous.map(|_| impact(&state, current, &pending_nodes, now_ms)).unwrap_or_default(),
             pending_nodes,
         })
@@ -105,17 +105,17 @@ impl NodeBackend {
     async fn change_ca(&self, write: &Write, command: CaCommand) -> Result<CaStatus> {
         let applied = self.write_at(write, command.into()).await?;
         if !write.dry_run {
-            self.cluster.ledger.wait_applied(applied.index).await?;
+            self.cluster().ledger().wait_applied(applied.index).await?;
         }
         self.describe_ca()
     }
 
     /// Even a forced retirement must leave a quorum, or the disconnected nodes could never join again.
     fn check_quorum_has_ca(&self) -> Result<()> {
-        let status = self.cluster.ledger.status();
+        let status = self.cluster().ledger().status();
         let voters = [status.voters, status.witnesses].concat();
         let missing =
-            self.cluster.ledger.read(|state| state.nodes_pending_ca().filter(|it| voters.contains(it)).count());
+            self.cluster().ledger().read(|state| state.nodes_pending_ca().filter(|it| voters.contains(it)).count());
         if missing * 2 < voters.len() {
             return Ok(());
         }
@@ -126,21 +126,21 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl CaBackend for NodeBackend {
+impl CaBackend for Requests {
     async fn ca_status(&self, read: &Read) -> Result<One<CaStatus>> {
         self.prepare_read(read).await?;
         Ok(self.one(self.describe_ca()?))
     }
 
     async fn rotate_ca(&self, write: &Write) -> Result<CaStatus> {
-        let key = CaKey::generate(&*self.context.seams.entropy, self.cluster.ledger.time());
+        let key = CaKey::generate(&*self.cluster().seams().entropy, self.cluster().ledger().time());
         let ca = Ca { cert_der: key.cert_der().to_vec(), key_pkcs8: key.key_pkcs8() };
         self.change_ca(write, CaCommand::Rotate(ca)).await
     }
 
     async fn retire_ca(&self, write: &Write, expected: Option<Digest>, force: bool) -> Result<CaStatus> {
-        self.cluster.ledger.linearizable().await?;
-        let previous = self.cluster.ledger.read(|state| state.previous_ca().map(|(fingerprint, _)| *fingerprint));
+        self.cluster().ledger().linearizable().await?;
+        let previous = self.cluster().ledger().read(|state| state.previous_ca().map(|(fingerprint, _)| *fingerprint));
         let impact = self.describe_ca()?.impact;
         if force && previous.is_some() {
             self.check_quorum_has_ca()?;

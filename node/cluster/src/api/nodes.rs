@@ -1,56 +1,58 @@
-//! Nodes, tokens and tenants through the admin port.
+//! Nodes and join tokens through the admin port.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::WRITE_TIMEOUT;
-use fabric::model::{DEFAULT_NETWORK, Name, NodeRecord, Quota, Role, TenantRecord};
+use fabric::model::{Name, NodeRecord, Role};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use fabric::token::JoinToken;
 use raft_store::codes;
-use raft_store::command::{Command, NodePatch, Outcome, VolumeCommand};
+use raft_store::command::{Command, NodePatch, Outcome};
 use raft_store::state::{State, TokenRecord};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_member::admission;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
 use tokio::time::Instant;
 
-use super::default_network::has_only_default_network;
-use super::operations::LAST_VOTER_HINT;
-use super::{NodeBackend, views};
+use super::views::{find_node, node_view};
+use crate::admission;
+use crate::requests::Requests;
 
+/// The hint shown when removal of the last voter is refused.
+pub const LAST_VOTER_HINT: &str = "admit another first: smartnode token create --role voter; or end the cluster: \
+     smartnode leave on each node, on this one last";
 /// Pause between two attempts to remove a node that is still a voter.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Peers named in a join command.
 const JOIN_PEERS_MAX: usize = 3;
 
-impl NodeBackend {
-    pub(super) fn newest_ca(&self) -> Result<Digest> {
+impl Requests {
+    pub fn newest_ca(&self) -> Result<Digest> {
         let newest = |state: &State| state.cas.iter().max_by_key(|(_, ca)| ca.revision).map(|(digest, _)| *digest);
-        let newest = self.cluster.ledger.read(newest);
+        let newest = self.cluster().ledger().read(newest);
         newest.ok_or_else(|| Failure::new("not-ready", "the cluster's CA is not known here yet"))
     }
 
     /// Addresses for a join command: this node and up to two other live voters. Workers cannot admit nodes.
     fn join_peers(&self) -> Vec<String> {
-        let active = self.cluster.membership.active();
-        let voters: Vec<NodeId> = self.cluster.ledger.read(|state| {
-            let others = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me);
+        let active = self.cluster().membership().active();
+        let voters: Vec<NodeId> = self.cluster().ledger().read(|state| {
+            let others = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster().me());
             others.map(|node| node.id).collect()
         });
-        let supplements = self.cluster.gossip.supplements();
+        let supplements = self.cluster().gossip().supplements();
         let mut others: Vec<_> = voters.iter().filter(|node| active.contains_key(node)).collect();
         others.sort_by_key(|node| supplements.host(**node).is_some_and(|host| host.nat.is_some()));
         let others = others.into_iter().map(|node| active[node]);
-        let all = std::iter::once(self.cluster.advertise.current()).chain(others);
+        let all = std::iter::once(self.cluster().advertise().current()).chain(others);
         all.take(JOIN_PEERS_MAX).map(|address| address.to_string()).collect()
     }
 
     /// Removes a node, as soon as it is no longer a voter.
-    pub(super) async fn remove(&self, write: &Write, node: NodeId, force: bool) -> Result<()> {
-        let tombstone = admission::tombstone(&self.cluster, node).await?;
+    pub async fn remove(&self, write: &Write, node: NodeId, force: bool) -> Result<()> {
+        let tombstone = admission::tombstone(self.cluster(), node).await?;
         let command = Command::RemoveNode { node, tombstone, force, expected_revision: write.if_revision };
         let deadline = Instant::now() + WRITE_TIMEOUT;
         loop {
@@ -69,9 +71,9 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl ClusterBackend for NodeBackend {
+impl ClusterBackend for Requests {
     async fn create_token(&self, write: &Write, new: NewToken) -> Result<IssuedJoinToken> {
-        let entropy = &*self.context.seams.entropy;
+        let entropy = &*self.cluster().seams().entropy;
         let ca = self.newest_ca()?;
         let token = JoinToken { id: TokenId(random_bytes(entropy)), secret: random_bytes(entropy), ca };
         let command = Command::CreateToken {
@@ -82,8 +84,8 @@ impl ClusterBackend for NodeBackend {
             ttl_ms: new.ttl_ms,
         };
         let applied = self.write_at(write, command).await?;
-        let now_ms = self.cluster.ledger.now_ms();
-        let recorded = self.cluster.ledger.read(|state| state.tokens.get(&token.id).map(token_view));
+        let now_ms = self.cluster().ledger().now_ms();
+        let recorded = self.cluster().ledger().read(|state| state.tokens.get(&token.id).map(token_view));
         // A replayed request returns the ledger entry of the original, which created the token.
         if recorded.is_none() && applied.outcome != (Outcome::Done { revision: applied.index }) {
             return Err(token_already_issued().into());
@@ -102,10 +104,10 @@ impl ClusterBackend for NodeBackend {
 
     async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<TokenView>> {
         self.prepare_read(read).await?;
-        let now_ms = self.cluster.ledger.now_ms();
+        let now_ms = self.cluster().ledger().now_ms();
         let live: Vec<TokenView> = self
-            .cluster
-            .ledger
+            .cluster()
+            .ledger()
             .read(|state| state.tokens.values().filter(|token| token.expires_ms > now_ms).map(token_view).collect());
         Ok(self.page(query, live.into_iter().map(|token| (token.id.to_string(), token))))
     }
@@ -116,94 +118,43 @@ impl ClusterBackend for NodeBackend {
 
     async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>> {
         self.prepare_read(read).await?;
-        let mut records: Vec<_> = self.cluster.ledger.read(|state| state.nodes.values().cloned().collect());
+        let mut records: Vec<_> = self.cluster().ledger().read(|state| state.nodes.values().cloned().collect());
         records.sort_by(|a, b| a.name.cmp(&b.name));
         let labelled = records.into_iter().filter(|record| query.matches_labels(&record.labels));
-        let ledger = self.cluster.ledger.status();
-        let view = |record: NodeRecord| (record.name.to_string(), views::node(&self.cluster, &ledger, record));
+        let ledger = self.cluster().ledger().status();
+        let view = |record: NodeRecord| (record.name.to_string(), node_view(self.cluster(), &ledger, record));
         Ok(self.page(query, labelled.map(view)))
     }
 
     async fn node(&self, read: &Read, node: &str) -> Result<One<NodeView>> {
         self.prepare_read(read).await?;
-        Ok(self.one(views::node(&self.cluster, &self.cluster.ledger.status(), views::find_node(&self.cluster, node)?)))
+        Ok(self.one(node_view(self.cluster(), &self.cluster().ledger().status(), find_node(self.cluster(), node)?)))
     }
 
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
-        let node = views::find_node(&self.cluster, node)?.id;
+        let node = find_node(self.cluster(), node)?.id;
         // Uncordoning also ends a drain, but cordoning does not start one.
         let draining = (!cordoned).then_some(false);
         let patch = NodePatch { cordoned: Some(cordoned), draining, ..NodePatch::default() };
         let command = Command::UpdateNode { node, patch: Box::new(patch), expected_revision: write.if_revision };
         let outcome = self.write(write, command).await?;
-        let record = self.cluster.ledger.as_written(&outcome, views::find_node(&self.cluster, &node.to_string())?);
-        Ok(self.one(views::node(&self.cluster, &self.cluster.ledger.status(), record)))
+        let record = self.cluster().ledger().as_written(&outcome, find_node(self.cluster(), &node.to_string())?);
+        Ok(self.one(node_view(self.cluster(), &self.cluster().ledger().status(), record)))
     }
 
     async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<()> {
-        let node = views::find_node(&self.cluster, node)?.id;
+        let node = find_node(self.cluster(), node)?.id;
         self.remove(write, node, force).await
     }
 
-    async fn create_tenant(
-        &self,
-        write: &Write,
-        name: Name,
-        parent: Option<Name>,
-        quota: Quota,
-    ) -> Result<TenantRecord> {
-        let (tenant, parent_name) = (name.clone(), parent.clone());
-        let command = match quota.later.volume_bytes {
-            None => Command::CreateTenant { name: tenant, parent: parent_name, quota },
-            Some(volume_bytes) => Command::Volume(Box::new(VolumeCommand::LimitTenant {
-                name: tenant,
-                parent: parent_name,
-                quota,
-                volume_bytes,
-            })),
-        };
-        let outcome = self.write(write, command).await?;
-        let found = self.cluster.ledger.read(|state| state.tenants.get(&name).cloned());
-        let found = found.map(|record| self.cluster.ledger.as_written(&outcome, record));
-        Ok(found.unwrap_or(TenantRecord { name, parent, quota, created_ms: self.cluster.now_ms(), revision: 0 }))
-    }
-
-    async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>> {
-        self.prepare_read(read).await?;
-        let visible: Vec<TenantRecord> = self.cluster.ledger.read(|state| {
-            let is_visible = |tenant: &&TenantRecord| match &read.caller.rights {
-                Rights::Tenant(root) => state.is_within(&tenant.name, root),
-                _ => true,
-            };
-            state.tenants.values().filter(is_visible).cloned().collect()
-        });
-        Ok(self.page(query, visible.into_iter().map(|tenant| (tenant.name.to_string(), tenant))))
-    }
-
-    async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>> {
-        self.prepare_read(read).await?;
-        let found = self.cluster.ledger.read(|state| state.tenants.get(name).cloned());
-        found.map(|tenant| self.one(tenant)).ok_or_else(|| Failure::not_found("tenant", name))
-    }
-
-    async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()> {
-        if self.cluster.ledger.read(|state| has_only_default_network(state, name)) {
-            let network = DEFAULT_NETWORK.parse().expect("it is a name");
-            let command = Command::DeleteNetwork { tenant: name.clone(), name: network, expected_revision: None };
-            let write = Write { idempotency: None, ..write.clone() };
-            self.write(&write, command).await?;
-            if write.dry_run {
-                return Ok(());
-            }
-        }
-        let command = Command::DeleteTenant { name: name.clone(), expected_revision: write.if_revision };
-        self.write(write, command).await.map(drop)
+    fn node_name(&self, node: NodeId) -> Option<Name> {
+        Requests::node_name(self, node)
     }
 }
 
 /// The refusal for a replayed token request. The secret was generated for the first response and is not stored, so a
 /// replay can get neither it nor a new one.
-pub(super) fn token_already_issued() -> Refusal {
+pub fn token_already_issued() -> Refusal {
     Refusal::new(codes::EXISTS, "this request has made its token before, and only that answer had the secret")
         .hint("make another with a new key, and revoke the one that nobody has: smartnode token list")
 }
@@ -219,6 +170,6 @@ fn token_view(token: &TokenRecord) -> TokenView {
 }
 
 /// The refusal of a request that only root on this node may make.
-pub(super) fn local_root_only(action: &str) -> Refusal {
+pub fn local_root_only(action: &str) -> Refusal {
     Refusal::new("denied", format!("{action} is for the root of this node"))
 }

@@ -48,11 +48,11 @@ impl CloneDetector {
 async fn serve_probe(starting: Starting<Cluster>, peer: Peer, request: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let requester: Incarnation = rpc::read(&request)?;
-    let number = cluster.membership.members().borrow().get(&peer.id).map_or(0, |member| member.incarnation);
-    let (deposited, other) = cluster.clone_detector.contact(peer.id, &requester);
+    let number = cluster.membership().members().borrow().get(&peer.id).map_or(0, |member| member.incarnation);
+    let (deposited, other) = cluster.clone_detector().contact(peer.id, &requester);
     let mut probe = ProbeResponseV1 { probed: false, response: deposited, incarnation: number, other };
-    if let Some(at) = cluster.transport.reachable_address(peer.id).filter(|_| probe.response.is_none()) {
-        let response = cluster.transport.call_at(peer.id, at, IDENTIFY, &request, IDENTIFY_TIMEOUT).await;
+    if let Some(at) = cluster.transport().reachable_address(peer.id).filter(|_| probe.response.is_none()) {
+        let response = cluster.transport().call_at(peer.id, at, IDENTIFY, &request, IDENTIFY_TIMEOUT).await;
         probe.probed = !matches!(response, Err(CallError::Refused(_)));
         probe.response = response.ok().and_then(|response| wire::decode::<SignedIncarnationV1>(&response).ok());
     }
@@ -66,7 +66,7 @@ async fn serve_probe(starting: Starting<Cluster>, peer: Peer, request: Vec<u8>) 
 
 /// Reports once that two daemons have the same key.
 fn report_clone(cluster: &Cluster, node: NodeId, one: &Incarnation, other: &Incarnation) {
-    if !cluster.clone_detector.should_report(node) {
+    if !cluster.clone_detector().should_report(node) {
         return;
     }
     let (winner, loser) = if one.wins_over(other) { (one, other) } else { (other, one) };
@@ -78,7 +78,7 @@ fn report_clone(cluster: &Cluster, node: NodeId, one: &Incarnation, other: &Inca
     );
     tracing::warn!(node = %node.short(), at = %winner.address, copy = %loser.address, "a copy of a node was started");
     let data = vec![("address".into(), winner.address.to_string()), ("copy".into(), loser.address.to_string())];
-    cluster.events.record(NewEvent { kind: "node-cloned", subject: node.to_string(), message, data });
+    cluster.events().record(NewEvent { kind: "node-cloned", subject: node.to_string(), message, data });
 }
 
 /// How peers see this node.
@@ -107,48 +107,48 @@ fn summarize(results: &[(Occupant, u64)]) -> PeersView {
 
 /// Periodically has peers probe this node, until it stops or yields to another incarnation.
 pub async fn watch(cluster: Cluster) {
-    let detector = cluster.clone_detector.clone();
-    let (mut revivals, mut address_changes) = (cluster.membership.rejoins(), cluster.advertise.subscribe());
+    let detector = cluster.clone_detector().clone();
+    let (mut revivals, mut address_changes) = (cluster.membership().rejoins(), cluster.advertise().subscribe());
     let (mut delay, mut cursor, mut misses) = (INITIAL_DELAY, 0_usize, 0);
     loop {
         let fanout = tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             // This incarnation must send nothing more in the node's name.
-            _ = detector.replaced() => return cluster.transport.close().await,
+            _ = detector.replaced() => return cluster.transport().close().await,
             changed = revivals.changed() => if changed.is_err() { return } else { PEERS_MAX },
             changed = address_changes.changed() => if changed.is_err() { return } else { PEERS },
             () = sleep(delay) => if cursor == 0 { PEERS_MAX } else { PEERS },
         };
-        let mut members: Vec<_> = cluster.membership.active().into_iter().collect();
+        let mut members: Vec<_> = cluster.membership().active().into_iter().collect();
         // Probes are not relayed, so they would not reach peers behind NAT.
-        let supplements = cluster.gossip.supplements();
+        let supplements = cluster.gossip().supplements();
         let is_public = |node| supplements.host(node).is_none_or(|host| host.nat.is_none());
-        if members.iter().any(|(node, _)| *node != cluster.me && is_public(*node)) {
+        if members.iter().any(|(node, _)| *node != cluster.me() && is_public(*node)) {
             members.retain(|(node, _)| is_public(*node));
         }
         // After an anomaly, start at the first peer, so that clones with the same address query the same peers.
         let first = if fanout == PEERS_MAX { 0 } else { cursor % members.len().max(1) };
         let targets = members.iter().cycle().skip(first).take(fanout.min(members.len()));
-        let results = join_all(targets.map(|member| detector.probe_via(&cluster.transport, *member))).await;
+        let results = join_all(targets.map(|member| detector.probe_via(cluster.transport(), *member))).await;
         cursor = cursor.wrapping_add(fanout);
         let view = summarize(&results);
         if let Some(other) = view.other {
             detector.resolve_conflict(&other);
             // This request lets the other incarnation detect the conflict, too.
-            detector.identify(&cluster.transport, other.address).await;
+            detector.identify(cluster.transport(), other.address).await;
             if detector.winner().is_some() {
                 continue;
             }
         }
-        cluster.membership.supersede(view.incarnation).await;
+        cluster.membership().supersede(view.incarnation).await;
         misses = match view.reachable {
-            _ if cluster.advertise.nat().is_some() => 0,
+            _ if cluster.advertise().nat().is_some() => 0,
             Some(false) => misses + 1,
             Some(true) => 0,
             None => misses,
         };
-        if cluster.advertise.set_reachable(misses < MISSES_MAX) {
+        if cluster.advertise().set_reachable(misses < MISSES_MAX) {
             log_reachability(&cluster, misses == 0);
         }
         delay = if misses == 0 && fanout != PEERS_MAX { CHECK_INTERVAL } else { RECHECK_INTERVAL };
@@ -157,7 +157,7 @@ pub async fn watch(cluster: Cluster) {
 }
 
 fn log_reachability(cluster: &Cluster, reachable: bool) {
-    let address = cluster.advertise.current();
+    let address = cluster.advertise().current();
     if reachable {
         tracing::info!(%address, "other nodes can open connections to this one again");
     } else {

@@ -6,14 +6,15 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::backend::{OperationState, OperationView};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::Operation;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_api_types::backend::{OperationState, OperationView};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::Operation;
 
 use super::{NODE_BYTES, Operations};
-use crate::context::{Starting, started};
+use crate::cluster::Cluster;
+use crate::requests::Requests;
+use crate::rpc;
+use crate::starting::{Starting, started};
 
 /// Gets or cancels one of a node's operations.
 pub const OPERATION: Kind = 345;
@@ -33,15 +34,15 @@ pub struct OperationResponseV1 {
 records!(OperationRequestV1 = (340, 1), OperationResponseV1 = (341, 1));
 
 /// Registers the operation RPC handler.
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, starting: &Starting<Requests>) {
     let handle = starting.clone();
     router.on(OPERATION, move |peer, body| serve(handle.clone(), peer, body));
 }
 
-async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Requests>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     let request: OperationRequestV1 = rpc::read(&body)?;
-    let view = find_local(&started(&starting)?.operations, request)?;
+    let view = find_local(started(&starting)?.operations(), request)?;
     let json = serde_json::to_vec(&Operation::from(view)).map_err(|error| Refusal::internal(error.to_string()))?;
     Ok(wire::encode(&OperationResponseV1 { json }))
 }
@@ -70,7 +71,7 @@ fn find_local(
 ///
 /// # Errors
 /// Fails if it does not exist, has finished before it could be cancelled, or its node does not respond.
-pub async fn find(
+pub async fn find_operation(
     cluster: &Cluster,
     operations: &Operations,
     id: OperationId,
@@ -78,19 +79,19 @@ pub async fn find(
 ) -> Result<OperationView, Refusal> {
     let request = OperationRequestV1 { id, cancel };
     let is_owner = |node: &&NodeId| node.0[..NODE_BYTES] == id.0[..NODE_BYTES];
-    let owner = cluster.ledger.read(|state| state.nodes.keys().find(is_owner).copied());
-    find_on(cluster, operations, owner.unwrap_or(cluster.me), request, CALL_TIMEOUT).await
+    let owner = cluster.ledger().read(|state| state.nodes.keys().find(is_owner).copied());
+    find_operation_on(cluster, operations, owner.unwrap_or(cluster.me()), request, CALL_TIMEOUT).await
 }
 
-/// Like [`find`], on a given node.
-pub async fn find_on(
+/// Like [`find_operation`], on a given node.
+pub async fn find_operation_on(
     cluster: &Cluster,
     operations: &Operations,
     owner: NodeId,
     request: OperationRequestV1,
     timeout: std::time::Duration,
 ) -> Result<OperationView, Refusal> {
-    if owner == cluster.me {
+    if owner == cluster.me() {
         return find_local(operations, request);
     }
     let response = cluster.call(owner, OPERATION, wire::encode(&request), timeout).await?;

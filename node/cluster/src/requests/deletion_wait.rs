@@ -10,7 +10,7 @@ use raft_store::command::{Actor, Command, Envelope};
 use raft_store::state::{EntryContext, State};
 use tokio::time::{sleep, timeout};
 
-use super::NodeBackend;
+use super::Requests;
 
 /// By default, processes get ten seconds to exit.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -66,7 +66,7 @@ fn blocking_machine(state: &State, envelope: &Envelope) -> Option<Name> {
     last.map(|machine| machine.name.clone())
 }
 
-impl NodeBackend {
+impl Requests {
     /// Waits while a command would be refused only because of machines that are being deleted. On timeout, returns the
     /// name of one of them for [`with_blocker_hint`].
     pub(super) async fn wait_for_deletions(
@@ -78,7 +78,7 @@ impl NodeBackend {
         if !may_collide(command) {
             return None;
         }
-        let ledger = &self.cluster.ledger;
+        let ledger = self.cluster.ledger();
         let mut changes = ledger.changed();
         let envelope =
             || Envelope { actor: actor.clone(), idempotency, at_ms: self.cluster.now_ms(), command: command.clone() };

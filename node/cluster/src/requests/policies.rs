@@ -1,19 +1,19 @@
 //! Writes policies on behalf of clients.
 
 use raft_store::command::{Command, Outcome, Policy, PolicyCommand, PolicyKey};
-use smartnode_api::backend::{Result, Write};
+use smartnode_api_types::backend::{Result, Write};
 
-use super::NodeBackend;
+use super::Requests;
 
-impl NodeBackend {
+impl Requests {
     /// Returns the revision of the write.
-    pub(super) async fn write_policy(&self, write: &Write, command: PolicyCommand) -> Result<u64> {
+    pub async fn write_policy(&self, write: &Write, command: PolicyCommand) -> Result<u64> {
         let applied = self.write_at(write, Command::Policy(Box::new(command))).await?;
         Ok(if let Outcome::Done { revision } = applied.outcome { revision } else { applied.index })
     }
 
     /// Sets a policy, or deletes it.
-    pub(super) async fn set_policy(&self, write: &Write, key: PolicyKey, policy: Option<Policy>) -> Result<()> {
+    pub async fn set_policy(&self, write: &Write, key: PolicyKey, policy: Option<Policy>) -> Result<()> {
         let command = match policy {
             Some(policy) => PolicyCommand::Put { key, policy },
             None => PolicyCommand::Delete(key),

@@ -32,12 +32,12 @@ pub(super) fn with_upgrade(refusal: Refusal, mut state: State, envelope: Envelop
 #[cfg(test)]
 mod tests {
     use fabric::ids::{ClusterId, Digest, MachineId, NodeId};
-    use fabric::model::{Desired, Name, NodeRecord, Role};
+    use fabric::model::{Capacity, Desired, Name, NodeRecord, Role};
     use raft_store::command::{Actor, Ca, Command};
     use raft_store::state::EntryContext;
-    use smartnode_member::fixtures;
 
     use super::*;
+    use crate::fixtures;
 
     #[test]
     fn a_second_writer_has_to_wait_for_the_upgrade_of_all_nodes() {
@@ -50,7 +50,8 @@ mod tests {
             let refused = state.apply(entry, &envelope).err();
             refused.map(|refusal| with_upgrade(refusal, state.clone(), envelope))
         };
-        let (capacity, address) = (fixtures::candidate(1).declared, "127.0.0.1:7001".to_owned());
+        let capacity = Capacity { cpu_millis: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
+        let address = "127.0.0.1:7001".to_owned();
         let first = NodeRecord { capacity, address, ..NodeRecord::new((node, key), name("n1"), Role::Voter) };
         let ca = Ca { cert_der: vec![1; 100], key_pkcs8: vec![1; 48] };
         let (cluster_id, tenant) = (ClusterId([1; 16]), name("default"));

@@ -1,53 +1,89 @@
 //! Runs the sweep when membership or the ledger changes, and every few seconds otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::SWEEP_INTERVAL;
 use fabric::model::{MachineRecord, RaftRole};
-use fabric::rpc::Refusal;
+use fabric::rpc::{BoxFuture, Refusal};
+use futures_util::future;
 use raft_store::codes;
 use raft_store::command::{Command, Outcome, PlaceItem, PlaceResult};
 use raft_store::lease::LeaseVerdict;
 use raft_store::state::State;
-use smartnode_machines::hosting::Hosting;
-use smartnode_machines::volumes::locality;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::owners::owners;
+use smartnode_cluster::{Cluster, owners};
 use tokio::time::Instant;
 
 use super::{candidates, first_of_group, merge_groups, rescheduler_of, sweep};
+use crate::placement::inventory::inventory;
+use crate::scheduler::{Scheduler, VolumeLocality};
 
 /// Pause between two sweeps while a machine could not be placed or taken over yet.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+impl Scheduler {
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        vec![Box::pin(run(self.clone()))]
+    }
+
+    /// Proposes nodes for a batch of machines. True if some have none yet.
+    pub fn place<'a>(
+        &'a self,
+        machines: &'a [MachineId],
+        records: &'a BTreeMap<MachineId, MachineRecord>,
+    ) -> future::BoxFuture<'a, bool> {
+        Box::pin(place(self, machines, records))
+    }
+
+    /// Removes the record of a machine that is to be deleted and whose owner is dead. True if that failed and may succeed
+    /// soon.
+    pub async fn forget_lost(&self, machine: MachineId, from: NodeId, epoch: u64) -> bool {
+        // The leader checks the lease and fills in `leader_term`.
+        let forget = Command::ForgetLost { machine, epoch, from, leader_term: 0 };
+        match self.cluster.submit(forget).await {
+            Ok(_) => {
+                tracing::info!(machine = %machine.short(), from = %from.short(), "deleted without its dead node");
+                false
+            }
+            // Some nodes run an earlier version, so the owner has to return or be removed first.
+            Err(refusal) if refusal.code == codes::FEATURE_LEVEL => false,
+            Err(refusal) => {
+                tracing::debug!(machine = %machine.short(), reason = %refusal, "not deleted yet");
+                true
+            }
+        }
+    }
+}
+
 /// Reschedules machines while this node is a voter or standby. Returns when the node stops.
-pub async fn run(cluster: Cluster, hosting: Hosting) {
-    let (mut ledger, mut members) = (cluster.ledger.changed(), cluster.membership.members());
+async fn run(scheduler: Arc<Scheduler>) {
+    let cluster = &scheduler.cluster;
+    let (mut ledger, mut members) = (cluster.ledger().changed(), cluster.membership().members());
     // A deadline rather than a delay, which would restart with every change of a busy ledger.
     let mut due = Instant::now() + SWEEP_INTERVAL;
     let mut pass = 0;
     loop {
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             changed = members.changed() => if changed.is_err() { return },
             changed = ledger.changed() => {
-                let any_unplaced = cluster.ledger.read(|state| state.unplaced().next().is_some());
+                let any_unplaced = cluster.ledger().read(|state| state.unplaced().next().is_some());
                 if changed.is_err() { return }
                 if !any_unplaced { continue }
             }
             () = tokio::time::sleep_until(due) => {}
         }
-        let retry_after = sweep_once(&cluster, &hosting, pass).await;
+        let retry_after = sweep_once(&scheduler, pass).await;
         pass += 1;
         due = Instant::now() + retry_after.unwrap_or(SWEEP_INTERVAL);
         if let Some(pause) = retry_after {
             // The sweep wrote to the ledger why machines are still waiting, and that change would wake it immediately.
             tokio::select! {
                 biased;
-                () = cluster.shutdown.cancelled() => return,
+                () = cluster.shutdown().cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
             }
         }
@@ -55,19 +91,20 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
 }
 
 /// Runs one sweep. Returns the retry delay if unfinished work may succeed soon.
-async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option<Duration> {
+async fn sweep_once(scheduler: &Scheduler, pass: usize) -> Option<Duration> {
+    let (cluster, locality) = (&scheduler.cluster, scheduler.locality()?);
     let nodes = reschedulers(cluster);
-    if !nodes.contains(&cluster.me) {
+    if !nodes.contains(&cluster.me()) {
         return None;
     }
     let owners = owners(cluster);
     // Use ledger time, which `apply` validates against. Proposals based on a faster clock would be refused repeatedly.
-    let now_ms = cluster.ledger.time().as_millis() as u64;
-    let (plan, records) = cluster.ledger.read(|state| {
+    let now_ms = cluster.ledger().time().as_millis() as u64;
+    let (plan, records) = cluster.ledger().read(|state| {
         // Machines that wait for their disks must not hold up those that can go elsewhere.
         let machines = state.machines.values().filter(|machine| !state.waits_for_disk(machine));
         let is_assigned =
-            |machine: &MachineRecord| rescheduler_of(first_of_group(state, machine), &nodes) == Some(cluster.me);
+            |machine: &MachineRecord| rescheduler_of(first_of_group(state, machine), &nodes) == Some(cluster.me());
         let plan = merge_groups(state, sweep(pass, now_ms, machines, is_assigned, &owners), &owners);
         let ids = plan.place.iter().chain(plan.take_over.iter().map(|(machine, ..)| machine));
         let records: BTreeMap<_, _> = ids.filter_map(|id| Some((*id, state.machines.get(id)?.clone()))).collect();
@@ -78,7 +115,7 @@ async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option
         retry |= cluster.submit(Command::Forget { machine, epoch }).await.is_err();
     }
     for (machine, from, epoch) in plan.forget_lost {
-        retry |= forget_lost(cluster, machine, from, epoch).await;
+        retry |= scheduler.forget_lost(machine, from, epoch).await;
     }
     for (machine, id, from_epoch) in plan.abort {
         retry |= cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await.is_err();
@@ -87,11 +124,11 @@ async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option
     let mut held = BTreeSet::new();
     for (machine, from, epoch) in plan.take_over {
         let Some(record) = records.get(&machine) else { continue };
-        let is_leased = cluster.ledger.read(|state| state.is_leased(record));
+        let is_leased = cluster.ledger().read(|state| state.is_leased(record));
         if held.contains(&(from, is_leased)) {
             continue;
         }
-        match take_over(cluster, hosting, record, (from, epoch)).await {
+        match take_over(cluster, &*locality, record, (from, epoch)).await {
             Takeover::Done => {}
             Takeover::Retry => retry = true,
             Takeover::RetryAfter(pause) => {
@@ -101,7 +138,7 @@ async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option
         }
     }
     if !plan.place.is_empty() {
-        retry |= place(cluster, hosting, &plan.place, &records).await;
+        retry |= scheduler.place(&plan.place, &records).await;
     }
     retry.then_some(RETRY_DELAY).into_iter().chain(lease_wait).min()
 }
@@ -120,8 +157,10 @@ enum Takeover {
 async fn until_lease_ends(cluster: &Cluster, from: NodeId, exclusive: bool) -> Duration {
     // Leaders report times in whole milliseconds.
     let min_delay = Duration::from_millis(1);
-    match cluster.ledger.check_lease(from, exclusive).await {
-        Ok(LeaseVerdict::Held { until }) => RETRY_DELAY.min(until.saturating_sub(cluster.clock.boottime()) + min_delay),
+    match cluster.ledger().check_lease(from, exclusive).await {
+        Ok(LeaseVerdict::Held { until }) => {
+            RETRY_DELAY.min(until.saturating_sub(cluster.clock().boottime()) + min_delay)
+        }
         Ok(LeaseVerdict::Expired { .. }) => min_delay,
         // A newly elected leader cannot check leases yet.
         Ok(LeaseVerdict::Unknown) => RETRY_DELAY / 5,
@@ -131,46 +170,22 @@ async fn until_lease_ends(cluster: &Cluster, from: NodeId, exclusive: bool) -> D
 
 /// The live voters and standbys, as this node sees them; empty if this node is neither.
 pub fn reschedulers(cluster: &Cluster) -> BTreeSet<NodeId> {
-    let status = cluster.ledger.status();
+    let status = cluster.ledger().status();
     if status.role == RaftRole::Spare {
         return BTreeSet::new();
     }
-    let members = cluster.membership.members();
+    let members = cluster.membership().members();
     let members = members.borrow();
-    let alive = |node: &NodeId| *node == cluster.me || members.get(node).is_some_and(|member| member.is_active());
+    let alive = |node: &NodeId| *node == cluster.me() || members.get(node).is_some_and(|member| member.is_active());
     status.voters.iter().chain(&status.standbys).copied().filter(alive).collect()
 }
 
-/// Removes the record of a machine that is to be deleted and whose owner is dead. True if that failed and may succeed
-/// soon.
-pub async fn forget_lost(cluster: &Cluster, machine: MachineId, from: NodeId, epoch: u64) -> bool {
-    // The leader checks the lease and fills in `judged_term`.
-    let forget = Command::ForgetLost { machine, epoch, from, leader_term: 0 };
-    match cluster.submit(forget).await {
-        Ok(_) => {
-            tracing::info!(machine = %machine.short(), from = %from.short(), "deleted without its dead node");
-            false
-        }
-        // Some nodes run an earlier version, so the owner has to return or be removed first.
-        Err(refusal) if refusal.code == codes::FEATURE_LEVEL => false,
-        Err(refusal) => {
-            tracing::debug!(machine = %machine.short(), reason = %refusal, "not deleted yet");
-            true
-        }
-    }
-}
-
-/// Proposes nodes for a batch of machines. True if some have none yet.
-pub async fn place(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    machines: &[MachineId],
-    records: &BTreeMap<MachineId, MachineRecord>,
-) -> bool {
+async fn place(scheduler: &Scheduler, machines: &[MachineId], records: &BTreeMap<MachineId, MachineRecord>) -> bool {
+    let Some(locality) = scheduler.locality() else { return true };
     let mut rest: Vec<&MachineRecord> = machines.iter().filter_map(|id| records.get(id)).collect();
     // A service's machines are spread over nodes, so each placement must wait for the result of the previous one.
     let _guard = match rest.iter().any(|record| record.spec.service().is_some()) {
-        true => Some(cluster.placement_lock.lock().await),
+        true => Some(scheduler.placement_lock.lock().await),
         false => None,
     };
     let mut retry = false;
@@ -180,7 +195,7 @@ pub async fn place(
             record.spec.service().is_none_or(|service| services.insert((record.tenant.clone(), service.to_owned())))
         };
         let (batch, deferred) = rest.into_iter().partition(is_first);
-        match place_batch(cluster, hosting, batch).await {
+        match place_batch(&scheduler.cluster, &*locality, batch).await {
             Ok(unplaced) => retry |= unplaced,
             Err(failure) => {
                 tracing::warn!(reason = %failure, "machines were not placed");
@@ -192,12 +207,16 @@ pub async fn place(
     retry
 }
 
-async fn place_batch(cluster: &Cluster, hosting: &Hosting, records: Vec<&MachineRecord>) -> Result<bool, Refusal> {
+async fn place_batch(
+    cluster: &Cluster,
+    locality: &dyn VolumeLocality,
+    records: Vec<&MachineRecord>,
+) -> Result<bool, Refusal> {
     let machines: Vec<MachineId> = records.iter().map(|record| record.id).collect();
     let (mut items, mut no_candidates) = (Vec::new(), false);
     for record in records {
-        let mut item = place_item(cluster, hosting, record).await;
-        item.candidates = locality::newest_first(cluster, hosting, record, item.candidates).await;
+        let mut item = place_item(cluster, locality, record).await;
+        item.candidates = locality.newest_first(record, item.candidates).await;
         no_candidates |= item.candidates.is_empty();
         // An unchanged reason is not written again: the change would wake this sweep, in a loop as fast as the disk.
         if !item.candidates.is_empty() || item.reason != record.wait_reason {
@@ -214,12 +233,12 @@ async fn place_batch(cluster: &Cluster, hosting: &Hosting, records: Vec<&Machine
 /// Whether the ledger has found no node for some of these machines.
 fn any_unplaced(cluster: &Cluster, machines: &[MachineId]) -> bool {
     let is_unplaced = |state: &State, id: &MachineId| state.machines.get(id).is_some_and(|m| m.placement.is_none());
-    cluster.ledger.read(|state| machines.iter().any(|id| is_unplaced(state, id)))
+    cluster.ledger().read(|state| machines.iter().any(|id| is_unplaced(state, id)))
 }
 
 /// Builds the placement proposal for one machine, with the reason if no node fits.
-async fn place_item(cluster: &Cluster, hosting: &Hosting, record: &MachineRecord) -> PlaceItem {
-    let (wait_reason, spec, machines) = cluster.ledger.read(|state| {
+async fn place_item(cluster: &Cluster, locality: &dyn VolumeLocality, record: &MachineRecord) -> PlaceItem {
+    let (wait_reason, spec, machines) = cluster.ledger().read(|state| {
         let group = state.scheduling_group(record);
         (state.waits_for_move(record), group.spec(), group.describe())
     });
@@ -228,31 +247,31 @@ async fn place_item(cluster: &Cluster, hosting: &Hosting, record: &MachineRecord
         return PlaceItem { machine, expected_epoch, candidates: Vec::new(), reason: Some(reason) };
     }
     let combined = MachineRecord { spec, ..record.clone() };
-    let inventory = cluster.inventory(record);
-    let mut eligible = locality::nodes_with_volumes(cluster, record, &inventory);
+    let inventory = inventory(cluster, record);
+    let mut eligible = locality.nodes_with_volumes(record, &inventory);
     let (mut nodes, mut reason) = candidates(&combined, &eligible);
     let is_stuck = nodes.is_empty() || record.failures > 0;
     if is_stuck && record.placement.is_none() && !record.spec.options.volumes.is_empty() {
-        eligible = locality::nodes_in_sync(cluster, hosting, record, &inventory).await;
+        eligible = locality.nodes_in_sync(record, &inventory).await;
         (nodes, reason) = candidates(&combined, &eligible);
     }
     let reason = reason.map(|reason| {
         let message = reason.for_group(machines.as_deref()).to_string();
-        locality::waiting_reason(cluster, record, &eligible).unwrap_or(message)
+        locality.waiting_reason(record, &eligible).unwrap_or(message)
     });
     PlaceItem { machine: record.id, expected_epoch: record.epoch, candidates: nodes, reason }
 }
 
 async fn take_over(
     cluster: &Cluster,
-    hosting: &Hosting,
+    locality: &dyn VolumeLocality,
     record: &MachineRecord,
     (from, epoch): (NodeId, u64),
 ) -> Takeover {
-    let PlaceItem { candidates, reason, .. } = place_item(cluster, hosting, record).await;
+    let PlaceItem { candidates, reason, .. } = place_item(cluster, locality, record).await;
     let reason = reason.unwrap_or_else(|| "its node was confirmed dead".into());
-    let candidates = locality::newest_first(cluster, hosting, record, candidates).await;
-    let is_recorded = cluster.ledger.read(|state| {
+    let candidates = locality.newest_first(record, candidates).await;
+    let is_recorded = cluster.ledger().read(|state| {
         let wait_reason = state.takeover_wait_reason(record, &candidates, &reason);
         wait_reason.is_some() && state.scheduling_group(record).machines()[0].wait_reason == wait_reason
     });
@@ -265,7 +284,7 @@ async fn take_over(
         epoch,
         from,
         candidates,
-        leader_term: 0, // the leader judges the lease, and puts the term of its judgement here
+        leader_term: 0, // the leader checks the lease and fills this in
         reason,
     };
     match cluster.submit(takeover).await {
@@ -275,7 +294,7 @@ async fn take_over(
                 Takeover::Retry
             }
             _ => {
-                tracing::info!(machine = %record.name, from = %from.short(), "taken over from a dead node");
+                tracing::info!(name: "taken-over", machine = %record.name, from = %from.short(), "taken over from a dead node");
                 Takeover::Done
             }
         },
@@ -283,7 +302,7 @@ async fn take_over(
         Err(error) => {
             tracing::debug!(machine = %record.name, reason = %error, "not taken over yet");
             if [codes::LEASE_HELD, codes::LEASE_UNKNOWN].contains(&error.code.as_str()) {
-                let is_leased = cluster.ledger.read(|state| state.is_leased(record));
+                let is_leased = cluster.ledger().read(|state| state.is_leased(record));
                 return Takeover::RetryAfter(until_lease_ends(cluster, from, is_leased).await);
             }
             Takeover::Retry

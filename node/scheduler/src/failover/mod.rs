@@ -4,6 +4,8 @@
 //! reschedulers for one machine are harmless, since the ledger accepts one proposal per epoch. An exclusive machine
 //! waits until its dead owner's lease expires; other machines may start elsewhere as soon as membership confirms the
 //! death. The ledger validates each proposal again when applying it.
+//!
+//! A dead node must not block the name of a deleted machine, so the record is removed under the rules of a takeover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +13,9 @@ use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, TAKEOVERS_IN_FLIGHT_MAX};
 use fabric::model::{Desired, MachineRecord};
 use raft_store::state::{State, unsettled_move};
-use smartnode_member::owners::OwnerState;
-use smartnode_member::schedule::{self, Inventory, ScheduleError};
+use smartnode_cluster::OwnerState;
+
+use crate::placement::{self, Inventory, ScheduleError};
 
 pub mod driver;
 
@@ -50,7 +53,7 @@ pub fn candidates(machine: &MachineRecord, inventory: &Inventory) -> (Vec<NodeId
         let alive = |node: &NodeId| inventory.get(node).is_some_and(|node| node.alive);
         return ([source, owner].into_iter().filter(alive).collect(), None);
     }
-    match schedule::plan(machine.id, &machine.spec, inventory) {
+    match placement::plan(machine.id, &machine.spec, inventory) {
         Ok(mut candidates) => {
             if machine.spec.options.history.failed_on.is_empty() {
                 // Below feature level 4 the ledger does not note on which nodes a machine has failed.

@@ -1,6 +1,6 @@
+use crate::fixtures;
+use crate::placement::Candidate;
 use fabric::model::{MoveV1, Placement, PreviousOwnerV1};
-use smartnode_member::fixtures;
-use smartnode_member::schedule::Candidate;
 
 use super::*;
 
@@ -105,7 +105,7 @@ fn machines_are_spread_over_reschedulers() {
 fn unsettled_move_proposes_its_nodes_even_if_closed() {
     let source = NodeId([3; 32]);
     let node = |id: NodeId, alive, full: bool| {
-        let closed = full.then_some(smartnode_member::schedule::Unschedulable::NoInbound);
+        let closed = full.then_some(crate::placement::Unschedulable::NoInbound);
         Candidate { alive, disk_full: full, unschedulable: closed, ..fixtures::candidate(id.0[0]) }
     };
     let mut nodes = Inventory::from([

@@ -4,11 +4,9 @@ use fabric::membership::State as MemberState;
 use fabric::model::{MachineRecord, NodeRecord, NodeState};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Ineligible, Purpose, State};
+use smartnode_cluster::{Cluster, GOSSIPED_IMAGES_MAX, disk_space, reports_unreachable};
 
 use super::{Candidate, ImageFit, Inventory, Unschedulable, count_zones};
-use crate::address::reports_unreachable;
-use crate::cluster::{Cluster, GOSSIPED_IMAGES_MAX};
-use crate::disk_space;
 
 /// Whether a machine's image fits on a node, according to the node's gossip.
 pub fn image_fit(state: &State, reported: &NodeState, machine: &MachineRecord) -> ImageFit {
@@ -22,57 +20,55 @@ pub fn image_fit(state: &State, reported: &NodeState, machine: &MachineRecord) -
     }
 }
 
-impl Cluster {
-    /// All nodes, as the scheduler needs them to place `machine`.
-    pub fn inventory(&self, machine: &MachineRecord) -> Inventory {
-        let (members, gossiped) = (self.membership.members(), self.gossip_states());
-        let (members, supplements) = (members.borrow(), self.gossip.supplements());
-        let (service, now_ms) = (machine.spec.service(), self.ledger.time().as_millis() as u64);
-        self.ledger.read(|state| {
-            let (needed, copied) = (state.settings.feature_level, state.copy_nodes(machine));
-            let candidate = |record: &NodeRecord| {
-                let alive =
-                    record.id == self.me || members.get(&record.id).is_some_and(|m| m.state == MemberState::Alive);
-                let gossip = gossiped.get(&record.id);
-                let eligibility = state.eligibility(record.id, &machine.tenant, Purpose::Placement { now_ms });
-                let sibling = |other: &&MachineRecord| {
-                    other.id != machine.id
-                        && other.tenant == machine.tenant
-                        && service.is_some()
-                        && other.spec.service() == service
-                };
-                Candidate {
-                    id: record.id,
-                    name: record.name.clone(),
-                    zone: record.zone.clone(),
-                    declared: record.capacity,
-                    free: state.free_capacity(record.id),
-                    alive,
-                    disk_full: gossip.is_some_and(|reported| disk_space::reports_full(reported)),
-                    // The scheduler reports missing capacity separately.
-                    unschedulable: match eligibility {
-                        Err(Ineligible::Cordoned) if state.is_witness(record.id) => Some(Unschedulable::Witness),
-                        Err(reason) if reason != Ineligible::NoCapacity => Some(Unschedulable::Ineligible(reason)),
-                        _ => gossip.filter(|reported| reports_unreachable(reported)).map(|_| Unschedulable::NoInbound),
-                    },
-                    outdated: gossip
-                        .and_then(|reported| feature_level_of(&reported.version))
-                        .is_some_and(|level| level < needed),
-                    has_image: gossip.is_some_and(|reported| reported.images.contains(&machine.image)),
-                    image_fit: gossip.map_or(ImageFit::Enough, |reported| image_fit(state, reported, machine)),
-                    failure_rank: machine.spec.options.history.failure_recency(record.id),
-                    has_copies: copied.contains(&record.id),
-                    hypervisor: supplements.host(record.id).and_then(|host| host.hypervisor.clone()),
-                    load_millis: gossip.map_or(0, |reported| reported.load_millis),
-                    pressure: supplements.pressure(record.id).unwrap_or_default(),
-                    available_bytes: gossip.map(|reported| reported.memory_available_bytes).filter(|bytes| *bytes > 0),
-                    siblings: state.machines_on(record.id).filter(sibling).count() as u32,
-                    zone_siblings: 0,
-                }
+/// All nodes, as the scheduler needs them to place `machine`.
+pub fn inventory(cluster: &Cluster, machine: &MachineRecord) -> Inventory {
+    let (members, gossiped) = (cluster.membership().members(), cluster.gossip_states());
+    let (members, supplements) = (members.borrow(), cluster.gossip().supplements());
+    let (service, now_ms) = (machine.spec.service(), cluster.ledger().time().as_millis() as u64);
+    cluster.ledger().read(|state| {
+        let (needed, copied) = (state.settings.feature_level, state.copy_nodes(machine));
+        let candidate = |record: &NodeRecord| {
+            let alive =
+                record.id == cluster.me() || members.get(&record.id).is_some_and(|m| m.state == MemberState::Alive);
+            let gossip = gossiped.get(&record.id);
+            let eligibility = state.eligibility(record.id, &machine.tenant, Purpose::Placement { now_ms });
+            let sibling = |other: &&MachineRecord| {
+                other.id != machine.id
+                    && other.tenant == machine.tenant
+                    && service.is_some()
+                    && other.spec.service() == service
             };
-            let mut inventory = state.nodes.values().map(|record| (record.id, candidate(record))).collect();
-            count_zones(&mut inventory);
-            inventory
-        })
-    }
+            Candidate {
+                id: record.id,
+                name: record.name.clone(),
+                zone: record.zone.clone(),
+                declared: record.capacity,
+                free: state.free_capacity(record.id),
+                alive,
+                disk_full: gossip.is_some_and(|reported| disk_space::reports_full(reported)),
+                // The scheduler reports missing capacity separately.
+                unschedulable: match eligibility {
+                    Err(Ineligible::Cordoned) if state.is_witness(record.id) => Some(Unschedulable::Witness),
+                    Err(reason) if reason != Ineligible::NoCapacity => Some(Unschedulable::Ineligible(reason)),
+                    _ => gossip.filter(|reported| reports_unreachable(reported)).map(|_| Unschedulable::NoInbound),
+                },
+                outdated: gossip
+                    .and_then(|reported| feature_level_of(&reported.version))
+                    .is_some_and(|level| level < needed),
+                has_image: gossip.is_some_and(|reported| reported.images.contains(&machine.image)),
+                image_fit: gossip.map_or(ImageFit::Enough, |reported| image_fit(state, reported, machine)),
+                failure_rank: machine.spec.options.history.failure_recency(record.id),
+                has_copies: copied.contains(&record.id),
+                hypervisor: supplements.host(record.id).and_then(|host| host.hypervisor.clone()),
+                load_millis: gossip.map_or(0, |reported| reported.load_millis),
+                pressure: supplements.pressure(record.id).unwrap_or_default(),
+                available_bytes: gossip.map(|reported| reported.memory_available_bytes).filter(|bytes| *bytes > 0),
+                siblings: state.machines_on(record.id).filter(sibling).count() as u32,
+                zone_siblings: 0,
+            }
+        };
+        let mut inventory = state.nodes.values().map(|record| (record.id, candidate(record))).collect();
+        count_zones(&mut inventory);
+        inventory
+    })
 }

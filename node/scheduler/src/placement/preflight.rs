@@ -110,7 +110,7 @@ mod tests {
         let image_fit = ImageFit::TooLarge { needed: 80 << 20 };
         let mut bad = Candidate {
             disk_full: true,
-            unschedulable: Some(crate::schedule::Unschedulable::NoInbound),
+            unschedulable: Some(crate::placement::Unschedulable::NoInbound),
             image_fit,
             ..good
         };

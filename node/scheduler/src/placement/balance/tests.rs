@@ -137,7 +137,7 @@ fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<MachineLoad>)> {
                 (node.declared.memory_bytes, node.free.memory_bytes) = (gib * 4 * GIB, gib * 4 * GIB);
                 Candidate {
                     zone: if in_zone { "a".into() } else { String::new() },
-                    unschedulable: closed.then_some(crate::schedule::Unschedulable::NoInbound),
+                    unschedulable: closed.then_some(crate::placement::Unschedulable::NoInbound),
                     disk_full: full,
                     ..node
                 }

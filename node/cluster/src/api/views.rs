@@ -1,0 +1,104 @@
+//! Finds nodes and builds their API views.
+
+use fabric::ids::NodeId;
+use fabric::model::{Name, NodeRecord, NodeState, RaftRole};
+use raft_store::ledger::LedgerStatus;
+use smartnode_api_types::backend::NodeView;
+use smartnode_api_types::failure::Failure;
+
+use crate::cluster::Cluster;
+use crate::liveness::liveness;
+
+/// Minimum length of a node id prefix.
+const ID_DIGITS_MIN: usize = 6;
+/// Maximum volumes listed as having their only copy on a node.
+const LAST_COPIES_MAX: usize = 64;
+
+/// Finds a node by name, id or unambiguous id prefix.
+pub fn find_node(cluster: &Cluster, text: &str) -> Result<NodeRecord, Failure> {
+    cluster.ledger().read(|state| {
+        let named = text.parse::<Name>().ok().and_then(|name| state.node_by_name(&name));
+        if let Some(record) = named {
+            return Ok(record.clone());
+        }
+        if text.len() < ID_DIGITS_MIN || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+            return Err(Failure::not_found("node", text));
+        }
+        let mut found = state.nodes.values().filter(|record| record.id.to_string().starts_with(text));
+        match (found.next(), found.next()) {
+            (Some(record), None) => Ok(record.clone()),
+            (Some(_), Some(_)) => Err(Failure::invalid("node", text, "several nodes begin with this id")),
+            _ => Err(Failure::not_found("node", text)),
+        }
+    })
+}
+
+/// A node's Raft role according to the ledger. The role that it gossiped may predate its death.
+fn raft_role(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
+    match ledger {
+        _ if ledger.leader == Some(node) => RaftRole::Leader,
+        _ if ledger.voters.contains(&node) || ledger.witnesses.contains(&node) => RaftRole::Voter,
+        _ if ledger.standbys.contains(&node) => RaftRole::Standby,
+        _ => RaftRole::Spare,
+    }
+}
+
+pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> NodeView {
+    let (liveness, liveness_since_ms) = liveness(cluster, record.id);
+    let state = cluster.gossip_states().get(&record.id).map(|state| {
+        let raft = if ledger.voters.is_empty() { state.raft } else { raft_role(record.id, ledger) };
+        NodeState { raft, ..NodeState::clone(state) }
+    });
+    let (free, machines, last_copies) = cluster.ledger().read(|ledger| {
+        let last_copies = ledger.last_copies_on(record.id).map(|volume| format!("{}/{}", volume.tenant, volume.name));
+        let last_copies: Vec<String> = last_copies.take(LAST_COPIES_MAX).collect();
+        (ledger.free_capacity(record.id), ledger.machines_on(record.id).count() as u32, last_copies)
+    });
+    let pressure = cluster.gossip().supplements().pressure(record.id);
+    let host = cluster.gossip().supplements().host(record.id).cloned().unwrap_or_default();
+    let is_witness =
+        ledger.witnesses.contains(&record.id) || cluster.ledger().read(|state| state.is_witness(record.id));
+    NodeView {
+        dedicated_to: cluster.ledger().read(|state| state.dedicated_to(record.id).cloned()),
+        removal_warning: cluster.ledger().read(|state| state.last_dedicated_warning(record.id)),
+        record,
+        liveness,
+        liveness_since_ms,
+        state,
+        pressure,
+        host,
+        is_witness,
+        free,
+        machines,
+        last_copies,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn raft_role_comes_from_ledger_status() {
+        let node = |number: u8| NodeId([number; 32]);
+        let ledger = LedgerStatus {
+            witnesses: vec![],
+            role: RaftRole::Leader,
+            leader: Some(node(2)),
+            term: 2,
+            applied: 0,
+            committed: 0,
+            epoch: 0,
+            voters: vec![node(1), node(2)],
+            changing: false,
+            standbys: vec![node(3)],
+            unreachable: vec![node(1)],
+            tolerance: None,
+            tolerance_message: String::new(),
+            staleness: None,
+            halted: None,
+        };
+        let roles = [1, 2, 3, 4].map(|number| raft_role(node(number), &ledger));
+        assert_eq!(roles, [RaftRole::Voter, RaftRole::Leader, RaftRole::Standby, RaftRole::Spare]);
+    }
+}

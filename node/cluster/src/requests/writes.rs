@@ -1,0 +1,98 @@
+//! Ledger writes on behalf of clients, including dry runs and replays.
+
+use fabric::model::AccessRole;
+use futures_util::future::BoxFuture;
+use raft_store::command::{
+    Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, Envelope, FencingToken, Outcome,
+};
+use raft_store::ledger::{Applied, LedgerError};
+use raft_store::state::{EntryContext, State};
+use smartnode_api_types::backend::{Caller, Result, Rights, Write};
+use smartnode_api_types::failure::Failure;
+
+use super::{Requests, deletion_wait, upgrade_hint};
+
+impl Requests {
+    pub fn actor(&self, caller: &Caller) -> Result<Actor> {
+        if caller.role == AccessRole::Auditor {
+            return Err(Failure::denied("an auditor changes nothing"));
+        }
+        let tenant = match &caller.rights {
+            Rights::Operator => None,
+            Rights::Tenant(tenant) => Some(tenant.clone()),
+            Rights::Node(node) if *node == self.cluster.me() => None,
+            Rights::Node(_) => return Err(Failure::denied("these rights are another node's")),
+        };
+        let subject =
+            caller.from.map_or_else(|| caller.subject.clone(), |from| format!("{} from {from}", caller.subject));
+        Ok(Actor { node: self.cluster.me(), subject, tenant })
+    }
+
+    /// One ledger write for a client.
+    pub async fn write(&self, write: &Write, command: Command) -> Result<Outcome> {
+        Ok(self.write_at(write, command).await?.outcome)
+    }
+
+    /// Like [`Self::write`], but also returns the log index.
+    pub fn write_at<'a>(&'a self, write: &'a Write, command: Command) -> BoxFuture<'a, Result<Applied>> {
+        Box::pin(self.commit(write, command))
+    }
+
+    async fn commit(&self, write: &Write, command: Command) -> Result<Applied> {
+        let actor = self.actor(&write.caller)?;
+        if write.dry_run {
+            return self.dry_run_command(actor, command);
+        }
+        self.throttle_write(&write.caller).await?;
+        let blocker = self.wait_for_deletions(&actor, write.idempotency, &command).await;
+        let (at_ms, original) = (self.cluster.now_ms(), command.clone());
+        let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms, command: original };
+        let command = match write.caller.fence.clone() {
+            Some(fence) => {
+                let kind = if fence.is_app { DeploymentKind::App } else { DeploymentKind::Project };
+                let key = DeploymentKey { tenant: fence.tenant, kind, name: fence.name };
+                let token = FencingToken { request: fence.request, number: fence.number };
+                let step = DeployAction::Step { token, frame: fabric::extension::encode(&envelope) };
+                Command::Deploy(Box::new(DeployCommand { key, action: step }))
+            }
+            None => command,
+        };
+        let applied = match self.cluster.ledger().write(actor, write.idempotency, command).await {
+            Err(LedgerError::Refused(refusal)) => {
+                let refusal = deletion_wait::with_blocker_hint(refusal, blocker);
+                let copy = |state: &State| upgrade_hint::can_help(state, &refusal).then(|| state.clone());
+                return Err(match self.cluster.ledger().read(copy) {
+                    Some(state) => upgrade_hint::with_upgrade(refusal, state, envelope).into(),
+                    None => refusal.into(),
+                });
+            }
+            applied => applied?,
+        };
+        self.cluster.catch_up(applied.index).await;
+        Ok(applied)
+    }
+
+    /// The ledger's stored outcome for a replayed request. Only requests that do more than one write need this.
+    pub fn replayed_outcome(&self, write: &Write, command: &Command) -> Result<Option<Outcome>> {
+        let Some(key) = write.idempotency.filter(|_| !write.dry_run) else { return Ok(None) };
+        let (actor, command) = (self.actor(&write.caller)?, command.clone());
+        let envelope = Envelope { actor, idempotency: Some(key), at_ms: 0, command };
+        Ok(self.cluster.ledger().read(|state| state.cached_response(&envelope)).transpose()?)
+    }
+
+    /// The outcome of a command, found by applying it to a copy of the state.
+    pub fn dry_run_command(&self, actor: Actor, command: Command) -> Result<Applied> {
+        let mut copy: State = self.cluster.ledger().read(State::clone);
+        let entry = EntryContext { index: copy.settings.index + 1, term: 0, at_ms: self.cluster.ledger().stamp_ms() };
+        let envelope = Envelope { actor, idempotency: None, at_ms: entry.at_ms, command };
+        match copy.apply(entry, &envelope) {
+            Ok(outcome) => Ok(Applied { index: entry.index, outcome }),
+            Err(refusal) => Err(upgrade_hint::with_upgrade(refusal, copy, envelope).into()),
+        }
+    }
+}
+
+/// The error for an outcome that cannot belong to the command, which is a defect.
+pub fn unexpected(outcome: &Outcome) -> Failure {
+    Failure::internal(format!("the ledger answered with {outcome:?}"))
+}

@@ -1,0 +1,65 @@
+//! This package's RPC handlers and background tasks.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use fabric::rpc::{BoxFuture, Router};
+use smartnode_settings::dir::ClusterFile;
+
+use crate::address::tracking;
+use crate::cluster::Cluster;
+use crate::host::Host;
+use crate::identity::Identity;
+use crate::requests::Requests;
+use crate::rpc::{ISSUE, REVOKE, TOMBSTONES};
+use crate::starting::Starting;
+use crate::{admission, anchors, clock, clones, cold_start, operations, peers, renewal, rotation, trust};
+
+pub fn register(
+    router: &mut Router,
+    cluster: &Starting<Cluster>,
+    identity: &Starting<Identity>,
+    requests: &Starting<Requests>,
+) {
+    rotation::register(router, identity);
+    cold_start::register(router, cluster);
+    operations::remote::register(router, requests);
+    let handle = cluster.clone();
+    router.on(TOMBSTONES, move |_, _| admission::tombstones(handle.clone()));
+    for (kind, issuer) in [(ISSUE, admission::Issuer::Oldest), (admission::ISSUE_NEWEST, admission::Issuer::Newest)] {
+        let handle = cluster.clone();
+        router.on(kind, move |_, body| admission::serve_issue(handle.clone(), issuer, body));
+    }
+    let handle = cluster.clone();
+    router.on(REVOKE, move |peer, body| admission::serve_revoke(handle.clone(), peer, body));
+    let handle = cluster.clone();
+    router.on(clock::CLOCK, move |_, _| clock::serve(handle.clone()));
+}
+
+/// `dynamic_listen` is the listen address of a node whose advertised address follows the host's.
+pub fn tasks(
+    identity: &Arc<Identity>,
+    host: Arc<dyn Host>,
+    file: ClusterFile,
+    dynamic_listen: Option<SocketAddr>,
+) -> Vec<BoxFuture<()>> {
+    let cluster = &identity.cluster;
+    let seams = cluster.seams();
+    let mut tasks: Vec<BoxFuture<()>> = vec![
+        Box::pin(cold_start::run(cluster.clone())),
+        Box::pin(trust::sync_tombstones(identity.clone())),
+        Box::pin(renewal::renew_certificate(identity.clone())),
+        Box::pin(rotation::run(cluster.clone())),
+        Box::pin(peers::persist_peers(cluster.clone(), seams.disk.clone(), file)),
+        Box::pin(anchors::run(cluster.clone(), host)),
+    ];
+    // Simulated hosts are never cloned and keep their addresses.
+    if seams.disk.instance_id().is_some() {
+        tasks.push(Box::pin(clones::detector::watch(cluster.clone())));
+        tasks.push(Box::pin(tracking::track_peers(cluster.clone())));
+    }
+    if let Some(listen) = dynamic_listen {
+        tasks.push(Box::pin(tracking::track_host(cluster.clone(), seams.udp.clone(), listen)));
+    }
+    tasks
+}

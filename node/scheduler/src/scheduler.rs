@@ -1,0 +1,55 @@
+//! The scheduler's handle, and the information that it needs about volumes.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use async_trait::async_trait;
+use fabric::ids::NodeId;
+use fabric::model::MachineRecord;
+use smartnode_cluster::Cluster;
+use tokio::sync::Mutex;
+
+use crate::placement::Inventory;
+use crate::placement::inventory::inventory;
+
+/// Restricts and orders a machine's candidate nodes by the location of its volumes.
+#[async_trait]
+pub trait VolumeLocality: Send + Sync {
+    /// The nodes that can provide the machine's volumes, according to the ledger.
+    fn nodes_with_volumes(&self, record: &MachineRecord, inventory: &Inventory) -> Inventory;
+    /// Like [`Self::nodes_with_volumes`], but also includes nodes whose copies are reported to be in sync.
+    async fn nodes_in_sync(&self, record: &MachineRecord, inventory: &Inventory) -> Inventory;
+    /// Why the machine cannot be placed, if a volume is the cause.
+    fn waiting_reason(&self, record: &MachineRecord, holders: &Inventory) -> Option<String>;
+    /// Orders the candidates by the age of their copies.
+    async fn newest_first(&self, record: &MachineRecord, candidates: Vec<NodeId>) -> Vec<NodeId>;
+}
+
+/// Proposes placements and takeovers to the ledger.
+pub struct Scheduler {
+    pub(crate) cluster: Cluster,
+    /// Held while nodes are chosen for machines of services.
+    pub(crate) placement_lock: Mutex<()>,
+    locality: OnceLock<Weak<dyn VolumeLocality>>,
+}
+
+fabric::declare_send_sync!(Scheduler);
+
+impl Scheduler {
+    pub fn new(cluster: Cluster) -> Arc<Self> {
+        Arc::new(Scheduler { cluster, placement_lock: Mutex::default(), locality: OnceLock::new() })
+    }
+
+    /// Connects the volume manager, which is created later. No machine is placed before this call.
+    pub fn bind(&self, locality: Weak<dyn VolumeLocality>) {
+        self.locality.get_or_init(|| locality);
+    }
+
+    /// `None` while the node starts or stops.
+    pub(crate) fn locality(&self) -> Option<Arc<dyn VolumeLocality>> {
+        self.locality.get()?.upgrade()
+    }
+
+    pub fn inventory(&self, machine: &MachineRecord) -> Inventory {
+        inventory(&self.cluster, machine)
+    }
+}
