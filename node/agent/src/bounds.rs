@@ -1,18 +1,22 @@
 //! Stops machines that exceed their tenant's bounds, and measures their disks for that purpose.
 //!
+//! An exhausted budget works like a full disk: the node keeps the machines down and their desired state is unchanged,
+//! so nothing has to be restored afterwards.
+//!
 //! Few file systems have quotas, so a disk is measured by walking it. That happens only occasionally, or when the host
 //! has lost enough free space for the machine to have reached its cap.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::events::NewEvent;
 use fabric::human;
 use fabric::ids::MachineId;
-use smartnode_member::cluster::{Cluster, pause};
+use smartnode_cluster::{Cluster, pause};
 use tokio::time::Instant;
 
-use crate::hosting::Hosting;
+use crate::agent::Agent;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of a measurement, since space freed by others can mask a machine's growth.
@@ -23,7 +27,7 @@ const COOLDOWN_FACTOR: u32 = 20;
 /// Logs and returns the event for a machine stopped over a limit.
 pub fn over_limit_event(cluster: &Cluster, machine: MachineId, reason: &str) -> NewEvent {
     let names = cluster
-        .ledger
+        .ledger()
         .read(|state| state.machines.get(&machine).map(|it| (it.name.to_string(), it.tenant.to_string())));
     let (subject, data) =
         names.map_or((machine.short(), vec![]), |(name, tenant)| (name, vec![("tenant".to_owned(), tenant)]));
@@ -33,12 +37,19 @@ pub fn over_limit_event(cluster: &Cluster, machine: MachineId, reason: &str) -> 
 }
 
 /// With a reason, has the reconciler keep a machine down and records an event. With `None`, lets it start again.
-pub fn set_blocked(cluster: &Cluster, hosting: &Hosting, machine: MachineId, reason: Option<String>) {
-    reason.iter().for_each(|reason| _ = cluster.events.record(over_limit_event(cluster, machine, reason)));
-    hosting.disk_space.send_modify(|state| match reason {
+pub fn set_blocked(agent: &Agent, machine: MachineId, reason: Option<String>) {
+    reason
+        .iter()
+        .for_each(|reason| _ = agent.cluster.events().record(over_limit_event(&agent.cluster, machine, reason)));
+    over_budget(agent).remove(&machine);
+    agent.disk_space.send_modify(|state| match reason {
         Some(reason) => _ = state.blocked.insert(machine, reason),
         None => _ = state.blocked.remove(&machine),
     });
+}
+
+fn over_budget(agent: &Agent) -> MutexGuard<'_, BTreeSet<MachineId>> {
+    agent.over_budget.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct DiskMeasurement {
@@ -53,49 +64,52 @@ struct DiskMeasurement {
 /// The disk caps of this node's machines.
 fn caps(cluster: &Cluster) -> BTreeMap<MachineId, u64> {
     let local: Vec<_> =
-        cluster.ledger.read(|state| state.machines_on(cluster.me).map(|it| (it.id, it.tenant.clone())).collect());
+        cluster.ledger().read(|state| state.machines_on(cluster.me()).map(|it| (it.id, it.tenant.clone())).collect());
     let mut by_tenant = BTreeMap::new();
     let capped = local.into_iter().filter_map(|(machine, tenant)| {
         let cap =
-            by_tenant.entry(tenant).or_insert_with_key(|tenant| cluster.ledger.bounds_of(tenant)?.machine_disk_bytes);
+            by_tenant.entry(tenant).or_insert_with_key(|tenant| cluster.ledger().bounds_of(tenant)?.machine_disk_bytes);
         Some((machine, (*cap)?))
     });
     capped.collect()
 }
 
 /// Blocks this node's machines while their tenant's budget is exhausted.
-fn enforce_budgets(cluster: &Cluster, hosting: &Hosting) {
+fn enforce_budgets(agent: &Agent) {
+    let cluster = &agent.cluster;
     const REASON: &str = "the budget of this month is used up";
     let local: Vec<_> =
-        cluster.ledger.read(|state| state.machines_on(cluster.me).map(|it| (it.id, it.tenant.clone())).collect());
+        cluster.ledger().read(|state| state.machines_on(cluster.me()).map(|it| (it.id, it.tenant.clone())).collect());
     let mut by_tenant = BTreeMap::new();
     let mut is_over = |tenant| {
         *by_tenant
             .entry(tenant)
-            .or_insert_with_key(|it| cluster.ledger.bounds_of(it).is_some_and(|it| it.is_over_budget))
+            .or_insert_with_key(|it| cluster.ledger().bounds_of(it).is_some_and(|it| it.is_over_budget))
     };
     let over: BTreeSet<MachineId> =
         local.into_iter().filter_map(|(machine, tenant)| is_over(tenant).then_some(machine)).collect();
-    let blocked = hosting.disk_space.borrow().blocked.clone();
-    for (machine, _) in blocked.iter().filter(|(machine, reason)| *reason == REASON && !over.contains(machine)) {
-        set_blocked(cluster, hosting, *machine, None);
+    let blocked = agent.disk_space.borrow().blocked.clone();
+    let previously_over = over_budget(agent).clone();
+    for machine in previously_over.difference(&over) {
+        set_blocked(agent, *machine, None);
     }
     for machine in over.into_iter().filter(|machine| !blocked.contains_key(machine)) {
-        set_blocked(cluster, hosting, machine, Some(REASON.to_owned()));
+        set_blocked(agent, machine, Some(REASON.to_owned()));
+        over_budget(agent).insert(machine);
     }
 }
 
 /// Watches the disks and the budgets of machines until the node stops.
-pub async fn run(cluster: Cluster, hosting: Hosting) {
+pub async fn run(agent: Arc<Agent>) {
     let (mut measurements, mut consumed, mut free) = (BTreeMap::<MachineId, DiskMeasurement>::new(), 0, 0);
-    while pause(&cluster, POLL_INTERVAL).await {
-        enforce_budgets(&cluster, &hosting);
-        let (caps, before) = (caps(&cluster), free);
-        free = hosting.host.disk().map_or(0, |disk| disk.free_bytes);
+    while pause(&agent.cluster, POLL_INTERVAL).await {
+        enforce_budgets(&agent);
+        let (caps, before) = (caps(&agent.cluster), free);
+        free = agent.host.disk().map_or(0, |disk| disk.free_bytes);
         consumed += before.saturating_sub(free);
         for (machine, last) in measurements.extract_if(.., |machine, _| !caps.contains_key(machine)) {
             if last.is_over {
-                set_blocked(&cluster, &hosting, machine, None);
+                set_blocked(&agent, machine, None);
             }
         }
         for (machine, cap) in caps {
@@ -108,7 +122,7 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
                 continue;
             }
             let at = Instant::now();
-            let Ok(bytes) = hosting.runtime.layer_bytes(machine).await else { continue };
+            let Ok(bytes) = agent.runtime.layer_bytes(machine).await else { continue };
             let is_over = bytes > cap;
             let last =
                 measurements.insert(machine, DiskMeasurement { bytes, consumed, at, took: at.elapsed(), is_over });
@@ -116,7 +130,7 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
                 let [used, limit] = [bytes, cap].map(human::bytes);
                 let reason =
                     format!("its disk has {used}, and may have {limit} (machine_disk_bytes); keep data on a volume");
-                set_blocked(&cluster, &hosting, machine, is_over.then_some(reason));
+                set_blocked(&agent, machine, is_over.then_some(reason));
             }
         }
     }

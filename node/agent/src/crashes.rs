@@ -11,7 +11,7 @@ use std::time::Duration;
 use fabric::events::{Events, NewEvent};
 use fabric::ids::MachineId;
 use fabric::model::{MachineState, MachineStatus};
-use smartnode_member::cluster::Cluster;
+use smartnode_cluster::Cluster;
 use smartnode_runtime::supervisor::describe_exit;
 use smartnode_runtime::{LogQuery, Observed, Runtime};
 use tokio::time::{sleep, timeout};
@@ -115,13 +115,13 @@ pub async fn watch(cluster: Cluster, runtime: Arc<dyn Runtime>, events: Events) 
     let (mut machines, mut crashes) = (runtime.watch(), CrashTracker::default());
     loop {
         if let Ok(observed) = runtime.list().await {
-            for crash in crashes.observe(cluster.clock.boottime(), &observed) {
+            for crash in crashes.observe(cluster.clock().boottime(), &observed) {
                 report(&cluster, &*runtime, &events, crash).await;
             }
         }
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             changed = machines.changed() => if changed.is_err() { return },
         }
         sleep(DEBOUNCE).await;
@@ -129,20 +129,20 @@ pub async fn watch(cluster: Cluster, runtime: Arc<dyn Runtime>, events: Events) 
 }
 
 async fn report(cluster: &Cluster, runtime: &dyn Runtime, events: &Events, crash: Crash) {
-    let names = cluster.ledger.read(|state| {
+    let names = cluster.ledger().read(|state| {
         let record = state.machines.get(&crash.machine)?;
         Some((record.tenant.to_string(), record.name.to_string()))
     });
     // A machine without a record is being removed.
     let Some((tenant, name)) = names else { return };
     let times = if crash.count > 1 { format!(" {} times", crash.count) } else { String::new() };
-    let mut message = format!("{name} crashed{times} on {}: {}", cluster.name, crash.reason);
+    let mut message = format!("{name} crashed{times} on {}: {}", cluster.name(), crash.reason);
     if let Some(line) = last_line(runtime, crash.machine).await {
         message.push_str(&format!("; its last output: {line}"));
     }
     tracing::warn!(%tenant, machine = %name, "{message}");
     let code = crash.exit_code.map(|code| ("exit_code".to_owned(), code.to_string()));
-    let data = [("tenant".to_owned(), tenant), ("node".to_owned(), cluster.name.to_string())];
+    let data = [("tenant".to_owned(), tenant), ("node".to_owned(), cluster.name().to_string())];
     let data = data.into_iter().chain(code).collect();
     events.record(NewEvent { kind: "machine-crashed", subject: name, message, data });
 }
@@ -161,7 +161,7 @@ async fn last_line(runtime: &dyn Runtime, machine: MachineId) -> Option<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     const ID: MachineId = MachineId([1; 16]);
 

@@ -8,9 +8,9 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::rpc;
+use smartnode_cluster::{Starting, rpc, started};
 
-use crate::context::{Context, Starting, started};
+use crate::agent::Agent;
 
 /// Requests [`DataAgesV1`] from a node.
 pub const DATA_AGES: Kind = 394;
@@ -27,23 +27,23 @@ pub struct DataAgesV1 {
 records!(DataAgesV1 = (635, 1));
 
 /// Serves [`DATA_AGES`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, starting: &Starting<Agent>) {
     let starting = starting.clone();
     router.on(DATA_AGES, move |peer, _| serve(starting.clone(), peer));
 }
 
-async fn serve(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Agent>, peer: Peer) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
-    Ok(wire::encode(&local(&context).await?))
+    let agent = started(&starting)?;
+    Ok(wire::encode(&local(&agent).await?))
 }
 
-async fn local(context: &Context) -> Result<DataAgesV1, Refusal> {
-    let disks = context.hosting.runtime.quarantined_disks().await?;
-    let volumes = context.hosting.volumes.list_retained().await?;
+async fn local(agent: &Agent) -> Result<DataAgesV1, Refusal> {
+    let disks = agent.runtime.quarantined_disks().await?;
+    let volumes = agent.volume_store.list_retained().await?;
     let disks = disks.into_iter().map(|disk| (disk.id, disk.created_host_ms));
     let volumes = volumes.into_iter().map(|content| (content.retention.id.short(), content.created_host_ms));
-    let now_ms = context.cluster.now_ms();
+    let now_ms = agent.cluster.now_ms();
     let ages = disks.chain(volumes).map(|(id, created_ms)| (id, now_ms.saturating_sub(created_ms)));
     Ok(DataAgesV1 { ages_ms: ages.collect() })
 }
@@ -52,9 +52,9 @@ async fn local(context: &Context) -> Result<DataAgesV1, Refusal> {
 ///
 /// # Errors
 /// If the node does not respond, or cannot read its disk.
-pub async fn fetch(context: &Context, node: NodeId) -> Result<DataAgesV1, Refusal> {
-    if node == context.cluster.me {
-        return local(context).await;
+pub async fn fetch(agent: &Agent, node: NodeId) -> Result<DataAgesV1, Refusal> {
+    if node == agent.cluster.me() {
+        return local(agent).await;
     }
-    rpc::read(&context.cluster.call(node, DATA_AGES, Vec::new(), CALL_TIMEOUT).await?)
+    rpc::read(&agent.cluster.call(node, DATA_AGES, Vec::new(), CALL_TIMEOUT).await?)
 }

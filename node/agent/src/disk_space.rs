@@ -1,26 +1,27 @@
-//! Monitors the host's free disk space and applies the decisions of [`smartnode_member::disk_space::decide`].
+//! Monitors the host's free disk space and applies the decisions of [`smartnode_cluster::disk_space::decide`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use fabric::events::{Events, NewEvent};
+use fabric::events::NewEvent;
 use fabric::human;
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, Name};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::disk_space::{DiskAction, DiskSample, TenantDiskUsage, decide, is_full, largest, worst_offender};
-use smartnode_member::host::Host;
+use smartnode_cluster::Host;
+use smartnode_cluster::disk_space::{
+    DiskAction, DiskSample, TenantDiskUsage, decide, is_full, largest, worst_offender,
+};
 use smartnode_runtime::Observed;
 use smartnode_settings::limits::{DISK_MEASURE_DELAY, DISK_POLL_INTERVAL};
 use smartnode_storage::space::{DiskSpace, watermarks};
 use tokio::time::Instant;
 
+use crate::agent::Agent;
 use crate::bounds;
-use crate::hosting::Hosting;
-use crate::volumes::retained;
 
 /// Frees the reserve if a machine has filled the disk while no daemon ran: a starting daemon has to write to the disk,
 /// and only the daemon can stop that machine.
-pub fn before_start(host: &dyn Host) {
+pub fn release_reserve_if_full(host: &dyn Host) {
     let scarce = host.disk().is_some_and(|disk| disk.free_bytes < watermarks(disk.total_bytes).reserve / 2);
     if scarce && host.has_reserve() {
         let result = host.set_reserve(0);
@@ -33,15 +34,15 @@ fn describe_free(disk: DiskSpace) -> String {
 }
 
 /// Checks the disk until the node stops.
-pub async fn run(cluster: Cluster, hosting: Hosting, events: Events) {
-    let (monitor, mut retry_at) = (DiskMonitor { cluster, hosting, events }, None);
+pub async fn run(agent: Arc<Agent>) {
+    let (monitor, mut retry_at) = (DiskMonitor { agent }, None);
     loop {
-        if let Some(disk) = monitor.hosting.host.disk() {
+        if let Some(disk) = monitor.agent.host.disk() {
             monitor.check(disk, &mut retry_at).await;
         }
         tokio::select! {
             biased;
-            () = monitor.cluster.shutdown.cancelled() => return,
+            () = monitor.agent.cluster.shutdown().cancelled() => return,
             () = tokio::time::sleep(DISK_POLL_INTERVAL) => {}
         }
     }
@@ -49,43 +50,44 @@ pub async fn run(cluster: Cluster, hosting: Hosting, events: Events) {
 
 /// Keeps the disk from filling up.
 struct DiskMonitor {
-    cluster: Cluster,
-    hosting: Hosting,
-    events: Events,
+    agent: Arc<Agent>,
 }
 
 impl DiskMonitor {
     /// Runs one check. Machines' disks are not measured before `retry_at`.
     async fn check(&self, disk: DiskSpace, retry_at: &mut Option<Instant>) {
-        let state = self.hosting.disk_space.borrow().clone();
+        let state = self.agent.disk_space.borrow().clone();
         let observed = match state.stopped.is_empty() {
             true => Vec::new(),
-            false => self.hosting.runtime.list().await.unwrap_or_default(),
+            false => self.agent.runtime.list().await.unwrap_or_default(),
         };
         let stopping = observed.iter().any(|machine| state.stopped.contains(&machine.id) && machine.is_up());
-        let sample = DiskSample { disk, has_reserve: self.hosting.host.has_reserve(), stopping };
+        let sample = DiskSample { disk, has_reserve: self.agent.host.has_reserve(), stopping };
         let step = decide(&state, &sample);
         let full = is_full(&state, &sample);
         // Remove quarantined volume contents before stopping any machine.
-        if full && let Some(event) = retained::evict_oldest(&self.cluster, &self.hosting).await {
+        if full
+            && let Ok(volumes) = self.agent.volumes()
+            && let Some(event) = volumes.evict_oldest().await
+        {
             tracing::warn!("{}", event.message);
-            self.events.record(event);
+            self.agent.cluster.events().record(event);
             return;
         }
         if full && !state.full {
             self.record_event(
                 "disk-full",
-                format!("the disk of {} is nearly full: {}", self.cluster.name, describe_free(disk)),
+                format!("the disk of {} is nearly full: {}", self.agent.cluster.name(), describe_free(disk)),
             );
         }
-        self.hosting.disk_space.send_if_modified(|state| std::mem::replace(&mut state.full, full) != full);
+        self.agent.disk_space.send_if_modified(|state| std::mem::replace(&mut state.full, full) != full);
         match step {
             DiskAction::Wait => {}
             DiskAction::Resume => {
-                self.hosting.disk_space.send_modify(|state| state.stopped.clear());
+                self.agent.disk_space.send_modify(|state| state.stopped.clear());
                 self.record_event(
                     "disk-room",
-                    format!("the disk of {} has room again: {}", self.cluster.name, describe_free(disk)),
+                    format!("the disk of {} has room again: {}", self.agent.cluster.name(), describe_free(disk)),
                 );
             }
             DiskAction::Reserve | DiskAction::Stop if retry_at.is_some_and(|retry_at| retry_at > Instant::now()) => {}
@@ -109,12 +111,17 @@ impl DiskMonitor {
 
     fn record_event(&self, kind: &'static str, message: String) {
         tracing::warn!("{message}");
-        self.events.record(NewEvent { kind, subject: self.cluster.name.to_string(), message, data: vec![] });
+        self.agent.cluster.events().record(NewEvent {
+            kind,
+            subject: self.agent.cluster.name().to_string(),
+            message,
+            data: vec![],
+        });
     }
 
     /// Resizes the reserve; 0 releases it. Returns whether that succeeded.
     fn set_reserve(&self, bytes: u64) -> bool {
-        let result = self.hosting.host.set_reserve(bytes);
+        let result = self.agent.host.set_reserve(bytes);
         match &result {
             Ok(()) if bytes == 0 => tracing::warn!("the reserve on the disk was given up"),
             Ok(()) => tracing::debug!(bytes, "there is a reserve on the disk"),
@@ -125,10 +132,10 @@ impl DiskMonitor {
 
     /// Volume disk usage by writing machine, for the machines in `up`. A shared volume counts for its first writer.
     async fn volume_bytes(&self, up: &BTreeMap<MachineId, u64>) -> BTreeMap<MachineId, u64> {
-        let stored = self.hosting.volumes.list_local().await.unwrap_or_default();
+        let stored = self.agent.volume_store.list_local().await.unwrap_or_default();
         let mut written: BTreeMap<MachineId, u64> = BTreeMap::new();
-        self.cluster.ledger.read(|state| {
-            for volume in state.volumes_on(self.cluster.me) {
+        self.agent.cluster.ledger().read(|state| {
+            for volume in state.volumes_on(self.agent.cluster.me()) {
                 let writes = |user: &&MachineRecord| {
                     up.contains_key(&user.id) && user.spec.options.writes_to(Some(&volume.name))
                 };
@@ -141,7 +148,7 @@ impl DiskMonitor {
 
     /// Local disk usage of each top-level tenant. `machines` maps the running machines to their bytes.
     fn tenants(&self, machines: &BTreeMap<MachineId, u64>) -> Vec<TenantDiskUsage> {
-        let (ledger, stored) = (&self.cluster.ledger, self.hosting.images.held());
+        let (ledger, stored) = (self.agent.cluster.ledger(), self.agent.images.store().held());
         let mut owned: Vec<(Name, Option<MachineId>, u64)> = Vec::new();
         ledger.read(|state| {
             let tenant = |id: &MachineId| state.machines.get(id).map(|record| record.tenant.clone());
@@ -167,10 +174,10 @@ impl DiskMonitor {
     /// machine with the largest disk or, if no disk is significant, the largest volumes. While the reserve exists, no
     /// machine is stopped on account of a tenant that runs nothing here.
     async fn pick_victim(&self, disk: DiskSpace, has_reserve: bool) -> Option<MachineId> {
-        let observed = self.hosting.runtime.list().await.ok()?;
+        let observed = self.agent.runtime.list().await.ok()?;
         let mut layers = BTreeMap::new();
         for machine in observed.iter().filter(|machine| machine.is_up()).map(|machine: &Observed| machine.id) {
-            match self.hosting.runtime.layer_bytes(machine).await {
+            match self.agent.runtime.layer_bytes(machine).await {
                 Ok(bytes) => drop(layers.insert(machine, bytes)),
                 Err(error) => {
                     tracing::warn!(error = &error as &dyn std::error::Error, "cannot tell what a machine's disk takes")
@@ -197,11 +204,13 @@ impl DiskMonitor {
 
     /// Marks the machine for the reconciler to stop.
     fn stop(&self, machine: MachineId, disk: DiskSpace) {
-        self.hosting.disk_space.send_modify(|state| {
+        self.agent.disk_space.send_modify(|state| {
             state.stopped.insert(machine);
         });
-        let why = format!("its disk takes most on {}, where only {}", self.cluster.name, describe_free(disk));
-        self.events
-            .record(NewEvent { kind: "machine-disk-full", ..bounds::over_limit_event(&self.cluster, machine, &why) });
+        let why = format!("its disk takes most on {}, where only {}", self.agent.cluster.name(), describe_free(disk));
+        self.agent.cluster.events().record(NewEvent {
+            kind: "machine-disk-full",
+            ..bounds::over_limit_event(&self.agent.cluster, machine, &why)
+        });
     }
 }

@@ -14,15 +14,11 @@ use fabric::{records, wire};
 use raft_store::codes;
 use raft_store::command::{Actor, Command};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::{Cluster, wait_for_ledger};
-use smartnode_member::rpc;
+use smartnode_cluster::{Cluster, Progress, Starting, rpc, started, wait_for_ledger};
 use smartnode_runtime::{QuarantinedDisk, RuntimeError};
 
-use super::context::{Context, Starting, started};
-use super::operations::Progress;
-use crate::cleanup::driver::quarantine_time;
-use crate::migration;
-use crate::reconcile::driver::build_launch;
+use crate::agent::Agent;
+use crate::garbage_collection::driver::quarantine_time;
 
 /// Lists a node's quarantined disks.
 pub const DISKS: Kind = 310;
@@ -58,7 +54,7 @@ pub struct DeleteRequestV1 {
 records!(DisksV1 = (380, 1), RestoreRequestV1 = (381, 1), DeleteRequestV1 = (382, 1));
 
 /// Registers the disk RPC handlers.
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, starting: &Starting<Agent>) {
     let handle = starting.clone();
     router.on(DISKS, move |peer, _| serve_list(handle.clone(), peer));
     let handle = starting.clone();
@@ -67,22 +63,22 @@ pub fn register(router: &mut Router, starting: &Starting) {
     router.on(DELETE, move |peer, body| serve_delete(handle.clone(), peer, body));
 }
 
-async fn serve_list(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
+async fn serve_list(starting: Starting<Agent>, peer: Peer) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let disks = started(&starting)?.hosting.runtime.quarantined_disks().await?;
+    let disks = started(&starting)?.runtime.quarantined_disks().await?;
     Ok(wire::encode(&DisksV1 { disks }))
 }
 
-async fn serve_restore(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_restore(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     let request: RestoreRequestV1 = rpc::read(&body)?;
     restore_local(started(&starting)?, request).await.map(|()| Vec::new())
 }
 
-async fn serve_delete(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_delete(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     let request: DeleteRequestV1 = rpc::read(&body)?;
-    started(&starting)?.hosting.runtime.delete_disk(&request.disk).await?;
+    started(&starting)?.runtime.delete_disk(&request.disk).await?;
     tracing::info!(disk = %request.disk, by = %peer.id.short(), "a disk that was kept aside is deleted");
     Ok(Vec::new())
 }
@@ -92,31 +88,31 @@ async fn serve_delete(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<V
 /// # Errors
 /// On failure the machine keeps its current disk, but may have moved to the other node.
 pub async fn restore(
-    context: &Arc<Context>,
+    agent: &Arc<Agent>,
     actor: Actor,
     record: &MachineRecord,
     (node, disk): (NodeId, String),
     progress: &Progress,
 ) -> Result<(), Refusal> {
-    let cluster = &context.cluster;
+    let cluster = &agent.cluster;
     let record = &wait_settled(cluster, record, progress).await?;
     if record.placement.is_none_or(|placement| placement.node != node) {
         progress.phase(&format!("moving {} to {}", record.name, cluster.node_name(node)), 100);
-        move_to_disk(context, record, node, progress).await?;
+        move_to_disk(agent, record, node, progress).await?;
     }
     if progress.cancelled.is_cancelled() {
         return Err(Refusal::new("cancelled", "cancelled before the disks were exchanged"));
     }
     progress.phase("exchanging the disks", 700);
     let request = RestoreRequestV1 { disk, machine: record.id };
-    if node == cluster.me {
-        restore_local(context.clone(), request).await?;
+    if node == cluster.me() {
+        restore_local(agent.clone(), request).await?;
     } else {
         cluster.call(node, RESTORE, wire::encode(&request), RESTORE_TIMEOUT).await?;
     }
     // Record that the machine has its own disk again. The audit log then shows who restored it.
     let command = Command::UseDisk { machine: record.id, own: true, expected_revision: None };
-    if let Err(error) = cluster.ledger.write(actor, None, command).await {
+    if let Err(error) = cluster.ledger().write(actor, None, command).await {
         tracing::warn!(machine = %record.name, %error, "the ledger has not heard that the machine has its old disk");
     }
     Ok(())
@@ -141,7 +137,7 @@ async fn wait_settled(
         () = progress.cancelled.cancelled() => {}
         () = tokio::time::sleep(START_TIMEOUT) => {}
     }
-    let current = cluster.ledger.read(|state| state.machines.get(&record.id).cloned());
+    let current = cluster.ledger().read(|state| state.machines.get(&record.id).cloned());
     let current = current.ok_or_else(|| Refusal::new(codes::NOT_FOUND, format!("machine {name} was deleted")))?;
     if has_settled(&current) {
         return Ok(current);
@@ -152,14 +148,10 @@ async fn wait_settled(
 }
 
 /// Moves a machine with its current disk to the node that has the disk to restore.
-async fn move_to_disk(
-    context: &Arc<Context>,
-    record: &MachineRecord,
-    to: NodeId,
-    parent: &Progress,
-) -> Result<(), Refusal> {
-    let step = context.operations.begin("move", Some(record.tenant.clone()), record.name.as_str())?;
-    let moved = migration::driver::move_machine(context, record, to, None, &step);
+async fn move_to_disk(agent: &Agent, record: &MachineRecord, to: NodeId, parent: &Progress) -> Result<(), Refusal> {
+    let migration = agent.migration()?;
+    let step = agent.requests.operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+    let moved = migration.move_to(record, to, &step);
     let moved = tokio::select! {
         biased;
         () = parent.cancelled.cancelled() => Err(Refusal::new("cancelled", "its old disk is not wanted any more")),
@@ -173,28 +165,28 @@ async fn move_to_disk(
 }
 
 /// Restores a local quarantined disk to a local machine. Completes even if the caller is cancelled.
-async fn restore_local(context: Arc<Context>, request: RestoreRequestV1) -> Result<(), Refusal> {
-    let exchanged = tokio::spawn(async move { swap_disks(&context, &request).await }).await;
+async fn restore_local(agent: Arc<Agent>, request: RestoreRequestV1) -> Result<(), Refusal> {
+    let exchanged = tokio::spawn(async move { swap_disks(&agent, &request).await }).await;
     exchanged.unwrap_or_else(|error| Err(Refusal::internal(format!("the exchange of two disks ended early: {error}"))))
 }
 
-async fn swap_disks(context: &Context, RestoreRequestV1 { disk, machine }: &RestoreRequestV1) -> Result<(), Refusal> {
+async fn swap_disks(agent: &Agent, RestoreRequestV1 { disk, machine }: &RestoreRequestV1) -> Result<(), Refusal> {
     // Until this is dropped, nothing else starts or moves the machine.
-    let Some(_lock) = context.locks.wait_for_move(*machine, START_TIMEOUT).await else {
+    let Some(_lock) = agent.locks.wait_for_move(*machine, START_TIMEOUT).await else {
         return Err(Refusal::new(codes::MOVING, "the machine is being moved or started").hint("try again in a moment"));
     };
-    let (cluster, runtime) = (&context.cluster, &context.hosting.runtime);
+    let (cluster, runtime) = (&agent.cluster, &agent.runtime);
     // This node's ledger replica may be older than the machine's departure.
-    cluster.ledger.linearizable().await?;
-    let found = cluster.ledger.read(|state| state.machines.get(machine).cloned());
+    cluster.ledger().linearizable().await?;
+    let found = cluster.ledger().read(|state| state.machines.get(machine).cloned());
     let is_here = |record: &MachineRecord| {
-        has_settled(record) && record.placement.is_some_and(|placement| placement.node == cluster.me)
+        has_settled(record) && record.placement.is_some_and(|placement| placement.node == cluster.me())
     };
     let Some(record) = found.filter(is_here) else {
-        let message = format!("the machine has not started on {} yet, or has left it", cluster.name);
+        let message = format!("the machine has not started on {} yet, or has left it", cluster.name());
         return Err(Refusal::new(codes::NOT_PLACED, message).hint("repeat the command when it runs"));
     };
-    let launch = build_launch(context, &record, record.epoch).await?;
+    let launch = agent.build_launch(&record, record.epoch).await?;
     match runtime.stop(record.id, GRACE).await {
         Ok(()) | Err(RuntimeError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),

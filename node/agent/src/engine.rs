@@ -8,7 +8,7 @@ use std::sync::Arc;
 use fabric::ids::Digest;
 use fabric::model::{EngineImage, MachineOptions};
 use fabric::rpc::Refusal;
-use smartnode_member::host::Host;
+use smartnode_cluster::Host;
 use smartnode_storage::images::service::Images;
 use tokio::sync::OnceCell;
 

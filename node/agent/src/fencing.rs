@@ -16,7 +16,7 @@ use std::time::Duration;
 use fabric::ids::MachineId;
 use fabric::limits::LEASE_TTL;
 use fabric::seams::Clock;
-use smartnode_member::cluster::Cluster;
+use smartnode_cluster::Cluster;
 use smartnode_runtime::{Observed, Runtime};
 use tokio::task::JoinSet;
 
@@ -89,11 +89,11 @@ pub async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
 
 /// Freezes exclusive machines whenever this node learns that it was declared dead. Returns on shutdown.
 pub async fn freeze_on_revival(cluster: Cluster, lease: Lease) {
-    let mut revivals = cluster.membership.rejoins();
+    let mut revivals = cluster.membership().rejoins();
     loop {
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             revived = revivals.changed() => if revived.is_err() { return },
         }
         lease.invalidate().await;
@@ -125,7 +125,7 @@ mod tests {
     use fabric::model::MachineState;
 
     use super::*;
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     fn at(ms: u64) -> Duration {
         Duration::from_millis(ms)

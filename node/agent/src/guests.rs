@@ -12,7 +12,7 @@ use raft_store::state::State;
 use smartnode_runtime::Launch;
 use smartnode_vm::plan::{self, Disk, Hardware, Plan};
 
-use crate::context::Context;
+use crate::agent::Agent;
 
 /// Default guest shutdown timeout.
 const SHUTDOWN_MS: u64 = 60_000;
@@ -25,16 +25,18 @@ const SERIAL_BYTES: usize = 20;
 /// Feature level from which guests get CPU mitigation features. An older node would drop them in a live migration.
 const MITIGATIONS_LEVEL: u32 = 5;
 
-/// Waits for the hypervisor probe. Fails if this host cannot run the machine.
-pub async fn hypervisor(context: &Context, record: &MachineRecord) -> Result<Hypervisor, Refusal> {
-    loop {
-        if let Poll::Ready(probed) = context.hosting.host.hypervisor() {
-            return match record.spec.options.unmet_requirement(probed.as_ref()) {
-                Some(missing) => Err(Refusal::new("unsupported", format!("{} {missing}", context.cluster.name))),
-                None => Ok(probed.unwrap_or_default()),
-            };
+impl Agent {
+    /// Waits for the hypervisor probe. Fails if this host cannot run the machine.
+    pub async fn hypervisor(&self, record: &MachineRecord) -> Result<Hypervisor, Refusal> {
+        loop {
+            if let Poll::Ready(probed) = self.host.hypervisor() {
+                return match record.spec.options.unmet_requirement(probed.as_ref()) {
+                    Some(missing) => Err(Refusal::new("unsupported", format!("{} {missing}", self.cluster.name()))),
+                    None => Ok(probed.unwrap_or_default()),
+                };
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -71,54 +73,56 @@ fn folders(state: &State, record: &MachineRecord) -> Vec<(usize, String)> {
     disks(&record.spec).into_iter().enumerate().filter_map(folder).collect()
 }
 
-/// Builds the plan for running a VM on this node.
-///
-/// # Errors
-/// Fails if this host cannot run the VM or its image is not a disk image.
-pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) -> Result<Plan, Refusal> {
-    let (spec, options, labels) = (&record.spec, &record.spec.options, &launch.config.labels);
-    // Any extra file could be a library that the monitor loads, and the monitor has devices that tenants must not get.
-    let is_bare = context.hosting.images.inspect(record.image).await?.entries <= 2;
-    let Some(format) = labels.get(DISK_FORMAT_LABEL).filter(|_| is_bare) else {
-        let message =
-            format!("its image {} is no disk: a virtual machine needs qcow2, raw, VMDK, OVA or ISO", spec.image);
-        return Err(Refusal::new("image", message));
-    };
-    let disk = |mount: VolumeMount| {
-        let name = mount.path.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("root");
-        let serial = name.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(SERIAL_BYTES).collect();
-        Disk { serial, read_only: mount.read_only }
-    };
-    let cards = context.cluster.ledger.read(|state| nics(state, record));
-    let kvm = hypervisor(context, record).await?.has_kvm;
-    let level = context.cluster.ledger.read(|state| state.settings.feature_level);
-    let has_mitigations = kvm && !options.host_cpu && level >= MITIGATIONS_LEVEL;
-    let hardware = Hardware {
-        memory_bytes: spec.guest_memory_bytes(),
-        cpus: spec.guest_cpus(),
-        kvm,
-        x86_64_v3: options.needs_cpu_v3(),
-        mitigations: if has_mitigations { context.hosting.host.cpu_mitigations() } else { Vec::new() },
-        windows: options.windows,
-        host_cpu: options.host_cpu,
-        uefi: options.uefi,
-        virtio: !options.no_virtio,
-        cd: format == "iso",
-        disks: disks(spec).into_iter().map(disk).collect(),
-        cards: cards.ok_or_else(|| Refusal::new("not-ready", "this node does not know of its networks yet"))?,
-    };
-    Ok(Plan {
-        id: record.id.to_string(),
-        name: if options.hostname.is_empty() { record.name.to_string() } else { options.hostname.clone() },
-        domain: format!("{}.{INTERNAL_DOMAIN}", record.tenant),
-        resolvers: launch.resolvers.clone(),
-        ssh_keys: options.ssh_keys.clone(),
-        cloud_init: options.cloud_init.clone(),
-        image: (format.clone(), labels.get(DISK_BYTES_LABEL).and_then(|bytes| bytes.parse().ok()).unwrap_or(0)),
-        hardware,
-        folders: context.cluster.ledger.read(|state| folders(state, record)),
-        arrival: None,
-    })
+impl Agent {
+    /// Builds the plan for running a VM on this node.
+    ///
+    /// # Errors
+    /// Fails if this host cannot run the VM or its image is not a disk image.
+    pub async fn guest_plan(&self, record: &MachineRecord, launch: &Launch) -> Result<Plan, Refusal> {
+        let (spec, options, labels) = (&record.spec, &record.spec.options, &launch.config.labels);
+        // Any extra file could be a library that the monitor loads, and the monitor has devices that tenants must not get.
+        let is_bare = self.images.store().inspect(record.image).await?.entries <= 2;
+        let Some(format) = labels.get(DISK_FORMAT_LABEL).filter(|_| is_bare) else {
+            let message =
+                format!("its image {} is no disk: a virtual machine needs qcow2, raw, VMDK, OVA or ISO", spec.image);
+            return Err(Refusal::new("image", message));
+        };
+        let disk = |mount: VolumeMount| {
+            let name = mount.path.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("root");
+            let serial = name.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(SERIAL_BYTES).collect();
+            Disk { serial, read_only: mount.read_only }
+        };
+        let cards = self.cluster.ledger().read(|state| nics(state, record));
+        let kvm = self.hypervisor(record).await?.has_kvm;
+        let level = self.cluster.ledger().read(|state| state.settings.feature_level);
+        let has_mitigations = kvm && !options.host_cpu && level >= MITIGATIONS_LEVEL;
+        let hardware = Hardware {
+            memory_bytes: spec.guest_memory_bytes(),
+            cpus: spec.guest_cpus(),
+            kvm,
+            x86_64_v3: options.needs_cpu_v3(),
+            mitigations: if has_mitigations { self.host.cpu_mitigations() } else { Vec::new() },
+            windows: options.windows,
+            host_cpu: options.host_cpu,
+            uefi: options.uefi,
+            virtio: !options.no_virtio,
+            cd: format == "iso",
+            disks: disks(spec).into_iter().map(disk).collect(),
+            cards: cards.ok_or_else(|| Refusal::new("not-ready", "this node does not know of its networks yet"))?,
+        };
+        Ok(Plan {
+            id: record.id.to_string(),
+            name: if options.hostname.is_empty() { record.name.to_string() } else { options.hostname.clone() },
+            domain: format!("{}.{INTERNAL_DOMAIN}", record.tenant),
+            resolvers: launch.resolvers.clone(),
+            ssh_keys: options.ssh_keys.clone(),
+            cloud_init: options.cloud_init.clone(),
+            image: (format.clone(), labels.get(DISK_BYTES_LABEL).and_then(|bytes| bytes.parse().ok()).unwrap_or(0)),
+            hardware,
+            folders: self.cluster.ledger().read(|state| folders(state, record)),
+            arrival: None,
+        })
+    }
 }
 
 /// Rewrites the launch to run the monitor with `plan`. Its entry point must already be the node binary.
@@ -153,9 +157,9 @@ pub fn configure_monitor(launch: &mut Launch, record: &MachineRecord, plan: &Pla
 }
 
 /// Rewrites the launch to run the monitor if the machine is a VM.
-pub async fn adapt_launch(context: &Context, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
+pub async fn adapt_launch(agent: &Agent, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
     if record.spec.options.is_vm() {
-        let plan = plan(context, record, launch).await?;
+        let plan = agent.guest_plan(record, launch).await?;
         configure_monitor(launch, record, &plan);
     }
     Ok(())

@@ -16,7 +16,7 @@ use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL};
 use fabric::rpc::Refusal;
 use raft_store::command::Command;
 use raft_store::lease::LeaseHolder;
-use smartnode_member::cluster::Cluster;
+use smartnode_cluster::Cluster;
 use smartnode_runtime::Runtime;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -75,8 +75,8 @@ impl Lease {
         let lease = self.current();
         let (index, records) = self.cluster.local_machines(std::iter::once(machine))?;
         let placement = records.get(&machine)?.placement?;
-        let ours = placement.node == self.cluster.me && placement.epoch == epoch;
-        let covered = ours && covers(&lease, self.cluster.clock.boottime(), index);
+        let ours = placement.node == self.cluster.me() && placement.epoch == epoch;
+        let covered = ours && covers(&lease, self.cluster.clock().boottime(), index);
         lease.deadline().filter(|_| covered)
     }
 
@@ -91,12 +91,12 @@ impl Lease {
 
     /// Renews while this node has machines. Returns when the node stops.
     pub async fn run(self) {
-        let mut ledger = self.cluster.ledger.changed();
+        let mut ledger = self.cluster.ledger().changed();
         let mut next = Instant::now();
         loop {
             tokio::select! {
                 biased;
-                () = self.cluster.shutdown.cancelled() => return,
+                () = self.cluster.shutdown().cancelled() => return,
                 () = tokio::time::sleep_until(next) => {}
                 changed = ledger.changed() => {
                     // A new exclusive machine needs a lease now; anything else can wait for the next renewal.
@@ -111,12 +111,12 @@ impl Lease {
     }
 
     fn is_needed(&self) -> bool {
-        let held = self.covers(self.cluster.clock.boottime(), u64::MAX);
+        let held = self.covers(self.cluster.clock().boottime(), u64::MAX);
         !held && self.cluster.has_exclusive_machines()
     }
 
     async fn renew(&self) -> Duration {
-        match self.cluster.ledger.renew_lease().await {
+        match self.cluster.ledger().renew_lease().await {
             Ok(renewal) => {
                 self.holder.send_modify(|lease| lease.on_grant(renewal.sent, &renewal.grant));
                 // A supervisor that hangs must not keep this node from its next renewal.
@@ -124,12 +124,12 @@ impl Lease {
                 let revision = renewal.grant.revision;
                 tokio::spawn(async move {
                     // A replica that lags behind the grant cannot extend any deadline.
-                    if *lease.cluster.ledger.changed().borrow() < revision {
+                    if *lease.cluster.ledger().changed().borrow() < revision {
                         lease.cluster.catch_up(revision).await;
                     }
                     lease.extend_machines().await;
                 });
-                renewal_delay(renewal.sent, self.cluster.clock.boottime())
+                renewal_delay(renewal.sent, self.cluster.clock().boottime())
             }
             Err(error) => {
                 tracing::debug!(reason = %error, "the lease was not renewed");
@@ -151,13 +151,13 @@ impl Lease {
         let Some((index, records)) = self.cluster.local_machines(exclusive.iter().map(|machine| machine.id)) else {
             return;
         };
-        if !covers(&lease, self.cluster.clock.boottime(), index) {
+        if !covers(&lease, self.cluster.clock().boottime(), index) {
             return;
         }
         let mut renewals = JoinSet::new();
         for machine in exclusive {
             let placement = records.get(&machine.id).and_then(|record| record.placement);
-            if placement.is_some_and(|p| p.node == self.cluster.me && p.epoch == machine.epoch) {
+            if placement.is_some_and(|p| p.node == self.cluster.me() && p.epoch == machine.epoch) {
                 let runtime = self.runtime.clone();
                 renewals.spawn(async move {
                     if let Err(error) = runtime.renew(machine.id, deadline, true).await {
@@ -178,7 +178,7 @@ impl Lease {
         }
         self.holder.send_replace(LeaseHolder::default());
         let observed = self.runtime.list().await.unwrap_or_default();
-        let deadline = self.cluster.clock.boottime() + LEASE_FREEZE_MARGIN;
+        let deadline = self.cluster.clock().boottime() + LEASE_FREEZE_MARGIN;
         let mut tasks = JoinSet::new();
         for machine in observed.into_iter().filter(|machine| machine.exclusive && machine.is_up()) {
             let runtime = self.runtime.clone();
@@ -202,10 +202,10 @@ impl Lease {
     pub async fn begin_absence(&self, duration: Duration) -> Result<(), Refusal> {
         let mut absence = self.absence.lock().await;
         absence.leaving = true;
-        let clock = &self.cluster.clock;
+        let clock = self.cluster.clock();
         let sent = clock.boottime();
         self.cluster
-            .submit(Command::PlanAbsence { node: self.cluster.me, for_ms: duration.as_millis() as u64 })
+            .submit(Command::PlanAbsence { node: self.cluster.me(), for_ms: duration.as_millis() as u64 })
             .await?;
         if absence.end_in_doubt {
             tracing::warn!("an earlier end of an absence may still be applied: exclusive machines keep to the lease");
@@ -237,7 +237,7 @@ impl Lease {
             if machine.lease_deadline.is_none_or(|current| lease.is_some_and(|lease| current <= lease)) {
                 continue;
             }
-            let Some(lease) = lease.filter(|lease| can_return_to(*lease, self.cluster.clock.boottime())) else {
+            let Some(lease) = lease.filter(|lease| can_return_to(*lease, self.cluster.clock().boottime())) else {
                 return false;
             };
             if let Err(error) = self.runtime.shorten_lease(machine.id, lease).await {
@@ -245,7 +245,7 @@ impl Lease {
                 return false;
             }
         }
-        let ended = self.cluster.submit(Command::EndAbsence { node: self.cluster.me }).await.is_ok();
+        let ended = self.cluster.submit(Command::EndAbsence { node: self.cluster.me() }).await.is_ok();
         absence.end_in_doubt |= !ended;
         ended
     }

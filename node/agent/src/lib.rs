@@ -1,37 +1,103 @@
-//! Runs the machines of one node: starts, stops and moves them, and manages their disks and volumes.
+//! Runs the machines that the ledger assigns to this node, and serves their status, logs and sessions.
 //!
-//! [`reconcile`] runs the machines that the ledger assigns to this node, [`migration`] moves them to other nodes,
-//! [`volumes`] stores their data, and [`lease`] decides whether exclusive machines may run. All use [`context`].
-//! Decisions are pure functions in each directory's `mod.rs`; the drivers next to them run the effects. Scheduling and
-//! connecting clients are in other packages.
+//! Start reading at `reconcile`, a pure function from desired and observed state to actions. `lifecycle` performs those
+//! actions. `lease` decides whether exclusive machines may run, and `fencing` freezes them when they may not. Volumes,
+//! migration, networking and telemetry are higher packages that supply their steps through [`AgentHooks`].
 
-pub mod bounds;
-pub mod cleanup;
-pub mod context;
-pub mod crashes;
-pub mod data_age;
-pub mod disk_space;
-pub mod disks;
-pub mod engine;
-pub mod fencing;
-pub mod guests;
-pub mod history;
-pub mod hosting;
-pub mod image_replication;
-pub mod images;
-pub mod lease;
-pub mod lending;
-pub mod logs;
-pub mod migration;
-pub mod observed;
-pub mod operations;
-pub mod pool;
-pub mod ports;
-pub mod readings;
-pub mod reconcile;
-pub mod secrets;
-pub mod serving;
-pub mod sessions;
-pub mod tokens;
-pub mod usage;
-pub mod volumes;
+mod agent;
+mod api;
+mod bounds;
+mod crashes;
+mod data_age;
+mod disk_space;
+mod disks;
+mod engine;
+mod fencing;
+mod garbage_collection;
+mod guests;
+mod hooks;
+mod lease;
+mod lending;
+mod lifecycle;
+mod locks;
+mod mounts;
+mod move_markers;
+mod observed;
+mod pool;
+mod ports;
+mod readings;
+mod reconcile;
+mod serving;
+mod sessions;
+
+use std::sync::Arc;
+
+use fabric::rpc::{BoxFuture, Router};
+use fabric::transport::StreamRouter;
+use smartnode_cluster::{Starting, rpc};
+
+pub use self::agent::{Agent, AgentParts};
+pub use self::api::guest_image::check_new_image;
+pub use self::api::machines::add_metrics;
+pub use self::api::orphans::Orphan;
+pub use self::api::views::machine_view;
+pub use self::crashes::{STABLE_AFTER, exit_reason};
+pub use self::disk_space::release_reserve_if_full;
+pub use self::garbage_collection::driver::{QUARANTINE, quarantine_time};
+pub use self::guests::configure_monitor;
+pub use self::hooks::{AgentHooks, MigrationHooks, NetworkHooks, TelemetryHooks, VolumeHooks};
+pub use self::lease::Lease;
+pub use self::locks::{MachineGuard, MachineLocks};
+pub use self::mounts::{FILLING, LOST, filling_reason, used_by};
+pub use self::move_markers::{
+    MOVES_DONE_FILE, MOVES_GIVEN_UP_FILE, MOVES_IN_FILE, MOVES_OUT_FILE, MarkerFile, MarkerV1, MoveMarkers,
+};
+pub use self::observed::Observations;
+pub use self::ports::{EXPOSED, PortStream, READY_TIMEOUT};
+pub use self::reconcile::{LocalMachine, Phase, local_machine};
+
+/// Wire messages, exported for decoder tests.
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::data_age::DataAgesV1;
+    pub use crate::disks::{DeleteRequestV1, DisksV1, RestoreRequestV1};
+    pub use crate::move_markers::MarkersV1;
+    pub use crate::sessions::SessionRequestV1;
+    pub use crate::sessions::logs::LogRequestV1;
+}
+
+/// Registers the agent's RPC and stream handlers.
+pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<Agent>) {
+    disks::register(router, starting);
+    data_age::register(router, starting);
+    let handle = starting.clone();
+    router.on(rpc::STATUS, move |peer, body| serving::status(handle.clone(), peer, body));
+    serving::register(streams, starting);
+    sessions::register(streams, starting);
+}
+
+impl Agent {
+    /// Finishes giving up the machines that an earlier daemon was giving up. After an error, no machine may be started.
+    pub fn resume(&self) -> std::io::Result<()> {
+        lifecycle::actions::resume(self)
+    }
+
+    /// The background tasks, which run until shutdown.
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        vec![
+            Box::pin(lifecycle::run(self.clone())),
+            Box::pin(self.lease.clone().run()),
+            Box::pin(disk_space::run(self.clone())),
+            Box::pin(crashes::watch(self.cluster.clone(), self.runtime.clone(), self.cluster.events().clone())),
+            Box::pin(pool::run(self.clone())),
+            Box::pin(bounds::run(self.clone())),
+            Box::pin(garbage_collection::driver::run(self.clone())),
+            Box::pin(fencing::freeze_on_revival(self.cluster.clone(), self.lease.clone())),
+        ]
+    }
+
+    /// The task that fences exclusive machines. Stop it last, since leases may expire while the other tasks stop.
+    pub fn lease_guard(&self) -> BoxFuture<()> {
+        Box::pin(fencing::run(self.runtime.clone(), self.cluster.clock().clone()))
+    }
+}

@@ -16,16 +16,18 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Maximum number of concurrent moves per node. Each has an entry in the file.
 pub const MARKERS_MAX: usize = 256;
 /// The source's markers.
-pub const OUT: &str = "moves-out";
+pub const MOVES_OUT_FILE: &str = "moves-out";
 /// The destination's markers.
-pub const IN: &str = "moves-in";
+pub const MOVES_IN_FILE: &str = "moves-in";
 /// The source's markers of completed moves. They keep a stale ledger replica from restarting the machine here, and let
 /// this node destroy its disk once the destination runs it. The oldest are dropped at the limit; a disk without a
 /// marker is quarantined.
-pub const DONE: &str = "moves-done";
+pub const MOVES_DONE_FILE: &str = "moves-done";
 /// Machines that this node failed to start and is giving up, until its ledger replica shows the outcome. These markers
 /// name no move.
-pub const GIVEN_UP: &str = "given-up";
+pub const MOVES_GIVEN_UP_FILE: &str = "given-up";
+/// All marker files in the data directory.
+const MARKER_FILES: [&str; 4] = [MOVES_OUT_FILE, MOVES_IN_FILE, MOVES_DONE_FILE, MOVES_GIVEN_UP_FILE];
 
 /// One move: at the source, its verdict must be known before the machine is started again.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +57,7 @@ pub struct MoveMarkers {
 impl MoveMarkers {
     /// Does not read the files yet.
     pub fn new(disk: &Arc<dyn Disk>) -> Self {
-        let [outgoing, incoming, done, given_up] = [OUT, IN, DONE, GIVEN_UP].map(|file| MarkerFile::new(disk, file));
+        let [outgoing, incoming, done, given_up] = MARKER_FILES.map(|file| MarkerFile::new(disk, file));
         MoveMarkers { outgoing, incoming, done, given_up }
     }
 }
@@ -108,7 +110,7 @@ impl MarkerFile {
         let mut is_durable = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut markers = match self.load() {
             // Losing these markers only causes disks to be quarantined.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData && self.file == DONE => Vec::new(),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData && self.file == MOVES_DONE_FILE => Vec::new(),
             loaded => loaded?,
         };
         if !change(&mut markers)? && *is_durable {
@@ -194,7 +196,7 @@ mod tests {
         assert_eq!(MoveMarkers::new(&disk).outgoing.load().unwrap(), [marker], "another move's");
         outgoing.remove(marker).unwrap();
         assert_eq!((outgoing.load().unwrap(), MoveMarkers::new(&disk).outgoing.load().unwrap()), (vec![], vec![]));
-        disk.write(OUT, b"garbage").unwrap();
+        disk.write(MOVES_OUT_FILE, b"garbage").unwrap();
         let outgoing = MoveMarkers::new(&disk).outgoing;
         for error in [outgoing.load().unwrap_err(), outgoing.add(marker).unwrap_err()] {
             assert!(error.to_string().starts_with("moves-out in the data directory is damaged"));
@@ -204,7 +206,7 @@ mod tests {
     #[test]
     fn done_markers_keep_the_most_recent() {
         let (_temporary, disk) = disk();
-        disk.write(DONE, b"garbage").unwrap();
+        disk.write(MOVES_DONE_FILE, b"garbage").unwrap();
         let marker = |number: usize| {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&(number as u64).to_le_bytes());

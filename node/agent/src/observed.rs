@@ -8,17 +8,14 @@ use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name};
 use fabric::rpc::Rpc;
-use futures_util::future::join_all;
-use smartnode_api::backend::Liveness;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::disk_space;
-use smartnode_member::host::Host;
-use smartnode_member::liveness::liveness;
-use smartnode_member::rpc::{STATUS, STATUS_MACHINES_MAX};
-use smartnode_member::status_details::{self, StatusExtras};
+use futures_util::future::{BoxFuture, join_all};
+use smartnode_api_types::backend::Liveness;
+use smartnode_cluster::rpc::{STATUS, STATUS_MACHINES_MAX};
+use smartnode_cluster::status_details::{self, StatusExtras};
+use smartnode_cluster::{Cluster, Host, disk_space, liveness};
 use smartnode_runtime::Observed;
 
-use crate::hosting::Hosting;
+use crate::agent::Agent;
 use crate::readings::scrape;
 use crate::reconcile::backoff::Retry;
 use crate::reconcile::limits;
@@ -34,36 +31,36 @@ pub struct Observations {
     pub unreachable: Vec<Name>,
 }
 
-/// Queries the owners of these machines.
-pub async fn observe(cluster: &Cluster, hosting: &Hosting, records: &[MachineRecord]) -> Observations {
-    let mut by_owner: BTreeMap<NodeId, Vec<MachineId>> = BTreeMap::new();
-    for record in records {
-        // A removed node will never respond.
-        if let Some(placement) = record.placement.filter(|placement| !cluster.is_removed(placement.node)) {
-            by_owner.entry(placement.node).or_default().push(record.id);
-        }
+impl Agent {
+    /// Queries the owners of these machines.
+    pub fn observe<'a>(&'a self, records: &'a [MachineRecord]) -> BoxFuture<'a, Observations> {
+        Box::pin(async move {
+            let mut by_owner: BTreeMap<NodeId, Vec<MachineId>> = BTreeMap::new();
+            for record in records {
+                // A removed node will never respond.
+                if let Some(placement) = record.placement.filter(|placement| !self.cluster.is_removed(placement.node)) {
+                    by_owner.entry(placement.node).or_default().push(record.id);
+                }
+            }
+            let calls = by_owner
+                .into_iter()
+                .map(|(owner, machines)| async move { (owner, query_owner(self, owner, machines).await) });
+            let mut result = Observations { statuses: BTreeMap::new(), unreachable: Vec::new() };
+            for (owner, response) in join_all(calls).await {
+                match response {
+                    Some(statuses) => result.statuses.extend(statuses.into_iter().map(|status| (status.id, status))),
+                    None => result.unreachable.extend(self.cluster.node_name(owner).parse()),
+                }
+            }
+            result
+        })
     }
-    let calls = by_owner
-        .into_iter()
-        .map(|(owner, machines)| async move { (owner, query_owner(cluster, hosting, owner, machines).await) });
-    let mut result = Observations { statuses: BTreeMap::new(), unreachable: Vec::new() };
-    for (owner, response) in join_all(calls).await {
-        match response {
-            Some(statuses) => result.statuses.extend(statuses.into_iter().map(|status| (status.id, status))),
-            None => result.unreachable.extend(cluster.node_name(owner).parse()),
-        }
-    }
-    result
 }
 
-async fn query_owner(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    owner: NodeId,
-    machines: Vec<MachineId>,
-) -> Option<Vec<MachineStatus>> {
-    if owner == cluster.me {
-        return Some(statuses(cluster, hosting, &machines, &extras_for(cluster, &machines)).await);
+async fn query_owner(agent: &Agent, owner: NodeId, machines: Vec<MachineId>) -> Option<Vec<MachineStatus>> {
+    let cluster = &agent.cluster;
+    if owner == cluster.me() {
+        return Some(statuses(agent, &machines, &extras_for(cluster, &machines)).await);
     }
     // A request to a dead node would only time out.
     if matches!(liveness(cluster, owner).0, Liveness::Down) {
@@ -72,7 +69,7 @@ async fn query_owner(
     let mut result = Vec::with_capacity(machines.len());
     for batch in machines.chunks(STATUS_MACHINES_MAX) {
         let request = status_details::encode_request(batch, &extras_for(cluster, batch));
-        let response = cluster.transport.call(owner, STATUS, request, STATUS_TIMEOUT).await.ok()?;
+        let response = cluster.transport().call(owner, STATUS, request, STATUS_TIMEOUT).await.ok()?;
         result.extend(status_details::decode(&response).ok()?);
     }
     Some(result)
@@ -81,7 +78,7 @@ async fn query_owner(
 /// The extra data that services need: their scaling metrics, and whether clients still use a machine that is being
 /// replaced.
 fn extras_for(cluster: &Cluster, machines: &[MachineId]) -> StatusExtras {
-    cluster.ledger.read(|state| {
+    cluster.ledger().read(|state| {
         let metric = |id: &MachineId| Some((*id, state.service_of(*id)?.spec.options.metric.clone()?));
         let leaving = machines.iter().filter(|id| state.is_leaving(**id)).copied().collect();
         StatusExtras { metrics: machines.iter().filter_map(metric).collect(), leaving }
@@ -89,25 +86,20 @@ fn extras_for(cluster: &Cluster, machines: &[MachineId]) -> StatusExtras {
 }
 
 /// Statuses of local machines, with the requested extras. Unknown machines are omitted.
-pub async fn statuses(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    machines: &[MachineId],
-    extras: &StatusExtras,
-) -> Vec<MachineStatus> {
+pub async fn statuses(agent: &Agent, machines: &[MachineId], extras: &StatusExtras) -> Vec<MachineStatus> {
     let mut result = Vec::with_capacity(machines.len());
-    let mut readings = scrape::readings(cluster, hosting, &extras.metrics);
-    let explainer = Explainer::new(cluster, hosting);
+    let mut readings = scrape::readings(agent, &extras.metrics);
+    let explainer = Explainer::new(agent);
     for machine in machines {
-        if let Ok(mut status) = hosting.runtime.status(*machine).await {
+        if let Ok(mut status) = agent.runtime.status(*machine).await {
             explainer.explain(&mut status);
-            status.details.cpu_millis = hosting.history.cpu_millis(*machine).filter(|_| status.pid.is_some());
-            status.details.metric = readings.remove(machine);
+            status.details.cpu_millis = agent.cpu_millis(*machine).filter(|_| status.pid.is_some());
+            status.details.metric = readings.remove(machine).map(|reading| reading.map_err(|error| error.to_string()));
             if extras.leaving.contains(machine) {
-                status.details.in_use = hosting.runtime.is_in_use(*machine).await;
+                status.details.in_use = agent.runtime.is_in_use(*machine).await;
             }
             if machines.len() == 1 {
-                status.details.past_runs = hosting.runtime.past_runs(*machine).await;
+                status.details.past_runs = agent.runtime.past_runs(*machine).await;
             }
             result.push(status);
         }
@@ -115,41 +107,38 @@ pub async fn statuses(
     result
 }
 
-/// The statuses of listed machines, with node-level reasons added.
-pub fn explained<'a>(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    observed: impl Iterator<Item = &'a Observed>,
-) -> Vec<MachineStatus> {
-    let explainer = Explainer::new(cluster, hosting);
-    let explain = |machine: &Observed| {
-        let mut status = machine.status.clone();
-        explainer.explain(&mut status);
-        status
-    };
-    observed.map(explain).collect()
+impl Agent {
+    /// The statuses of listed machines, with node-level reasons added.
+    pub fn explained<'a>(&self, observed: impl Iterator<Item = &'a Observed>) -> Vec<MachineStatus> {
+        let explainer = Explainer::new(self);
+        let explain = |machine: &Observed| {
+            let mut status = machine.status.clone();
+            explainer.explain(&mut status);
+            status
+        };
+        observed.map(explain).collect()
+    }
 }
 
 /// Adds node-level reasons, which supervisors cannot see, to machine statuses.
 struct Explainer<'a> {
-    cluster: &'a Cluster,
-    hosting: &'a Hosting,
+    agent: &'a Agent,
     space: disk_space::DiskSpaceState,
     port_errors: BTreeMap<MachineId, String>,
     network_error: Option<&'static str>,
 }
 
 impl<'a> Explainer<'a> {
-    fn new(cluster: &'a Cluster, hosting: &'a Hosting) -> Self {
-        let (space, port_errors) = (hosting.disk_space.borrow().clone(), hosting.port_errors.borrow().clone());
-        Explainer { cluster, hosting, space, port_errors, network_error: hosting.host.missing_network_feature() }
+    fn new(agent: &'a Agent) -> Self {
+        let (space, port_errors) = (agent.disk_space.borrow().clone(), agent.port_errors());
+        Explainer { agent, space, port_errors, network_error: agent.host.missing_network_feature() }
     }
 
     fn explain(&self, status: &mut MachineStatus) {
-        let Explainer { cluster, hosting, .. } = self;
+        let (agent, cluster) = (self.agent, &self.agent.cluster);
         let machine = status.id;
-        if let Some(retry) = hosting.retries.borrow().get(&machine) {
-            explain_retry(status, retry, cluster.clock.boottime());
+        if let Some(retry) = agent.retries.borrow().get(&machine) {
+            explain_retry(status, retry, cluster.clock().boottime());
         }
         if status.state == MachineState::Running {
             if let Some(why) = self.port_errors.get(&machine) {
@@ -160,9 +149,9 @@ impl<'a> Explainer<'a> {
             }
         }
         if status.state == MachineState::Running && status.reason.is_none() {
-            let cap = cluster.ledger.read(|state| {
+            let cap = cluster.ledger().read(|state| {
                 let record = state.machines.get(&machine)?;
-                limits(&record.spec, hosting.offered).resources.burst_memory_bytes
+                limits(&record.spec, agent.offered).resources.burst_memory_bytes
             });
             status.reason = above_cap(status.memory_bytes, cap);
         }
@@ -174,21 +163,22 @@ impl<'a> Explainer<'a> {
         {
             (status.state, status.reason) = (MachineState::Stopped, Some(format!("over a limit: {why}")));
         } else if self.space.full && should_run(cluster, machine) {
-            explain_disk_full(status, &*hosting.host, self.space.blocks(machine));
+            explain_disk_full(status, &*agent.host, self.space.blocks(machine));
         }
     }
 }
 
 /// Whether the machine is to be in a network.
 fn has_networks(cluster: &Cluster, machine: MachineId) -> bool {
-    cluster.ledger.read(|state| state.machines.get(&machine).is_some_and(|record| !record.interfaces.is_empty()))
+    cluster.ledger().read(|state| state.machines.get(&machine).is_some_and(|record| !record.interfaces.is_empty()))
 }
 
 /// Whether the machine's desired state is to run on this node.
 fn should_run(cluster: &Cluster, machine: MachineId) -> bool {
-    cluster.ledger.read(|state| {
+    cluster.ledger().read(|state| {
         state.machines.get(&machine).is_some_and(|record| {
-            record.desired == Desired::Running && record.placement.is_some_and(|placement| placement.node == cluster.me)
+            record.desired == Desired::Running
+                && record.placement.is_some_and(|placement| placement.node == cluster.me())
         })
     })
 }

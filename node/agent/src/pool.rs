@@ -5,15 +5,16 @@
 //! each machine's OOM score discounts its guarantee, and machines above their guarantee get a higher score.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::MachineId;
 use fabric::model::Name;
-use smartnode_member::cluster::{Cluster, pause};
+use smartnode_cluster::{Cluster, pause};
 use smartnode_runtime::{BurstLimits, Observed, Pool};
 use tokio::time::Instant;
 
-use super::hosting::Hosting;
+use crate::agent::Agent;
 use crate::bounds::set_blocked;
 use crate::lending::{Borrowers, MachineMemory, memory_caps};
 
@@ -31,13 +32,13 @@ const SCORE_TOP_BORROWER: u32 = 1_000;
 const BLOCK_DURATION: Duration = Duration::from_secs(60);
 
 /// Enforces the caps until shutdown.
-pub async fn run(cluster: Cluster, hosting: Hosting) {
-    let (offered, mut changes) = (hosting.offered.memory_bytes, hosting.runtime.watch());
+pub async fn run(agent: Arc<Agent>) {
+    let (offered, mut changes) = (agent.offered.memory_bytes, agent.runtime.watch());
     let (mut applied, mut blocked, mut was_short) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
     let (mut borrowers, mut loans, mut lent_at) = (Borrowers::default(), BurstLimits::default(), Instant::now());
     loop {
-        let pool = hosting.runtime.pool(offered).unwrap_or_default();
-        let host_available = Some(hosting.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
+        let pool = agent.runtime.pool(offered).unwrap_or_default();
+        let host_available = Some(agent.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
         let available = offered.saturating_sub(pool.memory_bytes).min(host_available.unwrap_or(u64::MAX));
         let is_short = available < offered / SHORT_DIVISOR;
         let pids_low = pool.processes > threshold(pool.processes_max)
@@ -47,46 +48,44 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
             cpu_millis != loans.cpu_millis || (!pool.tenants.is_empty() && lent_at.elapsed() >= CAP_UPDATE_INTERVAL);
         if is_short || was_short || pids_low || is_due || changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
-            let mut up = hosting.runtime.list().await.unwrap_or_default();
+            let mut up = agent.runtime.list().await.unwrap_or_default();
             up.retain(Observed::is_up);
-            loans = BurstLimits { cpu_millis, memory_bytes: memory_caps(&memory_usage(&cluster, &up), offered) };
+            loans = BurstLimits { cpu_millis, memory_bytes: memory_caps(&memory_usage(&agent.cluster, &up), offered) };
             for tenant in pool.tenants.keys() {
                 // A tenant's machines stay in its cgroup after it stops being restricted.
                 loans.memory_bytes.entry(tenant.clone()).or_insert(offered);
             }
-            hosting.runtime.lend(&loans);
+            agent.runtime.lend(&loans);
             lent_at = Instant::now();
-            apply_scores(&hosting, &up, &scores(&up, offered, is_short), &mut applied).await;
+            apply_scores(&agent, &up, &scores(&up, offered, is_short), &mut applied).await;
             let is_stopping = up.iter().any(|machine| blocked.contains_key(&machine.id));
-            if let Some(machine) =
-                (pids_low && !is_stopping).then(|| pid_offender(&cluster, &hosting, &up, &pool)).flatten()
-            {
+            if let Some(machine) = (pids_low && !is_stopping).then(|| pid_offender(&agent, &up, &pool)).flatten() {
                 let why = "it has most processes of a tenant that has used up its share on the node; it starts again in a minute";
-                set_blocked(&cluster, &hosting, machine, Some(why.to_owned()));
+                set_blocked(&agent, machine, Some(why.to_owned()));
                 blocked.insert(machine, Instant::now());
             }
         }
         blocked
             .extract_if(.., |_, since| since.elapsed() > BLOCK_DURATION)
-            .for_each(|(machine, _)| set_blocked(&cluster, &hosting, machine, None));
+            .for_each(|(machine, _)| set_blocked(&agent, machine, None));
         was_short = is_short;
-        if !pause(&cluster, POLL_INTERVAL).await {
+        if !pause(&agent.cluster, POLL_INTERVAL).await {
             // Machines keep running without the daemon, so restore their weight.
-            return hosting.runtime.lend(&BurstLimits::default());
+            return agent.runtime.lend(&BurstLimits::default());
         }
     }
 }
 
 /// The tenant whose share a machine uses, and whether it is restricted.
 fn share_owner(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
-    let tenant = cluster.ledger.read(|state| state.machines.get(&machine).map(|it| it.tenant.clone()))?;
-    Some(cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.root, bounds.is_restricted)))
+    let tenant = cluster.ledger().read(|state| state.machines.get(&machine).map(|it| it.tenant.clone()))?;
+    Some(cluster.ledger().bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.root, bounds.is_restricted)))
 }
 
 fn memory_usage(cluster: &Cluster, up: &[Observed]) -> Vec<MachineMemory> {
     // A guest that fills its memory must not be killed for QEMU's overhead.
     let qemu_overhead = |machine: &Observed| {
-        cluster.ledger.read(|state| {
+        cluster.ledger().read(|state| {
             let spec = state.machines.get(&machine.id).map(|it| &it.spec).filter(|spec| spec.options.is_vm());
             spec.map_or(0, |spec| spec.guest_cap_bytes() - spec.guest_memory_bytes())
         })
@@ -105,7 +104,7 @@ fn guaranteed(machine: &Observed) -> u64 {
 
 /// Applies changed OOM scores. `applied` has the previous ones, each with the machine's PID at the time.
 async fn apply_scores(
-    hosting: &Hosting,
+    agent: &Agent,
     up: &[Observed],
     scores: &BTreeMap<MachineId, u32>,
     applied: &mut BTreeMap<MachineId, (u32, Option<u32>)>,
@@ -115,7 +114,7 @@ async fn apply_scores(
         let wanted = (score, machine.status.pid);
         // Errors are harmless: the machine may have exited.
         if applied.insert(machine.id, wanted) != Some(wanted)
-            && let Err(error) = hosting.runtime.set_oom_score(machine.id, score).await
+            && let Err(error) = agent.runtime.set_oom_score(machine.id, score).await
         {
             tracing::debug!(machine = %machine.id.short(), %error, "its place when memory runs out was not set");
         }
@@ -144,11 +143,11 @@ fn threshold(cap: u64) -> u64 {
 
 /// The machine with the most processes in the restricted tenant with the most, if that tenant exceeds an even share or
 /// is near its cap. At the cap, even its own machines could not start or move here.
-fn pid_offender(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: &Pool) -> Option<MachineId> {
+fn pid_offender(agent: &Agent, up: &[Observed], pool: &Pool) -> Option<MachineId> {
     let mut tenants: BTreeMap<(Name, bool), Vec<(u64, MachineId)>> = BTreeMap::new();
     for machine in up {
-        let Some(owner) = share_owner(cluster, machine.id) else { continue };
-        tenants.entry(owner).or_default().push((hosting.runtime.processes(machine.id), machine.id));
+        let Some(owner) = share_owner(&agent.cluster, machine.id) else { continue };
+        tenants.entry(owner).or_default().push((agent.runtime.processes(machine.id), machine.id));
     }
     let share = (pool.processes_max / tenants.len().max(1) as u64).min(threshold(pool.tenant_processes_max()));
     let candidates = tenants.iter().filter(|((_, restricted), _)| *restricted).map(|(_, machines)| machines);
@@ -162,7 +161,7 @@ mod tests {
     use smartnode_runtime::Limits;
 
     use super::*;
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     fn machine(number: u8, guaranteed_mib: u64, used_mib: u64) -> Observed {
         let id = MachineId([number; 16]);

@@ -5,16 +5,16 @@ use std::time::Duration;
 use fabric::ids::MachineId;
 use fabric::model::{Domain, MachineRecord};
 use fabric::rpc::Refusal;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::status_details::is_unready;
+use smartnode_cluster::status_details::is_unready;
 use tokio::time::{Instant, sleep};
 
-use crate::hosting::Hosting;
+use crate::agent::Agent;
 
 /// How long a connection waits for a machine that is starting.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum retry delay. No event signals that a process has started listening.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Placeholder for the image's exposed port in requests to a machine's node. Nothing listens on port 0.
 pub const EXPOSED: u16 = 0;
 /// Ports of web servers: preferred where an image exposes several ports.
@@ -22,58 +22,49 @@ const WEB_PORTS: [u16; 2] = [80, 8080];
 
 pub type PortStream = Box<dyn smartnode_runtime::Duplex>;
 
-/// Connects to a machine of this node.
-///
-/// # Errors
-/// When the machine or its image is not on this node, or the machine refuses the connection.
-pub async fn connect(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    machine: MachineId,
-    port: u16,
-) -> Result<PortStream, Refusal> {
-    let port = resolve_port(cluster, hosting, machine, port).await?;
-    Ok(hosting.runtime.connect(machine, port).await?)
-}
+impl Agent {
+    /// Connects to a machine of this node.
+    ///
+    /// # Errors
+    /// When the machine or its image is not on this node, or the machine refuses the connection.
+    pub async fn connect_port(&self, machine: MachineId, port: u16) -> Result<PortStream, Refusal> {
+        let port = resolve_port(self, machine, port).await?;
+        Ok(self.runtime.connect(machine, port).await?)
+    }
 
-/// As [`connect`], once the machine is ready.
-///
-/// # Errors
-/// The last failure, if the machine is not ready within [`READY_TIMEOUT`].
-pub async fn connect_when_ready(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    machine: MachineId,
-    port: u16,
-) -> Result<PortStream, Refusal> {
-    let (mut changes, deadline) = (hosting.runtime.watch(), Instant::now() + READY_TIMEOUT);
-    let [first, longest] = RETRY_DELAYS;
-    let mut pause = first;
-    loop {
-        let connected = match hosting.runtime.status(machine).await {
-            Ok(status) if !is_unready(&status) => connect(cluster, hosting, machine, port).await,
-            Ok(_) => Err(Refusal::new("state", "its health checks have not passed yet")),
-            Err(error) => Err(error.into()),
-        };
-        if connected.is_ok() || Instant::now() >= deadline {
-            return connected;
-        }
-        tokio::select! {
-            biased;
-            Ok(()) = changes.changed() => pause = first,
-            () = sleep(pause) => pause = (3 * pause / 2).min(longest),
+    /// As [`Self::connect_port`], once the machine is ready.
+    ///
+    /// # Errors
+    /// The last failure, if the machine is not ready within [`READY_TIMEOUT`].
+    pub async fn connect_when_ready(&self, machine: MachineId, port: u16) -> Result<PortStream, Refusal> {
+        let (mut changes, deadline) = (self.runtime.watch(), Instant::now() + READY_TIMEOUT);
+        let mut pause = RETRY_DELAY_MIN;
+        loop {
+            let connected = match self.runtime.status(machine).await {
+                Ok(status) if !is_unready(&status) => self.connect_port(machine, port).await,
+                Ok(_) => Err(Refusal::new("state", "its health checks have not passed yet")),
+                Err(error) => Err(error.into()),
+            };
+            if connected.is_ok() || Instant::now() >= deadline {
+                return connected;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = changes.changed() => pause = RETRY_DELAY_MIN,
+                () = sleep(pause) => pause = (3 * pause / 2).min(RETRY_DELAY_MAX),
+            }
         }
     }
 }
 
 /// Resolves [`EXPOSED`] to the port that a local machine's image exposes.
-pub async fn resolve_port(cluster: &Cluster, hosting: &Hosting, machine: MachineId, port: u16) -> Result<u16, Refusal> {
+pub async fn resolve_port(agent: &Agent, machine: MachineId, port: u16) -> Result<u16, Refusal> {
     if port != EXPOSED {
         return Ok(port);
     }
-    let image = cluster.ledger.read(|state| state.machines.get(&machine).map(|record| record.image));
+    let image = agent.cluster.ledger().read(|state| state.machines.get(&machine).map(|record| record.image));
     let image = image.ok_or_else(|| Refusal::new("not-found", "this node does not know the machine"))?;
-    Ok(exposed(&hosting.ensure_image(image, cluster).await?.config.exposed_ports))
+    Ok(exposed(&agent.images.ensure_image(image).await?.config.exposed_ports))
 }
 
 /// Whether one of the machine's domains routes to this port, in which case any node's ingress may connect to it.
@@ -104,7 +95,7 @@ mod tests {
 
     #[test]
     fn domain_opens_its_port_to_every_ingress() {
-        let mut machine = smartnode_member::fixtures::machine(1, None);
+        let mut machine = smartnode_cluster::fixtures::machine(1, None);
         machine.spec.options.domains = vec!["a.example=8080".into(), "b.example".into()];
         assert_eq!([8080, EXPOSED, 80].map(|port| is_routed(&machine, port)), [true, true, false]);
     }

@@ -6,18 +6,30 @@ mod samples;
 pub mod scrape;
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use fabric::human;
 use fabric::ids::MachineId;
 use fabric::model::Metric;
-use smartnode_member::status_details::Metrics;
-use smartnode_settings::limits::{METRICS_INTERVAL, METRICS_TTL};
+use smartnode_cluster::status_details::Metrics;
+use smartnode_settings::limits::{METRICS_INTERVAL, METRICS_TIMEOUT, METRICS_TTL};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// The value of a machine's metric, in thousandths; or why it is unknown.
-type Reading = Result<u64, String>;
+type Reading = Result<u64, ReadingError>;
 type Key = (MachineId, Metric);
+
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ReadingError {
+    #[error("it is being read")]
+    Pending,
+    #[error("no answer within {}", human::duration(METRICS_TIMEOUT))]
+    Timeout,
+    #[error("{}", human::with_causes(&**.0))]
+    Scrape(Arc<dyn Error + Send + Sync>),
+}
 
 /// The last readings. Clones share them.
 #[derive(Clone, Default)]
@@ -34,7 +46,7 @@ struct LastReading {
     /// The last value, and when it came.
     value: Option<(Instant, u64)>,
     /// Why there is no value.
-    error: String,
+    error: ReadingError,
 }
 
 impl Readings {
@@ -63,8 +75,7 @@ impl Readings {
                     let reading = reading.await;
                     (task_key, Instant::now(), reading)
                 });
-                let new =
-                    || LastReading { started_at: Instant::now(), value: None, error: "it is being read".to_owned() };
+                let new = || LastReading { started_at: Instant::now(), value: None, error: ReadingError::Pending };
                 cached.entry(key.clone()).or_insert_with(new).started_at = Instant::now();
             }
             let cached = &cached[&key];

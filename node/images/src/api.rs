@@ -18,18 +18,18 @@ use fabric::rpc::Refusal;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use raft_store::command::{Actor, Command, Outcome, PulledImage};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{self, InspectedImage, PullImage, RegistryLogin, SourceLayer};
-use smartnode_machines::images;
-use smartnode_machines::operations::{IdempotentRequest, Progress};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{self, InspectedImage, PullImage, RegistryLogin, SourceLayer};
+use smartnode_cluster::{IdempotentRequest, Progress, find_node};
 use smartnode_storage::images::service::{
-    Credentials, ImageDetails, ImportOptions, Platform, Progress as Taken, ProgressFn, PullRequest, Reference,
+    Credentials, ImageDetails, ImportOptions, Platform, Progress as PullProgress, ProgressFn, PullRequest, Reference,
     RegistryPolicy,
 };
 use tokio::sync::watch;
 
-use super::{NodeBackend, views};
+use crate::distribution;
+use crate::service::ImageService;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Nodes that fetch an image at the same time.
@@ -48,8 +48,9 @@ struct PullJob {
     pull: PullRequest,
 }
 
-pub(super) fn reference(text: &str) -> Result<Reference> {
-    if text.len() > smartnode_api::limits::REFERENCE_BYTES_MAX {
+/// Parses an image reference from a request.
+pub fn reference(text: &str) -> Result<Reference> {
+    if text.len() > smartnode_api_types::limits::REFERENCE_BYTES_MAX {
         return Err(Failure::invalid("reference", text, "a name of an image has at most 512 bytes"));
     }
     text.parse().map_err(|error: smartnode_storage::registry::ReferenceError| {
@@ -58,7 +59,8 @@ pub(super) fn reference(text: &str) -> Result<Reference> {
 }
 
 fn platform(text: Option<&str>) -> Result<Option<Platform>> {
-    text.map(|text| text.parse().map_err(|error: String| Failure::invalid("platform", text, error))).transpose()
+    text.map(|text| text.parse::<Platform>().map_err(|error| Failure::invalid("platform", text, error.to_string())))
+        .transpose()
 }
 
 fn credentials(login: RegistryLogin) -> Credentials {
@@ -79,7 +81,7 @@ fn may_name(name: &Name, reference: &Reference, existing: Option<&ImageRecord>) 
 }
 
 /// A pull's progress as text and in thousandths.
-fn pull_progress(Taken { bytes_done, bytes_total }: Taken) -> (String, u32) {
+fn pull_progress(PullProgress { bytes_done, bytes_total }: PullProgress) -> (String, u32) {
     let done = human::bytes(bytes_done);
     match bytes_done.saturating_mul(1000).checked_div(bytes_total) {
         Some(permille) => (format!("{done} of {}", human::bytes(bytes_total)), permille.min(1000) as u32),
@@ -121,10 +123,14 @@ fn inspect_view(view: ImageView, details: ImageDetails) -> InspectedImage {
     }
 }
 
-impl NodeBackend {
+impl ImageService {
+    fn tenant_created_ms(&self, tenant: &Name) -> u64 {
+        self.cluster.ledger().read(|state| state.tenants.get(tenant).map_or(0, |tenant| tenant.created_ms))
+    }
+
     fn image_record(&self, tenant: &Name, name: &Name) -> Result<ImageRecord> {
         let key = (tenant.clone(), name.clone());
-        let found = self.cluster.ledger.read(|state| state.images.get(&key).cloned());
+        let found = self.cluster.ledger().read(|state| state.images.get(&key).cloned());
         found.ok_or_else(|| Failure::not_found("image", name))
     }
 
@@ -138,7 +144,7 @@ impl NodeBackend {
         (digest, size_bytes): (Digest, u64),
     ) -> ImageRecord {
         let found = self.image_record(tenant, &name).ok().filter(|_| !write.dry_run);
-        let found = found.map(|record| self.cluster.ledger.as_written(outcome, record));
+        let found = found.map(|record| self.cluster.ledger().as_written(outcome, record));
         let created_ms = self.cluster.now_ms();
         let (tenant, source) = (tenant.clone(), ImageSource::default());
         found.unwrap_or(ImageRecord { tenant, name, digest, size_bytes, created_ms, revision: 0, source })
@@ -147,11 +153,11 @@ impl NodeBackend {
     /// Refuses pulled and imported images while the cluster has nodes of versions that could not run them.
     fn check_formats(&self) -> Result<()> {
         let command = Command::PutPulledImage {
-            tenant: self.cluster.name.clone(),
-            name: self.cluster.name.clone(),
+            tenant: self.cluster.name().clone(),
+            name: self.cluster.name().clone(),
             image: Box::default(),
         };
-        Ok(self.cluster.ledger.read(|state| state.check_level(&command))?)
+        Ok(self.cluster.ledger().read(|state| state.check_level(&command))?)
     }
 
     /// The registries that a node may contact for a caller: any for operators, otherwise those that the tenant is
@@ -160,10 +166,10 @@ impl NodeBackend {
     /// # Errors
     /// `denied` if the reference's registry is not allowed.
     fn allowed_registries(&self, caller: &Caller, tenant: &Name, reference: &Reference) -> Result<RegistryPolicy> {
-        let reach = if caller.rights == Rights::Operator { RegistryPolicy::Any } else { self.tenant_egress(tenant) };
-        let effective = if reference.address().starts_with("http://") { reach.without_tls() } else { reach.clone() };
+        let policy = if caller.rights == Rights::Operator { RegistryPolicy::Any } else { self.tenant_egress(tenant) };
+        let effective = if reference.address().starts_with("http://") { policy.without_tls() } else { policy.clone() };
         if effective.allows(&reference.host()) {
-            return Ok(reach);
+            return Ok(policy);
         }
         let message = format!("the registry {} is not open to tenant {tenant}", reference.registry());
         let hint =
@@ -173,7 +179,7 @@ impl NodeBackend {
 
     /// The images that a tenant has pulled or been given. It gets no data from other images on the same nodes.
     fn images_used_by(&self, tenant: &Name) -> BTreeSet<Digest> {
-        self.cluster.ledger.read(|state| {
+        self.cluster.ledger().read(|state| {
             let named = state.images_of(tenant).map(|image| image.digest);
             named.chain(state.machines_of(tenant).map(|machine| machine.image)).collect()
         })
@@ -182,7 +188,7 @@ impl NodeBackend {
     /// Adds the nodes that have each image. Also returns the names of nodes that did not respond.
     async fn with_copies(&self, records: Vec<ImageRecord>) -> (Vec<ImageView>, Vec<Name>) {
         let digests: BTreeSet<Digest> = records.iter().map(|record| record.digest).collect();
-        let (copies, unreachable) = images::copies(&self.cluster, &self.hosting, &digests).await;
+        let (copies, unreachable) = distribution::copies(self, &digests).await;
         let views = records.into_iter().map(|record| {
             let nodes = copies.get(&record.digest).into_iter().flatten();
             let mut nodes: Vec<String> = nodes.map(|node| self.cluster.node_name(*node)).collect();
@@ -193,8 +199,8 @@ impl NodeBackend {
         (views.collect(), unreachable.collect())
     }
 
-    async fn pull_with_progress(self, job: PullJob, progress: Progress) {
-        let (sender, mut updates) = watch::channel(Taken { bytes_done: 0, bytes_total: 0 });
+    async fn pull_with_progress(self: Arc<Self>, job: PullJob, progress: Progress) {
+        let (sender, mut updates) = watch::channel(PullProgress { bytes_done: 0, bytes_total: 0 });
         let report: ProgressFn = Arc::new(move |now| {
             sender.send_replace(now);
         });
@@ -223,12 +229,12 @@ impl NodeBackend {
         let text = pull.reference.to_string();
         let existing = self.image_record(&tenant, &name).ok().filter(|existing| existing.source.reference == text);
         if let Some(existing) = existing.as_ref().filter(|_| pull.platform.is_none())
-            && self.hosting.images.resolve_digest(pull.clone()).await? == existing.source.named
+            && self.store.resolve_digest(pull.clone()).await? == existing.source.named
         {
             return Ok(());
         }
         let tenant_created_ms = self.tenant_created_ms(&tenant);
-        let mut details = self.hosting.images.pull(&tenant, pull, report).await?;
+        let mut details = self.store.pull(&tenant, pull, report).await?;
         if let Some(existing) = existing
             && self.has_same_manifest(existing.digest, &details).await
         {
@@ -237,19 +243,19 @@ impl NodeBackend {
             details.digest = existing.digest;
         }
         // Another customer may have taken the tenant's name during a long download.
-        self.cluster.ledger.linearizable().await?;
+        self.cluster.ledger().linearizable().await?;
         if tenant_created_ms != 0 && self.tenant_created_ms(&tenant) != tenant_created_ms {
             return Err(Refusal::new("not-found", format!("tenant {tenant} was deleted during the pull")));
         }
         let command = register_command(tenant, name, &details);
-        let applied = self.cluster.ledger.write(actor, None, command).await?;
+        let applied = self.cluster.ledger().write(actor, None, command).await?;
         self.cluster.catch_up(applied.index).await;
         Ok(())
     }
 
     async fn has_same_manifest(&self, existing: Digest, fresh: &ImageDetails) -> bool {
         let Some(fresh) = fresh.origin.as_ref().filter(|origin| !origin.manifest.is_empty()) else { return false };
-        let old = self.hosting.images.describe(existing, self.cluster.image_sources(existing)).await;
+        let old = self.store.describe(existing, self.cluster.image_sources(existing)).await;
         old.is_ok_and(|old| old.origin.is_some_and(|old| old.manifest == fresh.manifest))
     }
 
@@ -257,24 +263,23 @@ impl NodeBackend {
     /// without running one.
     fn nodes_for_images(&self, tenant: &Name, named: &[String]) -> Result<Vec<NodeId>> {
         if !named.is_empty() {
-            return named.iter().map(|node| views::find_node(&self.cluster, node).map(|node| node.id)).collect();
+            return named.iter().map(|node| find_node(&self.cluster, node).map(|node| node.id)).collect();
         }
-        let alive = self.cluster.membership.active();
-        Ok(self.cluster.ledger.read(|state| {
+        let alive = self.cluster.membership().active();
+        Ok(self.cluster.ledger().read(|state| {
             let is_restricted = state.bounds_of(tenant).is_some_and(|bounds| bounds.is_restricted);
             let eligible =
                 state.nodes.values().filter(|node| node.capacity.memory_bytes > 0 && state.is_in_pool(node.id, tenant));
             let eligible =
                 eligible.filter(|node| !is_restricted || node.role == fabric::model::Role::Voter).map(|node| node.id);
-            eligible.filter(|node| *node == self.cluster.me || alive.contains_key(node)).collect()
+            eligible.filter(|node| *node == self.cluster.me() || alive.contains_key(node)).collect()
         }))
     }
 
     /// Prefetches an image on a few nodes at a time, so that finished nodes can serve it to the others.
     async fn distribute_image(&self, digest: Digest, nodes: Vec<NodeId>, progress: &Progress) -> TaskResult<()> {
         let (total, mut done, mut failures) = (nodes.len(), 0, Vec::new());
-        let fetches = stream::iter(nodes)
-            .map(|node| async move { (node, images::fetch(&self.cluster, &self.hosting, node, digest).await) });
+        let fetches = stream::iter(nodes).map(|node| async move { (node, self.fetch(node, digest).await) });
         let mut fetches = std::pin::pin!(fetches.buffer_unordered(PREFETCH_CONCURRENCY));
         while let Some((node, fetched)) = fetches.next().await {
             done += 1;
@@ -307,7 +312,7 @@ fn default_name(details: &ImageDetails) -> Name {
 }
 
 #[async_trait]
-impl ImageBackend for NodeBackend {
+impl ImageBackend for ImageService {
     async fn image_from_host(
         &self,
         write: &Write,
@@ -319,7 +324,7 @@ impl ImageBackend for NodeBackend {
             return Err(Failure::denied("only an operator may read files of the host into an image")
                 .hint("run it as root on a node that was admitted as voter"));
         }
-        let packed = self.hosting.images.pack(paths, write.dry_run).await?;
+        let packed = self.store.pack(paths, write.dry_run).await?;
         let command = Command::PutImage {
             tenant: tenant.clone(),
             name: name.clone(),
@@ -327,7 +332,7 @@ impl ImageBackend for NodeBackend {
             size_bytes: packed.size_bytes,
             expected_revision: write.if_revision,
         };
-        let outcome = self.write(write, command).await?;
+        let outcome = self.requests.write(write, command).await?;
         Ok(self.written_image(write, &outcome, (tenant, name), (packed.digest, packed.size_bytes)))
     }
 
@@ -338,34 +343,34 @@ impl ImageBackend for NodeBackend {
         query: &Query,
         wanted: Option<&str>,
     ) -> Result<Page<ImageView>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
         let full = wanted.map(reference).transpose()?.map(|reference| reference.to_string());
-        let own: Vec<ImageRecord> = self.cluster.ledger.read(|state| {
+        let own: Vec<ImageRecord> = self.cluster.ledger().read(|state| {
             let is_wanted = |image: &&ImageRecord| {
                 wanted.is_none_or(|name| image.name.as_str() == name)
                     || full.as_ref().is_some_and(|full| image.source.reference == *full)
             };
             state.images_of(tenant).filter(is_wanted).cloned().collect()
         });
-        let page = self.page(query, own.into_iter().map(|image| (image.name.to_string(), image)));
+        let page = self.requests.page(query, own.into_iter().map(|image| (image.name.to_string(), image)));
         let (items, unreachable) = self.with_copies(page.items).await;
         let (more, staleness_ms, partial) = (page.more, page.staleness_ms, page.partial);
         Ok(Page { items, more, staleness_ms, unreachable, partial })
     }
 
     async fn image(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<InspectedImage>> {
-        self.prepare_read(read).await?;
-        let age = self.read_age();
+        self.requests.prepare_read(read).await?;
+        let age = self.requests.read_age();
         let record = self.image_record(tenant, name)?;
-        let details = self.hosting.images.describe(record.digest, self.cluster.image_sources(record.digest)).await?;
+        let details = self.store.describe(record.digest, self.cluster.image_sources(record.digest)).await?;
         let (mut views, unreachable) = self.with_copies(vec![record]).await;
         let view = views.pop().ok_or_else(|| Failure::not_found("image", name))?;
-        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(inspect_view(view, details)) })
+        Ok(One { unreachable, staleness_ms: age.ms(), ..self.requests.one(inspect_view(view, details)) })
     }
 
     async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, params: PullImage) -> Result<OperationView> {
-        self.check_tenant(tenant)?;
+        self.requests.check_tenant(tenant)?;
         self.check_formats()?;
         let text = match params.reference {
             Some(text) => text,
@@ -376,7 +381,7 @@ impl ImageBackend for NodeBackend {
             return Err(Refusal::new("invalid", detail).field("reference", "").hint("name what to pull").into());
         }
         let reference = reference(&text)?;
-        let reach = self.allowed_registries(&write.caller, tenant, &reference)?;
+        let policy = self.allowed_registries(&write.caller, tenant, &reference)?;
         if !write.caller.services.is_empty()
             && !may_name(name, &reference, self.image_record(tenant, name).ok().as_ref())
         {
@@ -385,33 +390,31 @@ impl ImageBackend for NodeBackend {
             return Err(Failure::denied(detail).hint(format!("pull it as {}", reference.ledger_name())));
         }
         let platform = platform(params.platform.as_deref())?;
-        let actor = self.actor(&write.caller)?;
+        let actor = self.requests.actor(&write.caller)?;
         let detail = ["pull", tenant.as_str(), name.as_str(), &text];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &detail));
         let subject = reference.familiar();
         let own = Some(self.images_used_by(tenant));
-        let pull =
-            PullRequest { reference, credentials: credentials(params.login), platform, policy: reach, reusable: own };
-        self.throttle_write(&write.caller).await?;
+        let pull = PullRequest { reference, credentials: credentials(params.login), platform, policy, reusable: own };
+        self.requests.throttle_write(&write.caller).await?;
         let job = PullJob { actor, tenant: tenant.clone(), name: name.clone(), pull };
-        let backend = self.clone();
-        self.spawn_operation((write, request), ("pull", Some(tenant), subject.as_str()), |progress| {
-            backend.pull_with_progress(job, progress)
+        let service = self.shared();
+        self.requests.spawn_operation((write, request), ("pull", Some(tenant), subject.as_str()), |progress| {
+            service.pull_with_progress(job, progress)
         })
     }
 
     async fn check_image(&self, read: &Read, tenant: &Name, name: &Name, login: RegistryLogin) -> Result<types::Image> {
-        self.prepare_read(read).await?;
+        self.requests.prepare_read(read).await?;
         let record = self.image_record(tenant, name)?;
         if record.source.named.is_empty() {
             let message = format!("image {name} was not pulled from a registry");
             return Err(Refusal::new("conflict", message).hint("smartnode image pull").into());
         }
         let reference = reference(&record.source.reference)?;
-        let reach = self.allowed_registries(&read.caller, tenant, &reference)?;
-        let pull =
-            PullRequest { reference, credentials: credentials(login), platform: None, policy: reach, reusable: None };
-        let has_update = self.hosting.images.resolve_digest(pull).await? != record.source.named;
+        let policy = self.allowed_registries(&read.caller, tenant, &reference)?;
+        let pull = PullRequest { reference, credentials: credentials(login), platform: None, policy, reusable: None };
+        let has_update = self.store.resolve_digest(pull).await? != record.source.named;
         Ok(types::Image { update_available: Some(has_update), ..record.into() })
     }
 
@@ -423,15 +426,19 @@ impl ImageBackend for NodeBackend {
         nodes: Vec<String>,
     ) -> Result<OperationView> {
         let (digest, nodes) = (self.image_record(tenant, name)?.digest, self.nodes_for_images(tenant, &nodes)?);
-        let backend = self.clone();
-        self.spawn_operation((write, None), ("prefetch", Some(tenant), name.as_str()), move |progress| async move {
-            let result = tokio::select! {
-                biased;
-                () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "nodes are asked no more")),
-                result = backend.distribute_image(digest, nodes, &progress) => result,
-            };
-            progress.finish(result);
-        })
+        let service = self.shared();
+        self.requests.spawn_operation(
+            (write, None),
+            ("prefetch", Some(tenant), name.as_str()),
+            move |progress| async move {
+                let result = tokio::select! {
+                    biased;
+                    () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "nodes are asked no more")),
+                    result = service.distribute_image(digest, nodes, &progress) => result,
+                };
+                progress.finish(result);
+            },
+        )
     }
 
     async fn import_image(
@@ -441,13 +448,13 @@ impl ImageBackend for NodeBackend {
         params: ImportImage,
         archive: Archive,
     ) -> Result<ImageRecord> {
-        self.check_tenant(tenant)?;
+        self.requests.check_tenant(tenant)?;
         self.check_formats()?;
         let import = ImportOptions { name: params.image, platform: platform(params.platform.as_deref())? };
-        let details = self.hosting.images.import(tenant, archive, import, Arc::new(|_| ())).await?;
+        let details = self.store.import(tenant, archive, import, Arc::new(|_| ())).await?;
         let name = params.name.unwrap_or_else(|| default_name(&details));
         // After a dry run the image has no name, and garbage collection removes it.
-        let outcome = self.write(write, register_command(tenant.clone(), name.clone(), &details)).await?;
+        let outcome = self.requests.write(write, register_command(tenant.clone(), name.clone(), &details)).await?;
         Ok(self.written_image(write, &outcome, (tenant, name), (details.digest, details.size_bytes)))
     }
 
@@ -457,15 +464,15 @@ impl ImageBackend for NodeBackend {
         tenant: &Name,
         name: &Name,
     ) -> Result<BoxStream<'static, io::Result<Bytes>>> {
-        self.prepare_read(read).await?;
+        self.requests.prepare_read(read).await?;
         let record = self.image_record(tenant, name)?;
-        Ok(images::archive(&self.cluster, &self.hosting, record.digest).await?)
+        Ok(distribution::archive(self, record.digest).await?)
     }
 
     async fn delete_image(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let expected_revision = write.if_revision;
         let command = Command::DeleteImage { tenant: tenant.clone(), name: name.clone(), expected_revision };
-        self.write(write, command).await.map(drop)
+        self.requests.write(write, command).await.map(drop)
     }
 }
 
@@ -493,7 +500,7 @@ mod tests {
 
     #[test]
     fn pull_progress_shows_bytes_and_permille() {
-        let progress = |bytes_done, bytes_total| pull_progress(Taken { bytes_done, bytes_total });
+        let progress = |bytes_done, bytes_total| pull_progress(PullProgress { bytes_done, bytes_total });
         assert_eq!(progress(0, 0), ("asking the registry".to_owned(), 0));
         assert_eq!(progress(12 << 20, 80 << 20), ("12 MiB of 80 MiB".to_owned(), 150));
     }

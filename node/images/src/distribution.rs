@@ -15,16 +15,15 @@ use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
 use fabric::transport::{Class, Stream, StreamRequest, StreamRouter};
 use fabric::wire;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, BoxStream};
-use smartnode_member::cluster::{Cluster, GOSSIPED_IMAGES_MAX};
-use smartnode_member::rpc::{self, IMAGE_REFS_MAX, ImageRefsRequestV1, ImageRefsResponseV1};
+use smartnode_cluster::rpc::{self, IMAGE_REFS_MAX, ImageRefsRequestV1, ImageRefsResponseV1};
+use smartnode_cluster::{GOSSIPED_IMAGES_MAX, Starting, started};
 use smartnode_storage::images::service::Images;
 use smartnode_storage::stream::{read_frame, write_record};
 use tokio_util::io::ReaderStream;
 
-use super::context::{Context, Starting, started};
-use super::hosting::Hosting;
+use crate::service::ImageService;
 
 /// Queries which of the given images a node stores. Uses the same messages as `IMAGE_REFS`.
 pub const STORED: Kind = 315;
@@ -49,7 +48,7 @@ const PIPE_BYTES: usize = 4 * CHUNK_BYTES;
 pub type Archive = BoxStream<'static, io::Result<Bytes>>;
 
 /// Registers the image RPC handlers.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting) {
+pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     let handle = starting.clone();
     router.on(STORED, move |peer, body| serve_stored(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -59,7 +58,11 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
 }
 
 /// Authorizes and decodes a peer's request.
-fn parse_request(starting: &Starting, peer: Peer, request: &[u8]) -> Result<(Arc<Context>, Vec<Digest>), Refusal> {
+fn parse_request(
+    starting: &Starting<ImageService>,
+    peer: Peer,
+    request: &[u8],
+) -> Result<(Arc<ImageService>, Vec<Digest>), Refusal> {
     rpc::require_voter(peer)?;
     let ImageRefsRequestV1 { images } = rpc::read(request)?;
     Ok((started(starting)?, images))
@@ -69,31 +72,31 @@ fn first_image(images: &[Digest]) -> Result<Digest, Refusal> {
     images.first().copied().ok_or_else(|| Refusal::new("garbled", "the question names no image"))
 }
 
-async fn serve_stored(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let (context, images) = parse_request(&starting, peer, &body)?;
-    let stored: BTreeSet<Digest> = context.hosting.images.held().into_iter().collect();
+async fn serve_stored(starting: Starting<ImageService>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let (service, images) = parse_request(&starting, peer, &body)?;
+    let stored: BTreeSet<Digest> = service.store.held().into_iter().collect();
     let images = images.into_iter().take(IMAGE_REFS_MAX).filter(|image| stored.contains(image)).collect();
     Ok(wire::encode(&ImageRefsResponseV1 { images }))
 }
 
-async fn serve_prefetch(starting: Starting, request: StreamRequest) {
+async fn serve_prefetch(starting: Starting<ImageService>, request: StreamRequest) {
     let prepared = parse_request(&starting, request.peer, &request.header);
-    let prepared = prepared.and_then(|(context, images)| Ok((context, first_image(&images)?)));
-    let (context, digest) = match prepared {
+    let prepared = prepared.and_then(|(service, images)| Ok((service, first_image(&images)?)));
+    let (service, digest) = match prepared {
         Ok(prepared) => prepared,
         Err(refusal) => return request.refuse(refusal).await,
     };
     let Ok(mut stream) = request.accept().await else { return };
     // The fetch completes even if the peer stops waiting.
-    if let Err(refusal) = fetch_local(&context.cluster, &context.hosting, digest).await {
+    if let Err(refusal) = fetch_local(&service, digest).await {
         let _ = write_record(&mut stream.writer, &refusal).await;
     }
     let _ = stream.writer.finish().await;
 }
 
-async fn serve_archive(starting: Starting, request: StreamRequest) {
-    let prepared = parse_request(&starting, request.peer, &request.header).and_then(|(context, images)| {
-        let (images, digest) = (context.hosting.images.clone(), first_image(&images)?);
+async fn serve_archive(starting: Starting<ImageService>, request: StreamRequest) {
+    let prepared = parse_request(&starting, request.peer, &request.header).and_then(|(service, images)| {
+        let (images, digest) = (service.store.clone(), first_image(&images)?);
         match images.held().contains(&digest) {
             true => Ok((images, digest)),
             false => Err(Refusal::new("image-not-here", "this node does not have the image")),
@@ -110,50 +113,55 @@ async fn serve_archive(starting: Starting, request: StreamRequest) {
 }
 
 /// Fetches an image to this node, unless it is here.
-async fn fetch_local(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Result<(), Refusal> {
-    let space = hosting.disk_space.borrow().clone();
+async fn fetch_local(service: &ImageService, digest: Digest) -> Result<(), Refusal> {
+    let space = service.disk_space();
     if space.full {
-        return Err(space.full_error(&cluster.name));
+        return Err(space.full_error(service.cluster.name()));
     }
-    hosting.ensure_image(digest, cluster).await.map(drop)
+    service.ensure_image(digest).await.map(drop)
 }
 
-/// Fetches an image to a node, unless it is there.
-pub async fn fetch(cluster: &Cluster, hosting: &Hosting, node: NodeId, digest: Digest) -> Result<(), Refusal> {
-    if node == cluster.me {
-        return fetch_local(cluster, hosting, digest).await;
-    }
-    let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
-    let mut stream = cluster.open(node, Class::Bulk, PREFETCH, header, OPEN_TIMEOUT).await?;
-    match read_frame(&mut stream.reader, PREFETCH_TIMEOUT).await {
-        Ok(None) => Ok(()),
-        Ok(Some(frame)) => {
-            Err(cluster.with_node_names(rpc::read::<Refusal>(&frame).unwrap_or_else(|unreadable| unreadable)))
-        }
-        Err(error) => Err(Refusal::new("unreachable", with_causes(&error))),
+impl ImageService {
+    /// Fetches an image to a node, unless it is there.
+    pub fn fetch(&self, node: NodeId, digest: Digest) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move {
+            let cluster = &self.cluster;
+            if node == cluster.me() {
+                return fetch_local(self, digest).await;
+            }
+            let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
+            let mut stream = cluster.open(node, Class::Bulk, PREFETCH, header, OPEN_TIMEOUT).await?;
+            match read_frame(&mut stream.reader, PREFETCH_TIMEOUT).await {
+                Ok(None) => Ok(()),
+                Ok(Some(frame)) => {
+                    Err(cluster.with_node_names(rpc::read::<Refusal>(&frame).unwrap_or_else(|unreadable| unreadable)))
+                }
+                Err(error) => Err(Refusal::new("unreachable", with_causes(&error))),
+            }
+        })
     }
 }
 
 /// The nodes that store each image, and the nodes that did not respond.
 pub async fn copies(
-    cluster: &Cluster,
-    hosting: &Hosting,
+    service: &ImageService,
     images: &BTreeSet<Digest>,
 ) -> (BTreeMap<Digest, BTreeSet<NodeId>>, Vec<NodeId>) {
-    let admitted: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
-    let (gossiped, alive) = (cluster.gossip_states(), cluster.membership.active());
-    let (mut by_node, mut to_query) = (vec![(cluster.me, hosting.images.held())], Vec::new());
+    let cluster = &service.cluster;
+    let admitted: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
+    let (gossiped, alive) = (cluster.gossip_states(), cluster.membership().active());
+    let (mut by_node, mut to_query) = (vec![(cluster.me(), service.store.held())], Vec::new());
     // Skip dead nodes, whose gossip is stale.
-    for node in admitted.into_iter().filter(|node| *node != cluster.me && alive.contains_key(node)) {
+    for node in admitted.into_iter().filter(|node| *node != cluster.me() && alive.contains_key(node)) {
         match gossiped.get(&node) {
-            Some(said) if said.images.len() < GOSSIPED_IMAGES_MAX => by_node.push((node, said.images.clone())),
+            Some(state) if state.images.len() < GOSSIPED_IMAGES_MAX => by_node.push((node, state.images.clone())),
             _ => to_query.push(node),
         }
     }
     let request = wire::encode(&ImageRefsRequestV1 { images: images.iter().copied().take(IMAGE_REFS_MAX).collect() });
     let calls = to_query.into_iter().map(|node| {
         let request = request.clone();
-        async move { (node, cluster.transport.call(node, STORED, request, LIST_TIMEOUT).await) }
+        async move { (node, cluster.transport().call(node, STORED, request, LIST_TIMEOUT).await) }
     });
     let mut unresponsive = Vec::new();
     for (node, response) in join_all(calls).await {
@@ -172,14 +180,14 @@ pub async fn copies(
 }
 
 /// An image as an archive, written by a node that has it.
-pub async fn archive(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Result<Archive, Refusal> {
-    if hosting.images.held().contains(&digest) {
-        return Ok(archive_of(hosting.images.clone(), digest));
+pub async fn archive(service: &ImageService, digest: Digest) -> Result<Archive, Refusal> {
+    if service.store.held().contains(&digest) {
+        return Ok(archive_of(service.store.clone(), digest));
     }
     let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
     let (mut failure, mut tried) = (Refusal::new("image", format!("no node is known to have the image {digest}")), 0);
-    for node in cluster.image_sources(digest) {
-        match cluster.open(node, Class::Bulk, ARCHIVE, header.clone(), OPEN_TIMEOUT).await {
+    for node in service.cluster.image_sources(digest) {
+        match service.cluster.open(node, Class::Bulk, ARCHIVE, header.clone(), OPEN_TIMEOUT).await {
             Ok(stream) => return Ok(ReaderStream::with_capacity(stream, CHUNK_BYTES).boxed()),
             Err(refusal) if refusal.code == "image-not-here" => {}
             Err(refusal) => (failure, tried) = (refusal, tried + 1),

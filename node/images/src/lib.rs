@@ -1,0 +1,37 @@
+//! Manages images across the cluster: pulls and imports them, replicates them, and serves them to peers.
+//!
+//! The ledger maps image names to digests. The content is in each node's image store, which `smartnode-storage`
+//! implements. Start reading at [`ImageService::ensure_image`]; `replication` decides which nodes keep a copy.
+
+mod api;
+mod distribution;
+mod references;
+mod replication;
+mod service;
+mod serving;
+
+use std::sync::Arc;
+
+use fabric::rpc::{BoxFuture, Router};
+use fabric::transport::StreamRouter;
+use smartnode_cluster::{Starting, rpc};
+
+pub use self::api::reference;
+pub use self::references::{filter_referenced, image_reference, referenced_images};
+pub use self::service::ImageService;
+
+/// Registers the RPC and stream handlers for images.
+pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
+    distribution::register(router, streams, starting);
+    let handle = starting.clone();
+    router.on(rpc::IMAGE_REFS, move |_, body| references::serve_image_refs(handle.clone(), body));
+    let handle = starting.clone();
+    streams.on(rpc::IMAGE, move |request| serving::serve_image(handle.clone(), request));
+}
+
+impl ImageService {
+    /// The background tasks, which run until shutdown.
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        vec![Box::pin(replication::run(self.clone()))]
+    }
+}

@@ -4,14 +4,14 @@
 //! image or runs it has an additional copy.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{NodeRecord, Role};
-use smartnode_member::cluster::Cluster;
 
-use super::hosting::Hosting;
-use crate::cleanup::driver::referenced_images;
+use crate::references::referenced_images;
+use crate::service::ImageService;
 
 /// Number of nodes that keep a copy of each image: two may be lost at once.
 const COPIES: usize = 3;
@@ -37,31 +37,32 @@ fn should_store(nodes: &BTreeSet<NodeId>, me: NodeId, image: Digest) -> bool {
 }
 
 /// Fetches the images assigned to this node, one at a time.
-pub async fn run(cluster: Cluster, hosting: Hosting) {
-    let mut ledger = cluster.ledger.changed();
+pub async fn run(service: Arc<ImageService>) {
+    let cluster = &service.cluster;
+    let mut ledger = cluster.ledger().changed();
     let mut stored: BTreeSet<Digest> = BTreeSet::new();
     let (mut last_inputs, mut wanted) = <(_, BTreeSet<Digest>)>::default();
     loop {
         ledger.borrow_and_update();
         let inputs: (BTreeSet<Digest>, _) =
-            cluster.ledger.read(|state| (referenced_images(state), eligible(state.nodes.values())));
+            cluster.ledger().read(|state| (referenced_images(state), eligible(state.nodes.values())));
         // Most changes of the ledger concern neither images nor nodes, and hashing each image with each node may take
         // long.
         if inputs != last_inputs {
-            wanted = inputs.0.iter().copied().filter(|digest| should_store(&inputs.1, cluster.me, *digest)).collect();
+            wanted = inputs.0.iter().copied().filter(|digest| should_store(&inputs.1, cluster.me(), *digest)).collect();
             last_inputs = inputs;
         }
         stored.retain(|digest| wanted.contains(digest));
         let mut failed = false;
         for digest in wanted.difference(&stored.clone()) {
-            if hosting.disk_space.borrow().full {
+            if service.disk_space().full {
                 failed = true;
                 break;
             }
             let fetched = tokio::select! {
                 biased;
-                () = cluster.shutdown.cancelled() => return,
-                fetched = hosting.ensure_image(*digest, &cluster) => fetched,
+                () = cluster.shutdown().cancelled() => return,
+                fetched = service.ensure_image(*digest) => fetched,
             };
             match fetched {
                 Ok(_) => drop(stored.insert(*digest)),
@@ -81,7 +82,7 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
         };
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             () = changed => {}
         }
     }

@@ -12,17 +12,16 @@ use fabric::wire;
 use futures_util::future::join_all;
 use raft_store::codes;
 use raft_store::command::Command;
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::Disk;
-use smartnode_machines::cleanup::driver::QUARANTINE;
-use smartnode_machines::disks::{self, DELETE, DISKS, DeleteRequestV1, DisksV1};
-use smartnode_machines::operations::{BeginOutcome, IdempotentRequest};
-use smartnode_member::liveness::liveness;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::Disk;
+use smartnode_cluster::{BeginOutcome, IdempotentRequest, liveness};
 use smartnode_runtime::QuarantinedDisk;
 
-use super::NodeBackend;
 use super::orphans::Orphan;
+use crate::agent::Agent;
+use crate::disks::{self, DELETE, DISKS, DeleteRequestV1, DisksV1};
+use crate::garbage_collection::driver::QUARANTINE;
 
 /// Timeout for listing a node's disks.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,11 +32,11 @@ struct DiskOnNode {
     disk: QuarantinedDisk,
 }
 
-impl NodeBackend {
+impl Agent {
     /// The quarantined disks on live nodes that the caller may see, and the names of nodes that did not respond.
     async fn find_disks(&self, caller: &Caller) -> (Vec<DiskOnNode>, Vec<Name>) {
         let nodes: Vec<(NodeId, Name)> =
-            self.cluster.ledger.read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
+            self.cluster.ledger().read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
         let calls = nodes.into_iter().map(|(node, name)| async move { (node, name, self.query_disks(node).await) });
         let (mut found, mut unreachable) = (Vec::new(), Vec::new());
         for (node, name, response) in join_all(calls).await {
@@ -48,18 +47,18 @@ impl NodeBackend {
         }
         // A tenant created after the disk was quarantined merely shares its name with the disk's owner.
         let existed_at = |tenant: &Name, at_ms: u64| {
-            self.cluster.ledger.read(|state| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= at_ms))
+            self.cluster.ledger().read(|state| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= at_ms))
         };
         found.retain(|found| match (&caller.rights, self.tenant_of(&found.disk)) {
             (Rights::Operator, _) => true,
             (Rights::Tenant(root), Some(tenant)) => {
-                self.is_below(&tenant, root) && existed_at(&tenant, found.disk.since_ms)
+                self.requests.is_below(&tenant, root) && existed_at(&tenant, found.disk.since_ms)
             }
             _ => false,
         });
         if caller.rights != Rights::Operator {
             let orphans = found.iter().filter_map(|DiskOnNode { node, disk }| {
-                let exists = self.cluster.ledger.read(|state| state.machines.get(&disk.machine).is_some());
+                let exists = self.cluster.ledger().read(|state| state.machines.get(&disk.machine).is_some());
                 Some(Orphan { node: *node, id: disk.id.clone(), tenant: self.tenant_of(disk).filter(|_| !exists)? })
             });
             let orphans = orphans.collect();
@@ -70,25 +69,25 @@ impl NodeBackend {
     }
 
     async fn query_disks(&self, node: NodeId) -> Option<Vec<QuarantinedDisk>> {
-        if node == self.cluster.me {
-            return self.hosting.runtime.quarantined_disks().await.ok();
+        if node == self.cluster.me() {
+            return self.runtime.quarantined_disks().await.ok();
         }
         // Querying a dead node would only wait for the timeout.
         if liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
-        let response = self.cluster.transport.call(node, DISKS, Vec::new(), RPC_TIMEOUT).await.ok()?;
+        let response = self.cluster.transport().call(node, DISKS, Vec::new(), RPC_TIMEOUT).await.ok()?;
         Some(wire::decode::<DisksV1>(&response).ok()?.disks)
     }
 
     /// The tenant of a disk by its launch record or, if that is damaged, by the ledger.
     fn tenant_of(&self, disk: &QuarantinedDisk) -> Option<Name> {
         let launched = disk.launch.as_ref().map(|(tenant, ..)| tenant.clone());
-        launched.or_else(|| self.cluster.ledger.read(|state| Some(state.machines.get(&disk.machine)?.tenant.clone())))
+        launched.or_else(|| self.cluster.ledger().read(|state| Some(state.machines.get(&disk.machine)?.tenant.clone())))
     }
 
     fn show_disk(&self, DiskOnNode { node, disk }: &DiskOnNode) -> Disk {
-        let current_name = self.cluster.ledger.read(|state| Some(state.machines.get(&disk.machine)?.name.clone()));
+        let current_name = self.cluster.ledger().read(|state| Some(state.machines.get(&disk.machine)?.name.clone()));
         let exists = current_name.is_some();
         let name = current_name.or_else(|| disk.launch.as_ref().map(|(_, name, _)| name.clone()));
         Disk {
@@ -100,8 +99,8 @@ impl NodeBackend {
             image: disk.launch.as_ref().map(|(.., image)| image.to_string()),
             node: self.cluster.node_name(*node),
             size_bytes: disk.bytes,
-            since_ms: self.cluster.ledger.time_of(disk.since_ms),
-            until_ms: self.cluster.ledger.time_of(disk.since_ms) + QUARANTINE.as_millis() as u64,
+            since_ms: self.cluster.ledger().time_of(disk.since_ms),
+            until_ms: self.cluster.ledger().time_of(disk.since_ms) + QUARANTINE.as_millis() as u64,
         }
     }
 
@@ -120,7 +119,7 @@ impl NodeBackend {
     /// The machine to restore a disk to: its original machine, or another of the same tenant.
     fn restore_target(&self, disk: &QuarantinedDisk, to: Option<&Name>) -> Result<MachineRecord> {
         let tenant = self.tenant_of(disk);
-        let found = self.cluster.ledger.read(|state| match to {
+        let found = self.cluster.ledger().read(|state| match to {
             None => state.machines.get(&disk.machine).cloned(),
             Some(name) => state.machine_by_name(tenant.as_ref()?, name).cloned(),
         });
@@ -137,7 +136,7 @@ impl NodeBackend {
             (None, Some(name), _) => Err(Failure::not_found("machine", name)),
             (None, None, Some((tenant, name, image))) => {
                 let restore = format!("smartnode disk restore {} --to {name}", disk.id);
-                let is_recreated = self.cluster.ledger.read(|state| state.machine_by_name(tenant, name).is_some());
+                let is_recreated = self.cluster.ledger().read(|state| state.machine_by_name(tenant, name).is_some());
                 Err(Failure::new(codes::NOT_FOUND, format!("the machine {name} that had this disk is deleted")).hint(
                     match is_recreated {
                         true => format!("to give it to the present machine {name}: {restore}"),
@@ -154,38 +153,42 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl DiskBackend for NodeBackend {
+impl DiskBackend for Agent {
     async fn list_disks(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<Disk>> {
-        self.prepare_read(read).await?;
+        self.requests.prepare_read(read).await?;
         let (found, unreachable) = self.find_disks(&read.caller).await;
         let of_tenant = |disk: &Disk| tenant.is_none_or(|tenant| disk.tenant.as_deref() == Some(tenant.as_str()));
         let disks = found.iter().map(|found| self.show_disk(found)).filter(of_tenant);
         let sorted: BTreeMap<String, Disk> = disks.map(|disk| (disk.key(), disk)).collect();
-        Ok(Page { unreachable, ..self.page(query, sorted.into_iter()) })
+        Ok(Page { unreachable, ..self.requests.page(query, sorted.into_iter()) })
     }
 
     async fn restore_disk(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
         let args = [id, to.map_or("", Name::as_str)];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
         // After a restore the disk is no longer in quarantine, so a repeated request gets the operation of the first one.
-        let previous = self.context.operations.repeated(request)?;
+        let previous = self.requests.operations().repeated(request)?;
         if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
             return Ok(view);
         }
         let DiskOnNode { node, disk } = self.find_disk(&write.caller, id).await?;
-        self.throttle_write(&write.caller).await?;
-        let (record, actor) = (self.restore_target(&disk, to)?, self.actor(&write.caller)?);
-        let (context, tenant, name) = (self.context.clone(), record.tenant.clone(), record.name.clone());
-        self.spawn_operation((write, request), ("restore", Some(&tenant), name.as_str()), move |progress| async move {
-            let restored = disks::restore(&context, actor, &record, (node, disk.id), &progress).await;
-            progress.finish(restored);
-        })
+        self.requests.throttle_write(&write.caller).await?;
+        let (record, actor) = (self.restore_target(&disk, to)?, self.requests.actor(&write.caller)?);
+        let (agent, tenant, name) = (self.shared(), record.tenant.clone(), record.name.clone());
+        self.requests.spawn_operation(
+            (write, request),
+            ("restore", Some(&tenant), name.as_str()),
+            move |progress| async move {
+                let restored = disks::restore(&agent, actor, &record, (node, disk.id), &progress).await;
+                progress.finish(restored);
+            },
+        )
     }
 
     async fn delete_disk(&self, write: &Write, id: &str) -> Result<()> {
         let request = write.idempotency.filter(|_| !write.dry_run);
         let request = request.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["delete", id]));
-        if self.context.operations.repeated(request)?.is_some() {
+        if self.requests.operations().repeated(request)?.is_some() {
             return Ok(());
         }
         let found = self.find_disk(&write.caller, id).await?;
@@ -194,8 +197,8 @@ impl DiskBackend for NodeBackend {
         }
         let tenant = self.tenant_of(&found.disk);
         let DiskOnNode { node, disk } = found;
-        if node == self.cluster.me {
-            self.hosting.runtime.delete_disk(&disk.id).await?;
+        if node == self.cluster.me() {
+            self.runtime.delete_disk(&disk.id).await?;
         } else {
             let body = wire::encode(&DeleteRequestV1 { disk: disk.id });
             self.cluster.call(node, DELETE, body, CALL_TIMEOUT).await?;
@@ -203,7 +206,8 @@ impl DiskBackend for NodeBackend {
         // A replayed request would not find the disk, so the deletion is registered as an operation. If the registry is
         // full, the disk is deleted anyway.
         if request.is_some()
-            && let Ok(BeginOutcome::New(progress)) = self.context.operations.begin_once(request, "delete", tenant, id)
+            && let Ok(BeginOutcome::New(progress)) =
+                self.requests.operations().begin_once(request, "delete", tenant, id)
         {
             progress.done();
         }
@@ -211,9 +215,9 @@ impl DiskBackend for NodeBackend {
     }
 
     async fn abandon_disk(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
-        let record = self.record(tenant, name)?;
+        let record = self.requests.record(tenant, name)?;
         let command = Command::UseDisk { machine: record.id, own: false, expected_revision: write.if_revision };
-        let outcome = self.write(write, command).await?;
+        let outcome = self.requests.write(write, command).await?;
         Ok(self.written_view(&outcome, record).await)
     }
 }

@@ -4,7 +4,7 @@
 
 use fabric::model::{MachineSpec, VolumeMount};
 use raft_store::codes;
-use smartnode_api::failure::Failure;
+use smartnode_api_types::failure::Failure;
 
 /// Checks an update that changes the image of the machine or service `name`.
 pub fn check_new_image(noun: &str, name: &str, before: &MachineSpec, after: &MachineSpec) -> Result<(), Failure> {

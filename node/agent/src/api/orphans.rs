@@ -5,21 +5,21 @@ use std::collections::BTreeSet;
 use fabric::ids::NodeId;
 use fabric::model::Name;
 use futures_util::future::join_all;
-use smartnode_machines::data_age::{self, DATA_AGES_LEVEL};
 
-use super::NodeBackend;
+use crate::agent::Agent;
+use crate::data_age::{self, DATA_AGES_LEVEL};
 
 /// Data on a node whose machine or volume is no longer in the ledger.
-pub(super) struct Orphan {
+pub struct Orphan {
     pub node: NodeId,
     pub id: String,
     pub tenant: Name,
 }
 
-impl NodeBackend {
+impl Agent {
     /// The ids of orphans that are older than their tenant, or whose age is unknown.
-    pub(super) async fn foreign_orphans(&self, orphans: Vec<Orphan>) -> BTreeSet<String> {
-        if self.cluster.ledger.read(|state| state.settings.feature_level < DATA_AGES_LEVEL) {
+    pub async fn foreign_orphans(&self, orphans: Vec<Orphan>) -> BTreeSet<String> {
+        if self.cluster.ledger().read(|state| state.settings.feature_level < DATA_AGES_LEVEL) {
             return BTreeSet::new();
         }
         let nodes: BTreeSet<NodeId> = orphans.iter().map(|orphan| orphan.node).collect();
@@ -28,11 +28,11 @@ impl NodeBackend {
     }
 
     async fn foreign_on_node(&self, node: NodeId, orphans: &[Orphan]) -> Vec<String> {
-        let ages_ms = data_age::fetch(&self.context, node).await.unwrap_or_default().ages_ms;
-        let now_ms = self.cluster.ledger.now_ms();
+        let ages_ms = data_age::fetch(self, node).await.unwrap_or_default().ages_ms;
+        let now_ms = self.cluster.ledger().now_ms();
         let is_own = |orphan: &Orphan| {
             let (_, age_ms) = ages_ms.iter().find(|(id, _)| *id == orphan.id)?;
-            self.cluster.ledger.read(|state| {
+            self.cluster.ledger().read(|state| {
                 let tenant = state.tenants.get(&orphan.tenant)?;
                 Some(state.time_of(tenant.created_ms) <= now_ms.saturating_sub(*age_ms))
             })

@@ -2,6 +2,18 @@
 
 use smartnode_settings::limits::{METRICS_BYTES_MAX, METRICS_LINE_BYTES_MAX};
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SampleError {
+    #[error("it serves more than {METRICS_BYTES_MAX} bytes")]
+    ResponseTooLong,
+    #[error("it serves a line of more than {METRICS_LINE_BYTES_MAX} bytes")]
+    LineTooLong,
+    #[error("its {metric} is no number")]
+    NotFinite { metric: String },
+    #[error("it serves no {metric}")]
+    Missing { metric: String },
+}
+
 /// Sums all samples of one metric in a streamed response.
 #[derive(Debug)]
 pub struct Samples<'a> {
@@ -18,10 +30,10 @@ impl<'a> Samples<'a> {
     }
 
     /// Parses the next chunk. Fails if the response or a line is too long.
-    pub fn feed(&mut self, chunk: &[u8]) -> Result<(), String> {
+    pub fn feed(&mut self, chunk: &[u8]) -> Result<(), SampleError> {
         self.bytes += chunk.len();
         if self.bytes > METRICS_BYTES_MAX {
-            return Err(format!("it serves more than {METRICS_BYTES_MAX} bytes"));
+            return Err(SampleError::ResponseTooLong);
         }
         let mut lines = chunk.split(|byte| *byte == b'\n');
         self.line.extend_from_slice(lines.next().unwrap_or_default());
@@ -30,7 +42,7 @@ impl<'a> Samples<'a> {
             self.line.extend_from_slice(next);
         }
         match self.line.len() > METRICS_LINE_BYTES_MAX {
-            true => Err(format!("it serves a line of more than {METRICS_LINE_BYTES_MAX} bytes")),
+            true => Err(SampleError::LineTooLong),
             false => Ok(()),
         }
     }
@@ -43,13 +55,13 @@ impl<'a> Samples<'a> {
     }
 
     /// Returns the sum in thousandths. Fails if the metric is missing or not finite.
-    pub fn finish(mut self) -> Result<u64, String> {
+    pub fn finish(mut self) -> Result<u64, SampleError> {
         self.end_line();
         match self.sum {
             // The cast clamps a negative sum to 0, which means no load.
             Some(sum) if sum.is_finite() => Ok((sum * 1_000.0).round() as u64),
-            Some(_) => Err(format!("its {} is no number", self.name)),
-            None => Err(format!("it serves no {}", self.name)),
+            Some(_) => Err(SampleError::NotFinite { metric: self.name.to_owned() }),
+            None => Err(SampleError::Missing { metric: self.name.to_owned() }),
         }
     }
 }
@@ -92,8 +104,7 @@ mod tests {
 
     fn sum(page: &str) -> Result<u64, String> {
         let mut samples = Samples::new("queue_length");
-        samples.feed(page.as_bytes())?;
-        samples.finish()
+        samples.feed(page.as_bytes()).and_then(|()| samples.finish()).map_err(|error| error.to_string())
     }
 
     #[test]

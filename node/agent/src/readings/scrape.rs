@@ -2,41 +2,47 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT, HOST};
 use axum::http::{Request, StatusCode};
-use fabric::human::{self, with_causes};
 use fabric::ids::MachineId;
 use fabric::model::Metric;
 use futures_util::StreamExt;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::status_details::Metrics;
+use smartnode_cluster::status_details::Metrics;
 use smartnode_runtime::Duplex;
 use smartnode_settings::limits::METRICS_TIMEOUT;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Reading;
 use super::samples::Samples;
-use crate::hosting::Hosting;
+use super::{Reading, ReadingError};
+use crate::agent::Agent;
 use crate::ports::{EXPOSED, resolve_port};
 
-/// Returns the cached readings of local machines, and refreshes stale ones.
-pub fn readings(cluster: &Cluster, hosting: &Hosting, metrics: &Metrics) -> BTreeMap<MachineId, Reading> {
-    hosting.readings.get(metrics, |machine, metric| read(cluster.clone(), hosting.clone(), machine, metric))
+#[derive(Debug, thiserror::Error)]
+#[error("it answers {path} with {status}")]
+struct UnexpectedStatus {
+    path: String,
+    status: StatusCode,
 }
 
-async fn read(cluster: Cluster, hosting: Hosting, machine: MachineId, metric: Metric) -> Reading {
+/// Returns the cached readings of local machines, and refreshes stale ones.
+pub fn readings(agent: &Agent, metrics: &Metrics) -> BTreeMap<MachineId, Reading> {
+    agent.readings.get(metrics, |machine, metric| read(agent.shared(), machine, metric))
+}
+
+async fn read(agent: Arc<Agent>, machine: MachineId, metric: Metric) -> Reading {
     let reading = async {
-        let port = resolve_port(&cluster, &hosting, machine, metric.port.unwrap_or(EXPOSED)).await?;
-        scrape(hosting.runtime.connect(machine, port).await?, &metric).await
+        let port = resolve_port(&agent, machine, metric.port.unwrap_or(EXPOSED)).await?;
+        scrape(agent.runtime.connect(machine, port).await?, &metric).await
     };
     match timeout(METRICS_TIMEOUT, reading).await {
-        Ok(reading) => reading.map_err(|error| with_causes(&*error)),
-        Err(_) => Err(format!("no answer within {}", human::duration(METRICS_TIMEOUT))),
+        Ok(reading) => reading.map_err(|error| ReadingError::Scrape(error.into())),
+        Err(_) => Err(ReadingError::Timeout),
     }
 }
 
@@ -47,7 +53,7 @@ async fn scrape(stream: Box<dyn Duplex>, metric: &Metric) -> Result<u64, Box<dyn
     let request = Request::get(&metric.path).header(HOST, "localhost").header(ACCEPT, "text/plain;version=0.0.4");
     let response = sender.send_request(request.body(Body::empty())?).await?;
     if response.status() != StatusCode::OK {
-        return Err(format!("it answers {} with {}", metric.path, response.status()).into());
+        return Err(UnexpectedStatus { path: metric.path.clone(), status: response.status() }.into());
     }
     let mut parts = Body::new(response.into_body()).into_data_stream();
     let mut samples = Samples::new(&metric.name);
@@ -64,7 +70,7 @@ mod tests {
     use super::*;
 
     /// Scrapes a mock server that sends `response`.
-    async fn scrape_mock(response: &str) -> Reading {
+    async fn scrape_mock(response: &str) -> Result<u64, String> {
         let (client, mut server) = duplex(4_096);
         let metric =
             Metric { name: "queue_length".into(), target_millis: 1, path: "/metrics?all".into(), port: Some(9_090) };
@@ -79,7 +85,7 @@ mod tests {
         };
         let (reading, request) = tokio::join!(scrape(Box::new(client), &metric), serve);
         assert!(request.starts_with("GET /metrics?all HTTP/1.1\r\n"), "{request}");
-        reading.map_err(|error| with_causes(&*error))
+        reading.map_err(|error| ReadingError::Scrape(error.into()).to_string())
     }
 
     #[tokio::test]

@@ -13,13 +13,10 @@ use std::time::Duration;
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Capacity, Desired, MachineRecord, MachineSpec, Placement, Restart};
-use smartnode_member::disk_space::DiskSpaceState;
-use smartnode_runtime::{INCOMING_EPOCH, Limits};
+use smartnode_cluster::disk_space::DiskSpaceState;
+use smartnode_runtime::{INCOMING_EPOCH, Limits, Observed};
 
 pub mod backoff;
-pub mod driver;
-mod image;
-pub mod locks;
 
 /// The state of a machine on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,6 +135,22 @@ pub enum Action {
     VerifyAbsent(MachineId),
     /// This node has a lease again: let it run.
     Thaw(MachineId),
+}
+
+/// The part of an observed machine that the decision needs.
+pub fn local_machine(observed: &Observed) -> LocalMachine {
+    use fabric::model::MachineState::{Exited, Failed, Frozen};
+    let phase = match observed.status.state {
+        _ if observed.image.is_none() && observed.is_up() => Phase::Unrecorded,
+        Frozen => Phase::Frozen,
+        _ if observed.image.is_none() => Phase::Damaged,
+        Failed if observed.lost => Phase::Lost,
+        Exited => Phase::Exited(observed.status.exit_code.unwrap_or_default()),
+        Failed => Phase::Failed,
+        _ if observed.is_up() => Phase::Up,
+        _ => Phase::Down,
+    };
+    LocalMachine { epoch: observed.epoch, restarts: observed.requested_restarts, limits: observed.limits, phase }
 }
 
 pub fn decide(inputs: &Inputs<'_>) -> Vec<Action> {
@@ -307,7 +320,7 @@ fn restarts_when_lost(record: &MachineRecord) -> bool {
 
 /// Machines that lost their supervisor or host and must be restarted here. After failed starts, the ledger sets the
 /// backoff instead.
-fn lost(inputs: &Inputs<'_>) -> BTreeSet<MachineId> {
+pub fn lost(inputs: &Inputs<'_>) -> BTreeSet<MachineId> {
     let is_lost = |id: &MachineId, local: &LocalMachine| {
         let record = inputs.records.get(id).filter(|record| record.desired == Desired::Running);
         let here = |placement: Placement| placement.node == inputs.me && placement.epoch == local.epoch;
@@ -321,7 +334,7 @@ fn lost(inputs: &Inputs<'_>) -> BTreeSet<MachineId> {
 }
 
 /// Time until the first of this node's failed machines may be tried again.
-fn next_retry_in(records: &BTreeMap<MachineId, MachineRecord>, me: NodeId, now_ms: u64) -> Option<Duration> {
+pub fn next_retry_in(records: &BTreeMap<MachineId, MachineRecord>, me: NodeId, now_ms: u64) -> Option<Duration> {
     let is_local = |record: &&MachineRecord| record.placement.is_some_and(|placement| placement.node == me);
     let left_ms = |record: &MachineRecord| record.not_before_ms.checked_sub(now_ms).filter(|left_ms| *left_ms > 0);
     records.values().filter(is_local).filter_map(left_ms).min().map(Duration::from_millis)

@@ -1,6 +1,6 @@
 use fabric::ids::MoveId;
 use fabric::model::{AbandonedDisk, MoveV1, PreviousOwnerV1};
-use smartnode_member::fixtures::{self, placed};
+use smartnode_cluster::fixtures::{self, placed};
 
 use super::*;
 

@@ -1,5 +1,6 @@
 //! Machine logs from any node: read from the owner, followed across moves, and copied along when a machine moves.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{MachineId, NodeId};
@@ -8,19 +9,18 @@ use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::transport::{Class, Stream, StreamRequest};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::backend::LogLine;
-use smartnode_api::failure::Failure;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc::{LOGS, LogLineV1, LogsRequestV1, read, require_voter};
-use smartnode_member::streams::{accept, read_frame};
+use smartnode_api_types::backend::LogLine;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::rpc::{LOGS, LogLineV1, LogsRequestV1, read, require_voter};
+use smartnode_cluster::streams::{accept, read_frame};
+use smartnode_cluster::{Cluster, Starting, started};
 use smartnode_runtime::log::{Line, LogChunk, Position, Selection, SelectionV1};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{acquire_share, is_unsupported};
-use crate::context::{Context, Starting, started};
-use crate::hosting::Hosting;
+use crate::agent::Agent;
 
 /// A stream of log chunks.
 pub const LOG: Kind = 357;
@@ -44,13 +44,13 @@ pub struct LogRequestV1 {
 records!(LogRequestV1 = (421, 1));
 
 /// Serves [`LOG`].
-pub async fn serve(starting: Starting, request: StreamRequest) {
+pub async fn serve(starting: Starting<Agent>, request: StreamRequest) {
     let prepared = async {
-        let context = started(&starting)?;
+        let agent = started(&starting)?;
         let header: LogRequestV1 = read(&request.header)?;
-        authorize(&context.cluster, request.peer, header.machine)?;
-        let share = acquire_share(&context, &request, header.machine)?;
-        let parts = context.hosting.runtime.read_log(header.machine, header.selection).await;
+        authorize(&agent.cluster, request.peer, header.machine)?;
+        let share = acquire_share(&agent, &request, header.machine)?;
+        let parts = agent.runtime.read_log(header.machine, header.selection).await;
         parts.map(|parts| (parts, share)).map_err(Refusal::from)
     };
     let prepared = prepared.await;
@@ -73,7 +73,7 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), parts: &mut mpsc::Receiver<Log
 
 /// Checks that a peer may read a machine's log: a worker only if the machine is on it, or is moving there.
 fn authorize(cluster: &Cluster, peer: Peer, machine: MachineId) -> Result<(), Refusal> {
-    let is_owner = cluster.ledger.read(|state| {
+    let is_owner = cluster.ledger().read(|state| {
         let placement = state.machines.get(&machine).and_then(|record| record.placement);
         placement.is_some_and(|at| at.node == peer.id || at.moving.is_some_and(|moving| moving.to == peer.id))
     });
@@ -93,16 +93,17 @@ enum Source {
 
 impl Source {
     async fn open(
-        (cluster, hosting): (&Cluster, &Hosting),
+        agent: &Agent,
         owner: NodeId,
         machine: MachineId,
         selection: Selection,
         open_timeout: Duration,
     ) -> Result<Self, Refusal> {
-        if owner == cluster.me {
-            return Ok(Source::Local(hosting.runtime.read_log(machine, selection).await?));
+        let cluster = &agent.cluster;
+        if owner == cluster.me() {
+            return Ok(Source::Local(agent.runtime.read_log(machine, selection).await?));
         }
-        let open = |kind, header| cluster.transport.open(owner, Class::Session, kind, header, open_timeout);
+        let open = |kind, header| cluster.transport().open(owner, Class::Session, kind, header, open_timeout);
         match open(LOG, wire::encode(&LogRequestV1 { machine, selection })).await {
             Err(error) if is_unsupported(&error) => {
                 let ask = LogsRequestV1 { machine, tail: tail_of(&selection), follow: selection.follow };
@@ -144,8 +145,7 @@ fn tail_of(selection: &Selection) -> Option<u32> {
 
 /// Reads a machine's log for a client, and follows it from node to node.
 pub struct Reader {
-    cluster: Cluster,
-    hosting: Hosting,
+    agent: Arc<Agent>,
     machine: MachineId,
     selection: Selection,
     /// The node from which the log is read.
@@ -159,18 +159,12 @@ pub struct Reader {
 
 impl Reader {
     /// Fails if the owner is unreachable or lacks the machine. When following, a missing machine is not an error.
-    pub async fn open(
-        context: &Context,
-        owner: NodeId,
-        machine: MachineId,
-        selection: Selection,
-    ) -> Result<Self, Refusal> {
-        let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
-        let source = match Source::open((&cluster, &hosting), owner, machine, selection, OPEN_TIMEOUT).await {
+    pub async fn open(agent: &Agent, owner: NodeId, machine: MachineId, selection: Selection) -> Result<Self, Refusal> {
+        let source = match Source::open(agent, owner, machine, selection, OPEN_TIMEOUT).await {
             Err(refusal) if selection.follow && refusal.code == "not-found" => None,
             opened => Some(opened?),
         };
-        Ok(Reader { cluster, hosting, machine, selection, owner, source, last: None, lines: vec![] })
+        Ok(Reader { agent: agent.shared(), machine, selection, owner, source, last: None, lines: vec![] })
     }
 
     /// The next line; none at the end.
@@ -206,18 +200,17 @@ impl Reader {
     async fn reopen(&mut self) -> Option<()> {
         tokio::select! {
             biased;
-            () = self.cluster.shutdown.cancelled() => return None,
+            () = self.agent.cluster.shutdown().cancelled() => return None,
             () = tokio::time::sleep(REOPEN_DELAY) => {}
         }
-        let now_ms = self.cluster.clock.wall().as_millis() as u64;
-        let record = self.cluster.ledger.read(|state| state.machines.get(&self.machine).cloned())?;
+        let now_ms = self.agent.cluster.clock().wall().as_millis() as u64;
+        let record = self.agent.cluster.ledger().read(|state| state.machines.get(&self.machine).cloned())?;
         if !expects_output(&record) || self.selection.until_ms.is_some_and(|until| now_ms >= until) {
             return None;
         }
         let Some(placement) = record.placement else { return Some(()) };
         let selection = resume_selection(self.selection, self.last, placement.node);
-        let parts = (&self.cluster, &self.hosting);
-        if let Ok(source) = Source::open(parts, placement.node, self.machine, selection, OPEN_TIMEOUT).await {
+        if let Ok(source) = Source::open(&self.agent, placement.node, self.machine, selection, OPEN_TIMEOUT).await {
             (self.owner, self.source) = (placement.node, Some(source));
         }
         Some(())
@@ -240,17 +233,17 @@ fn resume_selection(requested: Selection, last: Option<(NodeId, Position)>, owne
 
 /// Imports a moved machine's log from its former node. Must run before the placement is confirmed, after which that
 /// node deletes the log. Errors never fail the move.
-pub async fn import(context: &Context, record: &MachineRecord) {
+pub async fn import(agent: &Agent, record: &MachineRecord) {
     let Some(placement) = record.placement.filter(|placement| !placement.confirmed && !placement.fresh) else { return };
-    let Some(from) = placement.previous.map(|previous| previous.node).filter(|node| *node != context.cluster.me) else {
+    let Some(from) = placement.previous.map(|previous| previous.node).filter(|node| *node != agent.cluster.me()) else {
         return;
     };
-    let (cluster, hosting) = (&context.cluster, &context.hosting);
+    let cluster = &agent.cluster;
     let selection = Selection { last_bytes: Some(IMPORT_BYTES_MAX), ..Selection::default() };
-    let Ok(mut source) = Source::open((cluster, hosting), from, record.id, selection, IMPORT_TIMEOUTS.0).await else {
+    let Ok(mut source) = Source::open(agent, from, record.id, selection, IMPORT_TIMEOUTS.0).await else {
         return;
     };
-    let name = cluster.ledger.read(|state| state.nodes.get(&from).map(|node| node.name.to_string()));
+    let name = cluster.ledger().read(|state| state.nodes.get(&from).map(|node| node.name.to_string()));
     let (sender, parts) = mpsc::channel(1);
     let reading = async move {
         while let Ok(Some(part)) = source.next().await {
@@ -260,7 +253,7 @@ pub async fn import(context: &Context, record: &MachineRecord) {
         }
     };
     let name = name.unwrap_or_else(|| from.short());
-    let imported = hosting.runtime.import_log(record.id, &name, parts);
+    let imported = agent.runtime.import_log(record.id, &name, parts);
     // After a time-out, the part that has arrived is kept: `reading` is dropped with the sender, which ends `parts`.
     let (_timed_out, imported) = tokio::join!(timeout(IMPORT_TIMEOUTS.1, reading), imported);
     if let Err(error) = imported {
@@ -287,7 +280,7 @@ mod tests {
 
     #[test]
     fn output_is_expected_while_machine_should_run() {
-        let mut machine = smartnode_member::fixtures::machine(3, None);
+        let mut machine = smartnode_cluster::fixtures::machine(3, None);
         machine.desired = Desired::Running;
         assert!(expects_output(&machine), "it restarts, moves, or waits for a node");
         machine.desired = Desired::Stopped;

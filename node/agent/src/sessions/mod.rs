@@ -18,15 +18,16 @@ use fabric::shares::{Share, Shares};
 use fabric::transport::{Class, Stream, StreamRequest, StreamRouter};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::backend::Duplex;
-use smartnode_member::rpc::{EXEC, ExecRequestV1, read, require_voter};
-use smartnode_member::streams::accept;
+use smartnode_api_types::backend::Duplex;
+use smartnode_cluster::rpc::{EXEC, ExecRequestV1, read, require_voter};
+use smartnode_cluster::streams::accept;
+use smartnode_cluster::{Starting, started};
 use smartnode_runtime::limits::CONSOLES_MAX;
 use smartnode_runtime::session::{self, Request, RequestV1, Session};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::context::{Context, Starting, started};
-use crate::reconcile::locks::MachineGuard;
+use crate::agent::Agent;
+use crate::locks::MachineGuard;
 
 /// A stream that carries a session in a machine: frames of `api::frames`.
 pub const SESSION: Kind = 356;
@@ -58,7 +59,7 @@ static SESSIONS: LazyLock<Arc<Shares<Option<Name>>>> = LazyLock::new(|| Shares::
 static CONSOLES: LazyLock<Arc<Shares<MachineId>>> = LazyLock::new(|| Shares::new(SESSIONS_MAX, CONSOLES_MAX));
 
 /// Registers the session and log stream handlers.
-pub fn register(streams: &mut StreamRouter, starting: &Starting) {
+pub fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     let handle = starting.clone();
     streams.on(SESSION, move |request| serve(handle.clone(), request));
     let handle = starting.clone();
@@ -98,21 +99,21 @@ impl OpenSession {
 ///
 /// # Errors
 /// `busy` at a limit; also fails if the machine is not running or the command cannot start.
-pub async fn open_local(context: &Context, machine: MachineId, request: &Request) -> Result<OpenSession, Refusal> {
-    let permits = acquire_permits(tenant_of(context, machine), machine, request)?;
+pub async fn open_local(agent: &Agent, machine: MachineId, request: &Request) -> Result<OpenSession, Refusal> {
+    let permits = acquire_permits(tenant_of(agent, machine), machine, request)?;
     let (mut lock, mut idle) = (None, None);
     if matches!(request, Request::CopyFiles(_)) {
         idle = Some(COPY_IDLE);
-        lock = keep_down(context, machine).await?;
+        lock = keep_down(agent, machine).await?;
     }
-    let session = context.hosting.runtime.open_session(machine, request).await?;
+    let session = agent.runtime.open_session(machine, request).await?;
     Ok(OpenSession { session, idle, _permits: permits, _lock: lock })
 }
 
 /// The tenant whose share a machine uses: its own, or the one at the top of its tree.
-fn tenant_of(context: &Context, machine: MachineId) -> Option<Name> {
-    let tenant = context.cluster.ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone()))?;
-    Some(context.cluster.ledger.bounds_of(&tenant).map_or(tenant, |bounds| bounds.root))
+fn tenant_of(agent: &Agent, machine: MachineId) -> Option<Name> {
+    let tenant = agent.cluster.ledger().read(|state| Some(state.machines.get(&machine)?.tenant.clone()))?;
+    Some(agent.cluster.ledger().bounds_of(&tenant).map_or(tenant, |bounds| bounds.root))
 }
 
 /// Counts a peer's stream to a machine against the share of the machine's tenant: a peer may have a limited number of
@@ -121,11 +122,11 @@ fn tenant_of(context: &Context, machine: MachineId) -> Option<Name> {
 /// # Errors
 /// `busy` when the tenant has half of those that others leave free.
 pub fn acquire_share(
-    context: &Context,
+    agent: &Agent,
     request: &StreamRequest,
     machine: MachineId,
 ) -> Result<Option<Share<Option<Name>>>, Refusal> {
-    let (ledger, tenant) = (&context.cluster.ledger, tenant_of(context, machine));
+    let (ledger, tenant) = (agent.cluster.ledger(), tenant_of(agent, machine));
     let bounds =
         ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone())).and_then(|own| ledger.bounds_of(&own));
     // Streams to published ports use a separate connection, which unrestricted tenants may use without limit.
@@ -161,15 +162,15 @@ fn acquire_permits(tenant: Option<Name>, machine: MachineId, request: &Request) 
 
 /// Keeps a stopped machine down and on this node: its disk must not be mounted twice, or move while files are written
 /// to it.
-async fn keep_down(context: &Context, machine: MachineId) -> Result<Option<MachineGuard>, Refusal> {
+async fn keep_down(agent: &Agent, machine: MachineId) -> Result<Option<MachineGuard>, Refusal> {
     let is_up = async || {
-        let observed = context.hosting.runtime.list().await?;
+        let observed = agent.runtime.list().await?;
         Ok::<_, Refusal>(observed.iter().any(|observed| observed.id == machine && observed.is_up()))
     };
     if is_up().await? {
         return Ok(None);
     }
-    let lock = context.locks.wait_for_move(machine, LOCK_TIMEOUT).await;
+    let lock = agent.locks.wait_for_move(machine, LOCK_TIMEOUT).await;
     let lock = lock.ok_or_else(|| {
         Refusal::new("conflict", "the machine is being started, moved or copied").hint("try again in a moment")
     })?;
@@ -178,13 +179,13 @@ async fn keep_down(context: &Context, machine: MachineId) -> Result<Option<Machi
 }
 
 /// Serves [`SESSION`].
-async fn serve(starting: Starting, request: StreamRequest) {
+async fn serve(starting: Starting<Agent>, request: StreamRequest) {
     let prepared = async {
         require_voter(request.peer)?;
-        let context = started(&starting)?;
+        let agent = started(&starting)?;
         let header: SessionRequestV1 = read(&request.header)?;
-        let share = acquire_share(&context, &request, header.machine)?;
-        open_local(&context, header.machine, &header.request).await.map(|opened| (opened, share))
+        let share = acquire_share(&agent, &request, header.machine)?;
+        open_local(&agent, header.machine, &header.request).await.map(|opened| (opened, share))
     };
     let prepared = prepared.await;
     if let Some((stream, (opened, _share))) = accept(request, prepared).await {
@@ -196,14 +197,9 @@ async fn serve(starting: Starting, request: StreamRequest) {
 ///
 /// # Errors
 /// As [`open_local`]; `unsupported` if the owner is too old for this kind of session.
-pub async fn open(
-    context: &Arc<Context>,
-    owner: NodeId,
-    machine: MachineId,
-    request: Request,
-) -> Result<Duplex, Refusal> {
-    if owner == context.cluster.me {
-        let opened = open_local(context, machine, &request).await?;
+pub async fn open(agent: &Agent, owner: NodeId, machine: MachineId, request: Request) -> Result<Duplex, Refusal> {
+    if owner == agent.cluster.me() {
+        let opened = open_local(agent, machine, &request).await?;
         let (client, server) = tokio::io::duplex(PIPE_BYTES);
         tokio::spawn(opened.relay(server));
         return Ok(Box::new(client));
@@ -214,10 +210,10 @@ pub async fn open(
         }
         request => (SESSION, wire::encode(&SessionRequestV1 { machine, request })),
     };
-    match context.cluster.transport.open(owner, Class::Session, kind, header, OPEN_TIMEOUT).await {
+    match agent.cluster.transport().open(owner, Class::Session, kind, header, OPEN_TIMEOUT).await {
         Ok(stream) => Ok(Box::new(stream)),
-        Err(error) if is_unsupported(&error) => Err(too_old(&context.cluster.node_name(owner))),
-        Err(error) => Err(context.cluster.refusal(error)),
+        Err(error) if is_unsupported(&error) => Err(too_old(&agent.cluster.node_name(owner))),
+        Err(error) => Err(agent.cluster.refusal(error)),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use smartnode_api::frames::ExecFrame;
+use smartnode_api_types::frames::ExecFrame;
 use smartnode_runtime::ExecStream;
 use smartnode_runtime::session::{Session, Terminal};
 use smartnode_runtime::terminal::WindowSize;

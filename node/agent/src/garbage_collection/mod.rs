@@ -8,7 +8,7 @@
 use fabric::ids::NodeId;
 use fabric::model::MachineRecord;
 
-use crate::migration::marker::MarkerV1;
+use crate::move_markers::MarkerV1;
 
 pub mod driver;
 

@@ -1,6 +1,6 @@
 use fabric::ids::{MachineId, MoveId};
 use fabric::model::{MoveV1, Placement, PreviousOwnerV1};
-use smartnode_member::fixtures;
+use smartnode_cluster::fixtures;
 
 use super::*;
 

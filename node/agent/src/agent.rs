@@ -1,0 +1,201 @@
+//! The [`Agent`] handle and its state. Most methods are defined beside their subject.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use fabric::ids::MachineId;
+use fabric::model::Capacity;
+use fabric::rpc::Refusal;
+use smartnode_cluster::disk_space::{DiskSpaceState, IncomingBytes};
+use smartnode_cluster::{Cluster, Host, Requests, offered};
+use smartnode_images::ImageService;
+use smartnode_runtime::Runtime;
+use smartnode_scheduler::Scheduler;
+use smartnode_storage::transfer::Layers;
+use smartnode_storage::volumes::Volumes;
+use smartnode_tenancy::Tenancy;
+use tokio::sync::watch;
+
+use crate::engine::Engine;
+use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, TelemetryHooks, VolumeHooks};
+use crate::lease::Lease;
+use crate::locks::MachineLocks;
+use crate::move_markers::MoveMarkers;
+use crate::readings::Readings;
+use crate::reconcile::backoff::Retries;
+
+/// The arguments of [`Agent::new`].
+pub struct AgentParts {
+    pub requests: Requests,
+    pub scheduler: Arc<Scheduler>,
+    pub tenancy: Arc<Tenancy>,
+    pub images: Arc<ImageService>,
+    pub host: Arc<dyn Host>,
+    pub runtime: Arc<dyn Runtime>,
+    pub layers: Arc<dyn Layers>,
+    pub volume_store: Arc<dyn Volumes>,
+}
+
+/// Runs the machines that the ledger assigns to this node.
+pub struct Agent {
+    this: Weak<Agent>,
+    hooks: OnceLock<AgentHooks>,
+    /// Disk space claimed by layers and volumes that are arriving.
+    incoming_bytes: IncomingBytes,
+    pub(crate) cluster: Cluster,
+    pub(crate) requests: Requests,
+    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) tenancy: Arc<Tenancy>,
+    pub(crate) images: Arc<ImageService>,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) layers: Arc<dyn Layers>,
+    pub(crate) volume_store: Arc<dyn Volumes>,
+    /// The resources that the host offers to machines.
+    pub(crate) offered: Capacity,
+    /// The node's right to run exclusive machines.
+    pub(crate) lease: Lease,
+    /// Locks on machines with an action or move in progress.
+    pub(crate) locks: MachineLocks,
+    pub(crate) markers: MoveMarkers,
+    /// The node binary, for machines that run it.
+    pub(crate) engine: Engine,
+    /// Whether the host's disk is full, and which machines are stopped for that or blocked by a limit.
+    pub(crate) disk_space: watch::Sender<DiskSpaceState>,
+    /// The machines that are blocked because their tenant's budget is exhausted.
+    pub(crate) over_budget: Mutex<BTreeSet<MachineId>>,
+    /// Restart backoff of machines that lost their supervisor.
+    pub(crate) retries: watch::Sender<Retries>,
+    /// Cached autoscaling metrics.
+    pub(crate) readings: Readings,
+}
+
+fabric::declare_send_sync!(Agent);
+
+impl Agent {
+    /// Checks the host's disk space immediately.
+    pub fn new(parts: AgentParts) -> Arc<Self> {
+        let AgentParts { requests, scheduler, tenancy, images, host, runtime, layers, volume_store } = parts;
+        let cluster = requests.cluster().clone();
+        let disk_space = watch::Sender::new(DiskSpaceState::at_start(host.disk(), host.has_reserve()));
+        images.bind_disk_space(disk_space.subscribe());
+        Arc::new_cyclic(|this| Agent {
+            this: this.clone(),
+            hooks: OnceLock::new(),
+            incoming_bytes: IncomingBytes::default(),
+            offered: offered(host.total()),
+            lease: Lease::new(cluster.clone(), runtime.clone()),
+            locks: MachineLocks::default(),
+            markers: MoveMarkers::new(&cluster.seams().disk),
+            engine: Engine::default(),
+            over_budget: Mutex::default(),
+            retries: watch::Sender::default(),
+            readings: Readings::default(),
+            disk_space,
+            cluster,
+            requests,
+            scheduler,
+            tenancy,
+            images,
+            host,
+            runtime,
+            layers,
+            volume_store,
+        })
+    }
+
+    /// Call this once, before [`Agent::resume`] and [`Agent::tasks`].
+    pub fn bind(&self, hooks: AgentHooks) {
+        let _ = self.hooks.set(hooks);
+    }
+
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    pub fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    pub fn images(&self) -> &Arc<ImageService> {
+        &self.images
+    }
+
+    pub fn host(&self) -> &Arc<dyn Host> {
+        &self.host
+    }
+
+    pub fn runtime(&self) -> &Arc<dyn Runtime> {
+        &self.runtime
+    }
+
+    pub fn layers(&self) -> &Arc<dyn Layers> {
+        &self.layers
+    }
+
+    pub fn volume_store(&self) -> &Arc<dyn Volumes> {
+        &self.volume_store
+    }
+
+    pub fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    pub fn locks(&self) -> &MachineLocks {
+        &self.locks
+    }
+
+    pub fn markers(&self) -> &MoveMarkers {
+        &self.markers
+    }
+
+    pub fn incoming_bytes(&self) -> &IncomingBytes {
+        &self.incoming_bytes
+    }
+
+    pub fn offered(&self) -> Capacity {
+        self.offered
+    }
+
+    pub fn disk_space(&self) -> DiskSpaceState {
+        self.disk_space.borrow().clone()
+    }
+
+    pub fn watch_disk_space(&self) -> watch::Receiver<DiskSpaceState> {
+        self.disk_space.subscribe()
+    }
+
+    /// An owned handle, for work that outlives a request.
+    pub(crate) fn shared(&self) -> Arc<Self> {
+        self.this.upgrade().expect("only constructed inside an Arc")
+    }
+
+    fn hook<T: ?Sized>(&self, select: fn(&AgentHooks) -> &Weak<T>) -> Result<Arc<T>, Refusal> {
+        let hook = self.hooks.get().and_then(|hooks| select(hooks).upgrade());
+        hook.ok_or_else(|| Refusal::new(STOPPING, "the node is stopping"))
+    }
+
+    pub(crate) fn volumes(&self) -> Result<Arc<dyn VolumeHooks>, Refusal> {
+        self.hook(|hooks| &hooks.volumes)
+    }
+
+    pub(crate) fn migration(&self) -> Result<Arc<dyn MigrationHooks>, Refusal> {
+        self.hook(|hooks| &hooks.migration)
+    }
+
+    pub(crate) fn network(&self) -> Result<Arc<dyn NetworkHooks>, Refusal> {
+        self.hook(|hooks| &hooks.network)
+    }
+
+    pub(crate) fn telemetry(&self) -> Result<Arc<dyn TelemetryHooks>, Refusal> {
+        self.hook(|hooks| &hooks.telemetry)
+    }
+
+    pub(crate) fn port_errors(&self) -> BTreeMap<MachineId, String> {
+        self.network().map(|network| network.port_errors()).unwrap_or_default()
+    }
+
+    pub(crate) fn cpu_millis(&self, machine: MachineId) -> Option<u64> {
+        self.telemetry().ok()?.cpu_millis(machine)
+    }
+}

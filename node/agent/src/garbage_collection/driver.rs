@@ -1,0 +1,129 @@
+//! Runs garbage collection in bounded passes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::{Digest, MoveId};
+use smartnode_cluster::Cluster;
+use smartnode_images::{filter_referenced, referenced_images};
+use smartnode_runtime::DualTimestamp;
+
+use super::is_needed;
+use crate::agent::Agent;
+use crate::move_markers::{MarkerV1, MoveMarkers};
+
+/// A starting daemon has more urgent work.
+const INITIAL_DELAY: Duration = Duration::from_secs(5);
+const GC_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of staged layers removed per pass.
+const LAYERS_MAX: usize = 8;
+/// How long disks and volume contents stay quarantined. They may hold data that exists nowhere else.
+pub const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The current time by the host and ledger clocks.
+pub fn quarantine_time(cluster: &Cluster) -> DualTimestamp {
+    DualTimestamp { host: cluster.clock().wall(), ledger: cluster.ledger().confirmed_stamp() }
+}
+
+/// Collects garbage until the node stops.
+pub async fn run(agent: Arc<Agent>) {
+    let mut pause = INITIAL_DELAY;
+    loop {
+        tokio::select! {
+            biased;
+            () = agent.cluster.shutdown().cancelled() => return,
+            () = tokio::time::sleep(pause) => {}
+        }
+        pause = GC_INTERVAL;
+        collect_layers(&agent, &agent.markers).await;
+        collect_images(&agent).await;
+        if let Err(error) = agent.runtime.sweep(quarantine_time(&agent.cluster), QUARANTINE).await {
+            tracing::warn!(error = &error as &dyn std::error::Error, "what no machine needs could not all be removed");
+        }
+    }
+}
+
+/// Removes the staged layers and markers of aborted moves.
+async fn collect_layers(agent: &Agent, markers: &MoveMarkers) {
+    let cluster = &agent.cluster;
+    // List the layers before reading the markers. A marker is written before its layer is staged, so every listed layer
+    // of an open move has one.
+    let staged = match agent.layers.staged() {
+        Ok(staged) => staged,
+        Err(error) => return tracing::warn!(error = &error as &dyn std::error::Error, "cannot list staged layers"),
+    };
+    let Some((incoming, stale)) = load_markers(cluster, markers) else { return };
+    let is_orphan = |id: &MoveId, incoming: &[MarkerV1], stale: &[MarkerV1]| {
+        !incoming.iter().any(|marker| marker.id == *id) || stale.iter().any(|marker| marker.id == *id)
+    };
+    if stale.is_empty() && !staged.iter().any(|id| is_orphan(id, &incoming, &stale)) {
+        return;
+    }
+    // This node's ledger replica may be older than the moves in question.
+    if cluster.ledger().linearizable().await.is_err() {
+        return;
+    }
+    let Some((incoming, stale)) = self::load_markers(cluster, markers) else { return };
+    let orphans: Vec<MoveId> =
+        staged.into_iter().filter(|id| is_orphan(id, &incoming, &stale)).take(LAYERS_MAX).collect();
+    for id in orphans {
+        match agent.layers.abort(id).await {
+            Ok(()) => tracing::info!(name: "layer-swept", %id, "removed the layer of a move that did not come about"),
+            Err(error) => tracing::warn!(%id, %error, "a staged layer was not removed"),
+        }
+    }
+    for marker in stale {
+        if let Err(error) = markers.incoming.remove(marker) {
+            tracing::warn!(%error, "the note of a move that did not come about stays");
+        }
+    }
+}
+
+/// All markers of incoming moves, and those that are stale according to the local ledger replica.
+fn load_markers(cluster: &Cluster, markers: &MoveMarkers) -> Option<(Vec<MarkerV1>, Vec<MarkerV1>)> {
+    let markers = markers
+        .incoming
+        .load()
+        .inspect_err(|error| tracing::warn!(%error, "the notes of moves cannot be read"))
+        .ok()?;
+    let stale = cluster.ledger().read(|state| {
+        let needed = |marker: &MarkerV1| is_needed(marker, state.machines.get(&marker.machine), cluster.me());
+        markers.iter().filter(|marker| !needed(marker)).copied().collect()
+    });
+    Some((markers, stale))
+}
+
+/// Removes images that neither the ledger nor a local machine references.
+async fn collect_images(agent: &Agent) {
+    let cluster = &agent.cluster;
+    let Some(mut needed) = needed_images(agent).await else { return };
+    let stored = agent.images.store().held();
+    let unneeded: Vec<Digest> = stored.iter().filter(|digest| !needed.contains(digest)).copied().collect();
+    if !unneeded.is_empty() {
+        // A stale ledger replica may lack the records that reference them.
+        let Ok(named) = filter_referenced(cluster, unneeded).await else { return };
+        let Some(now_needed) = needed_images(agent).await else { return };
+        needed = now_needed;
+        needed.extend(named);
+    }
+    match agent.images.store().collect(needed, cluster.clock().boottime()).await {
+        Ok(None) => {}
+        Ok(Some(damaged)) => {
+            let fetched = agent.images.store().fetch(damaged, cluster.image_sources(damaged)).await;
+            let fetched = fetched.map_or_else(|failure| failure.to_string(), |_| "done".to_owned());
+            tracing::warn!(image = %damaged, %fetched, "an image is damaged on this disk and is fetched anew");
+        }
+        Err(failure) => tracing::warn!(reason = %failure, "images that nobody needs were not removed"),
+    }
+}
+
+/// The images that must stay. None when this node's machines cannot be listed: they may use any image.
+async fn needed_images(agent: &Agent) -> Option<BTreeSet<Digest>> {
+    let observed = agent.runtime.list().await.ok()?;
+    let mut needed: BTreeSet<Digest> =
+        observed.into_iter().flat_map(|machine| [machine.image, machine.engine]).flatten().collect();
+    needed.extend(agent.engine.digests());
+    needed.extend(agent.cluster.ledger().read(referenced_images));
+    Some(needed)
+}

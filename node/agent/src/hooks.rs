@@ -1,0 +1,72 @@
+//! The launch steps and status details that higher packages supply to the agent.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use fabric::events::NewEvent;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{MachineRecord, MachineSpec};
+use fabric::rpc::Refusal;
+use smartnode_cluster::Progress;
+use smartnode_runtime::Launch;
+use smartnode_storage::volumes::AttachedVolume;
+
+/// Failure code of an action that outlives the node's other components: the machine is not at fault.
+pub const STOPPING: &str = "agent-stopping";
+
+/// The references are weak because the implementations hold the agent.
+pub struct AgentHooks {
+    pub volumes: Weak<dyn VolumeHooks>,
+    pub migration: Weak<dyn MigrationHooks>,
+    pub network: Weak<dyn NetworkHooks>,
+    pub telemetry: Weak<dyn TelemetryHooks>,
+}
+
+#[async_trait]
+pub trait VolumeHooks: Send + Sync {
+    /// Makes the machine's volumes usable on this node. Fails if their content is not here.
+    async fn activate(&self, record: &MachineRecord) -> Result<(), Refusal>;
+
+    /// Attaches the machine's volumes and points the mounts in `spec` at them. Keep the result until they are mounted.
+    async fn attach(&self, record: &MachineRecord, spec: &mut MachineSpec) -> Result<Vec<AttachedVolume>, Refusal>;
+
+    /// Removes the oldest retained volume content to free disk space. Returns an event if anything was removed.
+    async fn evict_oldest(&self) -> Option<NewEvent>;
+}
+
+#[async_trait]
+pub trait MigrationHooks: Send + Sync {
+    /// Adopts the disk that a move has staged for the machine, if any.
+    async fn adopt(&self, record: &MachineRecord, launch: &Launch) -> Result<(), Refusal>;
+
+    /// Removes the machine's markers of incoming moves before `epoch`.
+    fn clear_markers(&self, machine: MachineId, epoch: u64) -> Result<(), Refusal>;
+
+    /// The monitor command that resumes the guest of the last incoming move.
+    fn run_command(&self, machine: MachineId) -> Result<String, Refusal>;
+
+    /// Moves a machine with its disk to another node.
+    async fn move_to(self: Arc<Self>, record: &MachineRecord, to: NodeId, progress: &Progress) -> Result<(), Refusal>;
+}
+
+#[async_trait]
+pub trait NetworkHooks: Send + Sync {
+    /// Waits briefly until this host's networks match the ledger at `revision`.
+    async fn wait_synced(&self, revision: u64);
+
+    /// Local machines whose published ports could not be opened, with the reason.
+    fn port_errors(&self) -> BTreeMap<MachineId, String>;
+
+    /// The reasons why nodes failed to open the machine's published ports, if any did.
+    async fn closed_ports(&self, record: &MachineRecord) -> Option<String>;
+}
+
+#[async_trait]
+pub trait TelemetryHooks: Send + Sync {
+    /// A local machine's recent CPU usage, in millicores.
+    fn cpu_millis(&self, machine: MachineId) -> Option<u64>;
+
+    /// Ships a machine's last log lines before its disk is removed.
+    async fn flush_logs(&self, machine: MachineId);
+}

@@ -1,0 +1,258 @@
+//! Performs one reconciler action, and reports its result to the ledger.
+
+use std::time::Duration;
+
+use fabric::ids::{IdempotencyKey, MachineId, MoveId};
+use fabric::model::{Desired, MachineRecord};
+use fabric::rpc::Refusal;
+use fabric::seams::random_bytes;
+use raft_store::command::{Actor, Command};
+use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY};
+use smartnode_runtime::RuntimeError;
+
+use super::launch::{GRACE, is_premature, launch, prepare};
+use crate::agent::Agent;
+use crate::garbage_collection::driver::quarantine_time;
+use crate::locks::{MachineGuard, WriteOutcome, classify};
+use crate::mounts::LOST;
+use crate::move_markers::MarkerV1;
+use crate::reconcile::{Action, limits};
+use crate::sessions::logs;
+
+/// First back-off of a placement that failed; it doubles at each failure.
+const BACKOFF: Duration = Duration::from_secs(1);
+/// Longest back-off.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+
+/// Returns once a linearizable read has succeeded.
+pub async fn wait_current(cluster: Cluster) {
+    while cluster.ledger().linearizable().await.is_err() {
+        tokio::time::sleep(LEDGER_RETRY_DELAY).await;
+    }
+}
+
+/// Proposes a command about a locked machine. The next decision about it waits until the local replica includes the
+/// command.
+async fn submit(cluster: &Cluster, lock: &MachineGuard, command: Command) -> Result<(), Refusal> {
+    let applied = cluster.propose(command).await?;
+    lock.require_index(applied.index);
+    Ok(())
+}
+
+/// Reports to the ledger that this node gives the machine up. The machine stays locked while the outcome is unknown,
+/// because the local replica still names this node as owner although another may have started it. There is no timeout:
+/// after a shutdown, `marker` makes the next daemon continue. `in_doubt` means that an earlier daemon may have proposed
+/// the same command.
+async fn give_up(
+    agent: &Agent,
+    lock: &MachineGuard,
+    command: Command,
+    (marker, mut in_doubt): (Option<MarkerV1>, bool),
+) -> Result<(), Refusal> {
+    // Use one key for all attempts, so that a retry gets the first attempt's outcome.
+    let key = IdempotencyKey(random_bytes(&*agent.cluster.seams().entropy));
+    loop {
+        let result = agent.cluster.ledger().write(Actor::fabric(agent.cluster.me()), Some(key), command.clone()).await;
+        let index = match classify(&result, in_doubt) {
+            WriteOutcome::Committed(index) => Some(index),
+            WriteOutcome::NotCommitted => None,
+            WriteOutcome::NeedsRead if agent.cluster.ledger().linearizable().await.is_ok() => {
+                Some(agent.cluster.ledger().read_at(|index, _| index))
+            }
+            WriteOutcome::NeedsRead | WriteOutcome::Unknown => {
+                in_doubt = true;
+                tokio::select! {
+                    biased;
+                    () = agent.cluster.shutdown().cancelled() => {
+                        lock.require_index(u64::MAX);
+                        return result.map(drop).map_err(Refusal::from);
+                    }
+                    () = tokio::time::sleep(LEDGER_RETRY_DELAY) => continue,
+                }
+            }
+        };
+        index.into_iter().for_each(|index| lock.require_index(index));
+        if let Ok(applied) = &result {
+            agent.cluster.catch_up(applied.index).await;
+        }
+        if let Some(marker) = marker
+            && agent.cluster.wait_for_index(index.unwrap_or(0)).await
+            && let Err(error) = agent.markers.given_up.remove(marker)
+        {
+            tracing::warn!(%error, "the note of a machine that was given up stays until the next start");
+        }
+        return result.map(drop).map_err(Refusal::from);
+    }
+}
+
+/// Whether the machine was confirmed here in the epoch in which it was being given up. It was then started, which
+/// happens only once this node has verified that it is still the owner. `None` on shutdown.
+async fn is_confirmed_here(cluster: &Cluster, marker: MarkerV1) -> Option<bool> {
+    tokio::select! {
+        biased;
+        () = cluster.shutdown().cancelled() => return None,
+        () = wait_current(cluster.clone()) => {}
+    }
+    let placement =
+        cluster.ledger().read(|state| state.machines.get(&marker.machine).and_then(|record| record.placement));
+    Some(placement.is_some_and(|now| now.node == cluster.me() && now.epoch == marker.epoch && now.confirmed))
+}
+
+/// At daemon startup, finishes giving up the machines that an earlier daemon was giving up, since its commands may
+/// still commit. None of them starts here before the outcome is known.
+///
+/// # Errors
+/// Fails if the markers cannot be read. No machine may be started then.
+pub fn resume(agent: &Agent) -> std::io::Result<()> {
+    for marker in agent.markers.given_up.load()? {
+        let Some(lock) = agent.locks.lock_for_move(marker.machine) else { continue };
+        let agent = agent.shared();
+        tokio::spawn(async move {
+            let (machine, epoch) = (marker.machine, marker.epoch);
+            match is_confirmed_here(&agent.cluster, marker).await {
+                None => return lock.leak(),
+                Some(false) => {}
+                Some(true) => {
+                    // The machine was not given up; only the marker's removal had failed.
+                    let removed = agent.markers.given_up.remove(marker);
+                    return tracing::info!(machine = %machine.short(), ?removed, "it was not given up after all");
+                }
+            }
+            let reason = "its node's daemon ended while it gave the machine up".to_owned();
+            let back_off_ms = BACKOFF.as_millis() as u64;
+            let failed = Command::Failed { machine, epoch, reason, back_off_ms, keep_on_node: false };
+            let result = give_up(&agent, &lock, failed, (Some(marker), true)).await;
+            tracing::info!(machine = %machine.short(), ?result, "what a former daemon was giving up is settled");
+        });
+    }
+    Ok(())
+}
+
+/// Runs one action; true when it found that the ledger has no record of the machine for this node.
+pub async fn perform(
+    agent: &Agent,
+    lock: &MachineGuard,
+    action: &Action,
+    record: Option<MachineRecord>,
+) -> Result<bool, Refusal> {
+    let runtime = &agent.runtime;
+    match *action {
+        Action::Start { machine, epoch, clean } => {
+            let Some(record) = record else { return Ok(false) };
+            if clean {
+                runtime.quarantine(machine, quarantine_time(&agent.cluster)).await?;
+            }
+            start(agent, lock, &record, epoch).await?;
+        }
+        Action::Restart(machine) => {
+            let Some(record) = record else { return Ok(false) };
+            let epoch = record.placement.map_or(record.epoch, |placement| placement.epoch);
+            runtime.stop(machine, GRACE).await?;
+            start(agent, lock, &record, epoch).await?;
+        }
+        Action::Resize(machine) => {
+            let Some(record) = record else { return Ok(false) };
+            runtime.resize(machine, limits(&record.spec, agent.offered)).await?;
+        }
+        Action::Confirm(machine, epoch) => {
+            // A machine that was moved while it was stopped gets its disk now: after the confirmation, the source
+            // destroys its own.
+            if let Some(record) = record.filter(|record| record.desired == Desired::Stopped) {
+                match prepare(agent, &record, epoch).await {
+                    Ok(_) => logs::import(agent, &record).await,
+                    Err(failure) if is_premature(&failure) => return Err(failure),
+                    Err(failure) => return Err(report_failure(agent, lock, (&record, epoch), failure, false).await),
+                }
+            }
+            // After the confirmation, the source of a move destroys its disk: the one here must be durable before.
+            runtime.persist(machine).await?;
+            submit(&agent.cluster, lock, Command::Confirm { machine, epoch }).await?;
+            agent.migration()?.clear_markers(machine, epoch)?;
+        }
+        Action::RecordExit { machine, epoch, restarts, code } => {
+            submit(&agent.cluster, lock, Command::Ended { machine, epoch, restarts, code }).await?;
+        }
+        Action::Stop(machine) => runtime.stop(machine, GRACE).await?,
+        Action::Destroy(machine, epoch) => {
+            runtime.stop(machine, GRACE).await?;
+            agent.telemetry()?.flush_logs(machine).await;
+            runtime.destroy(machine).await?;
+            submit(&agent.cluster, lock, Command::Forget { machine, epoch }).await?;
+        }
+        Action::Forget(machine, epoch) => submit(&agent.cluster, lock, Command::Forget { machine, epoch }).await?,
+        Action::Quarantine(machine) => runtime.quarantine(machine, quarantine_time(&agent.cluster)).await?,
+        Action::Discard(machine) => {
+            agent.telemetry()?.flush_logs(machine).await;
+            runtime.destroy(machine).await?;
+        }
+        Action::VerifyAbsent(machine) => return agent.cluster.is_absent(machine).await,
+        Action::Thaw(machine) => agent.lease.thaw(machine).await?,
+    }
+    Ok(false)
+}
+
+async fn start(agent: &Agent, lock: &MachineGuard, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
+    let has_data = has_disk(agent, record, epoch).await;
+    match launch(agent, record, epoch).await {
+        Ok(()) => Ok(()),
+        Err(failure) if is_premature(&failure) => Err(failure),
+        Err(failure) => {
+            // Without this, a machine that only starts slowly would run here and elsewhere.
+            if !has_data
+                && let Err(error) = agent.runtime.stop(record.id, Duration::ZERO).await
+                && !matches!(error, RuntimeError::NotFound(_))
+            {
+                return Err(error.into());
+            }
+            Err(report_failure(agent, lock, (record, epoch), failure, has_data).await)
+        }
+    }
+}
+
+/// Whether the local disk is the machine's own: this node prepared it in this epoch, so the machine may have run on it,
+/// or confirmed the placement. A disk that is still waiting for a move's data does not count.
+async fn has_disk(agent: &Agent, record: &MachineRecord, epoch: u64) -> bool {
+    let confirmed = record.placement.is_some_and(|placement| placement.epoch == epoch && placement.confirmed);
+    match agent.runtime.status(record.id).await {
+        Ok(status) => confirmed || (status.epoch == epoch && !awaits_disk(agent, record.id)),
+        Err(RuntimeError::NotFound(_)) => false,
+        Err(_) => confirmed,
+    }
+}
+
+/// Whether a move has staged a disk that is not adopted yet. Also true if unknown.
+fn awaits_disk(agent: &Agent, machine: MachineId) -> bool {
+    let is_staged = |marker: &MarkerV1| agent.layers.is_prepared(marker.id).unwrap_or(true);
+    let markers = agent.markers.incoming.load();
+    markers.map_or(true, |markers| markers.iter().any(|marker| marker.machine == machine && is_staged(marker)))
+}
+
+/// Reports a failed start to the ledger. The machine is retried with exponential backoff, on another node unless its
+/// disk is `here`.
+async fn report_failure(
+    agent: &Agent,
+    lock: &MachineGuard,
+    (record, epoch): (&MachineRecord, u64),
+    failure: Refusal,
+    here: bool,
+) -> Refusal {
+    // The source of this move has no usable volume either, so the machine fails over from here to another copy.
+    let has_moved = record.placement.is_some_and(|placement| raft_store::state::unsettled_move(&placement).is_some());
+    let moves_on = has_moved && failure.code == LOST;
+    let here = here || (moves_on && agent.runtime.persist(record.id).await.is_ok());
+    let doubled = BACKOFF * 2u32.saturating_pow(record.failures.min(16));
+    let back_off_ms = doubled.min(BACKOFF_MAX).as_millis() as u64;
+    let reason = with_node_name(&failure.message, agent.cluster.name().as_str());
+    let failed = Command::Failed { machine: record.id, epoch, reason, back_off_ms, keep_on_node: here };
+    // A machine that stays here needs no marker, since starting it again is always safe.
+    let marker = (!here).then_some(MarkerV1 { machine: record.id, id: MoveId([0; 16]), epoch });
+    if let Some(Err(error)) = marker.map(|marker| agent.markers.given_up.add(marker)) {
+        return Refusal::internal(format!("it cannot be noted that {} is given up: {error}", record.name));
+    }
+    give_up(agent, lock, failed, (marker, false)).await.err().unwrap_or(failure)
+}
+
+/// Names the node in a replicated failure reason, whose readers cannot tell which node "this node" is.
+fn with_node_name(message: &str, node: &str) -> String {
+    message.replace("this node", node).replace("this host", node)
+}

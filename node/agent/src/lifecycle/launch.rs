@@ -1,0 +1,174 @@
+//! Starts a machine: prepares its networks, image, volumes and secrets, then boots it or resumes its guest.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use fabric::model::{MachineRecord, MachineSpec};
+use fabric::rpc::Refusal;
+use futures_util::future::BoxFuture;
+use smartnode_cluster::Cluster;
+use smartnode_runtime::{INCOMING_EPOCH, Launch, RuntimeError, SecretFiles};
+use smartnode_vm::protocol;
+use tokio::io::BufReader;
+
+use crate::agent::Agent;
+use crate::guests;
+use crate::hooks::STOPPING;
+use crate::mounts::{FILLING, used_by};
+use crate::reconcile::{LocalMachine, can_resume, limits, local_machine};
+use crate::sessions::logs;
+
+/// Time between SIGTERM and SIGKILL.
+pub const GRACE: Duration = Duration::from_secs(10);
+/// Failure code when this node has no lease that covers the decision: the machine is not at fault.
+const UNLEASED: &str = "unleased";
+
+/// Whether the start only has to wait for a lease, volume content or the next daemon, so the machine is not at fault.
+pub fn is_premature(failure: &Refusal) -> bool {
+    [UNLEASED, FILLING, STOPPING].contains(&failure.code.as_str())
+}
+
+fn unleased() -> Refusal {
+    Refusal::new(UNLEASED, "the lease of this node lapsed before the machine could start")
+}
+
+pub async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
+    let space = agent.disk_space.borrow().clone();
+    if space.full && agent.runtime.status(record.id).await.is_err() {
+        // It has no disk here yet, so it can start elsewhere.
+        return Err(space.full_error(agent.cluster.name()));
+    }
+    if !record.interfaces.is_empty() && record.placement.is_some_and(|placement| placement.confirmed) {
+        // Its networks may have changed since its last run.
+        agent.network()?.wait_synced(record.revision).await;
+    }
+    if let Some(guest) = resumable_guest(agent, record).await? {
+        return resume_guest(agent, record, epoch, guest).await;
+    }
+    let mut launch = prepare(agent, record, epoch).await?;
+    launch.secrets = smartnode_secrets::for_machine(&agent.cluster, record).await?;
+    // Kept until the machine has mounted them.
+    let volumes = agent.volumes()?.attach(record, &mut launch.spec).await?;
+    guests::adapt_launch(agent, record, &mut launch).await?;
+    // Recompute the deadline, since the image and volumes may have taken a long time.
+    launch.lease_deadline = lease_deadline(agent, record, epoch)?;
+    let (started, ()) = tokio::join!(agent.runtime.start(&launch), logs::import(agent, record));
+    drop(volumes);
+    match started {
+        Err(RuntimeError::LeaseExpired(_)) => {
+            agent.runtime.stop(record.id, Duration::ZERO).await?;
+            Err(unleased())
+        }
+        started => Ok(started?),
+    }
+}
+
+/// A guest in this node's memory that can resume instead of booting.
+async fn resumable_guest(agent: &Agent, record: &MachineRecord) -> Result<Option<LocalMachine>, Refusal> {
+    let Some(placement) = record.placement.filter(|_| record.spec.options.is_vm()) else { return Ok(None) };
+    let guest = agent.runtime.list().await?.iter().find(|machine| machine.id == record.id).map(local_machine);
+    // A frozen guest that never left was stopped before this action.
+    Ok(guest.filter(|guest| can_resume(record, &placement, *guest, true)))
+}
+
+/// Resumes a guest. On failure, an incoming guest returns to its source, which still has it, and a returning guest
+/// reboots.
+async fn resume_guest(agent: &Agent, record: &MachineRecord, epoch: u64, guest: LocalMachine) -> Result<(), Refusal> {
+    let (runtime, old_epoch) = (&agent.runtime, guest.epoch);
+    let resuming = async {
+        let space = agent.disk_space.borrow().clone();
+        if old_epoch == INCOMING_EPOCH && space.full {
+            return Err(space.full_error(agent.cluster.name()));
+        }
+        let mut used = used_by(&agent.cluster, record).into_iter();
+        if old_epoch != INCOMING_EPOCH
+            && used.any(|(mount, volume)| !mount.read_only && volume.options.outside.is_some())
+        {
+            return Err(Refusal::new("volume", "its guest may have written to a server's disk from the other node"));
+        }
+        let volumes = agent.volumes()?;
+        let (launch, prepared) = tokio::join!(agent.build_launch(record, epoch), volumes.activate(record));
+        let mut launch = prepared.and(launch)?;
+        // Restarts and limit changes requested meanwhile are applied afterwards.
+        launch.requested_restarts = guest.restarts;
+        launch.spec.resources = guest.limits.map_or(launch.spec.resources, |limits| limits.resources);
+        let _attached = volumes.attach(record, &mut launch.spec).await?;
+        guests::adapt_launch(agent, record, &mut launch).await?;
+        let command = (old_epoch == INCOMING_EPOCH).then(|| agent.migration()?.run_command(record.id)).transpose()?;
+        let Some(monitor) = runtime.resume(&launch, command.as_deref()).await? else { return Ok(()) };
+        let resumed = protocol::expect(&mut BufReader::new(monitor), protocol::DONE, GRACE).await;
+        resumed.map_err(|error| Refusal::new("start", format!("its guest did not go on: {error}")))
+    };
+    match tokio::join!(biased; resuming, logs::import(agent, record)).0 {
+        Err(failure) if !is_premature(&failure) && old_epoch == INCOMING_EPOCH => {
+            runtime.destroy(record.id).await?;
+            Err(failure)
+        }
+        Err(failure) if !is_premature(&failure) => {
+            runtime.stop(record.id, Duration::ZERO).await?;
+            Err(Refusal::new(UNLEASED, failure.message))
+        }
+        result => result,
+    }
+}
+
+/// Until when an exclusive machine may run here. This is determined when the machine starts, not when that was decided:
+/// fetching its image may have taken long, and it may have another owner by now.
+fn lease_deadline(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<Option<Duration>, Refusal> {
+    let deadline = || agent.lease.deadline(record.id, epoch).ok_or_else(unleased);
+    record.spec.exclusive.then(deadline).transpose()
+}
+
+/// The gateways of the machine's first network, which resolve names in all its networks.
+fn resolvers(cluster: &Cluster, record: &MachineRecord) -> Vec<IpAddr> {
+    let Some(first) = record.interfaces.first() else { return Vec::new() };
+    cluster.ledger().read(|state| {
+        let subnets = state.networks.get(&first.vni).into_iter().flat_map(|network| &network.subnets);
+        subnets.filter_map(|subnet| subnet.gateway()).collect()
+    })
+}
+
+/// Prepares everything that the machine needs here: its image, its volumes, and the disk that a move has brought.
+pub async fn prepare(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<Launch, Refusal> {
+    let launch = agent.build_launch(record, epoch).await?;
+    let (volumes, migration) = (agent.volumes()?, agent.migration()?);
+    // Both wait for the disk, so they run at the same time.
+    let (prepared, adopted) = tokio::join!(volumes.activate(record), migration.adopt(record, &launch));
+    adopted.and(prepared)?;
+    Ok(launch)
+}
+
+impl Agent {
+    /// The parameters with which a machine starts here. Fetches its image.
+    ///
+    /// # Errors
+    /// When no node delivers the image, or an exclusive machine has no lease.
+    pub fn build_launch<'a>(&'a self, record: &'a MachineRecord, epoch: u64) -> BoxFuture<'a, Result<Launch, Refusal>> {
+        Box::pin(async move {
+            let image = self.images.ensure_image(record.image).await?;
+            let resources = limits(&record.spec, self.offered).resources;
+            let mut spec = MachineSpec { resources, ..record.spec.clone() };
+            let restricted = self.cluster.ledger().bounds_of(&record.tenant).filter(|bounds| bounds.is_restricted);
+            (spec.options.guarded, spec.options.share_of) =
+                (restricted.is_some(), restricted.map(|bounds| bounds.root));
+            if spec.options.is_vm() {
+                self.hypervisor(record).await?;
+            }
+            self.engine.apply(&**self.images.store(), &*self.host, &mut spec.options).await?;
+            Ok(Launch {
+                id: record.id,
+                epoch,
+                requested_restarts: record.restarts,
+                tenant: record.tenant.clone(),
+                name: record.name.clone(),
+                spec,
+                image: record.image,
+                rootfs: image.rootfs,
+                config: super::image::to_runtime_config(image.config),
+                resolvers: resolvers(&self.cluster, record),
+                lease_deadline: lease_deadline(self, record, epoch)?,
+                secrets: SecretFiles::default(),
+            })
+        })
+    }
+}

@@ -1,0 +1,281 @@
+//! Runs the actions from [`decide`]: one task owns the state, and each action gets a short-lived task.
+//!
+//! A machine has at most one action at a time. A failed action is not retried directly: after a delay, the next pass
+//! decides again.
+//!
+//! The reconciler acts only on a ledger replica that has been current since the daemon started. After 15 s without a
+//! quorum, it uses the local replica for machines that need no lease and have their disk here.
+
+pub mod actions;
+mod image;
+mod launch;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::events::NewEvent;
+use fabric::ids::MachineId;
+use fabric::model::MachineRecord;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use self::actions::{perform, wait_current};
+use crate::agent::Agent;
+use crate::mounts::filling_reason;
+use crate::reconcile::{
+    Action, Freshness, Inputs, LocalMachine, Phase, backoff, decide, local_machine, lost, next_retry_in,
+};
+
+/// How long a starting daemon waits for a linearizable read. Then it uses its local ledger replica, so that machines
+/// that need no lease run on an isolated node.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time between passes.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause after a failed action.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Wakeups within this time share one pass.
+const DEBOUNCE: Duration = Duration::from_millis(2);
+
+enum ActionResult {
+    Succeeded(MachineId),
+    /// With the revision of the record on which the action was decided.
+    Failed(MachineId, Option<u64>),
+    Absent(MachineId),
+}
+
+struct Reconciler {
+    agent: Arc<Agent>,
+    busy: BTreeSet<MachineId>,
+    /// Machines whose last action failed. They are skipped until this time, or until their record's revision changes.
+    cooldowns: BTreeMap<MachineId, (Instant, Option<u64>)>,
+    absent: BTreeSet<MachineId>,
+    view: Freshness,
+    /// Machines whose damaged launch record was reported.
+    damaged: BTreeSet<MachineId>,
+    /// Delay before the next pass.
+    next_delay: Duration,
+    done: mpsc::UnboundedSender<ActionResult>,
+}
+
+/// Reconciles until shutdown.
+pub async fn run(agent: Arc<Agent>) {
+    // One message per action under way, and actions are bounded by the machines of this node.
+    let (done, mut finished) = mpsc::unbounded_channel();
+    let (mut ledger, mut runtime) = (agent.cluster.ledger().changed(), agent.runtime.watch());
+    let (mut renewed, mut space) = (agent.lease.subscribe(), agent.disk_space.subscribe());
+    let mut released = agent.locks.released();
+    let mut reconciler = Reconciler {
+        agent: agent.clone(),
+        busy: BTreeSet::new(),
+        cooldowns: BTreeMap::new(),
+        absent: BTreeSet::new(),
+        view: Freshness::Unknown,
+        damaged: BTreeSet::new(),
+        next_delay: RECONCILE_INTERVAL,
+        done,
+    };
+    // A task of its own, so that this loop does not interrupt it.
+    let mut first_read = JoinSet::from_iter([wait_current(agent.cluster.clone())]);
+    let mut isolated = pin!(tokio::time::sleep(ISOLATION_TIMEOUT));
+    loop {
+        reconciler.reconcile().await;
+        tokio::select! {
+            biased;
+            () = agent.cluster.shutdown().cancelled() => return,
+            Some(_) = first_read.join_next() => reconciler.view = Freshness::Current,
+            () = &mut isolated, if reconciler.view == Freshness::Unknown => {
+                reconciler.view = Freshness::Isolated;
+                tracing::warn!("nobody tells this node how its machines are to be: it goes by its own copy");
+            }
+            Some(outcome) = finished.recv() => reconciler.on_finished(outcome),
+            _ = changed(&mut runtime) => {}
+            _ = changed(&mut renewed) => {}
+            _ = changed(&mut space) => {}
+            _ = changed(&mut released) => {}
+            _ = changed(&mut ledger) => {}
+            () = tokio::time::sleep(reconciler.next_delay) => {}
+        }
+        while let Ok(outcome) = finished.try_recv() {
+            reconciler.on_finished(outcome);
+        }
+        tokio::time::sleep(DEBOUNCE).await;
+    }
+}
+
+/// Waits for a change. If the sender is gone, the node is stopping, and this never returns.
+async fn changed<T>(watched: &mut watch::Receiver<T>) {
+    if watched.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+impl Reconciler {
+    fn on_finished(&mut self, outcome: ActionResult) {
+        let (ActionResult::Succeeded(machine) | ActionResult::Failed(machine, _) | ActionResult::Absent(machine)) =
+            outcome;
+        self.busy.remove(&machine);
+        match outcome {
+            ActionResult::Succeeded(_) => drop(self.cooldowns.remove(&machine)),
+            ActionResult::Failed(_, revision) => {
+                self.cooldowns.insert(machine, (Instant::now() + RETRY_DELAY, revision));
+            }
+            ActionResult::Absent(_) => drop(self.absent.insert(machine)),
+        }
+    }
+
+    async fn reconcile(&mut self) {
+        let agent = self.agent.clone();
+        let cluster = &agent.cluster;
+        let observed = match agent.runtime.list().await {
+            Ok(observed) => observed,
+            Err(error) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "cannot list this node's machines");
+                return;
+            }
+        };
+        let Some((index, records)) = cluster.local_machines(observed.iter().map(|machine| machine.id)) else { return };
+        let locals: BTreeMap<_, _> = observed.iter().map(|machine| (machine.id, local_machine(machine))).collect();
+        let now = Instant::now();
+        let revision = |machine: &MachineId| records.get(machine).map(|record| record.revision);
+        self.cooldowns.retain(|machine, (until, failed_at)| *until > now && revision(machine) == *failed_at);
+        let mut busy = self.agent.locks.busy(index);
+        busy.extend(self.busy.iter().chain(self.cooldowns.keys()));
+        self.absent.retain(|machine| locals.contains_key(machine) && !records.contains_key(machine));
+        let (boottime, now_ms) = (cluster.clock().boottime(), cluster.ledger().now_ms());
+        let none = BTreeSet::new();
+        self.report_damaged(&locals, &records);
+        let (moved, space) = (self.moved(), agent.disk_space.borrow().clone());
+        let filling: BTreeSet<MachineId> = cluster.ledger().read(|state| {
+            let filling = records.values().filter(|record| filling_reason(state, record).is_some());
+            filling.map(|record| record.id).collect()
+        });
+        let mut inputs = Inputs {
+            me: cluster.me(),
+            records: &records,
+            locals: &locals,
+            busy: &busy,
+            known_absent: &self.absent,
+            waiting: &none,
+            filling: &filling,
+            moved: &moved,
+            disk_space: &space,
+            offered: agent.offered,
+            leased: self.agent.lease.covers(boottime, index),
+            view: self.view,
+            now_ms,
+        };
+        let mut lost = lost(&inputs);
+        let starting = |id: &MachineId| self.busy.contains(id);
+        let mut retries = agent.retries.borrow().clone();
+        // A machine that is being started looks lost until its new supervisor is there.
+        lost.retain(|id| !starting(id));
+        let in_progress: Vec<_> =
+            retries.iter().filter(|(id, _)| starting(id)).map(|(id, retry)| (*id, *retry)).collect();
+        backoff::update(&mut retries, boottime, &locals, &lost);
+        retries.extend(in_progress);
+        let (waiting, first) = backoff::waiting(&retries, boottime);
+        let failed = next_retry_in(&records, cluster.me(), now_ms);
+        let cooldowns = self.cooldowns.values().map(|(until, _)| until.saturating_duration_since(now));
+        self.next_delay = first.into_iter().chain(failed).chain(cooldowns).fold(RECONCILE_INTERVAL, Duration::min);
+        inputs.waiting = &waiting;
+        let actions = decide(&inputs);
+        for action in &actions {
+            if let Action::Start { machine, .. } = action {
+                backoff::mark_started(&mut retries, *machine, boottime);
+            }
+        }
+        agent.retries.send_if_modified(|published| {
+            let changed = *published != retries;
+            *published = retries;
+            changed
+        });
+        for action in actions {
+            self.spawn_action(action, index, &records);
+        }
+    }
+
+    /// Machines that this node moved away, with the epochs of their local disks. Empty if the markers cannot be read,
+    /// so that the disks get quarantined.
+    fn moved(&self) -> BTreeSet<(MachineId, u64)> {
+        match self.agent.markers.done.load() {
+            Ok(markers) => markers.into_iter().map(|marker| (marker.machine, marker.epoch)).collect(),
+            Err(error) => {
+                tracing::warn!(%error, "the notes of moves that are done cannot be read");
+                BTreeSet::new()
+            }
+        }
+    }
+
+    /// Reports disks of unknown epoch: an operator has to decide about them.
+    fn report_damaged(
+        &mut self,
+        locals: &BTreeMap<MachineId, LocalMachine>,
+        records: &BTreeMap<MachineId, MachineRecord>,
+    ) {
+        self.damaged.retain(|id| locals.contains_key(id));
+        for id in locals.iter().filter(|(_, local)| local.phase == Phase::Damaged).map(|(id, _)| *id) {
+            if !self.damaged.insert(id) {
+                continue;
+            }
+            let name = records.get(&id).map_or_else(|| id.short(), |record| record.name.to_string());
+            let message = format!(
+                "the launch record of {name} on {} is missing or damaged: it is not started here, and its disk is kept",
+                self.agent.cluster.name()
+            );
+            tracing::error!(machine = %name, "its launch record is missing or damaged: its disk is kept and not used");
+            self.agent.cluster.events().record(NewEvent {
+                kind: "machine-damaged",
+                subject: name,
+                message,
+                data: vec![],
+            });
+        }
+    }
+
+    fn spawn_action(&mut self, action: Action, view: u64, records: &BTreeMap<MachineId, MachineRecord>) {
+        let machine = action.machine();
+        // A move may have locked the machine since the decision; the next pass decides again.
+        let Some(lock) = self.agent.locks.lock_for_action(machine, view) else { return };
+        let (agent, done, record) = (self.agent.clone(), self.done.clone(), records.get(&machine).cloned());
+        let revision = record.as_ref().map(|record| record.revision);
+        self.busy.insert(machine);
+        tokio::spawn(async move {
+            tracing::debug!(machine = %machine.short(), ?action, "reconcile");
+            let outcome = match perform(&agent, &lock, &action, record).await {
+                Ok(false) => ActionResult::Succeeded(machine),
+                Ok(true) => ActionResult::Absent(machine),
+                Err(failure) => {
+                    // A cap below current memory use is reported in the machine's status, so no warning is needed.
+                    if !matches!(action, Action::Resize(_)) || failure.code != "state" {
+                        tracing::warn!(machine = %machine.short(), ?action, reason = %failure, "will be tried again");
+                    }
+                    ActionResult::Failed(machine, revision)
+                }
+            };
+            drop(lock);
+            let _ = done.send(outcome);
+        });
+    }
+}
+
+impl Action {
+    fn machine(&self) -> MachineId {
+        match self {
+            Action::Start { machine, .. }
+            | Action::RecordExit { machine, .. }
+            | Action::Confirm(machine, _)
+            | Action::Restart(machine)
+            | Action::Resize(machine)
+            | Action::Stop(machine)
+            | Action::Destroy(machine, _)
+            | Action::Forget(machine, _)
+            | Action::Quarantine(machine)
+            | Action::Discard(machine)
+            | Action::VerifyAbsent(machine)
+            | Action::Thaw(machine) => *machine,
+        }
+    }
+}

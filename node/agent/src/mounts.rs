@@ -1,0 +1,29 @@
+//! Reads a machine's volume mounts from the ledger, and defines the volume failures that affect its start.
+
+use fabric::model::{EpochOrigin, MachineRecord, VolumeMount, VolumeRecord};
+use raft_store::state::State;
+use smartnode_cluster::Cluster;
+
+/// Failure code when a volume of the machine is still being filled from another one: the machine is not at fault.
+pub const FILLING: &str = "filling";
+/// Failure code of a machine whose volume is lost here and has no former primary to return to.
+pub const LOST: &str = "volume-lost";
+
+/// The volumes that a machine names, each with its mount.
+pub fn used_by(cluster: &Cluster, record: &MachineRecord) -> Vec<(VolumeMount, VolumeRecord)> {
+    if record.spec.options.volumes.is_empty() {
+        return Vec::new();
+    }
+    cluster.ledger().read(|state| state.mounts_of(record).map(|(mount, volume)| (mount, volume.clone())).collect())
+}
+
+/// Why a machine does not start yet: one of its volumes is being filled from another volume.
+pub fn filling_reason(state: &State, record: &MachineRecord) -> Option<String> {
+    let owner = record.placement?.node;
+    state.mounts_of(record).find_map(|(_, volume)| {
+        let primary = volume.primary.filter(|primary| !primary.settled && primary.node == owner)?;
+        let EpochOrigin::Volume(source) = primary.origin else { return None };
+        let source = state.volumes.get(&source).map_or_else(|| source.short(), |source| source.name.to_string());
+        Some(format!("its volume {} is being given the content of {source}, and it starts after that", volume.name))
+    })
+}

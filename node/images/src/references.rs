@@ -1,0 +1,58 @@
+//! Finds the images that the ledger references.
+
+use std::collections::BTreeSet;
+
+use fabric::ids::Digest;
+use fabric::model::{Name, Role};
+use fabric::rpc::Refusal;
+use fabric::wire;
+use raft_store::state::State;
+use smartnode_cluster::rpc::{self, IMAGE_REFS, IMAGE_REFS_MAX, ImageRefsRequestV1, ImageRefsResponseV1};
+use smartnode_cluster::{Cluster, Starting, started};
+
+use crate::service::ImageService;
+
+/// The reference in a registry of a tenant's image, if it was pulled or imported.
+pub fn image_reference(state: &State, tenant: &Name, image: &Name) -> Option<String> {
+    let image = state.images.get(&(tenant.clone(), image.clone()))?;
+    Some(image.source.reference.clone()).filter(|reference| !reference.is_empty())
+}
+
+/// Images that the ledger references, including untagged ones that a machine uses or a service may roll back to.
+pub fn referenced_images(state: &State) -> BTreeSet<Digest> {
+    let images = state.images.values().map(|image| image.digest);
+    let services = state.services.values().flat_map(|service| service.images());
+    images.chain(state.machines.values().map(|machine| machine.image)).chain(services).collect()
+}
+
+/// Filters `images` to those that the ledger references, by a linearizable read. A worker's replica only covers its own
+/// machines, so it queries a voter: its copy of an image may be the last one.
+pub async fn filter_referenced(cluster: &Cluster, images: Vec<Digest>) -> Result<Vec<Digest>, Refusal> {
+    if cluster.role() == Role::Voter {
+        cluster.ledger().linearizable().await?;
+        let referenced = cluster.ledger().read(referenced_images);
+        return Ok(images.into_iter().filter(|image| referenced.contains(image)).collect());
+    }
+    let (batch, rest) = images.split_at(images.len().min(IMAGE_REFS_MAX));
+    let request = wire::encode(&ImageRefsRequestV1 { images: batch.to_vec() });
+    let mut referenced = cluster.call_voters::<ImageRefsResponseV1>(IMAGE_REFS, request).await?.images;
+    // Images that did not fit into the request stay until a later pass.
+    referenced.extend(rest);
+    Ok(referenced)
+}
+
+/// Serves [`IMAGE_REFS`].
+///
+/// # Errors
+/// `not-ready` when this node cannot read the ledger linearizably now, or is a worker itself.
+pub async fn serve_image_refs(starting: Starting<ImageService>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let service = started(&starting)?;
+    let request: ImageRefsRequestV1 = rpc::read(&body)?;
+    let not_ready = |_| Refusal::new("not-ready", "this node cannot read the ledger now");
+    if service.cluster.role() != Role::Voter {
+        return Err(not_ready(()));
+    }
+    let images = request.images.into_iter().take(IMAGE_REFS_MAX).collect();
+    let images = filter_referenced(&service.cluster, images).await.map_err(|_| not_ready(()))?;
+    Ok(wire::encode(&ImageRefsResponseV1 { images }))
+}

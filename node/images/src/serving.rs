@@ -1,0 +1,59 @@
+//! Serves image content to peers, and decides which images a worker may fetch.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use fabric::ids::Digest;
+use fabric::model::Name;
+use fabric::rpc::Peer;
+use fabric::transport::StreamRequest;
+use smartnode_cluster::rpc::require_voter;
+use smartnode_cluster::{Cluster, Starting, started};
+
+use crate::service::ImageService;
+
+/// How long to wait for current placements before denying a worker an image.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Images that a worker may not fetch: those only used by restricted tenants, unless one of its machines needs them.
+async fn denied_images(cluster: &Cluster, peer: Peer) -> BTreeSet<Digest> {
+    if require_voter(peer).is_ok() {
+        return BTreeSet::new();
+    }
+    let find = || {
+        let (owned, needed): (BTreeSet<(Name, Digest)>, BTreeSet<Digest>) = cluster.ledger().read(|state| {
+            let tagged = state.images.values().map(|image| (image.tenant.clone(), image.digest));
+            let needed =
+                state.machines_on(peer.id).chain(state.machines_reserved_on(peer.id)).map(|machine| machine.image);
+            (tagged.chain(state.machines.values().map(|it| (it.tenant.clone(), it.image))).collect(), needed.collect())
+        });
+        let is_restricted =
+            |(tenant, _): &(Name, Digest)| cluster.ledger().bounds_of(tenant).is_some_and(|it| it.is_restricted);
+        let (restricted, open): (Vec<_>, Vec<_>) = owned.into_iter().partition(is_restricted);
+        let allowed: BTreeSet<Digest> = open.into_iter().map(|(_, digest)| digest).chain(needed).collect();
+        restricted
+            .into_iter()
+            .map(|(_, digest)| digest)
+            .filter(|digest| !allowed.contains(digest))
+            .collect::<BTreeSet<_>>()
+    };
+    if find().is_empty() {
+        return BTreeSet::new();
+    }
+    // The worker's replica may be ahead of this node's.
+    let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, cluster.ledger().linearizable()).await;
+    find()
+}
+
+/// Serves `IMAGE`.
+pub async fn serve_image(starting: Starting<ImageService>, request: StreamRequest) {
+    match started(&starting) {
+        Ok(service) => {
+            let peer = request.peer;
+            if let Ok(stream) = request.accept().await {
+                service.store.serve(stream, denied_images(&service.cluster, peer).await).await;
+            }
+        }
+        Err(refusal) => request.refuse(refusal).await,
+    }
+}
