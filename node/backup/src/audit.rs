@@ -52,16 +52,27 @@ pub struct Chain {
     pub head: Digest,
 }
 
+/// Why a line breaks the hash chain.
+#[derive(Debug, thiserror::Error)]
+pub enum ChainError {
+    #[error("it is no entry of an audit: {0}")]
+    Malformed(serde_json::Error),
+    #[error("entry {index} was changed")]
+    Changed { index: u64 },
+    #[error("entries before {index} are missing, or were changed")]
+    Gap { index: u64 },
+}
+
 impl Chain {
-    /// Verifies and appends the next line. The error explains why it breaks the chain.
-    pub fn add(&mut self, text: &str) -> Result<(), String> {
-        let read = serde_json::from_str(text).map_err(|error| format!("it is no entry of an audit: {error}"))?;
+    /// Verifies and appends the next line.
+    pub fn add(&mut self, text: &str) -> Result<(), ChainError> {
+        let read = serde_json::from_str(text).map_err(ChainError::Malformed)?;
         let AuditLine { index, at_ms, node, who: subject, verb, tenant, about, result, prev, hash } = read;
         if (AuditEntry { index, at_ms, node, subject, verb, tenant, target: about, result, prev }).hash() != hash {
-            return Err(format!("entry {index} was changed"));
+            return Err(ChainError::Changed { index });
         }
         if self.entries > 0 && prev != self.head {
-            return Err(format!("entries before {index} are missing, or were changed"));
+            return Err(ChainError::Gap { index });
         }
         self.from_start |= self.entries == 0 && prev == Digest::default();
         (self.entries, self.head) = (self.entries + 1, hash);
@@ -73,7 +84,7 @@ impl Chain {
 mod tests {
     use super::*;
 
-    fn verify<'a>(lines: impl IntoIterator<Item = &'a String>) -> Result<Chain, String> {
+    fn verify<'a>(lines: impl IntoIterator<Item = &'a String>) -> Result<Chain, ChainError> {
         let mut chain = Chain::default();
         lines.into_iter().try_for_each(|line| chain.add(line)).map(|()| chain)
     }
@@ -97,9 +108,12 @@ mod tests {
             prev = entry.hash();
             to_line(&entry)
         });
-        assert_eq!(verify(&lines), Ok(Chain { entries: 3, from_start: true, head: prev }));
-        assert_eq!(verify(&lines[1..]), Ok(Chain { entries: 2, from_start: false, head: prev }));
-        assert_eq!(verify([&lines[0], &lines[1].replace("anna", "bert")]).unwrap_err(), "entry 2 was changed");
+        assert_eq!(verify(&lines).ok(), Some(Chain { entries: 3, from_start: true, head: prev }));
+        assert_eq!(verify(&lines[1..]).ok(), Some(Chain { entries: 2, from_start: false, head: prev }));
+        assert_eq!(
+            verify([&lines[0], &lines[1].replace("anna", "bert")]).unwrap_err().to_string(),
+            "entry 2 was changed"
+        );
         assert!(verify([&lines[0], &lines[2]]).is_err() && verify([&lines[1], &lines[0]]).is_err());
     }
 }

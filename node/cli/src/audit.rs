@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use fabric::human;
 use fabric::ids::Digest;
-use smartnode_api::client::segment;
-use smartnode_api::limits::DENIALS_DEFAULT;
-use smartnode_api::types::{DeniedRequest, List};
+use smartnode_api_types::client::segment;
+use smartnode_api_types::limits::DENIALS_DEFAULT;
+use smartnode_api_types::types::{DeniedRequest, List};
 use smartnode_backup::audit::Chain;
 use smartnode_settings::error::{CliError, Exit, Result};
 

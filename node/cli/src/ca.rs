@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Subcommand;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::failure::Class;
-use smartnode_api::types::CaStatus;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::CaStatus;
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
 use fabric::human;
-use smartnode_api::client::segment;
-use smartnode_api::failure::Class;
-use smartnode_api::types::*;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::*;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -164,7 +164,7 @@ fn alerts_text(status: &Status, limit: usize, tenant: &str, now_ms: u64) -> Stri
 }
 
 /// How a node behind NAT is reached.
-fn nat_text(nat: &smartnode_api::types::BehindNat) -> String {
+fn nat_text(nat: &smartnode_api_types::types::BehindNat) -> String {
     let relayed: Vec<String> = nat.relayed.iter().map(|(to, via)| format!("to {to} through {via}")).collect();
     let paths = if relayed.is_empty() { "all ways direct".to_owned() } else { relayed.join(", ") };
     let anchors = if nat.anchors.is_empty() { "no node".to_owned() } else { nat.anchors.join(" and ") };

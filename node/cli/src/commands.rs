@@ -151,8 +151,8 @@ pub enum Command {
     #[command(hide = true)]
     AppServer(Box<AppServerArgs>),
     /// Show the domains by which front doors lead HTTP and HTTPS to machines
-    #[command(subcommand, visible_alias = "ingress")]
-    Door(IngressCommand),
+    #[command(subcommand, name = "door", visible_alias = "ingress")]
+    Ingress(IngressCommand),
     /// Manage the domains that a tenant owns
     #[command(subcommand)]
     Domain(DomainCommand),

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use smartnode_api::types::{HealthCheck, Init, MachineSpec, Restart};
+use smartnode_api_types::types::{HealthCheck, Init, MachineSpec, Restart};
 use smartnode_settings::units;
 
 use super::secret;
+use crate::arg_error::ArgError;
 
 /// Who the program is, what it finds in the machine, and how its health is checked.
 #[derive(Debug, Default, Args)]
@@ -137,12 +138,12 @@ pub enum OnFailure {
 }
 
 /// Parses a restart policy, also by its name in docker.
-pub fn restart(text: &str) -> Result<Restart, String> {
+pub fn restart(text: &str) -> Result<Restart, ArgError> {
     match text {
         "always" | "unless-stopped" => Ok(Restart::Always),
         "on-failure" => Ok(Restart::OnFailure),
         "never" | "no" => Ok(Restart::Never),
-        _ => Err("expected always, on-failure or never".to_owned()),
+        _ => Err(ArgError::Expected("always, on-failure or never")),
     }
 }
 

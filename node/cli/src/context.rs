@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use smartnode_api::client::Address;
+use smartnode_api_types::client::Address;
 use smartnode_settings::config::{is_member, text};
 use smartnode_settings::error::{CliError, Exit};
 
@@ -48,17 +48,32 @@ pub fn directory() -> Result<PathBuf, CliError> {
     directory.ok_or_else(|| CliError::new(Exit::Usage, "cannot look for contexts: HOME is not set"))
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ContextError {
+    #[error(transparent)]
+    Syntax(#[from] text::TomlError),
+    #[error("there is no context {name:?}; the file defines: {names}")]
+    NotFound { name: String, names: String },
+    #[error(transparent)]
+    Address(#[from] smartnode_api_types::client::AddressError),
+    #[error(transparent)]
+    Fallbacks(CliError),
+}
+
+fn invalid(path: &Path, error: &dyn std::error::Error) -> CliError {
+    CliError::new(Exit::Usage, format!("{}: {error}", path.display()))
+}
+
 /// All contexts of this user by name.
 pub fn all(directory: &Path) -> Result<BTreeMap<String, Context>, CliError> {
     let path = directory.join(FILE);
-    let invalid = |path: &Path, message: String| CliError::new(Exit::Usage, format!("{}: {message}", path.display()));
     let mut all = match text::read(&path, FILE_BYTES_MAX) {
-        Ok(text) => text::parse::<BTreeMap<String, Context>>(&text).map_err(|message| invalid(&path, message))?,
+        Ok(text) => text::parse::<BTreeMap<String, Context>>(&text).map_err(|error| invalid(&path, &error))?,
         Err(_) => BTreeMap::new(),
     };
     for name in saved::names(directory) {
         if let Some((path, text)) = saved::read(directory, &name)? {
-            all.insert(name, text::parse(&text).map_err(|message| invalid(&path, message))?);
+            all.insert(name, text::parse(&text).map_err(|error| invalid(&path, &error))?);
         }
     }
     Ok(all)
@@ -80,10 +95,9 @@ pub fn current(global: &Global) -> Option<String> {
 pub fn apply(global: Global) -> Result<Global, CliError> {
     let Some(name) = global.context.clone().or_else(|| current(&global)) else { return Ok(global) };
     let directory = directory()?;
-    let invalid = |path: &Path, message: String| CliError::new(Exit::Usage, format!("{}: {message}", path.display()));
     if let Some((path, text)) = saved::read(&directory, &name)? {
-        let context = text::parse(&text).and_then(|context| fill(global, &path, context));
-        return context.map_err(|message| invalid(&path, message));
+        let context = text::parse(&text).map_err(ContextError::Syntax).and_then(|context| fill(global, &path, context));
+        return context.map_err(|error| invalid(&path, &error));
     }
     let path = directory.join(FILE);
     let text = text::read(&path, FILE_BYTES_MAX).map_err(|error| {
@@ -91,7 +105,7 @@ pub fn apply(global: Global) -> Result<Global, CliError> {
             "smartnode context login https://HOST --name {name}, or add a table [{name}] with the keys admin, ca and token_file"
         ))
     })?;
-    merge(global, &name, &path, &text).map_err(|message| invalid(&path, message))
+    merge(global, &name, &path, &text).map_err(|error| invalid(&path, &error))
 }
 
 /// Refuses a command that acts on the node that receives it, if failover could select another node.
@@ -104,29 +118,28 @@ pub fn require_single_address(global: &Global) -> Result<(), CliError> {
         .hint(format!("select the node, for example: --context NAME --admin {admin}")))
 }
 
-fn merge(global: Global, name: &str, path: &Path, text: &str) -> Result<Global, String> {
+fn merge(global: Global, name: &str, path: &Path, text: &str) -> Result<Global, ContextError> {
     let mut contexts: BTreeMap<String, Context> = text::parse(text)?;
     let names = match contexts.is_empty() {
         true => "none".to_owned(),
         false => contexts.keys().cloned().collect::<Vec<_>>().join(", "),
     };
-    let context =
-        contexts.remove(name).ok_or_else(|| format!("there is no context {name:?}; the file defines: {names}"))?;
+    let context = contexts.remove(name).ok_or_else(|| ContextError::NotFound { name: name.to_owned(), names })?;
     fill(global, path, context)
 }
 
 /// Fills in unset flags. Paths are relative to the context's file.
-fn fill(mut global: Global, path: &Path, context: Context) -> Result<Global, String> {
+fn fill(mut global: Global, path: &Path, context: Context) -> Result<Global, ContextError> {
     let admin = context.admin.map(|text| match text.strip_prefix("unix:") {
         Some(socket) => format!("unix:{}", text::resolve_path(path, socket.into()).display()),
         None => text,
     });
-    let admin = admin.map(|text| text.parse::<Address>().map_err(|error| error.to_string())).transpose()?;
+    let admin = admin.map(|text| text.parse::<Address>()).transpose()?;
     let mut fallbacks = Vec::new();
     for text in context.fallbacks {
-        fallbacks.push(text.parse::<Address>().map_err(|error| error.to_string())?);
+        fallbacks.push(text.parse::<Address>()?);
     }
-    endpoints::check_fallbacks(admin.as_ref(), &fallbacks).map_err(|error| error.cause)?;
+    endpoints::check_fallbacks(admin.as_ref(), &fallbacks).map_err(ContextError::Fallbacks)?;
     // The context's CA and token do not apply if the user selected a different admin address.
     if global.admin.as_ref().is_none_or(|value| admin.as_ref() == Some(value) || fallbacks.contains(value)) {
         let resolve = |value: Option<PathBuf>| {
@@ -157,7 +170,7 @@ mod tests {
     }
 
     fn merge(global: Global, name: &str, text: &str) -> Result<Global, String> {
-        super::merge(global, name, Path::new("/home/ann/contexts.toml"), text)
+        super::merge(global, name, Path::new("/home/ann/contexts.toml"), text).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use fabric::human;
-use smartnode_api::backend::Duplex;
-use smartnode_api::client::segment;
-use smartnode_api::frames::ExecFrame;
-use smartnode_api::types::CopyFiles;
+use smartnode_api_types::backend::Duplex;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::frames::ExecFrame;
+use smartnode_api_types::types::CopyFiles;
 use smartnode_runtime::files::{CopyStats, Tree, UnpackOptions, pack_filtered, unpack};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

@@ -14,8 +14,8 @@ use clap::Args;
 use fabric::rpc::BoxFuture;
 use futures_util::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use smartnode_api::client::{Address, Client};
-use smartnode_api::types::Status;
+use smartnode_api_types::client::{Address, Client};
+use smartnode_api_types::types::Status;
 use smartnode_backup::Backup;
 use smartnode_settings::config::{LOG_FILE, LogFormat, NodeArgs, NodeOptions, Start, text};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -180,11 +180,11 @@ fn init_logging(format: LogFormat, file: Option<LogFile>) {
         Some(file) => BoxMakeWriter::new(Mutex::new(file)),
         None => BoxMakeWriter::new(std::io::stderr),
     };
-    let (lines, log) =
+    let (lines, subscriber) =
         (tracing_subscriber::fmt::layer().with_writer(writer), tracing_subscriber::registry().with(filter).with(dedup));
     match format {
-        LogFormat::Text => log.with(lines.with_ansi(ansi)).init(),
-        LogFormat::Json => log.with(lines.json()).init(),
+        LogFormat::Text => subscriber.with(lines.with_ansi(ansi)).init(),
+        LogFormat::Json => subscriber.with(lines.json()).init(),
     }
 }
 

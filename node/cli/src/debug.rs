@@ -16,7 +16,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
 use serde_json::{Value, json};
-use smartnode_api::client::{Client, segment};
+use smartnode_api_types::client::{Client, segment};
 use smartnode_settings::config::{CONFIG_FILE, DATA_DIR, LOG_FILE, LOG_FILE_OLD};
 use smartnode_settings::error::{CliError, Exit};
 

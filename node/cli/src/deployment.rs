@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::Method;
 use serde::Serialize;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::limits::API_BULK_TIMEOUT;
-use smartnode_api::types::{DeploymentPlan, Operation, OperationState};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::limits::API_BULK_TIMEOUT;
+use smartnode_api_types::types::{DeploymentPlan, Operation, OperationState};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::progress::Progress;
@@ -91,7 +91,7 @@ async fn follow(session: &mut Session, mut operation: Operation) -> Result<Opera
         if operation.state != OperationState::Running {
             return Ok(operation);
         }
-        if operation.phase != "begun" {
+        if !is_initial_phase(&operation.phase) {
             progress.get_or_insert_with(|| Progress::new(session.global.quiet)).update(&operation.phase);
         }
         operation = match session.client.get(&format!("{path}?wait=done&timeout_ms=200")).await {
@@ -99,4 +99,9 @@ async fn follow(session: &mut Session, mut operation: Operation) -> Result<Opera
             next => next?,
         };
     }
+}
+
+/// Whether an operation has reported no progress yet. The API has no other field for this.
+fn is_initial_phase(phase: &str) -> bool {
+    phase == "begun"
 }

@@ -1,17 +1,18 @@
 //! `disk list`, `restore`, `delete` and `abandon`.
 
-use axum::http::Method;
 use clap::Subcommand;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{Desired, Disk, Machine, MachineState, OnLoss, Operation, RestoreDisk};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{Desired, Disk, Machine, MachineState, OnLoss, Operation, RestoreDisk};
 use smartnode_settings::error::CliError;
 
 use super::flags::Output;
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 /// How long machine lists mention a disk that was left behind. Nodes retain it for the same time.
 const DISK_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
@@ -45,11 +46,11 @@ pub enum DiskCommand {
 }
 
 /// Parses `machine create --on-loss`.
-pub fn on_loss(text: &str) -> Result<OnLoss, String> {
+pub fn on_loss(text: &str) -> Result<OnLoss, ArgError> {
     match text {
         "restart" => Ok(OnLoss::Restart),
         "wait" => Ok(OnLoss::Wait),
-        _ => Err("expected restart or wait".to_owned()),
+        _ => Err(ArgError::Expected("restart or wait")),
     }
 }
 
@@ -108,7 +109,7 @@ pub async fn run(session: &mut Session, command: DiskCommand) -> Result<(), CliE
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
     let output = session.global.output;
-    let mut query = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
+    let mut query = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
     if let Some(tenant) = &session.global.tenant {
         query.push_str(&format!("&tenant={}", segment(tenant)));
     }

@@ -181,7 +181,7 @@ pub async fn run_client(mut session: Session, command: Command) -> Result<u8, Cl
         Command::Image(image) => image::run(session, image).await,
         Command::Service(service) => service::run(session, service).await,
         Command::Disk(disk) => disk::run(session, disk).await,
-        Command::Door(door) => ingress::run(session, door).await,
+        Command::Ingress(command) => ingress::run(session, command).await,
         Command::Domain(command) => super::domain::run(session, command).await,
         Command::Certificate(certificate) => ingress::certificate(session, certificate).await,
         Command::Network(network) => network::run(session, network).await,

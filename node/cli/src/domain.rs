@@ -1,11 +1,11 @@
 //! `domain`: the domains that a tenant owns.
 
-use axum::http::Method;
 use clap::Subcommand;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{DomainProof, OwnedDomain};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{DomainProof, OwnedDomain};
 use smartnode_settings::error::Result;
 
 use super::flags::{ListArgs, PlainListArgs};

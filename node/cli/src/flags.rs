@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use smartnode_api::client::Address;
-use smartnode_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use smartnode_api_types::client::Address;
+use smartnode_api_types::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use smartnode_settings::config::{PathArgs, text};
 use smartnode_settings::units;
+
+use crate::arg_error::ArgError;
 
 /// Format of the data on stdout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
@@ -82,12 +84,10 @@ pub struct Global {
     pub idempotency_key: Option<String>,
 }
 
-fn idempotency_key(text: &str) -> Result<String, String> {
+fn idempotency_key(text: &str) -> Result<String, ArgError> {
     let is_valid =
         (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or_else(|| format!("expected 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII characters without spaces"))
+    is_valid.then(|| text.to_owned()).ok_or(ArgError::IdempotencyKey)
 }
 
 impl Global {

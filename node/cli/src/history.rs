@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api::client::segment;
-use smartnode_api::types::History;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::History;
 use smartnode_settings::error::Result;
 
 use super::output;

@@ -10,13 +10,13 @@ mod pull;
 
 use std::collections::BTreeMap;
 
-use axum::http::Method;
 use clap::Subcommand;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::limits::API_PACK_TIMEOUT;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::limits::API_PACK_TIMEOUT;
+use smartnode_api_types::types::{
     CheckImage, CreateImage, Image, InspectedImage, ItemResponse, Operation, PrefetchImage, RegistryLogin,
 };
 use smartnode_settings::error::Result;

@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{Certificate, Domain, DomainMachine, IngressLogin, PutCertificate, SetIngressLogin};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{Certificate, Domain, DomainMachine, IngressLogin, PutCertificate, SetIngressLogin};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
 

@@ -8,6 +8,7 @@
 //! (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command.
 
 mod app;
+mod arg_error;
 mod argv;
 mod audit;
 mod backup;

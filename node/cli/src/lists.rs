@@ -1,9 +1,9 @@
 //! Paginated lists of the admin API.
 
 use serde::de::DeserializeOwned;
-use smartnode_api::client::segment;
-use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::List;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::limits::API_LIST_MAX;
+use smartnode_api_types::types::List;
 use smartnode_settings::error::Result;
 
 use super::flags::ListArgs;

@@ -5,8 +5,8 @@ use std::io::{IsTerminal, stdin};
 use clap::{Args, Subcommand};
 use fabric::ids::Digest;
 use serde::Serialize;
-use smartnode_api::client::Address;
-use smartnode_api::types::{List, WhoAmI};
+use smartnode_api_types::client::Address;
+use smartnode_api_types::types::{List, WhoAmI};
 use smartnode_settings::config::{is_member, text};
 use smartnode_settings::error::{CliError, Exit, Result};
 

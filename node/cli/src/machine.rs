@@ -4,12 +4,12 @@
 pub mod create;
 pub mod guest;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{Desired, Firewall, ItemResponse, Machine, MachineSpec, MachineState};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{Desired, Firewall, ItemResponse, Machine, MachineSpec, MachineState};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -132,8 +132,8 @@ pub struct MachineListArgs {
     pub all: bool,
 }
 
-fn state(text: &str) -> Result<MachineState, String> {
-    serde_json::from_value(serde_json::Value::String(text.to_owned())).map_err(|error| error.to_string())
+fn state(text: &str) -> Result<MachineState, serde_json::Error> {
+    serde_json::from_value(serde_json::Value::String(text.to_owned()))
 }
 
 impl Row for Machine {

@@ -1,12 +1,12 @@
 //! `member`: users and service accounts with a role in a tenant. Also `whoami` and `can-i`.
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::AccessRole;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{AccessDecision, PutMember, TenantMember, WhoAmI};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{AccessDecision, PutMember, TenantMember, WhoAmI};
 use smartnode_settings::error::{Exit, Result};
 
 use super::flags::{ListArgs, PlainListArgs};

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
-use smartnode_api::client::{Client, segment};
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{LogLine, Problem};
+use smartnode_api_types::client::{Client, segment};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{LogLine, Problem};
 use smartnode_settings::error::{CliError, Result};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

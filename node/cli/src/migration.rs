@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{Machine, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{Machine, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
 use smartnode_settings::error::CliError;
 use smartnode_settings::units;
 
@@ -112,7 +112,7 @@ fn table(moves: &[MachineMove], volumes: &[VolumeMove]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use smartnode_api::types::MoveCheck;
+    use smartnode_api_types::types::MoveCheck;
 
     use super::*;
 

@@ -1,11 +1,11 @@
 //! `network create`, `list`, `inspect`, `firewall`, `routes`, `float` and `delete`.
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{
     CreateNetwork, Firewall, FloatingAddress, ItemResponse, Network, NetworkReach, PutFloating, SetRoutes, Trace,
 };
 use smartnode_settings::error::{CliError, Exit};
@@ -14,6 +14,7 @@ use super::flags::{ListArgs, PlainListArgs};
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 /// `network`.
 #[derive(Debug, Subcommand)]
@@ -122,10 +123,10 @@ pub struct CreateNetworkArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mtu(pub Option<u16>);
 
-fn mtu(text: &str) -> Result<Mtu, String> {
+fn mtu(text: &str) -> Result<Mtu, ArgError> {
     match text {
         "auto" => Ok(Mtu(None)),
-        bytes => bytes.parse().map(|mtu| Mtu(Some(mtu))).map_err(|_| "expected auto or a number of bytes".to_owned()),
+        bytes => bytes.parse().map(|mtu| Mtu(Some(mtu))).map_err(|_| ArgError::Expected("auto or a number of bytes")),
     }
 }
 
@@ -222,7 +223,7 @@ async fn trace(session: &mut Session, args: &TraceArgs) -> Result<(), CliError> 
     let path = format!("machines/{}/trace?to={}{protocol_query}", segment(&args.from), segment(&args.to));
     let trace: Trace = session.client.get(&session.tenant_path(&path)).await?;
     output::object(session.global.output, &trace, if trace.reaches { "reaches" } else { "ends" }, || {
-        let row = |hop: &smartnode_api::types::Hop| {
+        let row = |hop: &smartnode_api_types::types::Hop| {
             vec![if hop.passes { "passes" } else { "ends" }.to_owned(), hop.at.clone(), hop.what.clone()]
         };
         output::table(&["packet", "at", "what"], &trace.hops.iter().map(row).collect::<Vec<_>>())

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{
     BalanceNodes, DedicateNode, Dedication, ItemResponse, Node, Operation, Pressure, Role, UpdateNode,
 };
 use smartnode_settings::error::{CliError, Exit};
@@ -18,6 +18,7 @@ use super::lists::{list_all, list_query};
 use super::migration;
 use super::output::{self, Row};
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 /// How long nodes must be unbalanced, by default, before the cluster moves machines.
 const BALANCE_AFTER: Duration = Duration::from_secs(300);
@@ -126,11 +127,11 @@ pub struct BalanceArgs {
     pub auto: Option<BalanceNodes>,
 }
 
-fn balance_after(text: &str) -> Result<BalanceNodes, String> {
+fn balance_after(text: &str) -> Result<BalanceNodes, ArgError> {
     let after = match text {
         "off" => None,
         "on" => Some(BALANCE_AFTER),
-        text => Some(units::duration(text).map_err(|error| format!("{error}; off ends it"))?),
+        text => Some(units::duration(text).map_err(|error| ArgError::BalanceDelay { error })?),
     };
     Ok(BalanceNodes { after_ms: after.map(|after| after.as_millis() as u64) })
 }
@@ -284,32 +285,34 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
                 None => "the cluster does not balance its nodes itself any more".to_owned(),
             })
         }
-        NodeCommand::Remove { node, force } => {
-            // A worker cannot look up other nodes. Ignore that here: the removal request will report that a worker may
-            // not remove nodes.
-            let lookup = session.client.get::<ItemResponse<Node>>(&path(&node, "")).await;
-            lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
-            let last_copies = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
-            crate::retained::warn_before_removal(session, &node).await;
-            session.confirm(&match last_copies.is_empty() {
-                true => format!("Remove the node {node} for good"),
-                false => {
-                    format!(
-                        "{node} has the only copy of {}, which ends with it. Remove the node for good",
-                        format_volumes(&last_copies)
-                    )
-                }
-            })?;
-            let query = if force { "?force=true" } else { "" };
-            session.write_only(Method::DELETE, &path(&node, query), &empty_body).await?;
-            session.report_done(&match last_copies.is_empty() {
-                true => format!("node {node} is removed"),
-                false => {
-                    format!("node {node} is removed, and with it the only copy of {}", format_volumes(&last_copies))
-                }
-            })
-        }
+        NodeCommand::Remove { node, force } => remove(session, &node, force).await,
     }
+}
+
+async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), CliError> {
+    // A worker cannot look up other nodes. Ignore that here: the removal request will report that a worker may
+    // not remove nodes.
+    let lookup = session.client.get::<ItemResponse<Node>>(&path(node, "")).await;
+    lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
+    let last_copies = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
+    crate::retained::warn_before_removal(session, node).await;
+    session.confirm(&match last_copies.is_empty() {
+        true => format!("Remove the node {node} for good"),
+        false => {
+            format!(
+                "{node} has the only copy of {}, which ends with it. Remove the node for good",
+                format_volumes(&last_copies)
+            )
+        }
+    })?;
+    let query = if force { "?force=true" } else { "" };
+    session.write_only(Method::DELETE, &path(node, query), &json!({})).await?;
+    session.report_done(&match last_copies.is_empty() {
+        true => format!("node {node} is removed"),
+        false => {
+            format!("node {node} is removed, and with it the only copy of {}", format_volumes(&last_copies))
+        }
+    })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 
 use fabric::seams::{Clock, real::KernelClock};
 use serde::Serialize;
-use smartnode_api::types::List;
+use smartnode_api_types::types::List;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::escape;
 

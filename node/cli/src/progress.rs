@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use smartnode_api::types::{Operation, OperationState};
+use smartnode_api_types::types::{Operation, OperationState};
 
 /// A progress indicator on stderr. Cleared when dropped.
 pub struct Progress {
@@ -27,7 +27,7 @@ impl Progress {
     }
 
     pub fn update(&self, message: &str) {
-        let message = &smartnode_settings::escape::plain(message.strip_prefix("not yet: ").unwrap_or(message));
+        let message = &smartnode_settings::escape::plain(smartnode_deploy::wait_reason(message));
         let last = self.last.replace(message.to_owned());
         match &self.bar {
             Some(bar) => bar.set_message(message.to_owned()),

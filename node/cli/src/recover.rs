@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
 use fabric::human;
-use smartnode_api::types::{RecoverLedger, Recovery};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{RecoverLedger, Recovery};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::output;

@@ -15,8 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::ids::Digest;
@@ -26,8 +24,10 @@ use fabric::seams::real::{KernelClock, KernelEntropy};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{BackUpVolume, BackupTarget, List, Operation, ScheduleBackups, TimeArg, Volume};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::Body;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{BackUpVolume, BackupTarget, List, Operation, ScheduleBackups, TimeArg, Volume};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
@@ -41,6 +41,7 @@ use super::flags::{Global, Output};
 use super::output::{self, Row};
 use super::progress::Progress;
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 const KEY_FILE_BYTES_MAX: u64 = 4096;
 /// Size of the buffer between a volume's backup and the node that restores it.
@@ -70,10 +71,10 @@ pub struct AccessArgs {
 pub struct BackupInterval(pub Option<Duration>);
 
 /// Parses the time between two backups, or `never`.
-pub fn every(text: &str) -> Result<BackupInterval, String> {
+pub fn every(text: &str) -> Result<BackupInterval, units::ParseValueError> {
     match text {
         "never" => Ok(BackupInterval(None)),
-        text => units::duration(text).map(|every| BackupInterval(Some(every))).map_err(|error| error.to_string()),
+        text => units::duration(text).map(|every| BackupInterval(Some(every))),
     }
 }
 
@@ -136,9 +137,9 @@ pub struct RestoreArgs {
 }
 
 /// Parses the time of the wanted backup.
-pub fn time_arg(text: &str) -> Result<TimeArg, String> {
+pub fn time_arg(text: &str) -> Result<TimeArg, ArgError> {
     text.parse::<TimeArg>()
-        .map_err(|()| "expected a time such as 2026-01-31T12:00:00Z, or an age such as 2d".to_owned())
+        .map_err(|()| ArgError::Expected("a time such as 2026-01-31T12:00:00Z, or an age such as 2d"))
 }
 
 /// `volume backups`.

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Subcommand;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{
     AdoptVolumes, AdoptedVolumes, List, MoveVolume, Node, Operation, RestoreRetainedVolume, RetainedVolume,
 };
 use smartnode_settings::error::CliError;
@@ -145,7 +145,7 @@ fn missing_node(name: &str, version: Option<&str>) -> String {
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
     let output = session.global.output;
-    let mut query = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
+    let mut query = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
     if let Some(tenant) = &session.global.tenant {
         query.push_str(&format!("&tenant={}", segment(tenant)));
     }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
 use fabric::human;
-use smartnode_api::client::segment;
-use smartnode_api::types::{LogMatches, LogRetention};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{LogMatches, LogRetention};
 use smartnode_settings::error::Result;
 use smartnode_settings::units;
 

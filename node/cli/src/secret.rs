@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::{Name, SECRET_BYTES_MAX, SecretRef, default_secret_mount};
 use serde_json::{Value, json};
-use smartnode_api::client::segment;
-use smartnode_api::types::{ItemResponse, RotatedSecrets, Secret, SetSecret};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{ItemResponse, RotatedSecrets, Secret, SetSecret};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::flags::ListArgs;
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 /// `secret`.
 #[derive(Debug, Subcommand)]
@@ -63,14 +64,14 @@ pub struct SecretArg {
     file: Option<String>,
 }
 
-pub fn parse_arg(text: &str) -> std::result::Result<SecretArg, String> {
+pub fn parse_arg(text: &str) -> std::result::Result<SecretArg, ArgError> {
     let (name, file) = match text.split_once('=') {
         Some((name, file)) => (name, Some(file.to_owned()).filter(|file| !file.is_empty())),
         None => (text, None),
     };
-    let name = name.parse().map_err(|_| format!("{name:?} is no name of a secret: write it as db or db=FILE"))?;
+    let name = name.parse().map_err(|_| ArgError::SecretName { name: name.to_owned() })?;
     if file.is_none() && text.contains('=') {
-        return Err(format!("{text:?} names no file: write it as {name}=FILE, or {name}=- for standard input"));
+        return Err(ArgError::SecretFile { text: text.to_owned(), name });
     }
     Ok(SecretArg { name, file })
 }
@@ -157,7 +158,7 @@ pub async fn delete(session: &mut Session, name: &str) -> Result<()> {
 }
 
 /// All secrets of the tenant.
-pub async fn list(session: &mut Session) -> Result<smartnode_api::types::List<Secret>> {
+pub async fn list(session: &mut Session) -> Result<smartnode_api_types::types::List<Secret>> {
     let path = session.tenant_path("secrets");
     list_all::<Secret>(session, &path, &list_query(&ListArgs::default())).await
 }
@@ -227,6 +228,8 @@ mod tests {
         assert_eq!(parse("db"), Ok(("db".into(), None)));
         assert_eq!(parse("db=-"), Ok(("db".into(), Some("-".into()))));
         assert_eq!(parse("db=/a=b"), Ok(("db".into(), Some("/a=b".into()))));
-        assert!(parse("db=").unwrap_err().contains("db=FILE") && parse("=x").is_err() && parse("D B").is_err());
+        assert!(
+            parse("db=").unwrap_err().to_string().contains("db=FILE") && parse("=x").is_err() && parse("D B").is_err()
+        );
     }
 }

@@ -3,11 +3,11 @@
 mod args;
 mod logs;
 
-use axum::http::Method;
 use fabric::human;
 use serde_json::{Value, json};
-use smartnode_api::client::segment;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{
     CreateService, ItemResponse, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges, ServiceSpec,
     UpdateService, UpdatedService,
 };

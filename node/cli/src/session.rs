@@ -5,14 +5,14 @@ use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use axum::http::Method;
 use fabric::identity::Trust;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smartnode_api::client::{Address, Client, segment};
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::limits::API_WAIT_MAX;
-use smartnode_api::types::{Operation, OperationState};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::{Address, Client, segment};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::limits::API_WAIT_MAX;
+use smartnode_api_types::types::{Operation, OperationState};
 use smartnode_settings::config::{CA_FILE, LOCK_FILE, text};
 use smartnode_settings::error::{CliError, Exit};
 
@@ -301,7 +301,7 @@ impl Session {
                 }
                 Err(mut failure) if failure.class == Class::Timeout && remaining.is_zero() => {
                     let last = failure.refusal.message;
-                    let last = last.strip_prefix("not yet: ").unwrap_or(&last);
+                    let last = smartnode_deploy::wait_reason(&last);
                     let timeout = fabric::human::duration(self.global.timeout);
                     failure.refusal.message = format!("timed out after {timeout}: {last}");
                     return Err(failure.into());

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{Alarms, MuteAlarms, PutSink, Sink, Topic};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{Alarms, MuteAlarms, PutSink, Sink, Topic};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;

@@ -5,12 +5,12 @@ mod loopback;
 
 use std::path::PathBuf;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::model::AccessRole;
 use serde_json::json;
-use smartnode_api::failure::Class;
-use smartnode_api::types::{Grant, Sso};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::{Grant, Sso};
 use smartnode_settings::config::text;
 use smartnode_settings::error::Result;
 
@@ -18,6 +18,7 @@ pub use self::flows::{Flow, log_in};
 use super::files::file_error;
 use super::output;
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 const SECRET_BYTES_MAX: u64 = 4_096;
 
@@ -58,12 +59,13 @@ pub struct SetSsoArgs {
     grants: Vec<Grant>,
 }
 
-fn grant(text: &str) -> Result<Grant, String> {
+fn grant(text: &str) -> Result<Grant, ArgError> {
     // LDAP group names contain "=".
-    let (group, target) = text.rsplit_once('=').ok_or("expected GROUP=ROLE@TENANT, GROUP=operator or GROUP=auditor")?;
+    let (group, target) =
+        text.rsplit_once('=').ok_or(ArgError::Expected("GROUP=ROLE@TENANT, GROUP=operator or GROUP=auditor"))?;
     let (role, tenant) =
         target.split_once('@').map_or((target, None), |(role, tenant)| (role, Some(tenant.to_owned())));
-    let role = role.parse::<AccessRole>().map_err(|error| error.to_string())?;
+    let role = role.parse::<AccessRole>()?;
     Ok(Grant { group: group.to_owned(), role: role.into(), tenant })
 }
 

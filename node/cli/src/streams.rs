@@ -6,9 +6,9 @@ use clap::Args;
 use fabric::ids::NodeId;
 use netvirt::proxy::{self, ProxyTimeouts};
 use serde_json::json;
-use smartnode_api::client::{Client, segment};
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{Event, LogLine, Problem, TimeArg};
+use smartnode_api_types::client::{Client, segment};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{Event, LogLine, Problem, TimeArg};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::limits::FORWARDS_MAX;
 use tokio::net::TcpListener;
@@ -16,6 +16,7 @@ use tokio::net::TcpListener;
 use super::flags::Output;
 use super::output;
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 /// `events`.
 #[derive(Debug, Args)]
@@ -51,8 +52,8 @@ pub struct LogsArgs {
 }
 
 /// Validates a time but keeps it as text, since the node interprets it with its own clock.
-pub fn time_arg(text: &str) -> Result<String, String> {
-    let invalid = |()| "expected a duration such as 10m, or a time such as 2026-01-31T12:00:00Z".to_owned();
+pub fn time_arg(text: &str) -> Result<String, ArgError> {
+    let invalid = |()| ArgError::Expected("a duration such as 10m, or a time such as 2026-01-31T12:00:00Z");
     text.parse::<TimeArg>().map(|_| text.to_owned()).map_err(invalid)
 }
 

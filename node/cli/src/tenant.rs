@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::Bound;
 use serde_json::{Value, json};
-use smartnode_api::client::segment;
-use smartnode_api::types::{ItemResponse, Tenant, UpdateTenant};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{ItemResponse, Tenant, UpdateTenant};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::changes::{OrNone, cores, or_none, size};
@@ -16,6 +16,7 @@ use super::flags::{ListArgs, PlainListArgs};
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 /// `tenant`.
 #[derive(Debug, Subcommand)]
@@ -59,18 +60,18 @@ pub enum TenantCommand {
     },
 }
 
-fn number(text: &str) -> Result<OrNone<u32>, String> {
-    or_none(text, |text| text.parse::<u32>().map_err(|_| "expected a number, or none".to_owned()))
+fn number(text: &str) -> Result<OrNone<u32>, ArgError> {
+    or_none(text, |text| text.parse::<u32>().map_err(|_| ArgError::Expected("a number, or none")))
 }
 
 /// Parses `--limit NAME=VALUE`. The name may use dashes and omit the `bytes` suffix.
-fn limit(text: &str) -> Result<(String, Option<u64>), String> {
-    let (name, max) = text.split_once('=').ok_or("expected NAME=MOST, such as services=500")?;
+fn limit(text: &str) -> Result<(String, Option<u64>), ArgError> {
+    let (name, max) = text.split_once('=').ok_or(ArgError::Expected("NAME=MOST, such as services=500"))?;
     let name = name.trim().to_ascii_lowercase().replace('-', "_");
     let bound = Bound::from_name(&name).or_else(|| Bound::from_name(&format!("{name}_bytes")));
-    let bound = bound.ok_or_else(|| format!("expected one of {}", Bound::ALL.map(|it| it.1).join(", ")))?;
+    let bound = bound.ok_or(ArgError::UnknownLimit)?;
     let max = match bound.is_in_bytes() {
-        true => size(max.trim()).map_err(|error| error.to_string())?.0,
+        true => size(max.trim())?.0,
         false => number(max.trim())?.0.map(u64::from),
     };
     Ok((bound.name().to_owned(), max))
@@ -232,7 +233,7 @@ pub async fn run(session: &mut Session, command: TenantCommand) -> Result<(), Cl
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use smartnode_api::types::{Quota, QuotaUsage};
+    use smartnode_api_types::types::{Quota, QuotaUsage};
 
     use super::*;
 

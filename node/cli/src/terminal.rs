@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
-use smartnode_api::failure::Failure;
-use smartnode_api::frames::ExecFrame;
-use smartnode_api::types::{Exec, Window};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::frames::ExecFrame;
+use smartnode_api_types::types::{Exec, Window};
 use smartnode_runtime::terminal::{self, window_size};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::limits::EXEC_HEARTBEAT;
@@ -91,8 +91,7 @@ pub fn explain_old_node(failure: Failure) -> CliError {
     let refusal = &failure.refusal;
     let is_unknown = match refusal.code.as_str() {
         "unknown-field" | "no-such-path" => true,
-        // Up to version 0.3 an unknown path has no error code of its own.
-        "not-found" => refusal.message.starts_with("there is no path"),
+        "not-found" => is_legacy_unknown_path(&refusal.message),
         _ => false,
     };
     if !is_unknown {
@@ -317,6 +316,11 @@ async fn forward_input(to: &mut (impl AsyncWrite + Unpin), is_terminal: bool) {
             }
         };
     }
+}
+
+/// Up to version 0.3 an unknown path has no error code of its own.
+fn is_legacy_unknown_path(message: &str) -> bool {
+    message.starts_with("there is no path")
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use clap::CommandFactory;
 use clap::error::ErrorKind;
-use smartnode_api::failure::Failure;
 use smartnode_api::fake::{TestServer, name};
+use smartnode_api_types::failure::Failure;
 use smartnode_settings::error::{CliError, Exit};
 
 use super::session::Session;
@@ -497,7 +497,7 @@ fn error_prints_cause_blank_line_and_hint() {
 /// Runs a command line against a fake node. The token is in a file, so that the test does not need root.
 async fn run(served: &TestServer, line: &str) -> Result<u8, CliError> {
     let mut cli = parse(&format!("--quiet --tenant acme {line}")).unwrap();
-    cli.global.admin.get_or_insert(smartnode_api::client::Address::Unix(served.socket()));
+    cli.global.admin.get_or_insert(smartnode_api_types::client::Address::Unix(served.socket()));
     let mut session = Session::new(cli.global)?;
     if !line.contains("--admin") {
         let key = session.client.idempotency_key.take();
@@ -681,7 +681,7 @@ async fn wait_returns_on_success_and_reports_failed_move() {
         }
         served.fake.change(|state| {
             let operation = state.operation.as_mut().unwrap();
-            operation.state = smartnode_api::backend::OperationState::Failed;
+            operation.state = smartnode_api_types::backend::OperationState::Failed;
             operation.error = Some(fabric::rpc::Refusal::new(fabric::codes::CAPACITY, "n2 is full"));
         });
     };

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{ApiToken, CreateApiToken, CreateToken, NewApiTokenResponse, NewTokenResponse, Role, Token};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{
+    ApiToken, CreateApiToken, CreateToken, NewApiTokenResponse, NewTokenResponse, Role, Token,
+};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -16,6 +18,7 @@ use super::flags::{ListArgs, Output, PlainListArgs};
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 const DEFAULT_JOIN_TTL: Duration = Duration::from_secs(3600);
 const DEFAULT_API_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -44,24 +47,23 @@ enum TokenRole {
     Access(model::AccessRole),
 }
 
-fn role(text: &str) -> Result<TokenRole, String> {
+fn role(text: &str) -> Result<TokenRole, ArgError> {
     match (text, text.parse()) {
         ("voter", _) => Ok(TokenRole::Node(Role::Voter)),
         ("worker", _) => Ok(TokenRole::Node(Role::Worker)),
         ("witness", _) => Ok(TokenRole::Node(Role::Witness)),
         (_, Ok(role)) => Ok(TokenRole::Access(role)),
-        _ => {
-            Err("expected voter or worker, or witness; with --api viewer, deployer, member, admin, operator or auditor"
-                .to_owned())
-        }
+        _ => Err(ArgError::Expected(
+            "voter or worker, or witness; with --api viewer, deployer, member, admin, operator or auditor",
+        )),
     }
 }
 
-pub fn node_role(text: &str) -> Result<Role, String> {
+pub fn node_role(text: &str) -> Result<Role, ArgError> {
     if let Ok(TokenRole::Node(role)) = role(text) {
         Ok(role)
     } else {
-        Err("expected voter, worker or witness".to_owned())
+        Err(ArgError::Expected("voter, worker or witness"))
     }
 }
 

@@ -11,11 +11,11 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
-use smartnode_api::client::{Address, Client, segment};
-use smartnode_api::failure::Class;
-use smartnode_api::types::SessionCode;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::{Address, Client, segment};
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::SessionCode;
 use smartnode_settings::config::CA_FILE;
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::net::TcpListener;
@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 use super::output;
 use super::session::{Session, read_ca_file};
 use super::terminal::termination_signal;
+use crate::arg_error::ArgError;
 
 /// The loopback port for browsers, if it is free.
 const PORT: u16 = 7422;
@@ -41,9 +42,9 @@ pub struct UiArgs {
     url: Option<String>,
 }
 
-fn url(text: &str) -> std::result::Result<String, &'static str> {
+fn url(text: &str) -> std::result::Result<String, ArgError> {
     let is_url = text.starts_with("https://") || text.starts_with("http://");
-    is_url.then(|| text.trim_end_matches('/').to_owned()).ok_or("it begins with https:// or http://")
+    is_url.then(|| text.trim_end_matches('/').to_owned()).ok_or(ArgError::Url)
 }
 
 /// A client for the node's TCP admin port. `advertised` is the address that the node reported.

@@ -1,10 +1,10 @@
 //! `machine update`: converts flags to changed fields, and reports the consequences.
 
-use axum::http::Method;
 use clap::Args;
 use serde_json::{Value, json};
-use smartnode_api::client::segment;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{
     Attachment, Changes, Desired, ItemResponse, Machine, OnLoss, Restart, UpdateMachine, UpdatedMachine,
 };
 use smartnode_settings::error::{CliError, Exit};

@@ -5,12 +5,12 @@
 
 use std::io::{self, Read};
 
-use axum::http::Method;
 use fabric::human;
 use fabric::ids::Digest;
 use fastcdc::v2020::StreamCDC;
-use smartnode_api::limits::{API_BULK_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
-use smartnode_api::types::Chunks;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::limits::{API_BULK_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
+use smartnode_api_types::types::Chunks;
 use smartnode_settings::error::Result;
 use tokio::sync::mpsc;
 

@@ -7,11 +7,11 @@ mod repair;
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
-use smartnode_api::client::segment;
-use smartnode_api::types::{CreateVolume, ItemResponse, List, UpdateVolume, Volume};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{CreateVolume, ItemResponse, List, UpdateVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
@@ -371,7 +371,7 @@ fn pending_resize_note(volume: &Volume) -> Option<String> {
 }
 
 async fn list(session: &mut Session, snapshots: bool) -> Result<(), CliError> {
-    let query = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
+    let query = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
     let path = session.tenant_path("volumes");
     let mut volumes: List<Volume> = list_all(session, &path, &query).await?;
     volumes.items.retain(|volume| !snapshots || volume.snapshot_of.is_some());
@@ -431,7 +431,7 @@ pub async fn snapshot(session: &mut Session, command: SnapshotCommand) -> Result
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use smartnode_api::types::VolumeCopy;
+    use smartnode_api_types::types::VolumeCopy;
 
     use super::*;
 

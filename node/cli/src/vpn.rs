@@ -3,7 +3,6 @@
 use std::io::IsTerminal;
 use std::net::IpAddr;
 
-use axum::http::Method;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
@@ -12,8 +11,9 @@ use fabric::seams::real::KernelEntropy;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{CreateVpnClient, VpnClient};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{CreateVpnClient, VpnClient};
 use smartnode_settings::error::Result;
 use smartnode_settings::units;
 
@@ -21,6 +21,7 @@ use super::flags::{ListArgs, PlainListArgs};
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
 use super::session::Session;
+use crate::arg_error::ArgError;
 
 /// Below 30 s, after which NATs drop an idle flow.
 const KEEPALIVE_SECS: u32 = 25;
@@ -67,14 +68,14 @@ pub struct CreateArgs {
     no_dns: bool,
 }
 
-fn gateway(text: &str) -> Result<(String, Option<String>), String> {
+fn gateway(text: &str) -> Result<(String, Option<String>), ArgError> {
     let Some((node, endpoint)) = text.split_once('=') else { return Ok((text.to_owned(), None)) };
     let is_plain = endpoint.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
     match endpoint.rsplit_once(':') {
         Some((host, port)) if is_plain && !host.is_empty() && port.parse::<u16>().is_ok() => {
             Ok((node.into(), Some(endpoint.into())))
         }
-        _ => Err("expected NODE, or NODE=HOST:PORT as in n1=vpn.example.org:7422".to_owned()),
+        _ => Err(ArgError::Expected("NODE, or NODE=HOST:PORT as in n1=vpn.example.org:7422")),
     }
 }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use smartnode_api::client::{Client, segment};
-use smartnode_api::types::{ItemResponse, LogLine, Machine, MachineState, Rollout, Service, ServiceMachine};
+use smartnode_api_types::client::{Client, segment};
+use smartnode_api_types::types::{ItemResponse, LogLine, Machine, MachineState, Rollout, Service, ServiceMachine};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 

@@ -10,16 +10,19 @@ use fabric::ids::Digest;
 use fabric::model::Name;
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::state::{DeploymentRecord, is_deployment_name};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::limits::DEPLOY_TIMEOUT;
-use smartnode_api::types::{App, AppChange, Project, ProjectChange, ProjectService, ProjectVersion};
-use smartnode_deploy::project::{self, ProjectSpec, Version};
-use smartnode_deploy::{DeployJob, PreparedDeployment, app, unpack};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::limits::DEPLOY_TIMEOUT;
+use smartnode_api_types::types::{App, AppChange, Project, ProjectChange, ProjectService, ProjectVersion};
 
-use super::NodeBackend;
-use super::deploy_context::NodeDeployContext;
-use super::executor::{should_replan, view};
+use crate::app;
+use crate::client::DeployJob;
+use crate::deployer::Deployer;
+use crate::encoding::unpack;
+use crate::executor::{should_replan, view};
+use crate::node_context::NodeDeployContext;
+use crate::project::{self, ProjectSpec, Version};
+use crate::request::PreparedDeployment;
 
 /// Maximum attempts to plan a change.
 const ATTEMPTS_MAX: u32 = 4;
@@ -80,14 +83,14 @@ async fn accept(
     }
 }
 
-impl NodeBackend {
+impl Deployer {
     fn deployment(&self, key: &DeploymentKey) -> Option<Arc<DeploymentRecord>> {
-        self.cluster.ledger.read(|state| state.deployments.get(key).cloned())
+        self.cluster.ledger().read(|state| state.deployments.get(key).cloned())
     }
 
-    async fn deploy_context(&self, read: &Read, tenant: &Name) -> Result<NodeDeployContext<'static>> {
-        self.prepare_read(read).await?;
-        Ok(NodeDeployContext::new(self.clone(), &read.caller, tenant, None))
+    async fn deploy_context(&self, read: &Read, tenant: &Name) -> Result<NodeDeployContext<'_>> {
+        self.requests.prepare_read(read).await?;
+        NodeDeployContext::new(self, &read.caller, tenant, None)
     }
 
     async fn change_deployment(
@@ -102,7 +105,7 @@ impl NodeBackend {
             // A plan that missed an acknowledged write could undo it, or find nothing to do.
             let ctx =
                 self.deploy_context(&Read { caller: write.caller.clone(), linearizable: true }, &key.tenant).await?;
-            self.check_tenant(&key.tenant)?;
+            self.requests.check_tenant(&key.tenant)?;
             if let Some(id) = self.deployment_operation_id(write, &key)
                 && let Some(repeated) = self.deployment_operation(id).await
             {
@@ -122,7 +125,10 @@ impl NodeBackend {
                 accept(&DeployJob { context: &ctx, timeout }, &key.name, existing.as_deref(), &change, write.dry_run)
                     .await?;
             if write.dry_run {
-                return Ok(DeployOutcome::Planned(smartnode_api::types::DeploymentPlan { revision, ..accepted.plan }));
+                return Ok(DeployOutcome::Planned(smartnode_api_types::types::DeploymentPlan {
+                    revision,
+                    ..accepted.plan
+                }));
             }
             match self.start_deployment(write, (key.clone(), existing.as_deref()), accepted, timeout).await {
                 Err(failure) if tries < ATTEMPTS_MAX && should_replan(write, &failure) => tries += 1,
@@ -133,11 +139,11 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl DeploymentBackend for NodeBackend {
+impl DeploymentBackend for Deployer {
     async fn list_projects(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Project>> {
         let ctx = self.deploy_context(read, tenant).await?;
         let mut all = project::services(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, None).await?;
-        let projects: BTreeMap<String, Project> = self.cluster.ledger.read(|state| {
+        let projects: BTreeMap<String, Project> = self.cluster.ledger().read(|state| {
             let records = state.deployments_of(tenant).filter(|record| record.key.kind == DeploymentKind::Project);
             let records: BTreeMap<&str, _> = records.map(|record| (record.key.name.as_str(), record)).collect();
             records.keys().for_each(|name| _ = all.entry((*name).to_owned()).or_default());
@@ -146,7 +152,7 @@ impl DeploymentBackend for NodeBackend {
             };
             all.into_iter().filter_map(entry).collect()
         });
-        Ok(self.page(query, projects.into_iter()))
+        Ok(self.requests.page(query, projects.into_iter()))
     }
 
     async fn project(&self, read: &Read, tenant: &Name, name: &str) -> Result<One<Project>> {
@@ -162,7 +168,7 @@ impl DeploymentBackend for NodeBackend {
                 project.operation = self.deployment_operation(request.id).await.map(Into::into);
             }
         }
-        Ok(self.one(project))
+        Ok(self.requests.one(project))
     }
 
     async fn change_project(
@@ -180,12 +186,12 @@ impl DeploymentBackend for NodeBackend {
         let apps =
             app::list(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, |labels| query.matches_labels(labels))
                 .await?;
-        Ok(self.page(query, apps.into_iter().map(|app| (app.name.clone(), app))))
+        Ok(self.requests.page(query, apps.into_iter().map(|app| (app.name.clone(), app))))
     }
 
     async fn app(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<App>> {
         let ctx = self.deploy_context(read, tenant).await?;
-        Ok(self.one(app::inspect(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, name.as_str()).await?))
+        Ok(self.requests.one(app::inspect(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, name.as_str()).await?))
     }
 
     async fn change_app(

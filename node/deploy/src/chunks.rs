@@ -3,6 +3,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,20 +11,20 @@ use fabric::ids::{Digest, NodeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::transport::StreamRouter;
 use fabric::{codes, records, wire};
 use futures_util::{StreamExt, stream};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
-use smartnode_member::rpc;
-use smartnode_member::starting::{Starting, started};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{Starting, rpc, started};
 use smartnode_storage::images::service::DISK_FULL;
 use smartnode_storage::stream::blocking;
 use smartnode_storage::uploads::{self, Uploads};
 use tokio::time::Instant;
 use tokio_util::io::StreamReader;
 
-use super::NodeBackend;
+use crate::deployer::Deployer;
 
 /// Stores a chunk on a voter, or fetches one from it.
 pub const CHUNK: Kind = 376;
@@ -31,9 +32,6 @@ pub const CHUNK: Kind = 376;
 const DIRECTORY: &str = "uploads";
 /// Interval for removing old chunks.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Uploaded bytes per tenant, with the time of measurement.
-pub(super) type UploadUsage = tokio::sync::Mutex<std::collections::BTreeMap<Name, (u64, Instant)>>;
 
 /// Request and response of [`CHUNK`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -47,38 +45,38 @@ pub struct UploadedChunkV1 {
 records!(UploadedChunkV1 = (570, 1));
 
 /// Serves [`CHUNK`].
-pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
+pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Deployer>) {
     let here = starting.clone();
     router.on(CHUNK, move |peer, body| serve(here.clone(), peer, body));
 }
 
-async fn serve(starting: Starting<NodeBackend>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Deployer>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     let UploadedChunkV1 { tenant, digest, content } = rpc::read(&body)?;
-    let backend = started(&starting)?;
+    let deployer = started(&starting)?;
     let response = match content {
-        Some(content) => backend.store_local_chunk(&tenant, content).await.map(|_| None),
-        None => backend.read_local_chunk(&tenant, digest).await,
+        Some(content) => deployer.store_local_chunk(&tenant, content).await.map(|_| None),
+        None => deployer.read_local_chunk(&tenant, digest).await,
     };
     Ok(wire::encode(&UploadedChunkV1 { tenant, digest, content: response.map_err(|failure| *failure.refusal)? }))
 }
 
 /// Removes old chunks until the node stops.
-pub async fn sweep(backend: NodeBackend) {
-    let Some(root) = backend.uploads_root() else { return };
-    while backend.cluster.shutdown.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
+pub async fn sweep(deployer: Arc<Deployer>) {
+    let Some(root) = deployer.uploads_root() else { return };
+    while deployer.cluster.shutdown().run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
         let retention =
-            if backend.hosting.disk_space.borrow().full { uploads::LOW_SPACE_RETENTION } else { uploads::RETENTION };
+            if deployer.agent.disk_space().full { uploads::LOW_SPACE_RETENTION } else { uploads::RETENTION };
         // A wrong host clock makes files look older than they are.
-        let retention = retention + Duration::from_millis(backend.cluster.ledger.clock_skew_ms().unsigned_abs());
+        let retention = retention + Duration::from_millis(deployer.cluster.ledger().clock_skew_ms().unsigned_abs());
         let root = root.clone();
         let _ = blocking(move || uploads::sweep(&root, retention)).await;
     }
 }
 
-impl NodeBackend {
+impl Deployer {
     fn uploads_root(&self) -> Option<PathBuf> {
-        self.context.seams.disk.path().map(|path| path.join(DIRECTORY))
+        self.cluster.seams().disk.path().map(|path| path.join(DIRECTORY))
     }
 
     /// Runs blocking work on a tenant's chunks. A recreated tenant with the same name gets a separate store.
@@ -87,7 +85,7 @@ impl NodeBackend {
         tenant: &Name,
         work: impl FnOnce(Uploads) -> T + Send + 'static,
     ) -> Result<T> {
-        let created_ms = self.cluster.ledger.read(|state| state.tenants.get(tenant).map(|tenant| tenant.created_ms));
+        let created_ms = self.cluster.ledger().read(|state| state.tenants.get(tenant).map(|tenant| tenant.created_ms));
         let owner = format!("{tenant}.{}", created_ms.ok_or_else(|| Failure::not_found("tenant", tenant))?);
         let root = self.uploads_root().ok_or_else(|| Failure::internal("this node keeps no files"))?;
         blocking(move || work(Uploads::new(&root, &owner))).await.map_err(|error| Failure::internal(error.to_string()))
@@ -95,7 +93,7 @@ impl NodeBackend {
 
     /// Adds to a restricted tenant's upload usage. Fails if that would exceed its share of this node's disk.
     async fn count_upload(&self, tenant: &Name, added: u64) -> Result<()> {
-        let Some(limit) = self.cluster.ledger.bounds_of(tenant).and_then(|bounds| bounds.node_disk_bytes) else {
+        let Some(limit) = self.cluster.ledger().bounds_of(tenant).and_then(|bounds| bounds.node_disk_bytes) else {
             return Ok(());
         };
         let mut usage = self.uploaded.lock().await;
@@ -128,9 +126,9 @@ impl NodeBackend {
 
     /// The other live voters, in a stable order per tenant.
     fn chunk_peers(&self, tenant: &Name) -> Vec<NodeId> {
-        let alive = self.cluster.membership.active();
-        let mut nodes: Vec<NodeId> = self.cluster.ledger.read(|state| {
-            let voters = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me);
+        let alive = self.cluster.membership().active();
+        let mut nodes: Vec<NodeId> = self.cluster.ledger().read(|state| {
+            let voters = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me());
             voters.map(|node| node.id).filter(|node| alive.contains_key(node)).collect()
         });
         nodes.sort_by_cached_key(|node| Digest::of(&[&node.0, tenant.as_str().as_bytes()].concat()));
@@ -138,7 +136,7 @@ impl NodeBackend {
     }
 
     /// Stores a chunk locally and on one other voter, trying at most two.
-    pub(super) async fn replicate_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+    pub(crate) async fn replicate_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
         let digest = Digest::of(&content);
         let request = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content.clone()) });
         let remote = async {
@@ -152,14 +150,14 @@ impl NodeBackend {
     }
 
     /// Copies a newly built image to another voter, so that it survives the loss of this node.
-    pub(super) async fn copy_image(&self, tenant: &Name, digest: Digest) {
+    pub(crate) async fn copy_image(&self, tenant: &Name, digest: Digest) {
         if let Some(node) = self.chunk_peers(tenant).first() {
-            let fetch = smartnode_machines::images::fetch(&self.cluster, &self.hosting, *node, digest);
+            let fetch = self.images.fetch(*node, digest);
             let _ = tokio::time::timeout(CALL_TIMEOUT, fetch).await;
         }
     }
 
-    pub(super) async fn chunks_missing_locally(&self, tenant: &Name, mut chunks: Vec<Digest>) -> Result<Vec<Digest>> {
+    pub(crate) async fn chunks_missing_locally(&self, tenant: &Name, mut chunks: Vec<Digest>) -> Result<Vec<Digest>> {
         self.with_uploads(tenant, move |uploads| {
             chunks.retain(|digest| !uploads.has(digest));
             chunks
@@ -168,7 +166,7 @@ impl NodeBackend {
     }
 
     /// Reads a chunk. If it is missing locally, fetches it from another voter and stores it.
-    pub(super) async fn chunk(&self, tenant: &Name, digest: Digest) -> Result<Vec<u8>> {
+    pub(crate) async fn chunk(&self, tenant: &Name, digest: Digest) -> Result<Vec<u8>> {
         if let Some(content) = self.read_local_chunk(tenant, digest).await? {
             return Ok(content);
         }
@@ -187,7 +185,7 @@ impl NodeBackend {
     }
 
     /// The file paths of these chunks, fetching any that are missing.
-    pub(super) async fn chunk_files(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<PathBuf>> {
+    pub(crate) async fn chunk_files(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<PathBuf>> {
         for digest in &chunks {
             self.chunk(tenant, *digest).await?;
         }
@@ -195,11 +193,11 @@ impl NodeBackend {
     }
 
     /// Streams the concatenated chunks.
-    pub(super) fn concat_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> smartnode_api::backend::Archive {
-        let (backend, tenant) = (self.clone(), tenant.clone());
+    pub(crate) fn concat_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> smartnode_api_types::backend::Archive {
+        let (deployer, tenant) = (self.shared(), tenant.clone());
         let read = move |digest| {
-            let (backend, tenant) = (backend.clone(), tenant.clone());
-            async move { backend.chunk(&tenant, digest).await.map(Bytes::from).map_err(io::Error::other) }
+            let (deployer, tenant) = (deployer.clone(), tenant.clone());
+            async move { deployer.chunk(&tenant, digest).await.map(Bytes::from).map_err(io::Error::other) }
         };
         Box::new(StreamReader::new(stream::iter(chunks).then(read).boxed()))
     }

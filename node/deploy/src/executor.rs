@@ -5,6 +5,7 @@
 //! because the ledger refuses writes with an outdated token.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::codes;
@@ -15,20 +16,21 @@ use raft_store::command::{
     Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentResult, FencingToken, NewDeploymentRequest,
 };
 use raft_store::ledger::LedgerError;
-use raft_store::state::{DEPLOYMENT_BYTES_MAX, DeploymentRecord, DeploymentRequest as Kept, NOTES_BYTES_MAX};
+use raft_store::state::{DEPLOYMENT_BYTES_MAX, DeploymentRecord, DeploymentRequest as StoredRequest, NOTES_BYTES_MAX};
 use serde::{Deserialize, Serialize};
-use smartnode_api::backend::*;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::RegistryLogin;
-use smartnode_deploy::{DEPLOY_LEVEL, DeployJob, DeploymentRequest, PreparedDeployment, pack, unpack};
-use smartnode_machines::operations::Progress;
-use smartnode_machines::operations::remote::{self, OperationRequestV1};
-use smartnode_tend::rescheduler::driver::reschedulers;
-use smartnode_tend::rescheduler::rescheduler_of;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::RegistryLogin;
+use smartnode_cluster::{OperationRequestV1, Progress, find_operation_on};
+use smartnode_scheduler::{rescheduler_of, reschedulers};
 use tokio::time::sleep;
 
-use super::NodeBackend;
-use super::deploy_context::{NodeDeployContext, is_transient};
+use crate::client::DeployJob;
+use crate::context::DEPLOY_LEVEL;
+use crate::deployer::Deployer;
+use crate::encoding::{pack, unpack};
+use crate::node_context::{NodeDeployContext, is_transient};
+use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// Maximum bytes of a deployment's payload per ledger command.
 const PART_BYTES: usize = 200 << 10;
@@ -42,7 +44,8 @@ const MISSES_MAX: u32 = 2;
 /// A deployment request and the caller on whose behalf it runs.
 #[derive(Debug, Serialize, Deserialize)]
 struct Task {
-    order: DeploymentRequest,
+    #[serde(rename = "order")]
+    request: DeploymentRequest,
     #[serde(rename = "patience_ms")]
     timeout_ms: u64,
     subject: String,
@@ -78,7 +81,7 @@ fn command(key: &DeploymentKey, action: DeployAction) -> Command {
 }
 
 /// A deployment's operation view, from the ledger alone.
-pub(super) fn view(record: &DeploymentRecord, request: &Kept) -> OperationView {
+pub(crate) fn view(record: &DeploymentRecord, request: &StoredRequest) -> OperationView {
     let DeploymentResult { notes, error } = request.result.clone().unwrap_or_default();
     let (state, phase) = match (&request.result, &error) {
         (None, _) => (OperationState::Running, "waiting for a node that goes on with it"),
@@ -106,9 +109,9 @@ pub(super) fn view(record: &DeploymentRecord, request: &Kept) -> OperationView {
     }
 }
 
-impl NodeBackend {
+impl Deployer {
     /// Records a deployment in the ledger and starts it. `existing` is the record that the plan was based on.
-    pub(super) async fn start_deployment(
+    pub(crate) async fn start_deployment(
         &self,
         write: &Write,
         (key, existing): (DeploymentKey, Option<&DeploymentRecord>),
@@ -118,13 +121,13 @@ impl NodeBackend {
         let (PreparedDeployment { kind, request, version, spec, logins, .. }, caller) = (accepted, &write.caller);
         let removes = matches!(request, DeploymentRequest::Down(_));
         let (subject, role, token) = (caller.subject.clone(), caller.role.to_string(), caller.token);
-        let (tenant, timeout_ms) = (self.actor(caller)?.tenant, timeout.as_millis() as u64);
-        let task = pack(&Task { order: request, timeout_ms, subject, tenant, role, token, from: caller.from });
-        self.check_operations(caller)?;
-        let id = self.deployment_operation_id(write, &key).unwrap_or_else(|| self.context.operations.new_id());
+        let (tenant, timeout_ms) = (self.requests.actor(caller)?.tenant, timeout.as_millis() as u64);
+        let task = pack(&Task { request, timeout_ms, subject, tenant, role, token, from: caller.from });
+        self.requests.check_operations(caller)?;
+        let id = self.deployment_operation_id(write, &key).unwrap_or_else(|| self.requests.operations().new_id());
         // Register the operation first: the supervisor polls for it as soon as the ledger has the deployment.
-        let progress = self.context.operations.begin_as(id, kind, key.tenant.clone(), &key.name)?;
-        let is_durable = self.cluster.ledger.read(|state| state.settings.feature_level >= DEPLOY_LEVEL);
+        let progress = self.requests.operations().begin_as(id, kind, key.tenant.clone(), &key.name)?;
+        let is_durable = self.cluster.ledger().read(|state| state.settings.feature_level >= DEPLOY_LEVEL);
         if is_durable {
             let is_new =
                 existing.is_none_or(|existing| existing.versions.last().is_none_or(|last| last.number != version));
@@ -142,7 +145,9 @@ impl NodeBackend {
                 task_bytes,
                 revision,
             };
-            self.write(&Write { idempotency: None, ..write.clone() }, command(&key, DeployAction::Begin(new))).await?;
+            self.requests
+                .write(&Write { idempotency: None, ..write.clone() }, command(&key, DeployAction::Begin(new)))
+                .await?;
         }
         let started = OperationView { version: Some(version).filter(|version| *version > 0), ..progress.view() };
         let run = Run {
@@ -153,14 +158,14 @@ impl NodeBackend {
             steps: BTreeSet::new(),
             logins,
         };
-        tokio::spawn(self.clone().run_deployment(run, progress));
+        tokio::spawn(self.shared().run_deployment(run, progress));
         Ok(started)
     }
 
     /// Derives the operation id from the idempotency key, so that a replayed request finds its deployment on any node.
-    pub(super) fn deployment_operation_id(&self, write: &Write, key: &DeploymentKey) -> Option<OperationId> {
-        let actor = self.actor(&write.caller).ok().filter(|_| !write.dry_run)?;
-        let scoped = self.cluster.ledger.read(|state| Some(state.client_key(&actor, write.idempotency?)))?;
+    pub(crate) fn deployment_operation_id(&self, write: &Write, key: &DeploymentKey) -> Option<OperationId> {
+        let actor = self.requests.actor(&write.caller).ok().filter(|_| !write.dry_run)?;
+        let scoped = self.cluster.ledger().read(|state| Some(state.client_key(&actor, write.idempotency?)))?;
         let label = format!("{} {} {}", key.tenant, key.kind.as_str(), key.name);
         let digest = fabric::ids::Digest::of(&[&scoped.0, label.as_bytes()].concat());
         digest.0.first_chunk().copied().map(OperationId)
@@ -185,15 +190,15 @@ impl NodeBackend {
         let rest = content.split_off(content.len().saturating_sub(PART_BYTES));
         for (number, part) in content.chunks(PART_BYTES).enumerate() {
             let stage = DeployAction::Stage { request: id, offset: (number * PART_BYTES) as u32, bytes: part.to_vec() };
-            self.write(&Write { idempotency: None, ..write.clone() }, command(key, stage)).await?;
+            self.requests.write(&Write { idempotency: None, ..write.clone() }, command(key, stage)).await?;
         }
         Ok(rest)
     }
 
-    async fn run_deployment(self, run: Run, progress: Progress) {
+    async fn run_deployment(self: Arc<Self>, run: Run, progress: Progress) {
         let outcome = tokio::select! {
             biased;
-            () = self.cluster.shutdown.cancelled() => return,
+            () = self.cluster.shutdown().cancelled() => return,
             outcome = self.execute_fenced(&run, &progress) => outcome,
         };
         if let Some(fence) = run.fence {
@@ -206,9 +211,9 @@ impl NodeBackend {
                 bytes += note.len();
                 bytes <= NOTES_BYTES_MAX
             });
-            let ending = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
+            let result = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
             // If this write is lost, the supervisor reruns the deployment and finds little to do.
-            let _ = self.write_as_fabric(command(&run.key, DeployAction::End { token: fence, result: ending })).await;
+            let _ = self.write_as_fabric(command(&run.key, DeployAction::End { token: fence, result })).await;
         }
         progress.finish(outcome.map_err(|failure| *failure.refusal));
     }
@@ -217,13 +222,20 @@ impl NodeBackend {
     async fn execute_fenced(&self, run: &Run, progress: &Progress) -> Result<()> {
         let task: Task = unpack(&run.task)?;
         let caller = task.caller()?;
-        let fenced = NodeBackend { fence: run.fence.map(|fence| (run.key.clone(), fence)), ..self.clone() };
-        let ctx = NodeDeployContext::new(fenced, &caller, &run.key.tenant, Some((progress, &run.steps)));
+        let fence = run.fence.map(|token| smartnode_api_types::backend::Fence {
+            tenant: run.key.tenant.clone(),
+            is_app: run.key.kind == raft_store::command::DeploymentKind::App,
+            name: run.key.name.clone(),
+            request: token.request,
+            number: token.number,
+        });
+        let fenced = Caller { fence, ..caller.clone() };
+        let ctx = NodeDeployContext::new(self, &fenced, &run.key.tenant, Some((progress, &run.steps)))?;
         let job = DeployJob { context: &ctx, timeout: Duration::from_millis(task.timeout_ms) };
         let aborted = async {
-            while self.is_valid(&caller).await {
+            while self.auth.is_valid(&caller).await {
                 let is_superseded = |fence: FencingToken| {
-                    let record = self.cluster.ledger.read(|state| {
+                    let record = self.cluster.ledger().read(|state| {
                         state.deployment_request(fence.request).map(|(record, _)| record.accepts_token(fence))
                     });
                     record == Some(false)
@@ -241,40 +253,41 @@ impl NodeBackend {
         tokio::select! {
             biased;
             failure = aborted => Err(failure),
-            outcome = task.order.run(&job, &run.key.name, &run.spec, &run.logins) => outcome,
+            outcome = task.request.run(&job, &run.key.name, &run.spec, &run.logins) => outcome,
         }
     }
 
     async fn write_as_fabric(&self, command: Command) -> std::result::Result<(), LedgerError> {
-        let applied = self.cluster.ledger.write(Actor::fabric(self.cluster.me), None, command).await?;
+        let applied = self.cluster.ledger().write(Actor::fabric(self.cluster.me()), None, command).await?;
         self.cluster.catch_up(applied.index).await;
         Ok(())
     }
 
     /// The executor's view of a deployment, if it is still running there.
-    async fn poll_executor(&self, request: &Kept) -> Option<OperationView> {
+    async fn poll_executor(&self, request: &StoredRequest) -> Option<OperationView> {
         let query = OperationRequestV1 { id: request.id, cancel: false };
         let response =
-            remote::find_on(&self.cluster, &self.context.operations, request.executor.node, query, RPC_TIMEOUT).await;
+            find_operation_on(&self.cluster, self.requests.operations(), request.executor.node, query, RPC_TIMEOUT)
+                .await;
         response.ok().filter(|view| view.state == OperationState::Running)
     }
 
     /// A deployment's operation, wherever it runs. `None` if it is not in the ledger.
-    pub(super) async fn deployment_operation(&self, id: OperationId) -> Option<OperationView> {
+    pub(crate) async fn deployment_operation(&self, id: OperationId) -> Option<OperationView> {
         let read = || {
-            self.cluster.ledger.read(|state| {
+            self.cluster.ledger().read(|state| {
                 state.deployment_request(id).map(|(record, request)| (view(record, request), request.clone()))
             })
         };
         if self
-            .context
-            .operations
+            .requests
+            .operations()
             .get(id)
             .is_some_and(|local| read().is_none() && local.state == OperationState::Running)
         {
             return None;
         }
-        let _ = self.prepare_read(&Read { caller: self.root(), linearizable: false }).await;
+        let _ = self.requests.prepare_read(&Read { caller: self.requests.root(), linearizable: false }).await;
         let (stored, request) = read()?;
         Some(match if request.result.is_none() { self.poll_executor(&request).await } else { None } {
             Some(OperationView { phase, notes, updated_ms, .. }) => {
@@ -285,22 +298,22 @@ impl NodeBackend {
     }
 
     /// `None` if the deployment is not in the ledger.
-    pub(super) async fn cancel_deployment(&self, write: &Write, id: OperationId) -> Result<Option<OperationView>> {
-        let Some(key) = self.cluster.ledger.read(|state| Some(state.deployment_request(id)?.0.key.clone())) else {
+    pub(crate) async fn cancel_deployment(&self, write: &Write, id: OperationId) -> Result<Option<OperationView>> {
+        let Some(key) = self.cluster.ledger().read(|state| Some(state.deployment_request(id)?.0.key.clone())) else {
             return Ok(None);
         };
-        self.write(write, command(&key, DeployAction::Cancel { request: id })).await?;
+        self.requests.write(write, command(&key, DeployAction::Cancel { request: id })).await?;
         Ok(self.deployment_operation(id).await)
     }
 
     /// Claims a new fencing token and runs the rest of a deployment.
-    async fn take_over(&self, key: DeploymentKey, request: Kept) -> std::result::Result<(), Refusal> {
-        let progress = self.context.operations.begin_as(request.id, &request.kind, key.tenant.clone(), &key.name)?;
+    async fn take_over(&self, key: DeploymentKey, request: StoredRequest) -> std::result::Result<(), Refusal> {
+        let progress = self.requests.operations().begin_as(request.id, &request.kind, key.tenant.clone(), &key.name)?;
         let former = FencingToken { request: request.id, number: request.executor.token };
         self.write_as_fabric(command(&key, DeployAction::Claim(former))).await?;
         let fence = FencingToken { number: former.number + 1, ..former };
         // Only a replica that has applied the claim has all writes of the previous executors.
-        let run = self.cluster.ledger.read(|state| {
+        let run = self.cluster.ledger().read(|state| {
             let (record, request) =
                 state.deployment_request(request.id).filter(|(record, _)| record.accepts_token(fence))?;
             let version = record.versions.iter().find(|version| version.number == request.version);
@@ -309,33 +322,33 @@ impl NodeBackend {
             Some(Run { key, fence: Some(fence), task, spec, steps, logins: BTreeMap::new() })
         });
         if let Some(run) = run {
-            tracing::info!(operation = %request.id.short(), "this node goes on with an operation whose node is gone");
-            tokio::spawn(self.clone().run_deployment(run, progress));
+            tracing::info!(name: "order-taken-over", operation = %request.id.short(), "this node goes on with an operation whose node is gone");
+            tokio::spawn(self.shared().run_deployment(run, progress));
         }
         Ok(())
     }
 }
 
 /// Takes over the deployments assigned to this node when their executors fail. Returns when the node stops.
-pub async fn supervise(backend: NodeBackend) {
-    let (cluster, mut missed) = (&backend.cluster, BTreeMap::<(OperationId, u64), u32>::new());
-    while cluster.shutdown.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
-        let running: Vec<(DeploymentKey, Kept)> = cluster.ledger.read(|state| {
+pub async fn supervise(deployer: Arc<Deployer>) {
+    let (cluster, mut missed) = (&deployer.cluster, BTreeMap::<(OperationId, u64), u32>::new());
+    while cluster.shutdown().run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
+        let running: Vec<(DeploymentKey, StoredRequest)> = cluster.ledger().read(|state| {
             state.deploying().filter_map(|record| Some((record.key.clone(), record.running()?.clone()))).collect()
         });
         let nodes = if running.is_empty() { BTreeSet::new() } else { reschedulers(cluster) };
         let assigned = running
             .into_iter()
-            .filter(|(_, request)| rescheduler_of(MachineId(request.id.0), &nodes) == Some(cluster.me));
+            .filter(|(_, request)| rescheduler_of(MachineId(request.id.0), &nodes) == Some(cluster.me()));
         let polls =
-            assigned.map(async |(key, request)| (backend.poll_executor(&request).await.is_none(), key, request));
+            assigned.map(async |(key, request)| (deployer.poll_executor(&request).await.is_none(), key, request));
         let (polls, before) = (futures_util::future::join_all(polls).await, std::mem::take(&mut missed));
         for (_, key, request) in polls.into_iter().filter(|(is_missed, ..)| *is_missed) {
             let fence = (request.id, request.executor.token);
             let misses = before.get(&fence).map_or(1, |misses| misses + 1);
             missed.insert(fence, misses);
             if misses >= MISSES_MAX
-                && let Err(refusal) = backend.take_over(key, request).await
+                && let Err(refusal) = deployer.take_over(key, request).await
             {
                 tracing::debug!(reason = %refusal, "an operation was not taken over");
             }
@@ -344,6 +357,6 @@ pub async fn supervise(backend: NodeBackend) {
 }
 
 /// Whether a request should be planned again because another deployment intervened.
-pub(super) fn should_replan(write: &Write, failure: &Failure) -> bool {
+pub(crate) fn should_replan(write: &Write, failure: &Failure) -> bool {
     failure.class == Class::Stale && write.if_revision.is_none()
 }

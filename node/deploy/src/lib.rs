@@ -1,90 +1,48 @@
-//! Deploys projects and apps by calling the admin API on behalf of the caller.
+//! Deploys projects and apps, and serves the API for them and for operations.
 //!
-//! An API request becomes a [`DeploymentRequest`], which is stored in the ledger. Any node can run or resume it,
-//! because every step compares desired and actual state. [`DeployContext`] is this package's only interface to the
-//! node. The package does not access the ledger and runs no tenant code.
+//! Start at `api`, which turns a change into a deployment request. `project` and `app` plan and run its steps through
+//! `client`, and see the node only through `context`. `executor` stores the request in the ledger and runs it.
+//!
+//! - A deployment calls the admin API on behalf of its caller. Permissions, quotas and validation therefore exist once,
+//!   and a project can do nothing that its caller could not do manually.
+//! - Any node can resume a deployment. Most steps compare desired and actual state. For the others, such as a restart,
+//!   the ledger entry that makes the write also records the step.
+//! - Folders and builds are not in the ledger. They are stored as `chunks` on two nodes, and a request lists their
+//!   digests.
 
-pub mod app;
-mod job;
+mod api;
+mod app;
+mod chunks;
+mod client;
+mod context;
+mod deployer;
+mod encoding;
+mod executor;
+mod node_context;
+mod operations;
 mod output;
-pub mod project;
+mod project;
 mod request;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use async_trait::async_trait;
-use bytes::Bytes;
-use fabric::ids::Digest;
-use fabric::model::{Name, ServiceSpec};
-use serde::{Deserialize, Serialize};
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
+use fabric::rpc::BoxFuture;
 
-pub use job::DeployJob;
-pub use request::{DeploymentRequest, PreparedDeployment, pack, unpack};
+pub use app::{LABEL as APP_LABEL, PORT as APP_PORT};
+pub use chunks::register;
+pub use client::wait_reason;
+pub use deployer::Deployer;
+pub use project::manifest::{Changes, Manifest, fingerprint};
+pub use project::{PROJECT_LABEL, nest_folders, source_of};
 
-/// The feature level that adds deployment requests in the ledger, per-machine volumes and host names, and the built-in
-/// app engine.
-pub const DEPLOY_LEVEL: u32 = 4;
-/// The feature level from which the ledger records the origins of volumes, and machines can mount subpaths.
-const ORIGIN_LEVEL: u32 = 5;
-
-/// The compose volume names or folders that map to one volume, by project.
-pub type Claims = BTreeMap<String, BTreeSet<String>>;
-
-/// A file of an image, with its content as uploaded chunks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageFile {
-    /// Absolute path.
-    pub path: String,
-    pub mode: u32,
-    /// Content chunks, in order.
-    pub chunks: Vec<Digest>,
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::chunks::UploadedChunkV1;
 }
 
-/// The node's services for a deployment by one caller in one tenant.
-#[async_trait]
-pub trait DeployContext: Send + Sync {
-    fn tenant(&self) -> &Name;
-    /// The cluster's feature level.
-    fn level(&self) -> u32;
-    fn node_count(&self) -> usize;
-    /// Describes the first limit that the machines of these services would exceed once the `removed` services are gone.
-    fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
-    /// Sends an admin API request and returns the response body.
-    async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
-    /// Whether a previous executor of this deployment made a write, identified by its audit verb and resource name.
-    fn has_written(&self, verb: &str, name: &str) -> bool;
-    /// Adds a note to the operation.
-    fn note(&self, message: String);
-    /// Sets the operation's current phase.
-    fn set_phase(&self, message: &str);
-    /// The cluster name for a registry image. Fails if the reference is invalid.
-    fn pulled_image_name(&self, reference: &str) -> Result<String>;
-    /// Stores content as chunks on this node and one other.
-    async fn store(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
-    /// Reads content written by [`DeployContext::store`].
-    async fn read(&self, chunks: &[Digest]) -> Result<Vec<u8>>;
-    /// The time of day, in Unix milliseconds.
-    fn now_ms(&self) -> u64;
-    /// The claims on every volume of the tenant, by volume name.
-    fn claims(&self) -> BTreeMap<String, Claims>;
-    /// The values of a label on the machines that mount a volume.
-    fn volume_user_labels(&self, volume: &str, label: &str) -> BTreeSet<String>;
-    /// Replaces a project's claim on a volume. Empty `sources` release the claim.
-    async fn claim(&self, volume: &str, project: &str, sources: &BTreeSet<String>) -> Result<()>;
-    /// The packed manifest of the files that were copied into a volume; empty if none is recorded.
-    fn manifest(&self, volume: &str) -> Vec<u8>;
-    /// Replaces the manifest of a volume.
-    async fn set_manifest(&self, volume: &str, packed: &[u8]) -> Result<()>;
-    /// Unpacks a tar archive in a running machine, with owners, modes and times.
-    async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()>;
-    /// Deletes files in a running machine.
-    async fn remove(&self, machine: &str, paths: &[String]) -> Result<()>;
-    /// Creates an image from files. With `with_binary`, also adds the node's binary and returns its path.
-    async fn pack(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
-    /// Creates an image from the host's `/bin/sleep`.
-    async fn pack_sleep_image(&self, image: &str) -> Result<()>;
-    /// Deletes an image that a deployment created, regardless of the caller's role.
-    async fn delete_image(&self, image: &str) -> Result<()>;
+impl Deployer {
+    /// The background tasks, which end when the node stops.
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        vec![Box::pin(executor::supervise(self.clone())), Box::pin(chunks::sweep(self.clone()))]
+    }
 }

@@ -1,12 +1,10 @@
 //! Captures the last output of failing machines.
 
-use bytes::Bytes;
-use smartnode_api::LAST_LINES;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{LogLine, Rollout, ServiceMachine};
+use smartnode_api_types::LAST_LINES;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{Rollout, ServiceMachine};
 
-use crate::DeployJob;
+use crate::client::DeployJob;
 
 /// Number of lines that are shown.
 const LINES: u64 = 10;
@@ -15,9 +13,7 @@ const LINE_CHARS_MAX: usize = 1_000;
 
 /// The last lines of a machine's log, each on an indented line of its own; empty if there are none.
 pub async fn last_lines(job: &DeployJob<'_>, machine: &str) -> String {
-    let path = format!("{}/logs?tail={LINES}", job.item_path("machines", machine));
-    let log = job.context.request(Method::GET, &path, Bytes::new()).await.unwrap_or_default();
-    let lines = log.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<LogLine>(line).ok());
+    let lines = job.tail_log(machine, LINES).await.unwrap_or_default().into_iter();
     lines.map(|line| format!("\n  {}", line.text.chars().take(LINE_CHARS_MAX).collect::<String>())).collect()
 }
 

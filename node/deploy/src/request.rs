@@ -1,21 +1,14 @@
 //! Deployment requests, stored in the ledger as compressed JSON.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
 
-use flate2::Compression;
-use flate2::read::DeflateDecoder;
-use flate2::write::DeflateEncoder;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{DeploymentPlan, RegistryLogin};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::{DeploymentPlan, RegistryLogin};
 
-use crate::{DeployJob, app, project};
-
-/// Maximum decompressed size.
-const UNPACKED_BYTES_MAX: u64 = 64 << 20;
+use crate::client::DeployJob;
+use crate::encoding::unpack;
+use crate::{app, project};
 
 /// A requested change to a project or an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,7 +38,7 @@ pub struct PreparedDeployment {
 }
 
 impl PreparedDeployment {
-    pub(crate) fn new(kind: &'static str, request: DeploymentRequest, plan: DeploymentPlan) -> Self {
+    pub fn new(kind: &'static str, request: DeploymentRequest, plan: DeploymentPlan) -> Self {
         PreparedDeployment { plan, kind, request, version: 0, spec: Vec::new(), logins: BTreeMap::new() }
     }
 }
@@ -65,24 +58,4 @@ impl DeploymentRequest {
             DeploymentRequest::App(change) => change.run(job, name).await,
         }
     }
-}
-
-/// Serializes and compresses a value for the ledger. The output is deterministic.
-pub fn pack(value: &impl Serialize) -> Vec<u8> {
-    let mut packed = DeflateEncoder::new(Vec::new(), Compression::default());
-    // In-memory serialization and writes cannot fail.
-    let _ = packed.write_all(&serde_json::to_vec(value).unwrap_or_default());
-    packed.finish().unwrap_or_default()
-}
-
-/// Reverses [`pack`].
-///
-/// # Errors
-/// If a later smartnode version wrote the data.
-pub fn unpack<T: DeserializeOwned>(packed: &[u8]) -> Result<T> {
-    let unreadable =
-        |error: &dyn std::error::Error| Failure::internal(format!("this node cannot read the order: {error}"));
-    let mut text = Vec::new();
-    DeflateDecoder::new(packed).take(UNPACKED_BYTES_MAX).read_to_end(&mut text).map_err(|error| unreadable(&error))?;
-    serde_json::from_slice(&text).map_err(|error| unreadable(&error))
 }

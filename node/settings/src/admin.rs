@@ -21,26 +21,28 @@ impl AdminTls {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?} is not two files: write them as CHAIN,KEY, such as tls.crt,tls.key, or {NODE_CERTIFICATE}")]
+pub struct InvalidAdminTls {
+    text: String,
+}
+
 impl FromStr for AdminTls {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = InvalidAdminTls;
+    fn from_str(text: &str) -> Result<Self, InvalidAdminTls> {
         if text == NODE_CERTIFICATE {
             return Ok(AdminTls(None));
         }
         let files = text.split_once(',').map(|(chain, key)| [chain.trim(), key.trim()]);
         let files = files.filter(|files| files.iter().all(|file| !file.is_empty() && !file.contains(',')));
-        let error = || {
-            format!(
-                "{text:?} is not two files: write them as CHAIN,KEY, such as tls.crt,tls.key, or {NODE_CERTIFICATE}"
-            )
-        };
+        let error = || InvalidAdminTls { text: text.to_owned() };
         files.map(|files| AdminTls(Some(files.map(PathBuf::from)))).ok_or_else(error)
     }
 }
 
 impl TryFrom<String> for AdminTls {
-    type Error = String;
-    fn try_from(text: String) -> Result<Self, String> {
+    type Error = InvalidAdminTls;
+    fn try_from(text: String) -> Result<Self, InvalidAdminTls> {
         text.parse()
     }
 }

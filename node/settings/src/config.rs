@@ -22,7 +22,7 @@ use crate::dir::{self, ClusterFile, SavedOptions, SavedOptionsExtension};
 use crate::ingress::{self, Acme, IngressPorts};
 use crate::units;
 
-pub use smartnode_api::client::ADMIN_PORT;
+pub use smartnode_api_types::client::ADMIN_PORT;
 
 /// The default configuration file.
 pub const CONFIG_FILE: &str = "/etc/smartnode/smartnode.toml";
@@ -266,12 +266,8 @@ pub enum ConfigError {
         #[source]
         source: io::Error,
     },
-    #[error("{path}: {message}")]
-    Parse {
-        path: PathBuf,
-        /// Line, column and cause.
-        message: String,
-    },
+    #[error("{path}: {error}")]
+    Parse { path: PathBuf, error: text::TomlError },
     /// An option breaks a rule.
     #[error("{option}: {message}")]
     Invalid {
@@ -287,7 +283,7 @@ impl ConfigFile {
     ///
     /// # Errors
     /// The line, column and cause. Unknown keys are errors.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, text::TomlError> {
         text::parse(text)
     }
 
@@ -305,7 +301,7 @@ impl ConfigFile {
             Err(error) if optional(error.kind()) => return Ok(Self::default()),
             Err(source) => return Err(ConfigError::Read { path: path.to_owned(), source }),
         };
-        let file = Self::parse(&text).map_err(|message| ConfigError::Parse { path: path.to_owned(), message })?;
+        let file = Self::parse(&text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error })?;
         Ok(file.resolve_paths(path))
     }
 
@@ -416,9 +412,9 @@ impl NodeOptions {
         };
         let acme =
             Acme::from_options(saved.extension.acme_directory.as_deref(), saved.extension.acme_contact.as_deref())
-                .map_err(|message| ConfigError::Invalid { option: "acme_directory", message })?;
+                .map_err(|error| ConfigError::Invalid { option: "acme_directory", message: error.to_string() })?;
         let trusted_proxies = ingress::proxies(saved.extension.trusted_proxies.as_deref().unwrap_or_default())
-            .map_err(|message| ConfigError::Invalid { option: "trusted_proxies", message })?;
+            .map_err(|error| ConfigError::Invalid { option: "trusted_proxies", message: error.to_string() })?;
         let options = NodeOptions {
             name: flags.name.or(file.name),
             listen: saved.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, FABRIC_PORT).into()),
@@ -561,11 +557,11 @@ mod tests {
 
     #[test]
     fn unknown_key_error_has_line_and_suggestion() {
-        let message = ConfigFile::parse("name = \"n1\"\nlissten = \"x\"").unwrap_err();
+        let message = ConfigFile::parse("name = \"n1\"\nlissten = \"x\"").unwrap_err().to_string();
         assert!(message.contains("lissten") && message.contains("line 2"), "{message}");
         assert!(message.ends_with("did you mean `listen`?"), "{message}");
         for (typed, key) in [("admin-name", "admin_names"), ("label", "labels"), ("datadir", "data_dir")] {
-            let message = ConfigFile::parse(&format!("{typed} = 1")).unwrap_err();
+            let message = ConfigFile::parse(&format!("{typed} = 1")).unwrap_err().to_string();
             assert!(message.ends_with(&format!("did you mean `{key}`?")), "{message}");
         }
     }
@@ -618,7 +614,7 @@ mod tests {
     #[test]
     fn the_sample_has_every_key_and_sets_none() {
         assert_eq!(ConfigFile::parse(SAMPLE).unwrap(), ConfigFile::default());
-        let unknown = ConfigFile::parse("no_such_key = 1").unwrap_err();
+        let unknown = ConfigFile::parse("no_such_key = 1").unwrap_err().to_string();
         let (_, expected) = unknown.split_once("expected one of ").expect("the keys");
         let keys: Vec<_> = expected.split('`').skip(1).step_by(2).collect();
         assert_eq!(

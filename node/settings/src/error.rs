@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use fabric::rpc::Refusal;
-use smartnode_api::failure::{Class, FIELDS_HINT, Failure};
+use smartnode_api_types::failure::{Class, FIELDS_HINT, Failure};
 
 use crate::config::ConfigError;
 

@@ -14,6 +14,19 @@ const DEFAULT_PORTS: [u16; 2] = [80, 443];
 /// The value that resets an option of an earlier start.
 const OFF: &str = "off";
 
+/// An invalid ingress option.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OptionError {
+    #[error("{text:?} is not two ports: write them as HTTP,HTTPS, such as 80,443, or {OFF}")]
+    Ports { text: String },
+    #[error("{directory:?} is not the https:// address of an ACME server's directory")]
+    AcmeDirectory { directory: String },
+    #[error("{count} proxies are too many: name at most {PROXIES_MAX}, or their subnets")]
+    TooManyProxies { count: usize },
+    #[error(transparent)]
+    Proxy(SubnetError),
+}
+
 /// The ports on which a node accepts HTTP and HTTPS for machines on all nodes. `None` disables the ingress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawPorts", into = "String")]
@@ -28,21 +41,21 @@ enum RawPorts {
 }
 
 impl FromStr for IngressPorts {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = OptionError;
+    fn from_str(text: &str) -> Result<Self, OptionError> {
         if text == OFF {
             return Ok(IngressPorts(None));
         }
         let port = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
         let ports = text.split_once(',').and_then(|(http, https)| Some([port(http)?, port(https)?]));
-        let error = || format!("{text:?} is not two ports: write them as HTTP,HTTPS, such as 80,443, or {OFF}");
+        let error = || OptionError::Ports { text: text.to_owned() };
         ports.filter(|[http, https]| http != https).map(|ports| IngressPorts(Some(ports))).ok_or_else(error)
     }
 }
 
 impl TryFrom<RawPorts> for IngressPorts {
-    type Error = String;
-    fn try_from(raw: RawPorts) -> Result<Self, String> {
+    type Error = OptionError;
+    fn try_from(raw: RawPorts) -> Result<Self, OptionError> {
         match raw {
             RawPorts::Usual(is_on) => Ok(IngressPorts(is_on.then_some(DEFAULT_PORTS))),
             RawPorts::Ports(text) => text.parse(),
@@ -79,7 +92,7 @@ impl Acme {
     ///
     /// # Errors
     /// Rejects plain HTTP to a remote host, which others could eavesdrop on.
-    pub fn from_options(directory: Option<&str>, contact: Option<&str>) -> Result<Option<Self>, String> {
+    pub fn from_options(directory: Option<&str>, contact: Option<&str>) -> Result<Option<Self>, OptionError> {
         let Some(directory) = directory.filter(|directory| *directory != OFF) else { return Ok(None) };
         let host = directory.strip_prefix("http://").map(|rest| rest.split(['/', '?']).next().unwrap_or_default());
         let is_local = |host: &str| {
@@ -90,7 +103,7 @@ impl Acme {
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
         };
         if !directory.starts_with("https://") && !host.is_some_and(is_local) {
-            return Err(format!("{directory:?} is not the https:// address of an ACME server's directory"));
+            return Err(OptionError::AcmeDirectory { directory: directory.to_owned() });
         }
         let contact = contact.filter(|contact| *contact != OFF).map(str::to_owned);
         Ok(Some(Acme { directory: directory.to_owned(), contact }))
@@ -98,16 +111,16 @@ impl Acme {
 }
 
 /// Parses trusted proxies: addresses, subnets or `off`.
-pub fn proxies(entries: &[String]) -> Result<Vec<Subnet>, String> {
+pub fn proxies(entries: &[String]) -> Result<Vec<Subnet>, OptionError> {
     if entries.len() > PROXIES_MAX {
-        return Err(format!("{} proxies are too many: name at most {PROXIES_MAX}, or their subnets", entries.len()));
+        return Err(OptionError::TooManyProxies { count: entries.len() });
     }
     let parse = |text: &String| match text.parse::<IpAddr>() {
         Ok(ip) => Subnet::new(ip, if ip.is_ipv4() { 32 } else { 128 }),
         Err(_) => text.parse(),
     };
     let enabled = entries.iter().filter(|text| *text != OFF);
-    enabled.map(parse).collect::<Result<_, SubnetError>>().map_err(|error| error.to_string())
+    enabled.map(parse).collect::<Result<_, SubnetError>>().map_err(OptionError::Proxy)
 }
 
 #[cfg(test)]
@@ -137,9 +150,9 @@ mod tests {
         let subnets: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(subnets, ["10.0.0.1/32", "192.0.2.0/24", "2001:db8::1/128"]);
         assert_eq!(read(&["off"]), Ok(vec![]));
-        assert!(read(&["proxy.example"]).unwrap_err().contains("proxy.example"));
-        assert!(read(&["10.0.0.1/8"]).unwrap_err().contains("did you mean 10.0.0.0/8?"));
-        assert!(read(&["10.0.0.1"; PROXIES_MAX + 1]).unwrap_err().contains("at most 64"));
+        assert!(read(&["proxy.example"]).unwrap_err().to_string().contains("proxy.example"));
+        assert!(read(&["10.0.0.1/8"]).unwrap_err().to_string().contains("did you mean 10.0.0.0/8?"));
+        assert!(read(&["10.0.0.1"; PROXIES_MAX + 1]).unwrap_err().to_string().contains("at most 64"));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::limits::RESERVED_PORTS;
 use fabric::model::{Domain, VolumeMount};
-use smartnode_api::types::{Attachment, Protocol, Publish};
+use smartnode_api_types::types::{Attachment, Protocol, Publish};
 use thiserror::Error;
 
 use crate::config::{ADMIN_PORT, FABRIC_PORT};

@@ -11,8 +11,8 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, FromArgMatches, Subcommand, ValueEnum};
 use fabric::model::{Domain, Schedule};
-use smartnode_api::types::Attachment;
-use smartnode_deploy::app::PORT;
+use smartnode_api_types::types::Attachment;
+use smartnode_deploy::APP_PORT;
 use smartnode_platform::limits::Limits;
 use smartnode_platform::server::Listen;
 use smartnode_platform::template::EXAMPLES;
@@ -20,6 +20,7 @@ use smartnode_settings::config::text;
 use smartnode_settings::units;
 
 use super::kv::KvCommand;
+use crate::arg_error::ArgError;
 use crate::flags::ListArgs;
 
 /// `app`.
@@ -179,10 +180,10 @@ fn examples() -> PossibleValuesParser {
 }
 
 /// Parses a domain for an app, and appends the port of the app.
-fn domain(text: &str) -> Result<String, String> {
+fn domain(text: &str) -> Result<String, ArgError> {
     match Domain::parse(text) {
-        Some(Domain { host, path, port: None }) => Ok(Domain { host, path, port: Some(PORT) }.to_string()),
-        _ => Err("expected a domain, with a path or not: shop.example.org or example.org/shop".to_owned()),
+        Some(Domain { host, path, port: None }) => Ok(Domain { host, path, port: Some(APP_PORT) }.to_string()),
+        _ => Err(ArgError::Expected("a domain, with a path or not: shop.example.org or example.org/shop")),
     }
 }
 
@@ -190,23 +191,23 @@ fn domain(text: &str) -> Result<String, String> {
 pub type Instances = (u32, u32);
 
 /// Parses `3` or `1..10`.
-fn instances(text: &str) -> Result<Instances, String> {
+fn instances(text: &str) -> Result<Instances, ArgError> {
     let (min, max) = text.split_once("..").unwrap_or((text, text));
     let bounds = min.parse::<u32>().ok().zip(max.parse::<u32>().ok());
     let bounds = bounds.filter(|(min, max)| min <= max && *max > 0);
-    bounds.ok_or_else(|| "expected a number of instances, or its bounds: 3 or 1..10".to_owned())
+    bounds.ok_or(ArgError::Expected("a number of instances, or its bounds: 3 or 1..10"))
 }
 
-fn schedule(text: &str) -> Result<String, String> {
-    text.parse::<Schedule>().map(|_| text.to_owned()).map_err(|error| error.to_string())
+fn schedule(text: &str) -> Result<String, fabric::model::ScheduleError> {
+    text.parse::<Schedule>().map(|_| text.to_owned())
 }
 
 /// Parses `4=10`: a version and its percentage of the requests.
-fn traffic_share(text: &str) -> Result<(u32, u8), String> {
+fn traffic_share(text: &str) -> Result<(u32, u8), ArgError> {
     let parts = text
         .split_once('=')
         .and_then(|(version, percent)| Some((version.parse().ok()?, percent.trim_end_matches('%').parse().ok()?)));
-    parts.ok_or_else(|| "expected a version and a percentage, as in 4=10".to_owned())
+    parts.ok_or(ArgError::Expected("a version and a percentage, as in 4=10"))
 }
 
 /// Show what an app has printed
@@ -301,11 +302,11 @@ pub struct ListenAddress {
     pub listen: Listen,
 }
 
-fn listen(text: &str) -> Result<ListenAddress, String> {
+fn listen(text: &str) -> Result<ListenAddress, ArgError> {
     let listen = match (text.strip_prefix("unix:"), text.parse::<u16>()) {
         (Some(path), _) if !path.is_empty() => Listen::Unix(path.into()),
         (_, Ok(port)) => Listen::Tcp(SocketAddr::from(([127, 0, 0, 1], port))),
-        _ => Listen::Tcp(text.parse().map_err(|_| "expected PORT, ADDRESS:PORT or unix:PATH".to_owned())?),
+        _ => Listen::Tcp(text.parse().map_err(|_| ArgError::Expected("PORT, ADDRESS:PORT or unix:PATH"))?),
     };
     Ok(ListenAddress { text: text.to_owned(), listen })
 }
@@ -411,7 +412,7 @@ mod tests {
     #[test]
     fn invalid_schedule_is_rejected_at_parse_time() {
         assert_eq!(schedule("0 3 * * *").as_deref(), Ok("0 3 * * *"));
-        assert!(schedule("at night").unwrap_err().contains("MINUTE HOUR DAY"));
+        assert!(schedule("at night").unwrap_err().to_string().contains("MINUTE HOUR DAY"));
     }
 
     #[test]

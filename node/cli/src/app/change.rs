@@ -1,9 +1,9 @@
 //! Submits app changes to the cluster.
 
-use axum::http::Method;
 use fabric::codes;
 use serde::Serialize;
-use smartnode_api::types::Operation;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::Operation;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::view::path;

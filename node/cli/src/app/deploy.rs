@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use axum::http::Method;
 use fabric::model::Name;
-use smartnode_api::types::{AppCode, AppEngine, AppInstances, AppLimits, AppSettings, PutApp};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{AppCode, AppEngine, AppInstances, AppLimits, AppSettings, PutApp};
 use smartnode_platform::engine::Engine;
 use smartnode_platform::export;
 use smartnode_platform::program::Program;
@@ -37,7 +37,7 @@ async fn load_and_check(args: &DeployArgs) -> Result<AppCode> {
     if args.engine.is_some() {
         // The app may use features that only its own engine has, so it is not started.
         let files = export::files(&program, &BTreeMap::new(), None);
-        return files.map(|_| code).map_err(|message| CliError::new(Exit::Failed, message));
+        return files.map(|_| code).map_err(|error| CliError::new(Exit::Failed, error.to_string()));
     }
     let mut quiet = settings(args.limits.limits(), &args.source.environment);
     quiet.log = Arc::new(|_, _| {});

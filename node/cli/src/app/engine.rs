@@ -107,7 +107,7 @@ pub fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
     let files = export::files(&program, &load_variables(args.secrets.as_deref())?, Some(&local_run));
     let folder = std::env::temp_dir().join(EXPORT_DIR);
     let _ = fs::remove_dir_all(&folder);
-    for (name, text) in files.map_err(|message| CliError::new(Exit::Failed, message))? {
+    for (name, text) in files.map_err(|error| CliError::new(Exit::Failed, error.to_string()))? {
         let file = folder.join(name);
         fs::create_dir_all(file.parent().unwrap_or(&folder))?;
         fs::write(file, text)?;

@@ -5,12 +5,12 @@ mod restore;
 use std::io::{self, Read};
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::StoredKey;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::StoredKey;
 use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;

@@ -77,7 +77,8 @@ pub async fn test(source: SourceArgs) -> Result<()> {
 pub fn export(source: &SourceArgs, to: &Path) -> Result<()> {
     let program = Program::load(&source.folder).map_err(app_error)?;
     let variables = source.environment.iter().cloned().collect();
-    let files = export::files(&program, &variables, None).map_err(|message| CliError::new(Exit::Failed, message))?;
+    let files =
+        export::files(&program, &variables, None).map_err(|error| CliError::new(Exit::Failed, error.to_string()))?;
     if to.exists() {
         return Err(CliError::new(Exit::Conflict, format!("{} exists already; nothing was written", to.display())));
     }

@@ -13,10 +13,10 @@ mod process;
 mod store;
 mod view;
 
-use axum::http::Method;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{AppTraffic, AppTrafficShare, RollBackApp, SetSecret};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp, SetSecret};
 use smartnode_settings::error::Result;
 
 use self::args::SecretsCommand;

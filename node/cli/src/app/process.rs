@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use smartnode_api::types::APP_VARIABLE_PREFIX;
+use smartnode_api_types::types::APP_VARIABLE_PREFIX;
 use smartnode_compose::dotenv;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::{Log, Settings};

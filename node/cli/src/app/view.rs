@@ -1,9 +1,9 @@
 //! The output of `app list`, `app inspect` and `app logs`.
 
 use fabric::human;
-use smartnode_api::client::{Address, segment};
-use smartnode_api::types::{App, ItemResponse, Machine, Status};
-use smartnode_deploy::app::LABEL;
+use smartnode_api_types::client::{Address, segment};
+use smartnode_api_types::types::{App, ItemResponse, Machine, Status};
+use smartnode_deploy::APP_LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::args::AppLogsArgs;
@@ -42,7 +42,7 @@ async fn node_host(session: &mut Session) -> Result<String> {
     }
     match session.client.get::<Status>("/v1/status").await {
         // A tenant that uses a node's own socket or loopback address is on that host.
-        Err(failure) if failure.class == smartnode_api::failure::Class::Denied => Ok("localhost".to_owned()),
+        Err(failure) if failure.class == smartnode_api_types::failure::Class::Denied => Ok("localhost".to_owned()),
         status => Ok(host(&status?.address).to_owned()),
     }
 }
@@ -84,7 +84,7 @@ pub async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
 /// `app logs`: the merged output of all machines of an app, of its schedules and of its previews.
 pub async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
     get_app(session, &name).await?;
-    let query = list_query(&ListArgs { labels: vec![format!("{LABEL}={name}")] });
+    let query = list_query(&ListArgs { labels: vec![format!("{APP_LABEL}={name}")] });
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         let path = session.tenant_path("machines");
         let machines = list_all::<Machine>(session, &path, &query).await?.items;

@@ -8,7 +8,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use axum::http::Method;
 use clap::Args;
 use fabric::human;
 use fabric::ids::Digest;
@@ -16,7 +15,8 @@ use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use fabric::seams::real::KernelEntropy;
 use futures_util::stream;
-use smartnode_api::types::{BackUpCluster, CreateBackup, TimeArg, VolumeBackups};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{BackUpCluster, CreateBackup, TimeArg, VolumeBackups};
 use smartnode_backup::places::{BackupOptions, put};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::repository::{Backup, LockHolder, Repository};

@@ -8,10 +8,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use axum::http::Method;
 use fabric::binaries;
-use smartnode_api::client::segment;
-use smartnode_api::types::{Chunks, Image};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{Chunks, Image};
 use smartnode_compose::plan::{BUILDERS, Build};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::process::Command;
@@ -91,7 +91,7 @@ pub async fn build(session: &mut Session, build: &Build) -> Result<()> {
     }
     let (path, mut client) =
         (session.tenant_path(&format!("images/{}/import", segment(&build.image))), session.client.duplicate());
-    client.timeout = smartnode_api::limits::API_PACK_TIMEOUT;
+    client.timeout = smartnode_api_types::limits::API_PACK_TIMEOUT;
     let image: Image = client.send(Method::POST, &path, &Chunks { chunks }).await?;
     session.info(&format!("image {} is built", image.name));
     Ok(())

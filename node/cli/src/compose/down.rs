@@ -1,8 +1,8 @@
 //! `down`: deletes a project. Volumes are only deleted on request.
 
-use axum::http::Method;
 use clap::Args;
-use smartnode_api::types::DownProject;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::DownProject;
 use smartnode_settings::error::Result;
 
 use super::project::{ProjectArgs, path, source};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
-use smartnode_api::types::{Image, Network, internal_firewall};
+use smartnode_api_types::types::{Image, Network, internal_firewall};
 use smartnode_compose::export::{self as file, RunningService};
 use smartnode_compose::plan;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -43,14 +43,14 @@ struct Named {
 pub async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
     let query = match &args.project_name {
         Some(name) => project_query(name),
-        None => format!("limit={}", smartnode_api::limits::API_LIST_MAX),
+        None => format!("limit={}", smartnode_api_types::limits::API_LIST_MAX),
     };
     let path = session.tenant_path("services");
     let services = list_all::<Resource>(session, &path, &query).await?.items;
     let path = session.tenant_path("machines");
     let machines = list_all::<Resource>(session, &path, &query).await?.items;
     let path = session.tenant_path("images");
-    let all = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
+    let all = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
     let images = list_all::<Image>(session, &path, &all).await?.items;
     let path = session.tenant_path("networks");
     let networks = list_all::<Network>(session, &path, &all).await?.items;

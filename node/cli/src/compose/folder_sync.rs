@@ -6,11 +6,11 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use fabric::human;
-use smartnode_api::client::segment;
-use smartnode_api::types::{ItemResponse, PlannedFolder, ProjectFolder, Volume};
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{ItemResponse, PlannedFolder, ProjectFolder, Volume};
 use smartnode_compose::files::{FileKind, Files};
 use smartnode_compose::plan::Plan;
-use smartnode_deploy::project::manifest::{Changes, Manifest};
+use smartnode_deploy::{Changes, Manifest};
 use smartnode_runtime::files::{Tree, pack_filtered};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -152,10 +152,10 @@ impl FolderUploads {
 
     /// Saves the local sync states. They are optional, so errors are ignored.
     pub async fn save_states(self, session: &mut Session) {
-        for (volume, note) in self.pending_states {
+        for (volume, state) in self.pending_states {
             let path = session.tenant_path(&format!("volumes/{}", segment(&volume)));
             if let Ok(ItemResponse { item, .. }) = session.client.get::<ItemResponse<Volume>>(&path).await {
-                let _ = note.write(&item.id);
+                let _ = state.write(&item.id);
             }
         }
     }

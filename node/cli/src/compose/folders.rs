@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use smartnode_deploy::project::manifest::{Manifest, fingerprint};
+use smartnode_deploy::{Manifest, fingerprint};
 use smartnode_settings::config::text;
 
 /// File sizes are rounded up to whole blocks.
@@ -183,7 +183,7 @@ fn state_path(volume: &str) -> Option<PathBuf> {
 mod tests {
     use std::os::unix::net::UnixListener;
 
-    use smartnode_deploy::project::manifest::Changes;
+    use smartnode_deploy::Changes;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{Image, RegistryLogin};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{Image, RegistryLogin};
 use smartnode_compose::Project;
 use smartnode_compose::plan::{Build, Plan, Pull};
 use smartnode_settings::error::{Exit, Result};

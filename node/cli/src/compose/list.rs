@@ -2,7 +2,7 @@
 
 use clap::Args;
 use fabric::human;
-use smartnode_api::types::{ItemResponse, OperationState, Project};
+use smartnode_api_types::types::{ItemResponse, OperationState, Project};
 use smartnode_settings::error::Result;
 
 use super::project::path;

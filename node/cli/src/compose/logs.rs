@@ -2,9 +2,9 @@
 
 use clap::Args;
 use serde_json::Value;
-use smartnode_api::client::segment;
-use smartnode_api::failure::Class;
-use smartnode_api::types::Machine;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::Machine;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::project::{ProjectArgs, belongs_to, project_query};

@@ -16,7 +16,7 @@ mod project;
 mod up;
 
 use clap::Args;
-use smartnode_api::types::Machine;
+use smartnode_api_types::types::Machine;
 use smartnode_compose::Level;
 use smartnode_compose::plan::{names, plan};
 use smartnode_settings::error::Result;

@@ -1,13 +1,13 @@
 //! Loads a command's project and locates its objects in the cluster.
 
 use clap::Args;
-use smartnode_api::client::segment;
-use smartnode_api::failure::Failure;
-use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::{Machine, ProjectSource};
+use smartnode_api_types::client::segment;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::limits::API_LIST_MAX;
+use smartnode_api_types::types::{Machine, ProjectSource};
 use smartnode_compose::parcel::FileBundle;
 use smartnode_compose::{ComposeError, Diagnostic, Level, LoadOptions, Project};
-use smartnode_deploy::project::{PROJECT_LABEL, source_of};
+use smartnode_deploy::{PROJECT_LABEL, source_of};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::disk::LocalFiles;

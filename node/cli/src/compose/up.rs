@@ -1,15 +1,17 @@
 //! `up`: resolves the files, builds images and sends folders. The cluster does the rest.
 
-use axum::http::Method;
 use clap::Args;
 use fabric::codes;
 use fabric::human::count;
 use serde::Serialize;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, UpOptions};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{
+    DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, UpOptions,
+};
 use smartnode_compose::plan::{self, Plan};
 use smartnode_compose::{Files, Level, Project};
-use smartnode_deploy::project::nest_folders;
+use smartnode_deploy::nest_folders;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::disk::LocalFiles;

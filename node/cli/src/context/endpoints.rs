@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use fabric::identity::Trust;
 use fabric::ids::Digest;
-use smartnode_api::client::{Address, AddressError, Client, ca_with_fingerprint, merge_failures};
-use smartnode_api::failure::Failure;
+use smartnode_api_types::client::{Address, AddressError, Client, ca_with_fingerprint, merge_failures};
+use smartnode_api_types::failure::Failure;
 use smartnode_settings::error::{CliError, Exit};
 
 const FALLBACKS_MAX: usize = 15;

@@ -4,9 +4,9 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use smartnode_api::client::{Address, Client};
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{List, Liveness, Node, Operation, OperationState, Status};
+use smartnode_api_types::client::{Address, Client};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{List, Liveness, Node, Operation, OperationState, Status};
 use smartnode_lab::{Lab, LabError};
 use smartnode_settings::error::{CliError, Exit};
 

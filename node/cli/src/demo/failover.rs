@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use axum::http::Method;
 use serde_json::json;
-use smartnode_api::types::*;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::*;
 use smartnode_lab::external_client::{self, ExternalClient};
 use smartnode_lab::{Isolation, counter};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -186,7 +186,7 @@ async fn kill(cluster: &mut DemoCluster, victim: usize, report: &mut Report) -> 
         // A write may have succeeded even though its response was lost. The retry then gets a conflict.
         let write = async || match client.send::<_, Tenant>(Method::POST, "/v1/tenants", &tenant).await {
             Ok(_) => Some(()),
-            Err(failure) => (failure.class == smartnode_api::failure::Class::Conflict).then_some(()),
+            Err(failure) => (failure.class == smartnode_api_types::failure::Class::Conflict).then_some(()),
         };
         cluster.wait_for("a write of the survivors", write).await?;
         Ok::<_, CliError>(elapsed_ms(killed))

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::time::Instant;
 
 use ::fabric::model::{KV_SOCKET, NODE_SOCKETS};
-use axum::http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
-use smartnode_api::types::{CreateImage, CreateTenant, Image, ItemResponse, RolloutState, Service, Tenant};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{CreateImage, CreateTenant, Image, ItemResponse, RolloutState, Service, Tenant};
 use smartnode_lab::customers::{Customers, RequestStats};
 use smartnode_platform::program::Program;
 use smartnode_settings::error::{CliError, Exit, Result};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api::types::{Alert, AlertKind, Event, Liveness, Network, Node, RaftRole, Status};
+use smartnode_api_types::types::{Alert, AlertKind, Event, Liveness, Network, Node, RaftRole, Status};
 
 use super::Finding;
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use fabric::seams::Clock;
 use fabric::seams::real::KernelClock;
 use serde::de::DeserializeOwned;
-use smartnode_api::client::{Client, segment};
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{Event, ItemResponse, List, Liveness, Network, Node, Status, Tenant};
+use smartnode_api_types::client::{Client, segment};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{Event, ItemResponse, List, Liveness, Network, Node, Status, Tenant};
 use smartnode_runtime::preflight::clock_is_synced;
 use smartnode_settings::config::{ADMIN_PORT, DATA_DIR, FABRIC_PORT, LOCK_FILE, NodeArgs, NodeOptions};
 use smartnode_settings::error::{CliError, Exit};
@@ -49,7 +49,7 @@ struct ClusterInfo {
     nodes: Vec<Node>,
     networks: Vec<Network>,
     tenants: Vec<Tenant>,
-    tokens: Vec<smartnode_api::types::ApiToken>,
+    tokens: Vec<smartnode_api_types::types::ApiToken>,
     events: Vec<Event>,
     clock_ahead_ms: Option<i64>,
 }

@@ -1,7 +1,7 @@
 //! Findings about weak tenant isolation: older unrestricted tenants, and host settings.
 #![expect(clippy::disallowed_methods, reason = "reads settings of the kernel")]
 
-use smartnode_api::types::Tenant;
+use smartnode_api_types::types::Tenant;
 
 use super::Finding;
 

@@ -1,10 +1,10 @@
 //! `node add`.
 
-use axum::http::Method;
 use clap::Args;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{CreateToken, NewTokenResponse, Role};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{CreateToken, NewTokenResponse, Role};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::install::{APT, InstallArgs};
@@ -47,7 +47,7 @@ pub struct AddArgs {
     #[arg(long, default_value = "voter", value_parser = node_role)]
     role: Role,
     #[command(flatten)]
-    means: InstallArgs,
+    installer: InstallArgs,
     /// Flags of `smartnode join` on that host, such as --name or --zone.
     #[arg(last = true, value_name = "FLAG")]
     flags: Vec<String>,
@@ -55,7 +55,7 @@ pub struct AddArgs {
 
 pub async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
     let (ssh, request) =
-        (args.means.ssh(args.host.clone()), CreateToken { role: args.role, ttl_ms: TOKEN_TTL_MS, uses: 1 });
+        (args.installer.ssh(args.host.clone()), CreateToken { role: args.role, ttl_ms: TOKEN_TTL_MS, uses: 1 });
     // Nothing is installed for a caller who may not admit nodes.
     session.client.send_only(Method::POST, "/v1/tokens?dry_run=true", &request).await?;
     ssh.run("the look at the host", CHECK_NOT_MEMBER, Input::Text(""))?;
@@ -64,7 +64,7 @@ pub async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
         return session.report_done("the host would be added");
     }
     session.info(&format!("installing on {}", args.host));
-    args.means.install(&ssh)?;
+    args.installer.install(&ssh)?;
     if args.role != Role::Witness {
         ssh.run("installing nftables and e2fsprogs", &format!("{APT}\n{INSTALL_DEPENDENCIES}"), Input::Text(""))?;
     }

@@ -11,6 +11,8 @@ use std::process::{Command, Stdio};
 
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use crate::arg_error::ArgError;
+
 /// The exit code of `ssh` itself.
 const SSH_FAILED: i32 = 255;
 /// Lines of a script's output that an error includes.
@@ -41,13 +43,13 @@ pub fn shell_quote(word: &str) -> String {
 
 /// Validates a destination. It may come from a node label, so it must contain nothing that `ssh` or a shell would
 /// interpret.
-pub fn destination(text: &str) -> Result<String, String> {
+pub fn destination(text: &str) -> Result<String, ArgError> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@._-:".contains(&byte));
     let is_option = text.split('@').any(|part| part.is_empty() || part.starts_with('-'));
     if is_plain && !is_option {
         Ok(text.to_owned())
     } else {
-        Err("expected USER@HOST, or a name of your SSH configuration".into())
+        Err(ArgError::Expected("USER@HOST, or a name of your SSH configuration"))
     }
 }
 

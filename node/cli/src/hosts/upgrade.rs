@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::{ItemResponse, Liveness, Node, Operation, RaftRole, Status};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{ItemResponse, Liveness, Node, Operation, RaftRole, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
@@ -57,7 +57,7 @@ pub struct UpgradeArgs {
     #[arg(long = "patience", value_name = "DURATION", value_parser = units::duration, default_value = "10m")]
     node_timeout: Duration,
     #[command(flatten)]
-    means: InstallArgs,
+    installer: InstallArgs,
 }
 
 pub fn is_older(version: &str, than: &str) -> bool {
@@ -90,7 +90,7 @@ fn plan(mut all: Vec<Node>, args: &UpgradeArgs, api_node: &str) -> Result<Vec<(N
             explicit.map(str::to_owned).or_else(|| node.labels.get(SSH_LABEL).cloned()).unwrap_or_else(at_address);
         let host = destination(&host)
             .map_err(|why| CliError::new(Exit::Usage, format!("the host of {}: {why}", node.name)))?;
-        Ok((node, args.means.ssh(host)))
+        Ok((node, args.installer.ssh(host)))
     };
     all.into_iter().map(with_host).collect()
 }
@@ -168,12 +168,12 @@ async fn upgrade_one(
     (node, ssh): &(Node, Ssh),
     reboots: bool,
 ) -> Result<()> {
-    let version = args.means.install(ssh)?;
+    let version = args.installer.install(ssh)?;
     if args.packages {
         // Before the drain, so that a held lock or a broken mirror moves no machine.
         ssh.run("updating the package lists", &format!("{APT}\napt update"), Input::Text(""))?;
     }
-    let needs_drain = (args.packages || reboots) && node.role != smartnode_api::types::Role::Witness;
+    let needs_drain = (args.packages || reboots) && node.role != smartnode_api_types::types::Role::Witness;
     let machines = if needs_drain { drain(session, node).await? } else { Vec::new() };
     if args.packages {
         ssh.run("upgrading the packages", &format!("{APT}\napt dist-upgrade"), Input::Text(""))?;

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use bytes::Bytes;
 use fabric::human;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use smartnode_api::client::segment;
-use smartnode_api::types::Image;
+use smartnode_api_types::client::Body;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::Image;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::{TOO_LARGE, TOO_LARGE_HINT, is_too_large};
 use tokio_util::io::ReaderStream;

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Read, Write};
 
 use clap::Args;
 use fabric::human::with_causes;
-use smartnode_api::types::RegistryLogin;
+use smartnode_api_types::types::RegistryLogin;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::registry::{self, Credentials, ImportError, Reference, RegistryError, credentials};
 

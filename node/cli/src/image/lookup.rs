@@ -1,8 +1,8 @@
 //! Finds images by their names in the cluster or in a registry.
 
-use smartnode_api::client::segment;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{Image, List};
+use smartnode_api_types::client::segment;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{Image, List};
 use smartnode_settings::error::Result;
 use smartnode_storage::registry::Reference;
 

@@ -1,10 +1,10 @@
 //! Finds images in the cluster by registry reference, or pulls them.
 
-use axum::http::Method;
 use clap::ValueEnum;
-use smartnode_api::client::segment;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{Image, Operation, PullImage};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{Image, Operation, PullImage};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::registry::Reference;
 

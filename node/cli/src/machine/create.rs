@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use axum::http::Method;
 use clap::Args;
 use fabric::model::{DEFAULT_NETWORK, VOLUME_BYTES_DEFAULT};
-use smartnode_api::client::segment;
-use smartnode_api::failure::Class;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::{
     Attachment, CreateMachine, Desired, ItemResponse, Machine, MachineSpec, Node, OnLoss, Restart,
 };
 use smartnode_settings::config::text;
@@ -209,7 +209,7 @@ pub async fn create(
         // Best effort: tenants may not read nodes. The machine's log has the same warning.
         let node =
             session.client.get::<ItemResponse<Node>>(&format!("/v1/nodes/{}", segment(&placement.node))).await.ok();
-        if node.and_then(|node| node.item.gossip?.hypervisor).is_some_and(|it| !it.starts_with("KVM")) {
+        if node.and_then(|node| node.item.gossip?.hypervisor).is_some_and(|it| !is_kvm(&it)) {
             session.info(&format!(
                 "{} has no KVM: the processor of {} is emulated, and slow",
                 placement.node, created.name
@@ -233,4 +233,9 @@ async fn wait_for_name(session: &mut Session, name: &str) -> Result<bool> {
         Err(failure) if failure.class == Class::NotFound => Ok(true),
         Err(failure) => Err(failure.into()),
     }
+}
+
+/// Nodes gossip their hypervisor only as a description.
+fn is_kvm(hypervisor: &str) -> bool {
+    hypervisor.starts_with("KVM")
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use fabric::human;
 use fabric::model::{DISK_BYTES_LABEL, DISK_FORMAT_LABEL, MachineOptions, Name};
-use smartnode_api::client::segment;
-use smartnode_api::types::{InspectedImage, ItemResponse, MachineKind, MachineSpec};
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::{InspectedImage, ItemResponse, MachineKind, MachineSpec};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -153,7 +153,7 @@ pub async fn disk_image(session: &mut Session, text: &str) -> Result<Option<(Str
 pub async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
     for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
         let path = session.tenant_path(&format!("volumes/{}", segment(name)));
-        let Ok(volume) = session.client.get::<ItemResponse<smartnode_api::types::Volume>>(&path).await else {
+        let Ok(volume) = session.client.get::<ItemResponse<smartnode_api_types::types::Volume>>(&path).await else {
             continue;
         };
         if let Some(folder) = volume.item.host_path.or(volume.item.nfs) {

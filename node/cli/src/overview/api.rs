@@ -1,13 +1,15 @@
 //! The overview's API requests.
 
-use axum::http::Method;
 use fabric::human;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use smartnode_api::client::segment;
-use smartnode_api::failure::Class;
-use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::{Health, LogLine, Machine, MachineState, Network, Node, Project, Service, Status, Volume};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::limits::API_LIST_MAX;
+use smartnode_api_types::types::{
+    Health, LogLine, Machine, MachineState, Network, Node, Project, Service, Status, Volume,
+};
 use smartnode_settings::error::Result;
 
 use super::screen::{Change, Screen, TextView};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use fabric::human;
 use jiff::Timestamp;
-use smartnode_api::types::{List, Volume};
+use smartnode_api_types::client::Body;
+use smartnode_api_types::types::{List, Volume};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::repository::BackupKey;
 

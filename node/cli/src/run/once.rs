@@ -3,14 +3,16 @@
 
 use std::path::Path;
 
-use axum::http::Method;
 use clap::Args;
 use fabric::model::{SERVICE_LABEL, VolumeMount};
 use serde_json::{Value, json};
-use smartnode_api::client::{Client, segment};
-use smartnode_api::failure::Class;
-use smartnode_api::limits::API_WAIT_MAX;
-use smartnode_api::types::{Attachment, HealthCheck, ItemResponse, Machine, MachineSpec, OnLoss, Restart, Service};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::{Client, segment};
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::limits::API_WAIT_MAX;
+use smartnode_api_types::types::{
+    Attachment, HealthCheck, ItemResponse, Machine, MachineSpec, OnLoss, Restart, Service,
+};
 use smartnode_settings::ALIASES_LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -191,8 +193,8 @@ async fn wait_for_exit(client: &mut Client, path: &str) -> Result<Machine> {
 mod tests {
     use fabric::ids::Digest;
     use fabric::model::{self, MachineState, ServiceRecord, ServiceSpec};
-    use smartnode_api::client::Address;
     use smartnode_api::fake::{TestServer, name};
+    use smartnode_api_types::client::Address;
 
     use super::*;
     use crate::{dispatch, parse};

@@ -5,9 +5,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Number, Value, json};
-use smartnode_api::types::{Job, Metric, OnFailure, Scaling, UpdateOrder, UpdatePolicy, UpdateService};
+use smartnode_api_types::types::{Job, Metric, OnFailure, Scaling, UpdateOrder, UpdatePolicy, UpdateService};
 use smartnode_settings::units::{self, Ports};
 
+use crate::arg_error::ArgError;
 use crate::changes::{OrNone, domain, entries, list, value};
 use crate::environment::variable;
 use crate::flags::ListArgs;
@@ -95,20 +96,20 @@ pub struct ServiceLogsArgs {
 const CPU_PERCENT: u32 = 60;
 
 /// Parses an API enum value, such as a policy.
-fn api_enum<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    serde_json::from_value(Value::String(text.to_owned())).map_err(|error| error.to_string())
+fn api_enum<T: DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
+    serde_json::from_value(Value::String(text.to_owned()))
 }
 
 /// Parses `2..10`.
-fn range(text: &str) -> Result<(u32, u32), String> {
+fn range(text: &str) -> Result<(u32, u32), ArgError> {
     let bounds = text.split_once("..").and_then(|(min, max)| Some((min.parse().ok()?, max.parse().ok()?)));
-    bounds.ok_or_else(|| format!("{text:?} is not a range: write it as 2..10"))
+    bounds.ok_or_else(|| ArgError::Range { text: text.to_owned() })
 }
 
 /// Parses `60%` or `60`.
-fn percent(text: &str) -> Result<u32, String> {
+fn percent(text: &str) -> Result<u32, ArgError> {
     let number = text.strip_suffix('%').unwrap_or(text).parse();
-    number.map_err(|_| format!("{text:?} is not a share of the guaranteed cores: write it as 60%"))
+    number.map_err(|_| ArgError::Percent { text: text.to_owned() })
 }
 
 /// How machines are replaced by others.
@@ -211,9 +212,9 @@ pub struct MetricArgs {
 }
 
 /// Parses `queue_length=100`.
-fn metric(text: &str) -> Result<(String, Number), String> {
+fn metric(text: &str) -> Result<(String, Number), ArgError> {
     let target = text.split_once('=').and_then(|(name, target)| Some((name, serde_json::from_str(target).ok()?)));
-    let (name, target) = target.ok_or_else(|| format!("{text:?} is not understood: write it as queue_length=100"))?;
+    let (name, target) = target.ok_or_else(|| ArgError::Metric { text: text.to_owned() })?;
     Ok((name.to_owned(), target))
 }
 
@@ -405,8 +406,8 @@ pub enum ReplicaTarget {
     Range(u32, u32),
 }
 
-fn replica_target(text: &str) -> Result<(String, ReplicaTarget), String> {
-    let invalid = || format!("{text:?} is not understood: write it as web=5 or web=2..10");
+fn replica_target(text: &str) -> Result<(String, ReplicaTarget), ArgError> {
+    let invalid = || ArgError::ReplicaTarget { text: text.to_owned() };
     let (name, number) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(invalid)?;
     let wanted = match (number.parse(), range(number)) {
         (Ok(number), _) => ReplicaTarget::Number(number),

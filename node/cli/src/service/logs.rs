@@ -1,6 +1,6 @@
 //! `service logs`: the merged output of all machines of a service.
 
-use smartnode_api::types::{ItemResponse, Service};
+use smartnode_api_types::types::{ItemResponse, Service};
 use smartnode_settings::error::CliError;
 
 use super::args::ServiceLogsArgs;

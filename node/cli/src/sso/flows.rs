@@ -6,11 +6,13 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::ValueEnum;
-use smartnode_api::client::Client;
-use smartnode_api::failure::Class;
-use smartnode_api::types::{BeginLogin, FinishLogin, LOOPBACK_ADDRESS, LOOPBACK_REDIRECT, LoginResult, PendingLogin};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::Client;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::{
+    BeginLogin, FinishLogin, LOOPBACK_ADDRESS, LOOPBACK_REDIRECT, LoginResult, PendingLogin,
+};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::net::TcpListener;
 use tokio::time::sleep;

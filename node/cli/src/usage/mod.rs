@@ -4,12 +4,12 @@ mod sheets;
 
 use std::path::PathBuf;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::model::{Meter, month_of, month_text, parse_month};
 use fabric::prices;
 use serde_json::json;
-use smartnode_api::types::{Prices, SetBudget, UsageReport, format_money};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{Prices, SetBudget, UsageReport, format_money};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -18,6 +18,7 @@ use super::flags::Output;
 use super::output;
 use super::session::Session;
 use super::sink::tenant_query;
+use crate::arg_error::ArgError;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -71,14 +72,14 @@ pub enum BudgetCommand {
     Delete,
 }
 
-fn month(text: &str) -> Result<String, String> {
+fn month(text: &str) -> Result<String, ArgError> {
     let now = month_of(output::now_ms());
     let month = match text {
         "this" => Some(now),
         "last" => Some(if now % 100 == 1 { now - 89 } else { now - 1 }),
         text => parse_month(text),
     };
-    month.map(month_text).ok_or_else(|| "expected a month such as 2026-12, this or last".to_owned())
+    month.map(month_text).ok_or(ArgError::Expected("a month such as 2026-12, this or last"))
 }
 
 async fn report(session: &mut Session, month: Option<String>) -> Result<UsageReport> {
@@ -124,7 +125,8 @@ pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
                 Some(file) => text::read(file, FILE_BYTES_MAX).map_err(|error| file_error("read", file, &error))?,
                 None => prices.join("\n"),
             };
-            let list = prices::parse_list(lines.split(['\r', '\n'])).map_err(|why| CliError::new(Exit::Usage, why))?;
+            let list = prices::parse_list(lines.split(['\r', '\n']))
+                .map_err(|why| CliError::new(Exit::Usage, why.to_string()))?;
             let list = Prices { currency: list.currency, price_micros: list.price_micros };
             let path = from.map_or_else(|| "/v1/prices".to_owned(), |month| format!("/v1/prices?month={month}"));
             session.write(Method::PUT, &path, &list).await?

@@ -1,7 +1,7 @@
 //! Formats a monthly usage report as text, CSV or FOCUS 1.2. Pure.
 
 use fabric::model::{month_text, next_month, parse_month};
-use smartnode_api::types::{UsageLine, UsageReport, format_money};
+use smartnode_api_types::types::{UsageLine, UsageReport, format_money};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::output;
@@ -172,7 +172,7 @@ mod tests {
             Some(r#"2026-12,'@acme,,"'=HYPERLINK(""x"",1)",,0.000000000,,0.00,0.0015,"#)
         );
         assert_eq!(focus(&report).unwrap_err().exit, Exit::Conflict);
-        let prices = Some(smartnode_api::types::Prices { currency: "EUR".into(), ..Default::default() });
+        let prices = Some(smartnode_api_types::types::Prices { currency: "EUR".into(), ..Default::default() });
         let sheet = focus(&UsageReport { prices, ..report }).unwrap();
         assert!(sheet.contains(",SkuPriceId\r\n0.0015,'@acme,'@acme,EUR,2027-01-01T00:00:00Z,2026-12-01T00:00:00Z,"));
         assert_eq!([4_999, 5_000, 12_344_999].map(rounded), ["0.00", "0.01", "12.34"]);

@@ -1,10 +1,10 @@
 //! `volume delete`, `snapshot delete` and `snapshot restore`. Each prints its cost first, also with `--yes` or `--dry-run`.
 
-use axum::http::Method;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::{ItemResponse, List, RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::limits::API_LIST_MAX;
+use smartnode_api_types::types::{ItemResponse, List, RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::Instant;
 

@@ -1,9 +1,9 @@
 //! `snapshot restore --group` and `snapshot delete --group`.
 
-use axum::http::Method;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::types::{ItemResponse, RestoreVolume, Volume};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{ItemResponse, RestoreVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::destructive::{request_restore, wait_restored};

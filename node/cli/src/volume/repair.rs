@@ -1,8 +1,8 @@
 //! `volume repair`.
 
-use axum::http::Method;
 use fabric::human;
-use smartnode_api::types::{ItemResponse, RepairVolume, Volume, VolumeDamage};
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{ItemResponse, RepairVolume, Volume, VolumeDamage};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::{POLL_INTERVAL, path};

@@ -315,7 +315,7 @@ mod tests {
     /// The keys in one part of the compose-spec schema, which is stored next to the repository.
     #[expect(clippy::disallowed_methods, reason = "this test reads the schema")]
     fn schema_keys(part: &str) -> BTreeSet<String> {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/compose/spec/compose-spec.schema.json");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/compose/spec/compose-spec.schema.json");
         let schema: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         schema.pointer(part).unwrap().as_object().unwrap().keys().cloned().collect()
     }
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn the_manual_names_every_key_of_a_service() {
-        let manual = include_str!("../../../docs/compose.md");
+        let manual = include_str!("../../../../docs/compose.md");
         let missing: Vec<&str> =
             SERVICE.iter().map(|key| key.0).filter(|key| !manual.contains(&format!("`{key}`"))).collect();
         assert!(missing.is_empty(), "docs/compose.md lacks {missing:?}");

@@ -2,6 +2,7 @@
 //! with the folder's content, and a single file becomes part of the machine's spec.
 
 use super::machine::ServiceContext;
+use super::mount_error::MountError;
 use super::names::sanitize;
 use super::{Volume, hosts};
 use crate::files::{FileKind, basename};
@@ -26,33 +27,30 @@ pub enum BindSource {
 
 impl ServiceContext<'_> {
     /// Chooses the replacement for a host path that the service `owner` mounts.
-    pub fn resolve_bind(&self, source: &str, target: &str, owner: &str) -> Result<BindSource, String> {
+    pub fn resolve_bind(&self, source: &str, target: &str, owner: &str) -> Result<BindSource, MountError> {
         if is_windows_path(source) {
-            return Err(format!("{source} is a path of Windows: name one of this host, such as ./data"));
+            return Err(MountError::WindowsPath { path: source.to_owned() });
         }
         if let Some(why) = hosts::mount_error(source, self.service.text_of("image").unwrap_or_default()) {
-            return Err(why);
+            return Err(MountError::HostPath { reason: why });
         }
         let display_path = source.strip_prefix(&format!("{}/", self.project.folder)).unwrap_or(source);
         match self.disk.find(source) {
-            Some(FileKind::Special) => {
-                Err(format!("{display_path} is a socket or a device of this host, and machines see nothing of it"))
-            }
+            Some(FileKind::Special) => Err(MountError::SpecialFile { display_path: display_path.to_owned() }),
             Some(FileKind::File) => {
                 let bytes = self
                     .disk
                     .read(source, FILES_BYTES_MAX)
-                    .map_err(|error| format!("cannot read {display_path}: {error}"))?;
+                    .map_err(|error| MountError::Read { path: display_path.to_owned(), error })?;
                 if bytes.len() <= FILES_BYTES_MAX {
                     return Ok(BindSource::File(bytes));
                 }
-                Err(format!(
-                    "{display_path} is larger than {} KiB: put it into a folder, or into the image",
-                    FILES_BYTES_MAX >> 10
-                ))
+                Err(MountError::FileTooLarge { display_path: display_path.to_owned(), max_bytes: FILES_BYTES_MAX })
             }
             None if TIME_ZONE.contains(&source) => Ok(BindSource::Skip),
-            None if is_file_name(source) && is_file_name(target) => Err(format!("there is no file {display_path}")),
+            None if is_file_name(source) && is_file_name(target) => {
+                Err(MountError::FileNotFound { display_path: display_path.to_owned() })
+            }
             found => {
                 let filled_from = found.filter(|_| !SCRATCH.contains(&source)).map(|_| source.to_owned());
                 let legacy_name = sanitize(&format!("{}-{owner}-from-{display_path}", self.project.name));

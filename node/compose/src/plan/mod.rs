@@ -8,6 +8,7 @@ mod cost;
 mod diagnostics;
 mod hosts;
 mod machine;
+mod mount_error;
 mod mounts;
 pub mod names;
 mod volume_options;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::binds::{BindSource, FILES_BYTES_MAX};
 use super::machine::{Machine, ServiceContext};
+use super::mount_error::MountError;
 use super::names::{self, sanitize};
 use super::{Secret, Service, Volume, VolumeOptions};
 use crate::files::FileKind;
@@ -109,11 +110,11 @@ impl ServiceContext<'_> {
         let volume = match (mount.text_of("type").unwrap_or_default(), source) {
             ("volume", None) => match self.anonymous_volume(target, owner, machine) {
                 Ok(volume) => volume,
-                Err(message) => return report(Level::Refused, message),
+                Err(error) => return report(Level::Refused, error.to_string()),
             },
             ("volume", Some(source)) => match self.named_volume(source) {
                 Ok(volume) => volume,
-                Err(message) => return report(Level::Refused, message),
+                Err(error) => return report(Level::Refused, error.to_string()),
             },
             ("bind", Some(source)) => match self.resolve_bind(source, target, owner) {
                 Ok(BindSource::Volume(volume)) => volume,
@@ -128,14 +129,14 @@ impl ServiceContext<'_> {
                     return;
                 }
                 Ok(BindSource::Skip) => return,
-                Err(message) => return report(Level::Refused, message),
+                Err(error) => return report(Level::Refused, error.to_string()),
             },
             ("tmpfs", _) => return machine.tmpfs.push(tmpfs_entry(mount, target)),
             (kind, _) => return report(Level::Refused, format!("mounts of the type {kind} are not possible here")),
         };
         let subpath = match subpath_option(mount) {
             Ok(subpath) => subpath,
-            Err(message) => return report(Level::Refused, message),
+            Err(error) => return report(Level::Refused, error.to_string()),
         };
         machine.volumes.push(format!("{}:{target}{}{subpath}", volume.name, if read_only { ":ro" } else { "" }));
         if !read_only && !volume.is_per_machine() {
@@ -164,16 +165,16 @@ impl ServiceContext<'_> {
 
     /// Plans an anonymous volume. Each machine has its own and keeps it across updates. `volumes_from` uses the first
     /// machine's.
-    fn anonymous_volume(&self, target: &str, owner: &str, machine: &Machine) -> Result<Volume, String> {
+    fn anonymous_volume(&self, target: &str, owner: &str, machine: &Machine) -> Result<Volume, MountError> {
         let name = names::per_machine_volume(&names::service_name(self.project, owner), target);
         if machine.volumes.iter().any(|mount| mount.split(':').next() == Some(name.as_str())) {
-            return Err(format!("{target} and another path would have one volume, {name}: give this volume a name"));
+            return Err(MountError::NameCollision { target: target.to_owned(), name });
         }
         Ok(Volume::named(if owner == self.key { name } else { name.replace('#', "1") }))
     }
 
     /// Plans a volume that the files declare.
-    fn named_volume(&self, source: &str) -> Result<Volume, String> {
+    fn named_volume(&self, source: &str) -> Result<Volume, MountError> {
         let declared = self.project.root.get("volumes").and_then(|volumes| volumes.get(source));
         let text = |key: &str| declared.and_then(|volume| volume.text_of(key));
         let option = |key: &str| declared.and_then(|volume| volume.get("driver_opts")).and_then(|all| all.text_of(key));
@@ -181,12 +182,14 @@ impl ServiceContext<'_> {
         let mut errors = vec![];
         let wanted = declared.map(|volume| VolumeOptions::parse(volume, "", &mut errors)).unwrap_or_default();
         if let Some(error) = errors.pop() {
-            return Err(format!("volumes.{source}{}: {}", error.path, error.message));
+            return Err(MountError::InvalidOption {
+                volume: source.to_owned(),
+                key: error.path,
+                message: error.message,
+            });
         }
         if let Some(driver) = text("driver").filter(|driver| *driver != "local") {
-            return Err(format!(
-                "the driver {driver} is not there: volumes are kept by the nodes, and copied between them"
-            ));
+            return Err(MountError::UnsupportedDriver { driver: driver.to_owned() });
         }
         let is_bound = option("o").is_some_and(|options| options.split(',').any(|option| option == "bind"));
         let filled_from = match option("device") {
@@ -195,15 +198,10 @@ impl ServiceContext<'_> {
                 let address =
                     option("o").and_then(|all| all.split(',').find_map(|option| option.strip_prefix("addr=")));
                 let export = format!("{}:{}", address.unwrap_or("SERVER"), device.trim_start_matches(':'));
-                return Err(format!(
-                    "an operator makes this volume once: smartnode volume create {name} --nfs {export}; the file then has \
-                     external: true and name: {name} in place of driver_opts"
-                ));
+                return Err(MountError::Nfs { name, export });
             }
             Some(device) if option("type") != Some("tmpfs") => {
-                return Err(format!(
-                    "{device} cannot be mounted: volumes are kept by the nodes, and copied between them"
-                ));
+                return Err(MountError::UnsupportedDevice { device: device.to_owned() });
             }
             _ => None,
         };
@@ -222,9 +220,12 @@ impl ServiceContext<'_> {
                     let (key, text) = file_entry(&target, &options, &bytes);
                     machine.files.insert(key, text);
                 }
-                Some(Err(message)) => {
-                    diagnostics.push(Diagnostic::at(Level::Refused, &item.location, self.path("configs"), message))
-                }
+                Some(Err(error)) => diagnostics.push(Diagnostic::at(
+                    Level::Refused,
+                    &item.location,
+                    self.path("configs"),
+                    error.to_string(),
+                )),
                 None => {}
             }
         }
@@ -236,8 +237,13 @@ impl ServiceContext<'_> {
             let Some(declared) = self.declared("secrets", item) else { continue };
             let secret = match self.secret(declared, item.text_of("source").unwrap_or_default()) {
                 Ok(secret) => secret,
-                Err(message) => {
-                    diagnostics.push(Diagnostic::at(Level::Refused, &item.location, self.path("secrets"), message));
+                Err(error) => {
+                    diagnostics.push(Diagnostic::at(
+                        Level::Refused,
+                        &item.location,
+                        self.path("secrets"),
+                        error.to_string(),
+                    ));
                     continue;
                 }
             };
@@ -251,16 +257,16 @@ impl ServiceContext<'_> {
         }
     }
 
-    fn secret(&self, declared: &Node, source: &str) -> Result<Secret, String> {
+    fn secret(&self, declared: &Node, source: &str) -> Result<Secret, MountError> {
         let name = sanitize(declared.text_of("name").unwrap_or(source));
         if declared.is_set("external") {
             return Ok(Secret { name, external: true, content: vec![] });
         }
         let content = self.content(declared)?;
         match content.len() {
-            0 => Err(format!("the secret {source} is empty")),
+            0 => Err(MountError::EmptySecret { name: source.to_owned() }),
             1..=SECRET_BYTES_MAX => Ok(Secret { name, external: false, content }),
-            _ => Err(format!("the secret {source} is larger than {} KiB", SECRET_BYTES_MAX >> 10)),
+            _ => Err(MountError::SecretTooLarge { name: source.to_owned(), max_bytes: SECRET_BYTES_MAX }),
         }
     }
 
@@ -269,12 +275,9 @@ impl ServiceContext<'_> {
         self.project.root.get(kind).and_then(|all| all.get(item.text_of("source").unwrap_or_default()))
     }
 
-    fn content(&self, declared: &Node) -> Result<Vec<u8>, String> {
+    fn content(&self, declared: &Node) -> Result<Vec<u8>, MountError> {
         if declared.is_set("external") {
-            return Err(
-                "the cluster keeps no configs apart from services: name a file, in place of external, or use a secret"
-                    .into(),
-            );
+            return Err(MountError::ExternalConfig);
         }
         if let Some(text) = declared.text_of("content") {
             return Ok(text.as_bytes().to_vec());
@@ -283,21 +286,21 @@ impl ServiceContext<'_> {
             let value = self.project.variables.get(name);
             return value
                 .map(|value| value.as_bytes().to_vec())
-                .ok_or_else(|| format!("the variable {name} is not set"));
+                .ok_or_else(|| MountError::UnsetVariable { name: name.to_owned() });
         }
-        let path = declared.text_of("file").ok_or("it has neither a file nor another content")?;
-        self.disk.read(path, FILES_BYTES_MAX).map_err(|error| format!("cannot read {path}: {error}"))
+        let path = declared.text_of("file").ok_or(MountError::NoContent)?;
+        self.disk.read(path, FILES_BYTES_MAX).map_err(|error| MountError::Read { path: path.to_owned(), error })
     }
 }
 
 /// The mount option for `volume.subpath`; empty if the whole volume is mounted.
-fn subpath_option(mount: &Node) -> Result<String, String> {
+fn subpath_option(mount: &Node) -> Result<String, MountError> {
     let options = mount.get("volume").filter(|_| mount.text_of("type") == Some("volume"));
     let raw = options.and_then(|options| options.text_of("subpath")).unwrap_or_default();
     let subpath = crate::files::join(".", raw);
     match subpath.split('/').next() {
         Some(".") => Ok(String::new()),
-        Some("" | "..") => Err(format!("invalid subpath {raw:?}: expected a relative path inside the volume")),
+        Some("" | "..") => Err(MountError::InvalidSubpath { raw: raw.to_owned() }),
         _ => Ok(format!(":subpath={subpath}")),
     }
 }

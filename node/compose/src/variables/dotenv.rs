@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Lookup, Variables, interpolate};
+use super::{Lookup, VariableError, Variables, interpolate};
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::problem::{ComposeError, Location, Result};
 
@@ -33,16 +33,15 @@ pub(crate) fn parse_with_budget(file: &str, text: &str, lookup: Lookup<'_>, budg
         // Lines are counted only when there is an error: counting them for each variable would take minutes for long
         // files.
         let location = || Location { file: file.into(), line: before.matches('\n').count() + 1, column: 1 };
-        let (name, value) = split_name(rest).map_err(|message| ComposeError::at(&location(), message))?;
+        let (name, value) = split_name(rest).map_err(|error| ComposeError::at(&location(), error.to_string()))?;
         let resolve = |name: &str| budget.substitute(|| lookup(name).or_else(|| variables.get(name).cloned()));
         let parsed = match value {
             Some(value) => parse_value(value, &resolve).map(|(value, after)| (Some(value), after)),
             None => Ok((budget.substitute(|| lookup(name)), split_line(rest).1)),
         };
         budget.charge(VALUE_BYTES).map_err(|error| error.located(&location()))?;
-        let (value, after) = parsed.map_err(|message| {
-            ComposeError::at(&location(), format!("{name}: {message}"))
-                .hint("a value in single quotes is taken as it is")
+        let (value, after) = parsed.map_err(|error| {
+            ComposeError::at(&location(), format!("{name}: {error}")).hint("a value in single quotes is taken as it is")
         })?;
         variables.extend(value.map(|value| (name.to_owned(), value)));
         rest = after;
@@ -63,7 +62,7 @@ fn split_line(text: &str) -> (&str, &str) {
 
 /// Splits a text into the name at its beginning and all that follows the `=` or `:`. The second part is none for a name
 /// without a value.
-fn split_name(text: &str) -> std::result::Result<(&str, Option<&str>), String> {
+fn split_name(text: &str) -> std::result::Result<(&str, Option<&str>), VariableError> {
     let text = match text.strip_prefix("export") {
         Some(rest) if rest.starts_with([' ', '\t']) => rest.trim_start_matches([' ', '\t']),
         _ => text,
@@ -73,14 +72,14 @@ fn split_name(text: &str) -> std::result::Result<(&str, Option<&str>), String> {
     let is_allowed = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '.' | '-' | '[' | ']');
     if name.is_empty() || !name.chars().all(is_allowed) {
         let excerpt: String = name.chars().take(40).collect();
-        return Err(format!("{excerpt:?} is no name of a variable: expected NAME=value"));
+        return Err(VariableError::InvalidName { excerpt });
     }
     let has_value = text[end..].starts_with(['=', ':']);
     Ok((name, has_value.then(|| text[end + 1..].trim_start_matches([' ', '\t', '\r']))))
 }
 
 /// Parses a value. Returns it and the text after its line.
-fn parse_value<'a>(text: &'a str, resolve: Lookup<'_>) -> std::result::Result<(String, &'a str), String> {
+fn parse_value<'a>(text: &'a str, resolve: Lookup<'_>) -> std::result::Result<(String, &'a str), VariableError> {
     let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''));
     let Some(quote) = quote else {
         let (raw, after) = split_line(text);
@@ -92,7 +91,7 @@ fn parse_value<'a>(text: &'a str, resolve: Lookup<'_>) -> std::result::Result<(S
     let (mut value, mut chars) = (String::new(), text[1..].char_indices());
     let end = loop {
         match chars.next() {
-            None => return Err("its quote is not closed".into()),
+            None => return Err(VariableError::UnclosedQuote),
             Some((at, letter)) if letter == quote => break at + 2,
             Some((_, '\\')) if quote == '"' => match chars.next() {
                 Some((_, 'n')) => value.push('\n'),
@@ -112,7 +111,7 @@ fn parse_value<'a>(text: &'a str, resolve: Lookup<'_>) -> std::result::Result<(S
     };
     let (tail, after) = split_line(&text[end..]);
     if !is_blank_or_comment(tail) {
-        return Err("something follows the closing quote".into());
+        return Err(VariableError::TextAfterQuote);
     }
     match quote {
         '"' => Ok((interpolate(&value, resolve, &mut BTreeSet::new())?, after)),

@@ -18,6 +18,25 @@ const DEPTH_MAX: usize = 16;
 const UNSET_MAX: usize = 1_000;
 const HINT: &str = "set variables in the environment or in the file .env; for a dollar sign, write $$";
 
+/// An invalid variable reference, or an invalid line of an env file.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VariableError {
+    #[error("variables are nested more than {DEPTH_MAX} times")]
+    TooDeep,
+    #[error("a }} is missing in {:?}", .excerpt)]
+    UnclosedBrace { excerpt: String },
+    #[error("${{{}}} is not written as variables are: ${{NAME}} or ${{NAME:-default}}", .excerpt)]
+    InvalidExpression { excerpt: String },
+    #[error("the variable {name} has to be set{}{why}", if .why.is_empty() { "" } else { ": " })]
+    Required { name: String, why: String },
+    #[error("{excerpt:?} is no name of a variable: expected NAME=value")]
+    InvalidName { excerpt: String },
+    #[error("its quote is not closed")]
+    UnclosedQuote,
+    #[error("something follows the closing quote")]
+    TextAfterQuote,
+}
+
 /// Replaces the variables in all values below a node. Variables without a value are added to `unset`, each with its
 /// first position.
 ///
@@ -34,7 +53,7 @@ pub fn interpolate_tree(
             let mut missing = BTreeSet::new();
             let expanded = interpolate(text, &|name| budget.substitute(|| variables.get(name).cloned()), &mut missing);
             budget.check().map_err(|error| error.located(&node.location))?;
-            *text = expanded.map_err(|message| ComposeError::at(&node.location, message).hint(HINT))?;
+            *text = expanded.map_err(|error| ComposeError::at(&node.location, error.to_string()).hint(HINT))?;
             for name in missing.into_iter().take(UNSET_MAX.saturating_sub(unset.len())) {
                 let first = unset.entry(name).or_insert_with(|| node.location.clone());
                 *first = first.clone().min(node.location.clone());
@@ -54,7 +73,7 @@ pub fn interpolate(
     text: &str,
     lookup: Lookup<'_>,
     unset: &mut BTreeSet<String>,
-) -> std::result::Result<String, String> {
+) -> std::result::Result<String, VariableError> {
     interpolate_at(text, lookup, unset, 0)
 }
 
@@ -63,9 +82,9 @@ fn interpolate_at(
     lookup: Lookup<'_>,
     unset: &mut BTreeSet<String>,
     depth: usize,
-) -> std::result::Result<String, String> {
+) -> std::result::Result<String, VariableError> {
     if depth > DEPTH_MAX {
-        return Err(format!("variables are nested more than {DEPTH_MAX} times"));
+        return Err(VariableError::TooDeep);
     }
     let (mut expanded, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, after)) = rest.split_once('$') {
@@ -74,7 +93,7 @@ fn interpolate_at(
             expanded.push('$');
             rest = after;
         } else if after.starts_with('{') {
-            let end = closing_brace(after).ok_or_else(|| format!("a }} is missing in {:?}", excerpt(text)))?;
+            let end = closing_brace(after).ok_or_else(|| VariableError::UnclosedBrace { excerpt: excerpt(text) })?;
             expanded.push_str(&eval_braced(&after[1..end], lookup, unset, depth)?);
             rest = &after[end + 1..];
         } else {
@@ -133,9 +152,9 @@ fn eval_braced(
     lookup: Lookup<'_>,
     unset: &mut BTreeSet<String>,
     depth: usize,
-) -> std::result::Result<String, String> {
+) -> std::result::Result<String, VariableError> {
     let (name, rest) = text.split_at(name_end(text));
-    let invalid = || format!("${{{}}} is not written as variables are: ${{NAME}} or ${{NAME:-default}}", excerpt(text));
+    let invalid = || VariableError::InvalidExpression { excerpt: excerpt(text) };
     if name.is_empty() {
         return Err(invalid());
     }
@@ -155,7 +174,7 @@ fn eval_braced(
         (Some('+'), None) => Ok(String::new()),
         (Some('?'), None) => {
             let why = interpolate_at(operand, lookup, unset, depth + 1)?;
-            Err(format!("the variable {name} has to be set{}{why}", if why.is_empty() { "" } else { ": " }))
+            Err(VariableError::Required { name: name.to_owned(), why })
         }
         _ => Err(invalid()),
     }
@@ -167,7 +186,7 @@ mod tests {
 
     use super::*;
 
-    fn expanded(text: &str) -> std::result::Result<String, String> {
+    fn expanded(text: &str) -> std::result::Result<String, VariableError> {
         let lookup = |name: &str| match name {
             "A" => Some("a".to_owned()),
             "EMPTY" => Some(String::new()),
@@ -204,10 +223,10 @@ mod tests {
             ("${NONE?needed}", "NONE has to be set: needed"),
             ("${EMPTY:?}", "EMPTY has to be set"),
         ] {
-            assert!(expanded(text).unwrap_err().contains(cause), "{text}: {:?}", expanded(text));
+            assert!(expanded(text).unwrap_err().to_string().contains(cause), "{text}: {:?}", expanded(text));
         }
         assert!(expanded(&"${X:-".repeat(99)).is_err());
-        assert!(expanded(&("${X:-".repeat(99) + &"}".repeat(99))).unwrap_err().contains("nested"));
+        assert!(expanded(&("${X:-".repeat(99) + &"}".repeat(99))).unwrap_err().to_string().contains("nested"));
     }
 
     #[test]

@@ -59,7 +59,7 @@ fn yaml_files(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn corpus_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/compose")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/compose")
 }
 
 #[test]

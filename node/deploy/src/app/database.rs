@@ -3,13 +3,11 @@
 //! Only one process writes to the file. So an app with a database has one instance, which calls the function `scheduled`
 //! itself.
 
-use serde_json::Value;
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::types::{CreateVolume, MachineSpec};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::{CreateVolume, MachineSpec};
 
 use super::service::Service;
-use crate::DeployJob;
+use crate::client::{DeployJob, Kind};
 
 const MOUNT_POINT: &str = "/data";
 /// Copies of the volume on other nodes.
@@ -47,7 +45,7 @@ pub fn schedules(machine: &MachineSpec) -> Vec<String> {
 /// Creates the volume, unless it exists.
 pub async fn ensure_volume(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let volume = volume_name(app);
-    if job.find::<Value>("volumes", &volume).await?.is_some() {
+    if job.exists(Kind::Volume, &volume).await? {
         return Ok(());
     }
     let copies = if job.context.node_count() > 1 { COPIES } else { 0 };
@@ -56,7 +54,7 @@ pub async fn ensure_volume(job: &DeployJob<'_>, app: &str) -> Result<()> {
             "the database has no copy on another node, since there is none: later, smartnode volume copies {volume} {COPIES}"
         ));
     }
-    job.write(Method::POST, &job.list_path("volumes"), &CreateVolume { copies, ..CreateVolume::named(volume) }).await
+    job.create_volume(&CreateVolume { copies, ..CreateVolume::named(volume) }).await.map(drop)
 }
 
 #[cfg(test)]

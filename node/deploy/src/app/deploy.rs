@@ -6,18 +6,19 @@ use fabric::ids::Digest;
 use fabric::model::{Domain, KV_SOCKET, NODE_SOCKETS};
 use fabric::rpc::Refusal;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use smartnode_api::backend::Result;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{
-    APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings, MachineSpec, Publish, PutApp, Share,
-    parse_chunks,
+use serde_json::Value;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{
+    APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings, MachineSpec, Publish, PutApp, ServiceSpec,
+    Share, parse_chunks,
 };
 
-use super::rollout::{create, free_port, is_started, patch, wait_ready};
+use super::rollout::{ScalingPatch, ServicePatch, create, free_port, is_started, patch, wait_ready};
 use super::service::{LABEL, PORT, Service, existing, find, image, versions};
 use super::{database, previews, schedules, secrets};
-use crate::{DEPLOY_LEVEL, DeployJob, ImageFile};
+use crate::client::{DeployJob, to_json};
+use crate::context::{DEPLOY_LEVEL, ImageFile};
 
 const DEFAULT_INSTANCES_MAX: u32 = 10;
 /// Autoscaling target, as a percentage of each instance's guarantee of 0.1 cores: half a core on average. An engine
@@ -46,7 +47,8 @@ pub struct Deploy {
     settings: AppSettings,
     preview: bool,
     /// A module calls `fetch`.
-    asks_others: bool,
+    #[serde(rename = "asks_others")]
+    calls_fetch: bool,
 }
 
 fn invalid(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
@@ -114,15 +116,14 @@ fn with_app_port(text: &str) -> String {
     }
 }
 
-/// The number of instances, as fields of a service's spec.
-fn scaling_fields(AppInstances { min, max }: AppInstances) -> [(&'static str, Value); 2] {
-    let scaling = json!({ "min": min, "max": max, "cpu_percent": CPU_PERCENT });
-    [("replicas", min.max(1).into()), ("scaling", if min == max { Value::Null } else { scaling })]
+/// The initial replica count, and the autoscaling range unless the count is fixed.
+fn scaling_fields(AppInstances { min, max }: AppInstances) -> (u32, Option<ScalingPatch>) {
+    (min.max(1), (min != max).then_some(ScalingPatch { min, max, cpu_percent: CPU_PERCENT }))
 }
 
 impl Deploy {
     /// Validates a request. `last` is the highest version that an earlier deployment may still create.
-    pub(super) async fn prepare(
+    pub async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
         request: PutApp,
@@ -138,11 +139,11 @@ impl Deploy {
         let calls_fetch = code.modules.values().any(|source| source_calls_fetch(source));
         let code =
             if dry_run { vec![] } else { job.context.store(serde_json::to_vec(&code).unwrap_or_default()).await? };
-        Ok((Deploy { number, code, settings, preview, asks_others: calls_fetch }, before.is_some()))
+        Ok((Deploy { number, code, settings, preview, calls_fetch }, before.is_some()))
     }
 
     /// Runs the remaining steps of the deployment.
-    pub(super) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    pub async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let (before, image) = (find(job, name).await?, image(name, self.number));
         let modules = modules_path(name, before.as_ref());
         let binary = match job.context.has_written("put-image", &image) {
@@ -167,7 +168,7 @@ impl Deploy {
                 (false, schedules) => schedules::replace(job, name, schedules).await?,
             }
             previews::reset_traffic(job, name).await?;
-            if self.asks_others && app.spec.machine.networks.is_empty() {
+            if self.calls_fetch && app.spec.machine.networks.is_empty() {
                 job.note(
                     "the app calls fetch, which needs a network: smartnode app deploy --network default gives it one",
                 );
@@ -232,26 +233,34 @@ impl Deploy {
                 (_, schedules) => database::with_flags(command, schedules),
             };
         }
-        let mut spec = json!({ "machine": self.machine(job, name, command, before.is_some()).await? });
-        for (field, value) in self.instances(before).into_iter().flat_map(scaling_fields) {
-            spec[field] = value;
-        }
-        match before {
-            Some(_) => patch(job, name, spec).await?,
-            None => create(job, name, spec, self.settings.port.is_some()).await?,
+        let machine = self.machine(job, name, command, before.is_some()).await?;
+        let (replicas, scaling) = self.instances(before).map(scaling_fields).unzip();
+        if before.is_some() {
+            let machine = Some(self.requested_fields(&machine));
+            patch(job, name, ServicePatch { machine, replicas, scaling, share: None }).await?;
+        } else {
+            let scaling = scaling.flatten().map(ScalingPatch::with_defaults);
+            let spec = ServiceSpec { replicas: replicas.unwrap_or(1), scaling, ..ServiceSpec::new(machine) };
+            create(job, name, spec, self.settings.port.is_some()).await?;
         }
         wait_ready(job, name).await
     }
 
-    /// The machine spec: all fields for a new service, otherwise only those set in the request.
-    async fn machine(&self, job: &DeployJob<'_>, name: &str, command: Vec<String>, exists: bool) -> Result<Value> {
+    /// The machine spec. A new app without a port or domain gets a free port.
+    async fn machine(
+        &self,
+        job: &DeployJob<'_>,
+        name: &str,
+        command: Vec<String>,
+        exists: bool,
+    ) -> Result<MachineSpec> {
         let AppSettings { env, port, domains, networks, db, limits, engine, .. } = &self.settings;
         let host_port = match port {
             None if !exists && domains.is_empty() => Some(free_port(job).await?),
             port => *port,
         };
         let overhead = OVERHEAD_BYTES + engine.as_ref().map_or(0, |_| ENGINE_BYTES);
-        let mut machine = json!(MachineSpec {
+        Ok(MachineSpec {
             command,
             engine: job.context.level() >= DEPLOY_LEVEL,
             env: env.iter().map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone())).collect(),
@@ -263,8 +272,14 @@ impl Deploy {
             volumes: db.then(|| database::mount(name)).into_iter().collect(),
             kv: name.to_owned(),
             ..MachineSpec::with_image(image(name, self.number))
-        });
-        if let Some(fields) = machine.as_object_mut().filter(|_| exists) {
+        })
+    }
+
+    /// The merge patch for an existing app's machines: only the fields that the request sets.
+    fn requested_fields(&self, machine: &MachineSpec) -> Value {
+        let AppSettings { port, domains, networks, db, .. } = &self.settings;
+        let mut machine = to_json(machine);
+        if let Some(fields) = machine.as_object_mut() {
             fields.retain(|field, _| match field.as_str() {
                 "publish" => port.is_some(),
                 "domains" => !domains.is_empty(),
@@ -273,7 +288,7 @@ impl Deploy {
                 field => matches!(field, "image" | "command" | "engine" | "env" | "burst_memory_bytes" | "kv"),
             });
         }
-        Ok(machine)
+        machine
     }
 }
 
@@ -291,13 +306,15 @@ async fn prune_versions(job: &DeployJob<'_>, app: &Service) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn instances_autoscale_unless_the_count_is_fixed() {
-        assert_eq!(scaling_fields(AppInstances { min: 3, max: 3 }), [("replicas", json!(3)), ("scaling", Value::Null)]);
-        let [(_, replicas), (_, scaling)] = scaling_fields(AppInstances { min: 0, max: 10 });
-        assert_eq!((replicas, &scaling["min"], &scaling["max"]), (json!(1), &json!(0), &json!(10)));
+        assert_eq!(scaling_fields(AppInstances { min: 3, max: 3 }), (3, None));
+        let scaling = ScalingPatch { min: 0, max: 10, cpu_percent: CPU_PERCENT };
+        assert_eq!(scaling_fields(AppInstances { min: 0, max: 10 }), (1, Some(scaling)));
     }
 
     #[test]

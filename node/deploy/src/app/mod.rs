@@ -1,7 +1,8 @@
 //! JavaScript apps: validates an API request and turns it into a deployment request.
 //!
 //! An app is a service whose machines run their node's binary as `app-server`. Each version is an image with the
-//! modules, `app-NAME-VERSION`, so a rollback only changes the service's image.
+//! modules, `app-NAME-VERSION`, so a rollback only changes the service's image. The image contains no
+//! engine, so upgrading the nodes upgrades the engine of every app.
 
 mod database;
 mod deploy;
@@ -13,9 +14,9 @@ mod service;
 mod view;
 
 use serde::{Deserialize, Serialize};
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{
     AppChange, AppTrafficShare, DeploymentPlan, Machine, MachineSpec, PlannedAction, PlannedChange,
 };
 
@@ -23,7 +24,8 @@ use self::deploy::Deploy;
 pub use self::service::{LABEL, PORT};
 use self::service::{Service, auxiliary_services, existing, image, versions};
 pub use self::view::{inspect, list};
-use crate::{DeployJob, DeploymentRequest, PreparedDeployment};
+use crate::client::{DeployJob, Kind};
+use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// A deployment request for an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -101,7 +103,7 @@ fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u3
 
 impl Change {
     /// Runs the remaining steps of the deployment.
-    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    pub async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let app = || existing(job, name);
         match self {
             Change::Deploy(deploy) => return deploy.run(job, name).await,
@@ -131,10 +133,10 @@ impl Change {
 
 async fn delete(job: &DeployJob<'_>, name: &str, secrets: &[String]) -> Result<()> {
     for service in auxiliary_services(job, name).await?.iter().map(|other| other.name.as_str()).chain([name]) {
-        job.delete("services", service).await?;
+        job.delete(Kind::Service, service).await?;
     }
     // Wait for the machines first, since they use the secrets and images.
-    for machine in job.list::<Machine>("machines", Some(&format!("{LABEL}={name}"))).await? {
+    for machine in job.list::<Machine>(Some(&format!("{LABEL}={name}"))).await? {
         job.wait_gone(&machine.name)
             .await
             .map_err(|failure| failure.hint("delete its images later: smartnode image list"))?;

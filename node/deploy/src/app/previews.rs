@@ -5,15 +5,14 @@ use std::collections::BTreeSet;
 
 use fabric::codes;
 use fabric::model::{self, SERVICE_LABEL};
-use serde_json::{Value, json};
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{AppPreview, AppTrafficShare, Domain, MachineSpec, Publish, Share};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{AppPreview, AppTrafficShare, Domain, MachineSpec, Publish, ServiceSpec, Share};
 
 use super::database;
-use super::rollout::{create, free_port, is_started, machine_patch, patch, replace, wait_ready};
+use super::rollout::{ServicePatch, create, free_port, is_started, machine_patch, patch, replace, wait_ready};
 use super::service::{PORT, Service, auxiliary_services, existing};
-use crate::DeployJob;
+use crate::client::{DeployJob, Kind};
 
 fn service_name(app: &str, version: u32) -> String {
     format!("{app}-v{version}")
@@ -51,15 +50,15 @@ pub async fn run(job: &DeployJob<'_>, app: &Service, version: u32, old: Option<&
         machine
     };
     let replicas = (app.wanted * u32::from(share.to - share.from)).div_ceil(100).max(1);
-    let with_share = |mut spec: Value| {
-        (spec["replicas"], spec["share"]) = (replicas.into(), json!(share));
-        spec
-    };
+    let new_spec = |publish| ServiceSpec { replicas, share: Some(share), ..ServiceSpec::new(machine(publish)) };
     match old.map(|old| &old.spec.machine) {
         _ if is_started(job, &name) => {}
-        Some(old) => patch(job, &name, with_share(machine_patch(old, &machine(old.publish.clone())))).await?,
+        Some(old) => {
+            let change = machine_patch(old, &machine(old.publish.clone()));
+            patch(job, &name, ServicePatch { replicas: Some(replicas), share: Some(Some(share)), ..change }).await?;
+        }
         None if requires_login(job, app).await? => {
-            create(job, &name, with_share(json!({ "machine": machine(vec![]) })), false).await?;
+            create(job, &name, new_spec(vec![]), false).await?;
             job.note(format!(
                 "version {version} has no public port because the app requires a login; \
                  to reach it: smartnode machine forward {name}-1 {PORT}:{PORT}"
@@ -67,7 +66,7 @@ pub async fn run(job: &DeployJob<'_>, app: &Service, version: u32, old: Option<&
         }
         None => {
             let port = Publish::new(free_port(job).await?, PORT);
-            create(job, &name, with_share(json!({ "machine": machine(vec![port]) })), false).await?;
+            create(job, &name, new_spec(vec![port]), false).await?;
         }
     }
     wait_ready(job, &name).await
@@ -79,7 +78,7 @@ async fn requires_login(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     if !machine.publish.is_empty() {
         return Ok(false);
     }
-    let routes: Vec<Domain> = job.list("domains", None).await?;
+    let routes: Vec<Domain> = job.list(None).await?;
     let mut domains = machine.domains.iter().filter_map(|text| model::Domain::parse(text));
     Ok(domains.any(|domain| routes.iter().any(|route| route.login && route.domain == domain.host)))
 }
@@ -136,6 +135,10 @@ pub fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[u32]) -
     Ok(())
 }
 
+fn share_patch(share: Option<Share>) -> ServicePatch {
+    ServicePatch { share: Some(share), ..ServicePatch::default() }
+}
+
 /// Runs the listed versions and stops all others.
 pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]) -> Result<()> {
     let ((main, shares), name) = (checked_plan(app, parts)?, &app.name);
@@ -146,13 +149,13 @@ pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]
     for (version, share) in shares {
         let old = before.iter().find(|(number, _)| *number == version).map(|(_, service)| service);
         match version == main {
-            true => patch(job, name, json!({ "share": share })).await?,
+            true => patch(job, name, share_patch(Some(share))).await?,
             false => run(job, &app, version, old, share).await?,
         }
     }
     let is_listed = |version: u32| version != main && parts.iter().any(|part| part.version == version);
     for (_, service) in before.iter().filter(|(version, _)| !is_listed(*version)) {
-        job.delete("services", &service.name).await?;
+        job.delete(Kind::Service, &service.name).await?;
     }
     Ok(())
 }
@@ -161,10 +164,10 @@ pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]
 pub async fn reset_traffic(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let running = running(job, app).await?;
     if !running.is_empty() {
-        patch(job, app, json!({ "share": null })).await?;
+        patch(job, app, share_patch(None)).await?;
     }
     for (_, service) in running {
-        patch(job, &service.name, json!({ "share": Share { from: 0, to: 0 } })).await?;
+        patch(job, &service.name, share_patch(Some(Share { from: 0, to: 0 }))).await?;
     }
     Ok(())
 }

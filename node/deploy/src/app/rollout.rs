@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::model::PortGrant;
-use serde_json::{Value, json};
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{ItemResponse, Machine, MachineSpec, Tenant, difference};
+use fabric::model::{self, PortGrant};
+use serde::Serialize;
+use serde_json::Value;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{CreateService, Machine, MachineSpec, Scaling, ServiceSpec, Share, difference};
 
 use super::service::{PORT, Service};
-use crate::DeployJob;
+use crate::client::{DeployJob, ServiceWrite, to_json};
 use crate::output::LastOutput;
 
 /// Time for which a new instance must stay ready before an old one is stopped.
@@ -21,19 +21,54 @@ const PORT_RETRIES_MAX: u32 = 100;
 /// Interval at which the output of new instances is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Changes to a service's spec. `None` keeps a field, and `Some(None)` removes it.
+#[derive(Debug, Default, Serialize)]
+pub struct ServicePatch {
+    /// A JSON merge patch for the machine template.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scaling: Option<Option<ScalingPatch>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share: Option<Option<Share>>,
+}
+
+/// The autoscaling fields that apps set. An update keeps the others.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct ScalingPatch {
+    pub min: u32,
+    pub max: u32,
+    pub cpu_percent: u32,
+}
+
+impl ScalingPatch {
+    pub fn with_defaults(self) -> Scaling {
+        let ScalingPatch { min, max, cpu_percent } = self;
+        let model::Scaling { grow_after_ms, shrink_after_ms, .. } = model::Scaling::between(min, max, cpu_percent);
+        Scaling { min, max, cpu_percent, requests_per_second: None, metric: None, grow_after_ms, shrink_after_ms }
+    }
+}
+
 /// Creates a service. Unless the user chose the port, a conflict is retried with the next port, since only the ledger
 /// has other tenants' ports.
-pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: Value, is_port_fixed: bool) -> Result<()> {
+pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: ServiceSpec, is_port_fixed: bool) -> Result<()> {
     // An app listens as soon as it starts, so a short monitoring period is enough.
-    spec["update"] = json!({ "monitor_ms": MONITOR_MS });
+    spec.update.monitor_ms = MONITOR_MS;
+    let mut request = CreateService { name: name.to_owned(), spec };
     let mut tries = 0;
     loop {
-        let result = job.write(Method::POST, &job.list_path("services"), &json!({ "name": name, "spec": spec })).await;
-        let port =
-            spec.pointer_mut("/machine/publish/0/host_port").filter(|_| !is_port_fixed && tries < PORT_RETRIES_MAX);
+        let result = job.create_service(&request).await;
+        let port = request
+            .spec
+            .machine
+            .publish
+            .first_mut()
+            .filter(|port| !is_port_fixed && tries < PORT_RETRIES_MAX && port.host_port < u16::MAX);
         match (result, port) {
             (Err(failure), Some(port)) if failure.refusal.field.as_deref() == Some("publish") => {
-                *port = (port.as_u64().unwrap_or_default() + 1).into();
+                port.host_port += 1;
                 tries += 1;
             }
             (result, _) => return result,
@@ -43,29 +78,24 @@ pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: Value, is_port_fi
 
 /// The first port that none of the tenant's machines publishes. Granted ports come first, then ports from 8080 up.
 pub async fn free_port(job: &DeployJob<'_>) -> Result<u16> {
-    let machines: Vec<Machine> = job.list("machines", None).await?;
+    let machines: Vec<Machine> = job.list(None).await?;
     let used: BTreeSet<u16> = machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).collect();
-    let tenant: ItemResponse<Tenant> = job.get(&format!("/v1/tenants/{}", job.context.tenant())).await?;
-    let granted = tenant
-        .item
-        .policy
-        .ports
-        .iter()
-        .filter_map(|ports| ports.parse::<PortGrant>().ok())
-        .filter(|it| it.ip.is_none());
+    let tenant = job.tenant().await?;
+    let granted =
+        tenant.policy.ports.iter().filter_map(|ports| ports.parse::<PortGrant>().ok()).filter(|it| it.ip.is_none());
     let free =
         granted.flat_map(|ports| ports.first..=ports.last).chain(PORT..=u16::MAX).find(|port| !used.contains(port));
     free.ok_or_else(|| Failure::new("conflict", "no port is free").hint("choose one: --port PORT"))
 }
 
 /// Changes fields of a service's spec.
-pub async fn patch(job: &DeployJob<'_>, service: &str, spec: Value) -> Result<()> {
-    job.write(Method::PATCH, &job.item_path("services", service), &json!({ "spec": spec })).await
+pub async fn patch(job: &DeployJob<'_>, service: &str, spec: ServicePatch) -> Result<()> {
+    job.write_service(service, &ServiceWrite::Update { spec: to_json(&spec), pull: false }, false).await.map(drop)
 }
 
 /// The service spec patch that changes the machine template from `old` to `new`.
-pub fn machine_patch(old: &MachineSpec, new: &MachineSpec) -> Value {
-    json!({ "machine": difference(&json!(old), &json!(new)) })
+pub fn machine_patch(old: &MachineSpec, new: &MachineSpec) -> ServicePatch {
+    ServicePatch { machine: Some(difference(&to_json(old), &to_json(new))), ..ServicePatch::default() }
 }
 
 /// Whether a previous executor already started this rollout. It must not be repeated, even if it was rolled back since.
@@ -83,12 +113,12 @@ pub async fn replace(job: &DeployJob<'_>, app: &Service, machine: &MachineSpec) 
 
 /// Waits until all instances are ready. If new ones fail, the old ones keep running and the error reports that.
 pub async fn wait_ready(job: &DeployJob<'_>, name: &str) -> Result<()> {
-    let (path, mut output) = (format!("{}?wait=ready", job.item_path("services", name)), LastOutput::default());
-    let mut waiting = std::pin::pin!(job.wait_for(&path));
+    let mut output = LastOutput::default();
+    let mut waiting = std::pin::pin!(job.wait_ready(name));
     loop {
         let poll = async {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Ok(Some(service)) = job.find::<Service>("services", name).await {
+            if let Ok(Some(service)) = job.find::<Service>(name).await {
                 output.read(job, &service.rollout, service.template, &service.machines).await;
             }
         };

@@ -2,16 +2,14 @@
 //! calls `scheduled` itself.
 
 use fabric::model::{SERVICE_LABEL, Schedule};
-use serde_json::json;
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::MachineSpec;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{CreateService, Job, MachineSpec, ServiceSpec};
 
 use super::database;
 use super::rollout::{machine_patch, patch};
 use super::service::{Service, auxiliary_services, existing};
-use crate::DeployJob;
+use crate::client::{DeployJob, Kind};
 
 /// The flag that makes the app's process call `scheduled` once and exit. It takes a schedule.
 const ONCE_FLAG: &str = "--once";
@@ -75,12 +73,13 @@ pub async fn replace(job: &DeployJob<'_>, app: &str, schedules: &[String]) -> Re
     for (schedule, other) in current {
         match wanted.iter().position(|wanted| (&wanted.0, &wanted.1) == (&schedule, &other.name)) {
             Some(at) => drop(wanted.remove(at)),
-            None => drop(job.delete("services", &other.name).await?),
+            None => drop(job.delete(Kind::Service, &other.name).await?),
         }
     }
     for (schedule, name) in wanted {
-        let spec = json!({ "machine": job_machine(&main.spec.machine, &schedule), "job": { "schedule": schedule } });
-        job.write(Method::POST, &job.list_path("services"), &json!({ "name": name, "spec": spec })).await?;
+        let mut spec = ServiceSpec::new(job_machine(&main.spec.machine, &schedule));
+        spec.job = Some(Job { schedule: Some(schedule), ..Job::default() });
+        job.create_service(&CreateService { name, spec }).await?;
     }
     Ok(())
 }

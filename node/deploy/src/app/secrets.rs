@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 
 use fabric::model::SecretRef;
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{MachineSpec, Secret, SetSecret};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{MachineSpec, SetSecret};
 use smartnode_compose::plan::names::{fnv1a, sanitize};
 
 use super::rollout::replace;
 use super::service::Service;
-use crate::DeployJob;
+use crate::client::{DeployJob, Kind};
 
 /// Folder of the secrets in the app's machines.
 pub const FOLDER: &str = "/run/secrets/app";
@@ -39,7 +38,7 @@ pub fn by_key(machine: &MachineSpec) -> BTreeMap<String, String> {
 }
 
 pub async fn delete_if_unused(job: &DeployJob<'_>, name: &str) -> Result<()> {
-    match job.delete("secrets", name).await {
+    match job.delete(Kind::Secret, name).await {
         Err(failure) if failure.class != Class::Conflict => Err(failure),
         _ => Ok(()),
     }
@@ -63,8 +62,7 @@ pub async fn set(
         let message = format!("invalid name of a secret {key:?}: expected letters, digits and _");
         return Err(fabric::rpc::Refusal::new(fabric::codes::INVALID, message).field("key", key).into());
     }
-    let path = format!("{}?dry_run={dry_run}", job.item_path("secrets", &secret_name(name, key)));
-    Ok(Some(job.send::<Secret>(Method::PUT, &path, &value).await?.version))
+    Ok(Some(job.set_secret(&secret_name(name, key), &value, dry_run).await?.version))
 }
 
 /// Rolls out a secret version to an app's instances, or removes the secret.

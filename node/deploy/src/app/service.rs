@@ -2,11 +2,12 @@
 
 use fabric::codes;
 use serde::Deserialize;
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share};
 
-use crate::{DEPLOY_LEVEL, DeployJob};
+use crate::client::{DeployJob, Kind, Resource};
+use crate::context::DEPLOY_LEVEL;
 
 /// The label that marks services as apps.
 pub const LABEL: &str = "app";
@@ -37,6 +38,10 @@ pub struct ServiceSpec {
     pub share: Option<Share>,
     #[serde(default)]
     pub scaling: Option<Scaling>,
+}
+
+impl Resource for Service {
+    const KIND: Kind = Kind::Service;
 }
 
 impl Service {
@@ -74,7 +79,7 @@ pub fn version(app: &str, image: &str) -> Option<u32> {
 
 /// The service of an app; none if there is no service of this name.
 pub async fn find(job: &DeployJob<'_>, name: &str) -> Result<Option<Service>> {
-    match job.find::<Service>("services", name).await? {
+    match job.find::<Service>(name).await? {
         Some(service) if !service.is_app() => {
             Err(Failure::new(codes::EXISTS, format!("the service {name} is no app")).hint("choose another --name"))
         }
@@ -89,7 +94,7 @@ pub async fn existing(job: &DeployJob<'_>, name: &str) -> Result<Service> {
 
 /// An app's preview and schedule services.
 pub async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result<Vec<Service>> {
-    let services: Vec<Service> = job.list("services", Some(&format!("{LABEL}={app}"))).await?;
+    let services: Vec<Service> = job.list(Some(&format!("{LABEL}={app}"))).await?;
     Ok(services.into_iter().filter(|service| service.name != app).collect())
 }
 
@@ -97,7 +102,7 @@ pub async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result<Vec<Se
 pub async fn versions(job: &DeployJob<'_>, name: &str) -> Result<Vec<AppVersion>> {
     let to_version =
         |image: Image| Some(AppVersion { number: version(name, &image.name)?, created_ms: image.created_ms });
-    let mut versions: Vec<AppVersion> = job.list("images", None).await?.into_iter().filter_map(to_version).collect();
+    let mut versions: Vec<AppVersion> = job.list(None).await?.into_iter().filter_map(to_version).collect();
     versions.sort_by_key(|version| version.number);
     Ok(versions)
 }

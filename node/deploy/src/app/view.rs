@@ -1,12 +1,12 @@
 //! Converts services to the API's app type.
 
 use fabric::model::Domain;
-use smartnode_api::backend::Result;
-use smartnode_api::types::{APP_VARIABLE_PREFIX, App, AppInstance, ServiceMachine};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::{APP_VARIABLE_PREFIX, App, AppInstance, ServiceMachine};
 
 use super::service::{LABEL, Service, existing, versions};
 use super::{previews, schedules, secrets};
-use crate::DeployJob;
+use crate::client::DeployJob;
 
 fn to_app(service: Service) -> App {
     let machine = &service.spec.machine;
@@ -38,7 +38,7 @@ pub async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
 
 /// The tenant's apps whose labels pass `filter`, sorted by name.
 pub async fn list(job: &DeployJob<'_>, filter: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
-    let services: Vec<Service> = job.list("services", Some(LABEL)).await?;
+    let services: Vec<Service> = job.list(Some(LABEL)).await?;
     Ok(services
         .into_iter()
         .filter(|service| service.is_app() && filter(&service.spec.machine.labels))

@@ -6,16 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{Desired, Machine, Project};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{Desired, Machine, Project};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_compose::plan::{self, Plan};
 
 use super::fill::PROJECT_LABEL;
 use super::spec::with_location;
 use super::storage::{Volumes, mount_source};
-use crate::{Claims, DeployJob, ORIGIN_LEVEL};
+use crate::client::DeployJob;
+use crate::context::{Claims, ORIGIN_LEVEL};
 
 /// The source of a folder whose path was not recorded.
 const UNKNOWN_FOLDER: &str = "./";
@@ -39,7 +40,7 @@ pub async fn load(
             if other == project || claims.contains_key(&other) {
                 continue;
             }
-            let compose = match job.find::<Project>("projects", &other).await {
+            let compose = match job.find::<Project>(&other).await {
                 // A label that was set by hand need not be a valid project name.
                 Err(failure) if failure.refusal.code == fabric::codes::INVALID => None,
                 found => found?.and_then(|found| found.compose),

@@ -6,8 +6,8 @@ use fabric::codes;
 use fabric::model::SERVICE_LABEL;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use smartnode_api::backend::Result;
-use smartnode_api::types::{DeploymentPlan, Machine, Network, PlannedAction, PlannedChange};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::{DeploymentPlan, Machine, Network, PlannedAction, PlannedChange};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_compose::plan::{Plan, Secret};
 
@@ -15,7 +15,8 @@ use super::fill::{HELPER_SUFFIX, PROJECT_LABEL};
 use super::layout::Layout;
 use super::steps::ExistingService;
 use super::{claims, storage};
-use crate::{Claims, DeployJob, ORIGIN_LEVEL};
+use crate::client::{DeployJob, Kind};
+use crate::context::{Claims, ORIGIN_LEVEL};
 
 /// The request to take a project down. Its other resources are found through its services, so they are collected before
 /// the services are deleted.
@@ -33,14 +34,14 @@ pub struct Down {
 
 impl Down {
     /// Collects a project's resources. The plan adds those that no service uses any more.
-    pub(super) async fn prepare(
+    pub async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
         mut planned: Option<Plan>,
         directory: &str,
         with_volumes: bool,
     ) -> Result<(Self, DeploymentPlan)> {
-        let services: Vec<ExistingService> = job.list("services", Some(&format!("{PROJECT_LABEL}={name}"))).await?;
+        let services: Vec<ExistingService> = job.list(Some(&format!("{PROJECT_LABEL}={name}"))).await?;
         let in_use = &storage::mounted(&services);
         let (existing, level) = (storage::volumes(job).await?, job.context.level());
         if let Some(plan) = &mut planned {
@@ -75,15 +76,16 @@ impl Down {
         volumes.extend(storage::per_machine_volumes(&existing, &volumes, &names));
         volumes.retain(|name| with_volumes && existing.contains_key(name));
         let claims = claims::load(job, name, &existing, &volumes).await?;
-        let existing_networks: Vec<Network> = job.list("networks", None).await?;
+        let existing_networks: Vec<Network> = job.list(None).await?;
         networks.retain(|name| existing_networks.iter().any(|network| network.name == *name));
         let mut down = Down { networks, secrets: secrets(&services, planned, &prefix), volumes, ..Down::default() };
         down.keep_shared(name, &claims);
         if let Some(plan) = planned.filter(|_| !with_volumes && level >= ORIGIN_LEVEL) {
             down.claim_mounted(plan, in_use, &claims);
         }
-        let deleted = services.iter().map(|service| ("service", &service.name)).chain(down.other_resources());
-        let changes = deleted.map(|(kind, name)| PlannedChange::new(PlannedAction::Delete, kind, name)).collect();
+        let deleted = services.iter().map(|service| (Kind::Service, &service.name)).chain(down.other_resources());
+        let changes =
+            deleted.map(|(kind, name)| PlannedChange::new(PlannedAction::Delete, kind.as_str(), name)).collect();
         let plan = DeploymentPlan { changes, notes: down.notes.clone(), ..DeploymentPlan::default() };
         Ok((down, plan))
     }
@@ -110,13 +112,13 @@ impl Down {
     }
 
     /// Kind and name of the resources that are deleted after the services.
-    fn other_resources(&self) -> impl Iterator<Item = (&'static str, &String)> {
-        let all = [("network", &self.networks), ("secret", &self.secrets), ("volume", &self.volumes)];
+    fn other_resources(&self) -> impl Iterator<Item = (Kind, &String)> {
+        let all = [(Kind::Network, &self.networks), (Kind::Secret, &self.secrets), (Kind::Volume, &self.volumes)];
         all.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name)))
     }
 
     /// Runs the remaining steps of the request.
-    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    pub async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         self.notes.iter().for_each(|note| job.note(note));
         for (volume, sources) in &self.claims {
             match job.context.claim(volume, name, sources).await {
@@ -130,12 +132,12 @@ impl Down {
             }
         }
         let label = format!("{PROJECT_LABEL}={name}");
-        delete_services(job, &job.list::<ExistingService>("services", Some(&label)).await?).await?;
-        for machine in job.list::<Machine>("machines", Some(&label)).await? {
+        delete_services(job, &job.list::<ExistingService>(Some(&label)).await?).await?;
+        for machine in job.list::<Machine>(Some(&label)).await? {
             // A failed `up` may have left a fill helper behind.
             let is_helper = machine.name.ends_with(HELPER_SUFFIX);
             if is_helper {
-                delete(job, "machine", &machine.name).await?;
+                delete(job, Kind::Machine, &machine.name).await?;
             }
             // A previous executor may have deleted its service.
             if is_helper || machine.spec.labels.contains_key(SERVICE_LABEL) {
@@ -152,7 +154,7 @@ impl Down {
 /// Deletes services, and waits until their machines are gone, which frees their networks and volumes.
 pub async fn delete_services(job: &DeployJob<'_>, services: &[ExistingService]) -> Result<()> {
     for service in services {
-        delete(job, "service", &service.name).await?;
+        delete(job, Kind::Service, &service.name).await?;
     }
     for machine in services.iter().flat_map(|service| &service.machines) {
         job.wait_gone(&machine.name).await?;
@@ -174,9 +176,9 @@ fn secrets(services: &[ExistingService], planned: Option<&Plan>, prefix: &str) -
 }
 
 /// Deletes a resource if it exists.
-async fn delete(job: &DeployJob<'_>, kind: &str, name: &str) -> Result<()> {
-    if job.delete(&format!("{kind}s"), name).await? {
-        job.note(format!("{kind} {name} is deleted"));
+async fn delete(job: &DeployJob<'_>, kind: Kind, name: &str) -> Result<()> {
+    if job.delete(kind, name).await? {
+        job.note(format!("{} {name} is deleted", kind.as_str()));
     }
     Ok(())
 }

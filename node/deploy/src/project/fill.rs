@@ -6,19 +6,22 @@ use std::path::Path;
 
 use fabric::codes;
 use fabric::model::VolumeMount;
-use serde_json::{Value, json};
-use smartnode_api::HIDDEN;
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{CreateVolume, Desired, Machine, MachineState, PlannedFolder, Volume};
+use smartnode_api_types::HIDDEN;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{
+    CreateMachine, CreateVolume, Desired, HealthCheck, Machine, MachineSpec, MachineState, PlannedFolder, Restart,
+    Volume,
+};
 use smartnode_compose::plan::{self, Plan, Service};
 
 use super::images::Images;
 use super::manifest::{self, Manifest};
 use super::storage::{Volumes, mount_source};
 use super::uploads::FolderUpload;
-use crate::{DeployJob, ORIGIN_LEVEL, unpack};
+use crate::client::{DeployJob, Kind};
+use crate::context::ORIGIN_LEVEL;
+use crate::encoding::unpack;
 
 /// The label that all machines of a project have.
 pub const PROJECT_LABEL: &str = "project";
@@ -214,7 +217,7 @@ impl VolumeFiller<'_> {
     }
 
     async fn delete_helper(&self, helper: &str) -> Result<()> {
-        self.job.delete("machines", helper).await?;
+        self.job.delete(Kind::Machine, helper).await?;
         self.job.wait_gone(helper).await
     }
 
@@ -245,35 +248,36 @@ impl VolumeFiller<'_> {
 
     /// Starts an idle helper machine with these mounts of the volume.
     async fn helper(&self, volume: &str, mounts: &[String], is_first_copy: bool) -> Result<Option<Writer>> {
-        let mut labels = BTreeMap::from([(PROJECT_LABEL, self.plan.project.as_str())]);
-        labels.extend((!is_first_copy).then_some((SYNC_LABEL, "true")));
+        let mut labels = BTreeMap::from([(PROJECT_LABEL.to_owned(), self.plan.project.clone())]);
+        labels.extend((!is_first_copy).then(|| (SYNC_LABEL.to_owned(), "true".to_owned())));
         let (job, users) = (&self.job, self.users(volume));
         let Some(image) = users.first().and_then(|service| self.images.get(&service.key)) else { return Ok(None) };
         let (helper, node) = (helper_name(volume), self.node_of(&users).await?);
         // The image's health check is disabled, since the helper does not run the image's command.
-        let machine = |image: &str| {
-            let spec = json!({
-                "image": image, "entrypoint": [HELPER_COMMAND], "command": ["86400"], "user": "0", "restart": "never",
-                "volumes": mounts, "labels": labels,
-                "health": { "test": ["NONE"] }, "node": node,
-            });
-            json!({ "name": helper, "spec": spec })
+        let spec = MachineSpec {
+            entrypoint: Some(vec![HELPER_COMMAND.to_owned()]),
+            command: vec!["86400".to_owned()],
+            user: "0".to_owned(),
+            restart: Restart::Never,
+            volumes: mounts.to_vec(),
+            labels,
+            health: HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() },
+            node,
+            ..MachineSpec::with_image(&image.name)
         };
         job.context.set_phase(&format!("filling volume {volume}"));
-        if job.find::<Value>("machines", &helper).await?.is_none() {
-            job.write(Method::POST, &job.list_path("machines"), &machine(&image.name)).await?;
+        if !job.exists(Kind::Machine, &helper).await? {
+            job.create_machine(&CreateMachine { name: helper.clone(), spec, desired: Desired::Running }).await?;
         }
-        let running = format!("{}?wait=running", job.item_path("machines", &helper));
-        let mut started = job.wait_for(&running).await;
+        let mut started = job.wait_running(&helper).await;
         // The helper failed, probably because its image lacks `/bin/sleep`.
         if started.as_ref().is_err_and(|failure| failure.class == Class::Conflict)
             && job.context.pack_sleep_image(&helper).await.is_ok()
         {
             // Update the helper instead of recreating it: without a helper, the volume would count as complete.
-            job.write(Method::PATCH, &job.item_path("machines", &helper), &json!({ "spec": { "image": helper } }))
-                .await?;
-            job.write(Method::POST, &format!("{}/restart", job.item_path("machines", &helper)), &json!({})).await?;
-            started = job.wait_for(&running).await;
+            job.set_machine_image(&helper, &helper).await?;
+            job.restart_machine(&helper).await?;
+            started = job.wait_running(&helper).await;
         }
         started.map_err(|failure| {
             failure.hint(format!("repeat the command, or fill the volume by hand and delete machine {helper}"))
@@ -289,7 +293,7 @@ impl VolumeFiller<'_> {
         }
         for mount in users.iter().flat_map(|service| &service.machine.volumes) {
             // Query again, since the previous volume may have just been placed.
-            match self.job.find::<Volume>("volumes", mount_source(mount)).await {
+            match self.job.find::<Volume>(mount_source(mount)).await {
                 Ok(Some(Volume { node: Some(node), .. })) if node != HIDDEN => return Ok(Some(node)),
                 Err(failure) if failure.refusal.code != codes::INVALID => return Err(failure),
                 _ => {}

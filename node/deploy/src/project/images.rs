@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 
 use fabric::codes;
-use smartnode_api::backend::Result;
-use smartnode_api::client::segment;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{
-    self, ImageConfig, ImagePullPolicy, InspectedImage, List, Operation, OperationState, PullImage, RegistryLogin,
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{
+    self, ImageConfig, ImagePullPolicy, InspectedImage, OperationState, PullImage, RegistryLogin,
 };
 use smartnode_compose::plan::{Plan, Pull, Service};
 
 use super::spec::with_location;
-use crate::DeployJob;
+use crate::client::DeployJob;
 
 /// An image in the cluster.
 #[derive(Debug, Clone)]
@@ -39,9 +37,7 @@ pub struct ImageResolver<'a> {
 
 /// Finds the tenant's image with this name, or else the newest one with this registry reference.
 async fn find(job: &DeployJob<'_>, text: &str) -> Result<Option<types::Image>> {
-    let found: List<types::Image> =
-        job.get(&format!("{}?reference={}", job.list_path("images"), segment(text))).await?;
-    Ok(found.items.into_iter().max_by_key(|image| (image.name == text, image.created_ms)))
+    Ok(job.images_by_reference(text).await?.into_iter().max_by_key(|image| (image.name == text, image.created_ms)))
 }
 
 async fn pull(
@@ -54,10 +50,7 @@ async fn pull(
         Some(image) => (image.name, None),
         None => (job.context.pulled_image_name(text)?, Some(text.to_owned())),
     };
-    let (path, body) =
-        (format!("{}/pull", job.item_path("images", &name)), PullImage { reference, platform: None, login });
-    let mut operation: Operation = job.send(Method::POST, &path, &body).await?;
-    let path = format!("/v1/operations/{}", operation.id);
+    let mut operation = job.pull_image(&name, &PullImage { reference, platform: None, login }).await?;
     while operation.state == OperationState::Running {
         job.context.set_phase(&format!(
             "pull {}: {}, {} %",
@@ -65,10 +58,7 @@ async fn pull(
             operation.phase,
             operation.progress_permille / 10
         ));
-        operation = match job.get(&format!("{path}?wait=done&timeout_ms=200")).await {
-            Err(failure) if failure.class == Class::Timeout => job.get(&path).await?,
-            operation => operation?,
-        };
+        operation = job.poll_operation(&operation).await?;
     }
     match operation.error {
         Some(problem) => Err(problem.into()),
@@ -135,7 +125,7 @@ impl ImageResolver<'_> {
                 pulled.extend(key.0.last().filter(|_| is_pulled).map(|name| (*name).to_owned()));
                 let image = match found {
                     Some(types::Image { name, digest, .. }) => {
-                        let inspected = job.find::<InspectedImage>("images", &name).await;
+                        let inspected = job.find::<InspectedImage>(&name).await;
                         Some(Image { name, digest, config: inspected.ok().flatten().map(|image| image.config) })
                     }
                     None => None,

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use fabric::model::{VOLUME_BYTES_DEFAULT, VolumeMount};
-use smartnode_api::types::Machine;
+use smartnode_api_types::types::Machine;
 use smartnode_compose::files::join;
 use smartnode_compose::plan::{Plan, Volume};
 
 use super::claims::is_folder;
 use super::storage::{Volumes, mount_source};
-use crate::{Claims, ORIGIN_LEVEL};
+use crate::context::{Claims, ORIGIN_LEVEL};
 
 /// The facts that decide where folders are stored.
 pub struct Layout<'a> {

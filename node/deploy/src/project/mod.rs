@@ -2,6 +2,9 @@
 //!
 //! Services, networks and volumes carry the project as a label or name prefix. A project started by smartnode 0.3
 //! therefore needs no record, and gets its first version on its next `up`.
+//!
+//! The ledger records the origin of a project's volumes: the Compose names that map to each (`claims`), and a fingerprint
+//! of every copied file (`manifest`). Any client can then detect changed files and name collisions, even after `down`.
 
 mod claims;
 mod down;
@@ -18,10 +21,9 @@ mod uploads;
 
 use std::collections::BTreeMap;
 
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{
     DownProject, ImagePullPolicy, PlannedAction, PlannedChange, ProjectChange, ProjectService, PutProject,
     RollBackProject, Secret, SetSecret,
 };
@@ -35,7 +37,9 @@ use self::spec::{check_supported, compose_error, load, with_location};
 use self::steps::ExistingService;
 pub use self::up::Up;
 use self::up::{check_losses, label, secret_version};
-use crate::{DeployJob, DeploymentRequest, PreparedDeployment, pack, unpack};
+use crate::client::DeployJob;
+use crate::encoding::{pack, unpack};
+use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// A project version stored in the ledger.
 #[derive(Debug, Clone, Copy)]
@@ -105,20 +109,17 @@ async fn set_secrets(
 ) -> Result<Vec<PlannedChange>> {
     let mut changes = vec![];
     for plan::Secret { name, external, content } in &plan.secrets {
-        let before = job.find::<Secret>("secrets", name).await?.map(|secret| secret.version);
-        let path = format!("{}?dry_run={dry_run}", job.item_path("secrets", name));
+        let before = job.find::<Secret>(name).await?.map(|secret| secret.version);
         let version = match external {
             true => secret_version(job, name, None).await?,
-            false => {
-                match (job.send::<Secret>(Method::PUT, &path, &SetSecret::from_bytes(content.clone())).await, before) {
-                    (Ok(set), _) => set.version,
-                    (Err(failure), Some(current)) if failure.class == Class::Denied => {
-                        notes.push(format!("secret {name} keeps its value: this token may not set secrets"));
-                        current
-                    }
-                    (Err(failure), _) => return Err(with_location(&["secrets", name], "", failure)),
+            false => match (job.set_secret(name, &SetSecret::from_bytes(content.clone()), dry_run).await, before) {
+                (Ok(set), _) => set.version,
+                (Err(failure), Some(current)) if failure.class == Class::Denied => {
+                    notes.push(format!("secret {name} keeps its value: this token may not set secrets"));
+                    current
                 }
-            }
+                (Err(failure), _) => return Err(with_location(&["secrets", name], "", failure)),
+            },
         };
         let action = match before {
             None => PlannedAction::Create,
@@ -187,7 +188,7 @@ async fn prepare_down(
 pub async fn services(job: &DeployJob<'_>, only: Option<&str>) -> Result<BTreeMap<String, Vec<ProjectService>>> {
     let mut all: BTreeMap<String, Vec<ProjectService>> = BTreeMap::new();
     let wanted = only.map_or_else(|| PROJECT_LABEL.to_owned(), label);
-    for ExistingService { name, spec, ready, wanted, .. } in job.list("services", Some(&wanted)).await? {
+    for ExistingService { name, spec, ready, wanted, .. } in job.list(Some(&wanted)).await? {
         let project = spec["machine"]["labels"][PROJECT_LABEL].as_str().unwrap_or_default().to_owned();
         all.entry(project).or_default().push(ProjectService { name, ready, wanted });
     }

@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::codes;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use smartnode_api::LAST_LINES;
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{
-    Health, ItemResponse, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState, ServiceChanges,
-    ServiceMachine, ServiceSpec, difference,
+use serde_json::{Map, Value};
+use smartnode_api_types::LAST_LINES;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{
+    Health, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState, ServiceChanges, ServiceMachine,
+    ServiceSpec, difference,
 };
 use smartnode_compose::plan::{Service, WaitCondition};
 use tokio::time::{Instant, sleep};
@@ -23,9 +21,9 @@ use super::steps::{
     CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, ExistingService, RolloutProgress, desired_service, is_reached,
     rollout_progress, service_patch,
 };
-use crate::job::optional;
+use crate::client::{DeployJob, ServiceWrite, optional};
+use crate::context::DEPLOY_LEVEL;
 use crate::output::{LastOutput, last_lines};
-use crate::{DEPLOY_LEVEL, DeployJob};
 
 /// Initial and maximum poll interval. The interval doubles after each poll.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(300));
@@ -57,28 +55,22 @@ pub struct PendingResources {
 
 impl PendingResources {
     /// Removes these resources from a request, since the cluster would reject them. Returns the affected fields.
-    fn strip_from(&self, body: &mut Value) -> Vec<String> {
+    fn strip_from(&self, request: &mut ServiceWrite) -> Vec<String> {
+        let (ServiceWrite::Create { spec, .. } | ServiceWrite::Update { spec, .. }) = request else { return vec![] };
         let has = |names: &BTreeSet<String>, name: &Value| name.as_str().is_some_and(|name| names.contains(name));
         let mut fields = vec![];
-        if let Some(Value::Array(attachments)) = body.pointer_mut("/spec/machine/networks") {
+        if let Some(Value::Array(attachments)) = spec.pointer_mut("/machine/networks") {
             let total = attachments.len();
             attachments.retain(|attachment| !has(&self.networks, &attachment["network"]));
             fields.extend((attachments.len() < total).then(|| "networks".to_owned()));
         }
-        if let Some(Value::Object(secrets)) = body.pointer_mut("/spec/machine/secrets") {
+        if let Some(Value::Object(secrets)) = spec.pointer_mut("/machine/secrets") {
             let total = secrets.len();
             secrets.retain(|_, used| !has(&self.secrets, used));
             fields.extend((secrets.len() < total).then(|| "secrets".to_owned()));
         }
         fields
     }
-}
-
-/// The `changes` field of an update response.
-#[derive(Debug, Deserialize)]
-struct UpdateResponse {
-    #[serde(default)]
-    changes: ServiceChanges,
 }
 
 impl<'a> ServiceReconciler<'a> {
@@ -127,51 +119,47 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// The request that creates or updates a service, or `None` if it is up to date.
-    fn request(&self, service: &Service) -> Result<Option<(Method, String, Value)>> {
+    fn request(&self, service: &Service) -> Result<Option<ServiceWrite>> {
         if self.is_changed(service) || self.has_written("create-service", service) {
             return Ok(None);
         }
         let desired = self.desired(service)?;
         let Some(existing) = self.before(service) else {
-            let body = json!({ "name": service.name, "spec": desired.spec });
-            return Ok(Some((Method::POST, self.job.list_path("services"), body)));
+            return Ok(Some(ServiceWrite::Create { name: service.name.clone(), spec: desired.spec }));
         };
-        let path = self.job.item_path("services", &service.name);
-        let mut change = service_patch(&existing.spec, &desired).unwrap_or_else(|| json!({}));
+        let mut change = service_patch(&existing.spec, &desired).unwrap_or_else(|| Map::new().into());
         if let Some(fields) = change.as_object_mut().filter(|_| self.equivalent.contains(&service.name)) {
             fields.remove("machine");
         }
         // After a pull or build, the same name may refer to a different image.
         let has_new_image = self.images.get(&service.key).is_some_and(|image| existing.image_digest != image.digest);
-        if change != json!({}) || has_new_image {
-            return Ok(Some((Method::PATCH, path, json!({ "spec": change, "pull": has_new_image }))));
+        if change.as_object().is_some_and(|fields| !fields.is_empty()) || has_new_image {
+            return Ok(Some(ServiceWrite::Update { spec: change, pull: has_new_image }));
         }
         // Retry a paused update, since the same file may work now.
         let is_paused = existing.rollout.state == RolloutState::Paused;
-        Ok(is_paused.then(|| (Method::POST, format!("{path}/resume"), json!({}))))
-    }
-
-    async fn dry_run(&self, method: Method, path: &str, body: &Value) -> Result<ServiceChanges> {
-        Ok(self.job.send::<UpdateResponse>(method, &format!("{path}?dry_run=true"), body).await?.changes)
+        Ok(is_paused.then_some(ServiceWrite::Resume {}))
     }
 
     /// Validates a service with a dry run, unless its image does not exist yet.
     pub async fn check(&mut self, service: &Service, pending: &PendingResources) -> Result<PlannedChange> {
         let planned = |action, fields| PlannedChange { fields, ..PlannedChange::new(action, "service", &service.name) };
-        let Some((method, path, mut body)) = self.request(service)? else {
+        let Some(mut request) = self.request(service)? else {
             return Ok(planned(PlannedAction::Keep, vec![]));
         };
-        let is_change = method == Method::PATCH;
+        let is_change = matches!(request, ServiceWrite::Update { .. });
         let action = if self.before(service).is_some() { PlannedAction::Update } else { PlannedAction::Create };
         if !self.images.contains_key(&service.key) {
             return Ok(planned(action, if is_change { vec!["image".to_owned()] } else { vec![] }));
         }
-        if let Some(Value::Object(labels)) = body.pointer_mut("/spec/machine/labels").filter(|_| is_change) {
+        if let ServiceWrite::Update { spec, .. } = &mut request
+            && let Some(Value::Object(labels)) = spec.pointer_mut("/machine/labels")
+        {
             // A new checksum label alone must not replace machines.
             labels.remove(CHECKSUM_LABEL);
         }
-        let mut fields = pending.strip_from(&mut body);
-        match self.dry_run(method, &path, &body).await {
+        let mut fields = pending.strip_from(&mut request);
+        match self.job.write_service(&service.name, &request, true).await {
             Ok(changes) if is_change => {
                 if changes.by_replacement.is_empty() && fields.is_empty() {
                     self.equivalent.insert(service.name.clone());
@@ -192,12 +180,12 @@ impl<'a> ServiceReconciler<'a> {
         if actual["labels"][CHECKSUM_LABEL] != expected["labels"][CHECKSUM_LABEL] {
             return None;
         }
-        let mut spec = json!({ "machine": difference(actual, expected) });
+        let mut spec = Value::from_iter([("machine", difference(actual, expected))]);
         if existing.spec[CHECKSUM_FIELD] == desired.spec[CHECKSUM_FIELD] {
             spec["replicas"] = service.replicas.into();
         }
-        let path = self.job.item_path("services", &service.name);
-        let changes = self.dry_run(Method::PATCH, &path, &json!({ "spec": spec })).await.ok()?;
+        let request = ServiceWrite::Update { spec, pull: false };
+        let changes = self.job.write_service(&service.name, &request, true).await.ok()?;
         let fields = [changes.by_replacement, changes.at_once].concat().join(", ");
         let name = &service.name;
         (!fields.is_empty())
@@ -228,7 +216,7 @@ impl<'a> ServiceReconciler<'a> {
     /// Creates a service, or changes it if its files or its image have changed.
     pub async fn apply(&self, service: &Service) -> Result<()> {
         let name = &service.name;
-        let Some((method, path, body)) = self.request(service)? else {
+        let Some(request) = self.request(service)? else {
             let outcome = match self.has_written("create-service", service) {
                 true => "made",
                 false if self.is_changed(service) => "changed",
@@ -238,8 +226,8 @@ impl<'a> ServiceReconciler<'a> {
             return Ok(());
         };
         let deadline = Instant::now() + self.job.timeout;
-        let UpdateResponse { changes } = loop {
-            match self.job.send(method.clone(), &path, &body).await {
+        let changes = loop {
+            match self.job.write_service(name, &request, false).await {
                 Ok(changed) => break changed,
                 Err(failure) if self.is_port_pending(&failure) && Instant::now() < deadline => {
                     self.job.context.set_phase(&failure.refusal.message);
@@ -248,11 +236,13 @@ impl<'a> ServiceReconciler<'a> {
                 Err(failure) => return Err(locate_error(service, failure)),
             }
         };
-        self.job.note(match method {
-            Method::PATCH if changes == ServiceChanges::default() => format!("service {name} is as planned"),
-            Method::PATCH => format!("service {name} is changed"),
-            _ if path.ends_with("/resume") => format!("service {name}: its last update goes on"),
-            _ => format!("service {name} is made"),
+        self.job.note(match request {
+            ServiceWrite::Update { .. } if changes == ServiceChanges::default() => {
+                format!("service {name} is as planned")
+            }
+            ServiceWrite::Update { .. } => format!("service {name} is changed"),
+            ServiceWrite::Resume {} => format!("service {name}: its last update goes on"),
+            ServiceWrite::Create { .. } => format!("service {name} is made"),
         });
         Ok(())
     }
@@ -261,15 +251,14 @@ impl<'a> ServiceReconciler<'a> {
     pub async fn rerun(&self, service: &Service, exited: &[&Machine]) -> Result<()> {
         let is_new = self.has_written("create-service", service);
         let Some(before) = self.before(service).filter(|_| !exited.is_empty() && !is_new) else { return Ok(()) };
-        let now = self.job.find::<ExistingService>("services", &service.name).await?;
+        let now = self.job.find::<ExistingService>(&service.name).await?;
         if now.is_none_or(|now| now.template != before.template) {
             return Ok(());
         }
         for machine in exited.iter().filter(|machine| !self.job.context.has_written("start-machine", &machine.id)) {
             if before.machines.iter().any(|it| it.name == machine.name && it.template == before.template && !it.leaving)
             {
-                let path = format!("{}/start", self.job.item_path("machines", &machine.name));
-                optional(self.job.write(Method::POST, &path, &json!({})).await)?;
+                optional(self.job.start_machine(&machine.name).await)?;
             }
         }
         Ok(())
@@ -293,12 +282,11 @@ impl<'a> ServiceReconciler<'a> {
         let failed =
             |output: &LastOutput, failure| output.add_to(with_location(&["services", &service.key], "", failure));
         loop {
-            let ItemResponse { item: existing, .. } =
-                job.get::<ItemResponse<ExistingService>>(&job.item_path("services", name)).await?;
+            let existing: ExistingService = job.inspect(name).await?;
             output.read(job, &existing.rollout, existing.template, &existing.machines).await;
             let reached = match is_reached(&existing, before.as_ref(), until) {
                 Ok(reached) => reached,
-                Err(why) => return Err(failed(&output, Failure::new(codes::FAILED, why).hint(inspect))),
+                Err(why) => return Err(failed(&output, Failure::new(codes::FAILED, why.to_string()).hint(inspect))),
             };
             let progress =
                 if await_rollout { rollout_progress(&existing, before.as_ref()) } else { RolloutProgress::Done };

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use fabric::model::SERVICE_LABEL;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
-use smartnode_api::types::{Health, MachineState, Rollout, RolloutState, ServiceMachine, difference};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use smartnode_api_types::types::{Health, MachineState, Rollout, RolloutState, ServiceMachine, difference};
 use smartnode_compose::plan::names::fnv1a;
-use smartnode_compose::plan::{DependencyGraph, Plan, Service, WaitCondition};
+use smartnode_compose::plan::{DependencyGraph, Plan, Service, Update, WaitCondition};
+
+use crate::client::{Kind, Resource};
 
 /// The machine label that holds a checksum of the file's machine settings.
 pub const CHECKSUM_LABEL: &str = "compose";
@@ -38,6 +40,26 @@ pub struct ExistingService {
     pub waiting: Option<String>,
 }
 
+impl Resource for ExistingService {
+    const KIND: Kind = Kind::Service;
+}
+
+/// The fields of a service spec that a compose file sets. Stored checksums cover their JSON, so it must not change.
+#[derive(Serialize)]
+struct ComposeSpec<'a> {
+    machine: Value,
+    replicas: u32,
+    every_node: bool,
+    update: &'a Update,
+}
+
+/// The update policy of a service without `update_config`.
+#[derive(Serialize)]
+struct DefaultUpdate {
+    ignore_health: bool,
+    monitor_ms: u64,
+}
+
 /// A service as the compose file defines it.
 #[derive(Debug)]
 pub struct DesiredService {
@@ -56,15 +78,14 @@ pub fn desired_service(service: &Service, image: &str) -> serde_json::Result<Des
     let mut machine = serde_json::to_value(&service.machine)?;
     machine["image"] = image.into();
     let machine_checksum = checksum(&machine);
-    let mut spec = json!({
-        "machine": machine, "replicas": service.replicas, "every_node": service.every_node, "update": service.update,
-    });
+    let (replicas, every_node) = (service.replicas, service.every_node);
+    let mut spec = serde_json::to_value(ComposeSpec { machine, replicas, every_node, update: &service.update })?;
     let legacy_checksum = checksum(&spec);
     if !service.heeds_health {
-        spec["update"] = json!({ "ignore_health": true, "monitor_ms": MONITOR_MS });
+        spec["update"] = serde_json::to_value(DefaultUpdate { ignore_health: true, monitor_ms: MONITOR_MS })?;
     }
-    let rest = json!([service.replicas, service.every_node, spec["update"]]);
-    spec[CHECKSUM_FIELD] = (fnv1a(&rest.to_string()) as u32).into();
+    let rest = serde_json::to_string(&(replicas, every_node, &spec["update"]))?;
+    spec[CHECKSUM_FIELD] = (fnv1a(&rest) as u32).into();
     let labels = &mut spec["machine"]["labels"];
     labels[CHECKSUM_LABEL] = machine_checksum.into();
     // The cluster sets this label in any case. Without it here, the machines would seem to change.
@@ -88,16 +109,28 @@ pub fn service_patch(current: &Value, desired: &DesiredService) -> Option<Value>
     (!changed.is_empty()).then_some(Value::Object(changed))
 }
 
+/// Why a service will never reach the awaited state.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WaitError {
+    #[error("{service} does not get new machines: {reason}")]
+    RolloutFailed { service: String, reason: String },
+    #[error("{machine} is unhealthy: {reason}")]
+    Unhealthy { machine: String, reason: String },
+    #[error("{machine}: {reason}")]
+    Exited { machine: String, reason: String },
+}
+
 /// Whether a service has reached the state that its dependents wait for. `before` is the rollout state when this `up`
 /// started.
-///
-/// # Errors
-/// The reason why it will never reach that state.
-pub fn is_reached(service: &ExistingService, before: Option<&Rollout>, until: WaitCondition) -> Result<bool, String> {
+pub fn is_reached(
+    service: &ExistingService,
+    before: Option<&Rollout>,
+    until: WaitCondition,
+) -> Result<bool, WaitError> {
     let Rollout { state, reason, .. } = &service.rollout;
     if matches!(state, RolloutState::Paused | RolloutState::RolledBack) && before != Some(&service.rollout) {
         let why = reason.as_deref().unwrap_or("they do not get ready");
-        return Err(format!("{} does not get new machines: {why}", service.name));
+        return Err(WaitError::RolloutFailed { service: service.name.clone(), reason: why.to_owned() });
     }
     // Machines from before an update do not count.
     let is_new = |machine: &&ServiceMachine| machine.template == service.template;
@@ -116,18 +149,17 @@ pub fn is_reached(service: &ExistingService, before: Option<&Rollout>, until: Wa
             Some(unhealthy)
                 if before.is_none_or(|before| *before == service.rollout) || *state == RolloutState::Done =>
             {
-                Err(format!(
-                    "{} is unhealthy: {}",
-                    unhealthy.name,
-                    unhealthy.reason.as_deref().unwrap_or("its check fails")
-                ))
+                Err(WaitError::Unhealthy {
+                    machine: unhealthy.name.clone(),
+                    reason: unhealthy.reason.as_deref().unwrap_or("its check fails").to_owned(),
+                })
             }
             _ => Ok(new.iter().filter(|machine| machine.ready).count() >= service.wanted as usize),
         },
         // Until the ledger has its exit code, an exited machine is not ready and has no `reason`.
         WaitCondition::Completed => {
             match new.iter().find_map(|it| Some((&it.name, it.reason.as_ref().filter(|_| has_exited(it))?))) {
-                Some((failed, why)) => Err(format!("{failed}: {why}")),
+                Some((failed, why)) => Err(WaitError::Exited { machine: failed.clone(), reason: why.clone() }),
                 None => Ok(!new.is_empty() && new.iter().all(|machine| has_exited(machine) && machine.ready)),
             }
         }
@@ -192,6 +224,7 @@ pub fn hand_over_ports(plan: &mut Plan, published: &[(String, u16)], removed: &B
 mod tests {
     use std::collections::BTreeMap;
 
+    use serde_json::json;
     use smartnode_compose::LoadOptions;
 
     use super::*;
@@ -297,7 +330,10 @@ mod tests {
         assert_eq!(reached(&[(Exited, false)], WaitCondition::Completed), Ok(false), "its exit code is on its way");
         let mut failed = existing_service(&[(Exited, false)]);
         failed.machines[0].reason = Some("it ended with 3".into());
-        assert_eq!(is_reached(&failed, None, WaitCondition::Completed), Err("shop-db-1: it ended with 3".into()));
+        assert_eq!(
+            is_reached(&failed, None, WaitCondition::Completed).unwrap_err().to_string(),
+            "shop-db-1: it ended with 3"
+        );
     }
 
     #[test]
@@ -321,12 +357,12 @@ mod tests {
     fn unhealthy_machine_is_reported_once_the_rollout_is_done() {
         let mut service = existing_service(&[(MachineState::Running, false)]);
         (service.machines[0].health, service.machines[0].reason) = (Some(Health::Unhealthy), Some("no answer".into()));
-        let expected = Err("shop-db-1 is unhealthy: no answer".to_owned());
-        assert_eq!(is_reached(&service, None, WaitCondition::Healthy), expected);
+        let expected = "shop-db-1 is unhealthy: no answer";
+        assert_eq!(is_reached(&service, None, WaitCondition::Healthy).unwrap_err().to_string(), expected);
         let before = Rollout { since_ms: 0, ..service.rollout.clone() };
         assert_eq!(is_reached(&service, Some(&before), WaitCondition::Healthy), Ok(false), "it may be replaced");
         service.rollout.state = RolloutState::Done;
-        assert_eq!(is_reached(&service, Some(&before), WaitCondition::Healthy), expected);
+        assert_eq!(is_reached(&service, Some(&before), WaitCondition::Healthy).unwrap_err().to_string(), expected);
         assert_eq!(is_reached(&service, Some(&before), WaitCondition::Started), Ok(true));
     }
 

@@ -6,23 +6,23 @@ use std::path::Path;
 
 use fabric::human;
 use fabric::model::{VolumeMount, volume_size};
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{CreateVolume, PlannedAction, PlannedChange, UpdateVolume, Volume};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{CreateVolume, PlannedAction, PlannedChange, UpdateVolume, Volume};
 use smartnode_compose::plan::names::{fnv1a, per_machine_volume};
 use smartnode_compose::plan::{self, Plan, Service, VolumeOptions};
 
 use super::images::Images;
 use super::spec::with_location;
 use super::steps::{ExistingService, desired_service, service_patch};
-use crate::{DEPLOY_LEVEL, DeployJob};
+use crate::client::DeployJob;
+use crate::context::DEPLOY_LEVEL;
 
 /// The volumes of the tenant, by name.
 pub type Volumes = BTreeMap<String, Volume>;
 
 pub async fn volumes(job: &DeployJob<'_>) -> Result<Volumes> {
-    Ok(job.list::<Volume>("volumes", None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
+    Ok(job.list::<Volume>(None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
 }
 
 /// The name of the volume in a mount.
@@ -250,13 +250,13 @@ pub fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<String>)
 
 /// Creates folder volumes, and applies the configured sizes and copies.
 pub async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes) -> Result<()> {
-    for (volume, name, shape) in volume_actions(plan, existing) {
-        let updated = match &shape {
-            VolumeAction::Create(new) => job.send::<Volume>(Method::POST, &job.list_path("volumes"), new).await,
-            VolumeAction::Update(update) => job.send(Method::PATCH, &job.item_path("volumes", &name), update).await,
+    for (volume, name, action) in volume_actions(plan, existing) {
+        let updated = match &action {
+            VolumeAction::Create(new) => job.create_volume(new).await,
+            VolumeAction::Update(update) => job.update_volume(&name, update).await,
         };
         let updated = updated.map_err(|failure| with_location(&["volumes", &volume.name], "", failure))?;
-        if matches!(shape, VolumeAction::Update(_)) {
+        if matches!(action, VolumeAction::Update(_)) {
             let (size, copies) = (human::bytes(updated.size_bytes), updated.copies_wanted);
             job.note(format!(
                 "volume {name} is to have {size} and {copies} {}",
@@ -273,10 +273,10 @@ pub async fn create_named(job: &DeployJob<'_>, plan: &Plan, existing: &Volumes) 
     for volume in
         plan.volumes.iter().filter(|it| !it.sources.is_empty() && !it.external && !existing.contains_key(&it.name))
     {
-        match job.write(Method::POST, &job.list_path("volumes"), &CreateVolume::named(&volume.name)).await {
+        match job.create_volume(&CreateVolume::named(&volume.name)).await {
             // Deployers may not create volumes directly. The first machine that mounts the volume creates it.
             Err(failure) if failure.class == Class::Denied => {}
-            created => created.map_err(|failure| with_location(&["volumes", &volume.name], "", failure))?,
+            created => created.map(drop).map_err(|failure| with_location(&["volumes", &volume.name], "", failure))?,
         }
     }
     Ok(())

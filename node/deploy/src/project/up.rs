@@ -6,10 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::codes;
 use fabric::model::SERVICE_LABEL;
 use serde::{Deserialize, Serialize};
-use smartnode_api::backend::Result;
-use smartnode_api::direct::Method;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{
     CreateNetwork, DeploymentPlan, Desired, Machine, MachineState, Network, PlannedAction, PlannedChange,
     RegistryLogin, Secret, UpOptions, internal_firewall,
 };
@@ -25,7 +24,8 @@ use super::spec::{ProjectSpec, compose_error, load, with_location};
 use super::steps::{ExistingService, hand_over_ports};
 use super::storage::{self, StorageReport, Volumes};
 use super::uploads::FolderUpload;
-use crate::{DEPLOY_LEVEL, DeployJob};
+use crate::client::DeployJob;
+use crate::context::DEPLOY_LEVEL;
 
 /// How often to choose another subnet if a concurrent network takes the chosen one.
 const SUBNET_TRIES: u32 = 8;
@@ -112,10 +112,10 @@ impl Up {
         let (images, pulled) = resolver.resolve_all(job, &plan).await?;
         let mut declared = names::service_names(&loaded.project);
         declared.extend(options.left_out.iter().map(|key| names::service_name(&loaded.project, key)));
-        let existing = job.list::<ExistingService>("services", Some(&label(name))).await?;
+        let existing = job.list::<ExistingService>(Some(&label(name))).await?;
         let (before, orphans): (Vec<ExistingService>, Vec<ExistingService>) =
             existing.into_iter().partition(|it| declared.contains(&it.name));
-        let machines: Vec<Machine> = job.list("machines", Some(&label(name))).await?;
+        let machines: Vec<Machine> = job.list(Some(&label(name))).await?;
         let volumes = storage::volumes(job).await?;
         let note = adapt_plan(&mut plan, &images, &spec.secrets, level);
         let planned = full_plan.volumes.iter().map(|volume| volume.name.clone()).collect();
@@ -146,7 +146,7 @@ impl Up {
 
     /// Plans the deployment and validates it as far as possible. `new_secrets` are those whose version does not exist
     /// yet.
-    pub(super) async fn plan(
+    pub async fn plan(
         &self,
         job: &DeployJob<'_>,
         name: &str,
@@ -207,7 +207,7 @@ impl Up {
     }
 
     /// Runs the remaining steps of the deployment.
-    pub(crate) async fn run(
+    pub async fn run(
         &self,
         job: &DeployJob<'_>,
         name: &str,
@@ -249,7 +249,7 @@ impl Up {
                 .watch(service, if self.options.wait { WaitCondition::Healthy } else { WaitCondition::Started }, true)
                 .await?;
         }
-        let machines: Vec<Machine> = job.list("machines", Some(&label(name))).await?;
+        let machines: Vec<Machine> = job.list(Some(&label(name))).await?;
         // Machines may have created volumes since the first call.
         claims::record(job, &plan).await?;
         if self.options.services.is_empty() && self.options.left_out.is_empty() {
@@ -272,10 +272,10 @@ fn check_images(plan: &Plan, images: &Images, before: &[ExistingService]) -> Res
 }
 
 async fn missing_networks<'a>(job: &DeployJob<'_>, plan: &'a Plan) -> Result<Vec<&'a plan::Network>> {
-    let networks: Vec<Network> = job.list("networks", None).await?;
+    let networks: Vec<Network> = job.list(None).await?;
     let is_internal = |existing: &&Network| plan.networks.iter().any(|it| it.internal && it.name == existing.name);
     networks.iter().filter(is_internal).try_for_each(check_internal)?;
-    Ok(plan.networks.iter().filter(|network| networks.iter().all(|networks| networks.name != network.name)).collect())
+    Ok(plan.networks.iter().filter(|network| networks.iter().all(|existing| existing.name != network.name)).collect())
 }
 
 /// `up` never changes an existing network, so `internal: true` must already be in effect.
@@ -297,18 +297,18 @@ async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: b
     }
     let (subnets, ipv6, mtu) = (network.subnets.clone(), network.ipv6, network.mtu);
     let request = CreateNetwork { name: name.clone(), subnets, ipv6, mtu, firewall: vec![], attach: None };
-    let (path, mut tries) = (job.list_path("networks"), 0);
+    let mut tries = 0;
     let result = loop {
         // An internal network must be created with its rules, which name its subnets, so a dry run chooses the subnets
         // first.
-        let chosen = match job.send::<Network>(Method::POST, &format!("{path}?dry_run=true"), &request).await {
+        let chosen = match job.create_network(&request, true).await {
             Ok(chosen) if !dry_run => chosen.subnets,
             checked => break checked.map(drop),
         };
         let firewall = if network.internal { internal_firewall(&chosen) } else { vec![] };
-        match job.write(Method::POST, &path, &CreateNetwork { subnets: chosen, firewall, ..request.clone() }).await {
+        match job.create_network(&CreateNetwork { subnets: chosen, firewall, ..request.clone() }, false).await {
             Err(failure) if failure.refusal.code == codes::OVERLAP && tries < SUBNET_TRIES => tries += 1,
-            result => break result,
+            result => break result.map(drop),
         }
     };
     result.map_err(|failure| match network.subnets.first() {
@@ -322,8 +322,8 @@ async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: b
 
 /// The version to use of a secret that the request does not set: `preferred` if it still exists, otherwise the current
 /// one.
-pub(super) async fn secret_version(job: &DeployJob<'_>, name: &str, preferred: Option<u64>) -> Result<u64> {
-    let secret = job.find::<Secret>("secrets", name).await?;
+pub async fn secret_version(job: &DeployJob<'_>, name: &str, preferred: Option<u64>) -> Result<u64> {
+    let secret = job.find::<Secret>(name).await?;
     let secret = secret.ok_or_else(|| with_location(&["secrets", name], "", Failure::not_found("secret", name)))?;
     Ok(preferred.filter(|preferred| secret.earlier.contains(preferred)).unwrap_or(secret.version))
 }

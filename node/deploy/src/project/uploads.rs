@@ -6,15 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::ids::Digest;
 use serde::{Deserialize, Serialize};
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{DeploymentPlan, PlannedAction, ProjectSource, UpOptions, parse_chunks};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{DeploymentPlan, PlannedAction, ProjectSource, UpOptions, parse_chunks};
 use smartnode_compose::files::join;
 use smartnode_compose::parcel::FileBundle;
 
 use super::manifest::{Changes, EXECUTABLE, Manifest, fingerprint};
 use super::spec::directory;
-use crate::{DeployJob, pack};
+use crate::client::DeployJob;
+use crate::encoding::pack;
 
 /// Browsers skip these directories when they send a folder, so their absence is not a deletion.
 const NEVER_INLINE: [&str; 2] = [".git", "node_modules"];

@@ -43,12 +43,17 @@ fn decode(bytes: Vec<u8>) -> io::Result<String> {
     }
 }
 
+/// Invalid TOML, shown with its line, column and cause.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", explain(.0.message(), .0.to_string().trim_end()))]
+pub struct TomlError(Box<toml::de::Error>);
+
 /// Reads TOML. An error about an unknown key suggests the known one that it resembles.
 ///
 /// # Errors
 /// Line, column and what is wrong there.
-pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error| explain(error.message(), error.to_string().trim_end()))
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, TomlError> {
+    toml::from_str(text).map_err(|error| TomlError(Box::new(error)))
 }
 
 /// Improves the parser's `rendered` error, which shows the offending line and ends with `message`. Only `message` names
@@ -166,7 +171,7 @@ mod tests {
 
     #[test]
     fn typographic_quotes_are_reported() {
-        let error = parse::<toml::Table>("name = \u{201c}n1\u{201d}").unwrap_err();
+        let error = parse::<toml::Table>("name = \u{201c}n1\u{201d}").unwrap_err().to_string();
         assert!(error.contains("line 1") && error.contains("U+201C"), "{error}");
     }
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::Method;
 use fabric::human;
 use futures_util::future::try_join_all;
 use serde_json::json;
-use smartnode_api::client::segment;
-use smartnode_api::types::StoredKey;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::segment;
+use smartnode_api_types::types::StoredKey;
 use smartnode_backup as backup;
 use smartnode_backup::Part;
 use smartnode_kv::limits::{LIST_MAX, TTL_MIN};

@@ -12,19 +12,18 @@ use fabric::model::{Name, ServiceSpec};
 use fabric::seams::random_bytes;
 use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
 use raft_store::state::step_name;
-use smartnode_api::backend::*;
-use smartnode_api::direct::{DirectClient, Method};
-use smartnode_api::failure::{Class, Failure};
-use smartnode_api::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
-use smartnode_api::limits::UPLOAD_CHUNK_BYTES_MAX;
-use smartnode_api::types::parse_name;
-use smartnode_deploy::{Claims, DeployContext, ImageFile};
-use smartnode_machines::operations::Progress;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
+use smartnode_api_types::limits::UPLOAD_CHUNK_BYTES_MAX;
+use smartnode_api_types::types::parse_name;
+use smartnode_cluster::Progress;
 use smartnode_storage::images::{PackedImage, UploadedFile};
 use tokio::io::AsyncRead;
 use tokio::time::{sleep, timeout};
 
-use super::NodeBackend;
+use crate::context::{Claims, DeployContext, ImageFile};
+use crate::deployer::Deployer;
 
 /// Delay before retrying a request while the ledger has no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -39,8 +38,8 @@ const MANIFEST_PART_BYTES: usize = 200 << 10;
 
 /// Runs deployment steps on this node for one caller and tenant.
 pub struct NodeDeployContext<'a> {
-    backend: NodeBackend,
-    direct: DirectClient,
+    deployer: &'a Deployer,
+    api: Arc<dyn LocalApi>,
     caller: Caller,
     tenant: Name,
     /// The running operation and the writes of its previous executors. `None` while a request is only being validated.
@@ -54,13 +53,18 @@ pub fn is_transient(failure: &Failure) -> bool {
 
 impl<'a> NodeDeployContext<'a> {
     pub fn new(
-        backend: NodeBackend,
+        deployer: &'a Deployer,
         caller: &Caller,
         tenant: &Name,
         execution: Option<(&'a Progress, &'a BTreeSet<String>)>,
-    ) -> Self {
-        let direct = DirectClient::new(Arc::new(backend.clone()), caller.clone());
-        NodeDeployContext { backend, direct, caller: caller.clone(), tenant: tenant.clone(), execution }
+    ) -> Result<Self> {
+        Ok(NodeDeployContext {
+            deployer,
+            api: deployer.api()?,
+            caller: caller.clone(),
+            tenant: tenant.clone(),
+            execution,
+        })
     }
 
     fn write(&self) -> Write {
@@ -69,17 +73,17 @@ impl<'a> NodeDeployContext<'a> {
 
     /// Checks that the caller may open sessions in machines, and returns the options for one.
     fn authorize_session(&self) -> Result<Read> {
-        smartnode_api::can(&self.caller, "cp", "machine")?;
+        self.api.can(&self.caller, "cp", "machine")?;
         Ok(Read { caller: self.caller.clone(), linearizable: false })
     }
 
     async fn set_origin(&self, volume: &str, change: OriginChange) -> Result<()> {
         let request = SetOrigin { tenant: self.tenant.clone(), name: parse_name("volume", volume)?, change };
         let command = Command::Volume(Box::new(VolumeCommand::SetOrigin(Box::new(request))));
-        let key = fabric::ids::IdempotencyKey(random_bytes(&*self.backend.context.seams.entropy));
+        let key = fabric::ids::IdempotencyKey(random_bytes(&*self.deployer.cluster.seams().entropy));
         let write = Write { idempotency: Some(key), ..self.write() };
         loop {
-            match self.backend.write(&write, command.clone()).await {
+            match self.deployer.requests.write(&write, command.clone()).await {
                 Err(failure) if is_transient(&failure) || failure.class == Class::Timeout => sleep(RETRY_DELAY).await,
                 written => return written.map(drop),
             }
@@ -87,11 +91,11 @@ impl<'a> NodeDeployContext<'a> {
     }
 
     async fn register_image(&self, image: &str, PackedImage { digest, size_bytes, .. }: &PackedImage) -> Result<()> {
-        let (backend, name) = (&self.backend, parse_name("image", image)?);
+        let (deployer, name) = (self.deployer, parse_name("image", image)?);
         let (tenant, digest, size_bytes) = (self.tenant.clone(), *digest, *size_bytes);
         let command = Command::PutImage { tenant, name, digest, size_bytes, expected_revision: None };
-        backend.copy_image(&self.tenant, digest).await;
-        backend.write(&self.write(), command).await.map(drop)
+        deployer.copy_image(&self.tenant, digest).await;
+        deployer.requests.write(&self.write(), command).await.map(drop)
     }
 }
 
@@ -118,24 +122,24 @@ impl DeployContext for NodeDeployContext<'_> {
     }
 
     fn level(&self) -> u32 {
-        self.backend.cluster.ledger.read(|state| state.settings.feature_level)
+        self.deployer.cluster.ledger().read(|state| state.settings.feature_level)
     }
 
     fn node_count(&self) -> usize {
-        self.backend.cluster.ledger.read(|state| state.nodes.len())
+        self.deployer.cluster.ledger().read(|state| state.nodes.len())
     }
 
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String> {
-        let token = self.backend.actor(&self.caller).ok()?.tenant;
-        let state = self.backend.cluster.ledger.read(Clone::clone);
+        let token = self.deployer.requests.actor(&self.caller).ok()?.tenant;
+        let state = self.deployer.cluster.ledger().read(Clone::clone);
         state.check_demand(&self.tenant, token.as_ref(), services, removed).err().map(|refusal| refusal.message)
     }
 
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
         let is_write = method != Method::GET;
-        let key = is_write.then(|| Digest(random_bytes(&*self.backend.context.seams.entropy)).to_string());
+        let key = is_write.then(|| Digest(random_bytes(&*self.deployer.cluster.seams().entropy)).to_string());
         loop {
-            match self.direct.request(method.clone(), path, body.clone(), key.as_deref()).await {
+            match self.api.request(&self.caller, method.clone(), path, body.clone(), key.as_deref()).await {
                 // A running deployment waits for the ledger. The idempotency key prevents a timed-out write from being
                 // applied twice.
                 Err(failure)
@@ -165,13 +169,13 @@ impl DeployContext for NodeDeployContext<'_> {
     }
 
     fn pulled_image_name(&self, reference: &str) -> Result<String> {
-        Ok(super::images::reference(reference)?.ledger_name().to_string())
+        Ok(smartnode_images::reference(reference)?.ledger_name().to_string())
     }
 
     async fn store(&self, content: Vec<u8>) -> Result<Vec<Digest>> {
         let mut chunks = Vec::new();
         for chunk in content.chunks(UPLOAD_CHUNK_BYTES_MAX) {
-            chunks.push(self.backend.replicate_chunk(&self.tenant, chunk.to_vec()).await?);
+            chunks.push(self.deployer.replicate_chunk(&self.tenant, chunk.to_vec()).await?);
         }
         Ok(chunks)
     }
@@ -179,24 +183,24 @@ impl DeployContext for NodeDeployContext<'_> {
     async fn read(&self, chunks: &[Digest]) -> Result<Vec<u8>> {
         let mut content = Vec::new();
         for digest in chunks {
-            content.extend(self.backend.chunk(&self.tenant, *digest).await?);
+            content.extend(self.deployer.chunk(&self.tenant, *digest).await?);
         }
         Ok(content)
     }
 
     fn now_ms(&self) -> u64 {
-        self.backend.cluster.ledger.now_ms()
+        self.deployer.cluster.ledger().now_ms()
     }
 
     fn claims(&self) -> BTreeMap<String, Claims> {
-        self.backend.cluster.ledger.read(|state| {
+        self.deployer.cluster.ledger().read(|state| {
             let claims = |id| state.volume_origins.get(&id).map(|origin| origin.claims.clone()).unwrap_or_default();
             state.volumes_of(&self.tenant).map(|volume| (volume.name.to_string(), claims(volume.id))).collect()
         })
     }
 
     fn volume_user_labels(&self, volume: &str, label: &str) -> BTreeSet<String> {
-        self.backend.cluster.ledger.read(|state| {
+        self.deployer.cluster.ledger().read(|state| {
             let volume = volume.parse().ok().and_then(|name| state.volume_by_name(&self.tenant, &name));
             let users = volume.into_iter().flat_map(|volume| state.users_of(volume));
             users.filter_map(|machine| machine.spec.labels.get(label).cloned()).collect()
@@ -209,7 +213,7 @@ impl DeployContext for NodeDeployContext<'_> {
     }
 
     fn manifest(&self, volume: &str) -> Vec<u8> {
-        let origin = self.backend.cluster.ledger.read(|state| {
+        let origin = self.deployer.cluster.ledger().read(|state| {
             state.volume_origins.get(&state.volume_by_name(&self.tenant, &volume.parse().ok()?)?.id).cloned()
         });
         origin.map(|origin| origin.manifest.clone()).unwrap_or_default()
@@ -227,14 +231,15 @@ impl DeployContext for NodeDeployContext<'_> {
     async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {
         let query = CopyQuery { path: path.to_owned(), into: true, follow: false, unpack: false, owners: true };
         let stream = self
-            .backend
+            .deployer
+            .agent
             .copy(&self.authorize_session()?, &self.tenant, &parse_name("machine", machine)?, query)
             .await?;
         let (mut reader, mut writer) = tokio::io::split(stream);
         let sending = async {
             for (done, digest) in archive.iter().enumerate() {
                 self.set_phase(&format!("copying files into {machine}, {} %", 100 * done / archive.len()));
-                for part in self.backend.chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX) {
+                for part in self.deployer.chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX) {
                     if ExecFrame::Stdin(part.to_vec()).write(&mut writer).await.is_err() {
                         // The read half reports why the machine stopped reading.
                         return std::future::pending().await;
@@ -254,9 +259,10 @@ impl DeployContext for NodeDeployContext<'_> {
     async fn remove(&self, machine: &str, paths: &[String]) -> Result<()> {
         for part in paths.chunks(REMOVE_BATCH) {
             let argv = ["/bin/rm", "-f", "--"].map(str::to_owned).into_iter().chain(part.iter().cloned()).collect();
-            let exec = smartnode_api::types::Exec { argv, user: "0".into(), ..Default::default() }.check()?;
+            let exec = smartnode_api_types::types::Exec { argv, user: "0".into(), ..Default::default() }.check()?;
             let name = parse_name("machine", machine)?;
-            wait_for_exit(&mut self.backend.exec(&self.authorize_session()?, &self.tenant, &name, exec).await?).await?;
+            wait_for_exit(&mut self.deployer.agent.exec(&self.authorize_session()?, &self.tenant, &name, exec).await?)
+                .await?;
         }
         Ok(())
     }
@@ -270,20 +276,21 @@ impl DeployContext for NodeDeployContext<'_> {
             if !path.starts_with('/') || path[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
                 return Err(Failure::invalid("command", path, "an absolute path behind --packed"));
             }
-            let parts = self.backend.chunk_files(&self.tenant, chunks.clone()).await?;
+            let parts = self.deployer.chunk_files(&self.tenant, chunks.clone()).await?;
             inputs.push(UploadedFile { path: path.clone(), mode: *mode, parts });
         }
-        let packed = self.backend.hosting.images.pack_uploads(inputs, with_binary).await?;
+        let packed = self.deployer.images.store().pack_uploads(inputs, with_binary).await?;
         self.register_image(image, &packed).await?;
         Ok(packed.manifest.command.into_iter().next())
     }
 
     async fn pack_sleep_image(&self, image: &str) -> Result<()> {
-        self.register_image(image, &self.backend.hosting.images.pack(vec!["/bin/sleep".to_owned()], false).await?).await
+        self.register_image(image, &self.deployer.images.store().pack(vec!["/bin/sleep".to_owned()], false).await?)
+            .await
     }
 
     async fn delete_image(&self, image: &str) -> Result<()> {
-        match self.backend.delete_image(&self.write(), &self.tenant, &parse_name("image", image)?).await {
+        match self.deployer.images.delete_image(&self.write(), &self.tenant, &parse_name("image", image)?).await {
             Err(failure) if failure.class != Class::NotFound => Err(failure),
             _ => Ok(()),
         }

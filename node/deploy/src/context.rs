@@ -1,0 +1,76 @@
+//! The interface between deployment steps and the node that runs them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use fabric::ids::Digest;
+use fabric::model::{Name, ServiceSpec};
+use serde::{Deserialize, Serialize};
+use smartnode_api_types::backend::{Method, Result};
+
+/// The feature level that adds deployment requests in the ledger, per-machine volumes and host names, and the built-in
+/// app engine.
+pub const DEPLOY_LEVEL: u32 = 4;
+/// The feature level from which the ledger records the origins of volumes, and machines can mount subpaths.
+pub const ORIGIN_LEVEL: u32 = 5;
+
+/// The compose volume names or folders that map to one volume, by project.
+pub type Claims = BTreeMap<String, BTreeSet<String>>;
+
+/// A file of an image, with its content as uploaded chunks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageFile {
+    /// Absolute path.
+    pub path: String,
+    pub mode: u32,
+    /// Content chunks, in order.
+    pub chunks: Vec<Digest>,
+}
+
+/// The node's services for a deployment by one caller in one tenant.
+#[async_trait]
+pub trait DeployContext: Send + Sync {
+    fn tenant(&self) -> &Name;
+    /// The cluster's feature level.
+    fn level(&self) -> u32;
+    fn node_count(&self) -> usize;
+    /// Describes the first limit that the machines of these services would exceed once the `removed` services are gone.
+    fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
+    /// Sends an admin API request and returns the response body.
+    async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
+    /// Whether a previous executor of this deployment made a write, identified by its audit verb and resource name.
+    fn has_written(&self, verb: &str, name: &str) -> bool;
+    /// Adds a note to the operation.
+    fn note(&self, message: String);
+    /// Sets the operation's current phase.
+    fn set_phase(&self, message: &str);
+    /// The cluster name for a registry image. Fails if the reference is invalid.
+    fn pulled_image_name(&self, reference: &str) -> Result<String>;
+    /// Stores content as chunks on this node and one other.
+    async fn store(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
+    /// Reads content written by [`DeployContext::store`].
+    async fn read(&self, chunks: &[Digest]) -> Result<Vec<u8>>;
+    /// The time of day, in Unix milliseconds.
+    fn now_ms(&self) -> u64;
+    /// The claims on every volume of the tenant, by volume name.
+    fn claims(&self) -> BTreeMap<String, Claims>;
+    /// The values of a label on the machines that mount a volume.
+    fn volume_user_labels(&self, volume: &str, label: &str) -> BTreeSet<String>;
+    /// Replaces a project's claim on a volume. Empty `sources` release the claim.
+    async fn claim(&self, volume: &str, project: &str, sources: &BTreeSet<String>) -> Result<()>;
+    /// The packed manifest of the files that were copied into a volume; empty if none is recorded.
+    fn manifest(&self, volume: &str) -> Vec<u8>;
+    /// Replaces the manifest of a volume.
+    async fn set_manifest(&self, volume: &str, packed: &[u8]) -> Result<()>;
+    /// Unpacks a tar archive in a running machine, with owners, modes and times.
+    async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()>;
+    /// Deletes files in a running machine.
+    async fn remove(&self, machine: &str, paths: &[String]) -> Result<()>;
+    /// Creates an image from files. With `with_binary`, also adds the node's binary and returns its path.
+    async fn pack(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
+    /// Creates an image from the host's `/bin/sleep`.
+    async fn pack_sleep_image(&self, image: &str) -> Result<()>;
+    /// Deletes an image that a deployment created, regardless of the caller's role.
+    async fn delete_image(&self, image: &str) -> Result<()>;
+}

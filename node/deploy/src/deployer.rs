@@ -1,0 +1,63 @@
+//! The package's handle.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock, Weak};
+
+use fabric::model::Name;
+use smartnode_agent::Agent;
+use smartnode_api_types::backend::{AuthBackend, LocalApi, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{Cluster, Requests};
+use smartnode_images::ImageService;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// Plans and runs deployments on this node, and stores their uploads.
+pub struct Deployer {
+    pub(crate) cluster: Cluster,
+    pub(crate) requests: Requests,
+    pub(crate) auth: Arc<dyn AuthBackend>,
+    pub(crate) images: Arc<ImageService>,
+    pub(crate) agent: Arc<Agent>,
+    /// Uploaded bytes per tenant, with the time of measurement.
+    pub(crate) uploaded: Mutex<BTreeMap<Name, (u64, Instant)>>,
+    api: OnceLock<Weak<dyn LocalApi>>,
+    this: Weak<Deployer>,
+}
+
+fabric::declare_send_sync!(Deployer);
+
+impl Deployer {
+    pub fn new(
+        cluster: Cluster,
+        requests: Requests,
+        auth: Arc<dyn AuthBackend>,
+        images: Arc<ImageService>,
+        agent: Arc<Agent>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Deployer {
+            cluster,
+            requests,
+            auth,
+            images,
+            agent,
+            uploaded: Mutex::default(),
+            api: OnceLock::new(),
+            this: this.clone(),
+        })
+    }
+
+    /// Sets the admin API that deployments call. It is bound late and weakly, because it holds this handle.
+    pub fn bind_api(&self, api: Weak<dyn LocalApi>) {
+        self.api.get_or_init(|| api);
+    }
+
+    pub(crate) fn api(&self) -> Result<Arc<dyn LocalApi>> {
+        self.api.get().and_then(Weak::upgrade).ok_or_else(|| Failure::new("not-ready", "the admin API is not running"))
+    }
+
+    /// An owned handle, for work that outlives a request.
+    pub(crate) fn shared(&self) -> Arc<Self> {
+        self.this.upgrade().expect("a deployer exists only inside an Arc")
+    }
+}

@@ -1,0 +1,34 @@
+//! Compressed JSON, the format of requests, specs and manifests in the ledger.
+
+use std::io::{Read, Write};
+
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+
+/// Maximum decompressed size.
+const UNPACKED_BYTES_MAX: u64 = 64 << 20;
+
+/// Serializes and compresses a value for the ledger. The output is deterministic.
+pub fn pack(value: &impl Serialize) -> Vec<u8> {
+    let mut packed = DeflateEncoder::new(Vec::new(), Compression::default());
+    // In-memory serialization and writes cannot fail.
+    let _ = packed.write_all(&serde_json::to_vec(value).unwrap_or_default());
+    packed.finish().unwrap_or_default()
+}
+
+/// Reverses [`pack`].
+///
+/// # Errors
+/// If a later smartnode version wrote the data.
+pub fn unpack<T: DeserializeOwned>(packed: &[u8]) -> Result<T> {
+    let unreadable =
+        |error: &dyn std::error::Error| Failure::internal(format!("this node cannot read the order: {error}"));
+    let mut text = Vec::new();
+    DeflateDecoder::new(packed).take(UNPACKED_BYTES_MAX).read_to_end(&mut text).map_err(|error| unreadable(&error))?;
+    serde_json::from_slice(&text).map_err(|error| unreadable(&error))
+}

@@ -1,0 +1,43 @@
+//! Admin API for inspecting and cancelling operations. Deployments are in the ledger; other operations are only in the
+//! registry of the node that runs them.
+
+use async_trait::async_trait;
+use fabric::ids::OperationId;
+use smartnode_api_types::backend::*;
+use smartnode_cluster::find_operation;
+
+use crate::deployer::Deployer;
+use crate::executor;
+
+#[async_trait]
+impl OperationBackend for Deployer {
+    async fn operation(&self, id: OperationId) -> Result<OperationView> {
+        if let Some(deployment) = self.deployment_operation(id).await {
+            return Ok(deployment);
+        }
+        Ok(find_operation(&self.cluster, self.requests.operations(), id, false).await?)
+    }
+
+    async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>> {
+        let mut all = self.requests.operations().list();
+        // This node may have executed only part of a deployment.
+        self.cluster.ledger().read(|state| {
+            for view in all.iter_mut().filter(|view| view.state != OperationState::Running) {
+                state
+                    .deployment_request(view.id)
+                    .into_iter()
+                    .for_each(|(record, request)| *view = executor::view(record, request));
+            }
+        });
+        let page = self.requests.page(query, all.into_iter().map(|operation| (operation.id.to_string(), operation)));
+        // The registry of operations belongs to this node, so the list is complete on a worker, too.
+        Ok(Page { partial: false, ..page })
+    }
+
+    async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView> {
+        if let Some(deployment) = self.cancel_deployment(write, id).await? {
+            return Ok(deployment);
+        }
+        Ok(find_operation(&self.cluster, self.requests.operations(), id, !write.dry_run).await?)
+    }
+}
