@@ -3,13 +3,15 @@
 //!
 //! Values are domain types (`fabric::model`) or plain views of them; JSON types are in `types`. The port validates
 //! names and the caller's rights in the path's tenant before calling a method. Checks that depend on ledger state are
-//! left to the backend.
+//! left to the backend. Methods that take a [`Write`] return once the ledger has acknowledged it, within
+//! `WRITE_TIMEOUT`.
 
 mod access;
 mod ca;
 mod deployments;
 mod history;
 mod images;
+mod local_api;
 mod logins;
 mod networks;
 mod node_admin;
@@ -18,7 +20,7 @@ mod retained;
 mod secrets;
 mod settings;
 mod tenant_policy;
-pub(crate) mod views;
+pub mod views;
 
 use std::net::IpAddr;
 
@@ -27,7 +29,6 @@ use fabric::ids::{NodeId, OperationId, TokenId};
 use fabric::model::{Desired, Labels, MachineRecord, Name, Quota, ServiceChange, ServiceSpec, TenantRecord};
 use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
-use tokio::sync::watch;
 
 use super::types::{
     BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, LeaveCluster, MachineChange, MoveMachine,
@@ -39,6 +40,7 @@ pub use ca::*;
 pub use deployments::*;
 pub use history::*;
 pub use images::*;
+pub use local_api::*;
 pub use logins::*;
 pub use networks::*;
 pub use node_admin::*;
@@ -77,7 +79,7 @@ pub trait MachineBackend: Send + Sync {
     }
 }
 
-/// Machine streams and the event stream.
+/// Machine streams.
 #[async_trait]
 pub trait StreamBackend: Send + Sync {
     /// A machine's log, from its owner.
@@ -97,40 +99,11 @@ pub trait StreamBackend: Send + Sync {
     async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyQuery) -> Result<Duplex>;
     /// Connects to a TCP port inside a machine.
     async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex>;
-    /// Streams the events after `since` and, with `follow`, new ones. Without `since`, starts with the last `recent`
-    /// entries of the audit log and of this node's local events. Fails with `expired-cursor` if the events after
-    /// `since` are no longer retained.
-    async fn events(
-        &self,
-        since: Option<String>,
-        recent: usize,
-        follow: bool,
-    ) -> Result<BoxStream<'static, Result<EventView>>>;
 }
 
 /// Long-running operations.
 #[async_trait]
 pub trait OperationBackend: Send + Sync {
-    /// Stops the daemon after the response is sent. Its machines keep running. `absence_ms` is announced to the
-    /// cluster.
-    async fn stop(&self, caller: &Caller, absence_ms: u64) -> Result<()>;
-    /// Drains this node, removes it permanently, deletes its data if `purge` is set, and stops the daemon. With `force`
-    /// it leaves even if machines or last volume copies cannot move; they are lost.
-    async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView>;
-    /// Cordons and moves every machine away, until the node is uncordoned.
-    async fn drain(&self, write: &Write, node: &str) -> Result<OperationView>;
-    /// Moves machines from full nodes to empty ones.
-    async fn balance(&self, write: &Write) -> Result<OperationView>;
-    /// Moves a machine. A dry run returns the plan.
-    async fn move_machine(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        params: &MoveMachine,
-    ) -> Result<OperationView>;
-    /// Cancels the move of a machine; `no-move` and `stale-epoch` mean that it is too late.
-    async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
     /// One operation, whichever node has it.
     async fn operation(&self, id: OperationId) -> Result<OperationView>;
     /// This node's running and recent operations.
@@ -160,7 +133,7 @@ pub trait ServiceBackend: Send + Sync {
     async fn delete_service(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
 }
 
-/// Join tokens, nodes and tenants.
+/// Join tokens and nodes.
 #[async_trait]
 pub trait ClusterBackend: Send + Sync {
     /// Creates a join token.
@@ -172,23 +145,13 @@ pub trait ClusterBackend: Send + Sync {
     async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>>;
     /// Finds a node by name, id or unambiguous id prefix (at least 6 digits).
     async fn node(&self, read: &Read, node: &str) -> Result<One<NodeView>>;
+    /// `None` for an unknown node.
+    fn node_name(&self, node: NodeId) -> Option<Name>;
     /// Cordons or uncordons (which also ends draining).
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>>;
     /// Removes a node and revokes its certificate. Unless forced, fails while the node owns machines (`in-use`) or has
     /// a volume's last copy (`last-copy`).
     async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<()>;
-    async fn create_tenant(
-        &self,
-        write: &Write,
-        name: Name,
-        parent: Option<Name>,
-        quota: Quota,
-    ) -> Result<TenantRecord>;
-    /// Tenants by name.
-    async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>>;
-    async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>>;
-    /// Deletes an empty tenant.
-    async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()>;
 }
 
 /// Quarantined disks.
@@ -230,13 +193,9 @@ pub trait VolumeBackend: Send + Sync {
     async fn change_volume(&self, write: &Write, tenant: &Name, name: &Name, change: VolumeChange) -> Result<Volume>;
 }
 
-/// Volume and cluster backups.
+/// Volume backups.
 #[async_trait]
 pub trait BackupBackend: Send + Sync {
-    /// Sets or removes the cluster backup schedule and returns the resulting one.
-    async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>>;
-    /// The schedule of the cluster's own backups.
-    async fn scheduled_backups(&self) -> Result<Option<VolumeBackups>>;
     /// Backs a volume up, on the node that has it.
     async fn back_up_volume(
         &self,
@@ -256,39 +215,9 @@ pub trait BackupBackend: Send + Sync {
     ) -> Result<Volume>;
 }
 
-/// Everything that the admin port needs from a node.
-///
-/// Methods that take a [`Write`] return once the ledger has acknowledged it, within `WRITE_TIMEOUT`.
+/// Authentication, and the facts that authorization and redaction need.
 #[async_trait]
-pub trait Backend:
-    AccessBackend
-    + BackupBackend
-    + ClusterBackend
-    + DenialBackend
-    + DeploymentBackend
-    + DiskBackend
-    + IngressBackend
-    + HistoryBackend
-    + ImageBackend
-    + RetainedBackend
-    + LogBackend
-    + LoginBackend
-    + MachineBackend
-    + NetworkBackend
-    + NodeAdminBackend
-    + OperationBackend
-    + ConnectivityBackend
-    + CaBackend
-    + SecretBackend
-    + ServiceBackend
-    + SettingBackend
-    + SinkBackend
-    + StreamBackend
-    + UsageBackend
-    + VolumeBackend
-    + TenantPolicyBackend
-    + 'static
-{
+pub trait AuthBackend: Send + Sync {
     /// The caller for root at this node's own socket: an operator on a voter; on a worker, with rights to this node
     /// alone.
     fn root(&self) -> Caller;
@@ -317,23 +246,87 @@ pub trait Backend:
     }
     /// Whether `tenant` is `root` or one of its descendants.
     fn is_below(&self, tenant: &Name, root: &Name) -> bool;
-    /// `None` for an unknown node.
-    fn node_name(&self, node: NodeId) -> Option<Name>;
-    /// Increases on every change that a client could be waiting for: ledger entries, membership and operation phases. A
-    /// wake-up carries no data.
-    fn changes(&self) -> watch::Receiver<u64>;
+}
+
+#[async_trait]
+pub trait TenantBackend: Send + Sync {
+    async fn create_tenant(
+        &self,
+        write: &Write,
+        name: Name,
+        parent: Option<Name>,
+        quota: Quota,
+    ) -> Result<TenantRecord>;
+    /// Tenants by name.
+    async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>>;
+    async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>>;
+    /// Deletes an empty tenant.
+    async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()>;
+}
+
+/// Moves, drains and node shutdown.
+#[async_trait]
+pub trait MigrationBackend: Send + Sync {
+    /// Stops the daemon after the response is sent. Its machines keep running. `absence_ms` is announced to the
+    /// cluster.
+    async fn stop(&self, caller: &Caller, absence_ms: u64) -> Result<()>;
+    /// Drains this node, removes it permanently, deletes its data if `purge` is set, and stops the daemon. With `force`
+    /// it leaves even if machines or last volume copies cannot move; they are lost.
+    async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView>;
+    /// Cordons and moves every machine away, until the node is uncordoned.
+    async fn drain(&self, write: &Write, node: &str) -> Result<OperationView>;
+    /// Moves machines from full nodes to empty ones.
+    async fn balance(&self, write: &Write) -> Result<OperationView>;
+    /// Moves a machine. A dry run returns the plan.
+    async fn move_machine(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        params: &MoveMachine,
+    ) -> Result<OperationView>;
+    /// Cancels the move of a machine; `no-move` and `stale-epoch` mean that it is too late.
+    async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
+}
+
+#[async_trait]
+pub trait StatusBackend: Send + Sync {
     /// Succeeds if the node has joined, reaches the ledger and can serve. Otherwise the error gives the reason.
     async fn ready(&self) -> Result<()>;
     /// This node and the cluster.
     async fn status(&self, read: &Read) -> Result<StatusView>;
     /// Metrics of the node in OpenMetrics text, without the final `# EOF`.
     async fn metrics(&self) -> Result<String>;
+}
 
+#[async_trait]
+pub trait EventBackend: Send + Sync {
+    /// Streams the events after `since` and, with `follow`, new ones. Without `since`, starts with the last `recent`
+    /// entries of the audit log and of this node's local events. Fails with `expired-cursor` if the events after
+    /// `since` are no longer retained.
+    async fn events(
+        &self,
+        since: Option<String>,
+        recent: usize,
+        follow: bool,
+    ) -> Result<BoxStream<'static, Result<EventView>>>;
+}
+
+/// Cluster backups and quorum recovery.
+#[async_trait]
+pub trait RecoveryBackend: Send + Sync {
     /// Recovers from the loss of a majority using this node's ledger replica. The `dead` nodes are removed permanently.
     async fn recover(&self, write: &Write, dead: &[String]) -> Result<Recovery>;
     /// The frames of a backup, with the content of all images if asked for.
     async fn backup(&self, images: bool) -> Result<BoxStream<'static, Vec<u8>>>;
+    /// Sets or removes the cluster backup schedule and returns the resulting one.
+    async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>>;
+    /// The schedule of the cluster's own backups.
+    async fn scheduled_backups(&self) -> Result<Option<VolumeBackups>>;
+}
 
+#[async_trait]
+pub trait KvBackend: Send + Sync {
     /// Reads or writes a key-value store of a tenant.
     async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1>;
 }

@@ -4,6 +4,7 @@
 //! is repeated once with its idempotency key, and only at the same address.
 
 mod address;
+mod body;
 mod cluster_cas;
 mod dial;
 mod failover;
@@ -14,15 +15,15 @@ mod trust;
 
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, UPGRADE};
-use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use bytes::Bytes;
 use fabric::identity::Trust;
 use fabric::seams::real::KernelEntropy;
 use fabric::seams::{Entropy, random_bytes};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
+use hyper::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, UPGRADE};
+use hyper::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
@@ -30,15 +31,17 @@ use serde::de::DeserializeOwned;
 
 use self::trust::Tls;
 use super::backend::Duplex;
-use super::extract::IDEMPOTENCY_KEY;
 use super::failure::Failure;
-use super::handlers::streams::UPGRADE_PROTOCOL;
+use super::frames::UPGRADE_PROTOCOL;
 use super::types::Problem;
 use crate::limits::{API_IMPORT_TIMEOUT, CLIENT_LINE_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, CLIENT_TIMEOUT};
 
 pub use self::address::{ADMIN_PORT, Address, AddressError};
 pub use self::failover::merge_failures;
 pub use self::trust::ca_with_fingerprint;
+pub use body::Body;
+
+pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Only service tokens contain dots. Services connect to their network's gateway, which is on the same host and has no
 /// TLS.

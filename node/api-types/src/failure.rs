@@ -237,7 +237,7 @@ where
 }
 
 /// The hint for a text that would be a valid name in lower case.
-pub(crate) fn lowercase_hint(text: &str) -> Option<String> {
+pub fn lowercase_hint(text: &str) -> Option<String> {
     let lower = text.to_lowercase();
     (lower != text && lower.parse::<Name>().is_ok()).then(|| format!("names are in lower case: {lower}"))
 }

@@ -9,6 +9,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 pub const FRAME_PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
+/// The protocol that `exec` and the like switch to.
+pub const UPGRADE_PROTOCOL: &str = "smartnode-stream";
+
 /// One frame. The caller splits a payload of more than [`FRAME_PAYLOAD_BYTES_MAX`] into several frames.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExecFrame {

@@ -5,9 +5,10 @@ use axum::extract::Query;
 use axum::http::{Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 
-use super::backend::{Backend, Caller, Rights};
+use super::backend::{Caller, Rights};
 use super::respond::ErrorCode;
 use super::types::DeniedRequest;
+use crate::backends::Backends;
 
 const PATH_BYTES_MAX: usize = 200;
 const METHOD_BYTES_MAX: usize = 16;
@@ -26,20 +27,20 @@ impl RequestTrace {
     }
 
     /// Records the request if the response denies it. `from` describes the client.
-    pub fn finish(self, backend: &dyn Backend, response: &Response<Body>, from: &dyn Fn() -> String) {
+    pub fn finish(self, backends: &Backends, response: &Response<Body>, from: &dyn Fn() -> String) {
         let status = response.status();
         if !status.is_client_error() {
             return;
         }
         let dry_run = self.is_dry_run();
-        if status == StatusCode::NOT_FOUND && !dry_run && !self.may_be_out_of_scope(backend) {
+        if status == StatusCode::NOT_FOUND && !dry_run && !self.may_be_out_of_scope(backends) {
             return;
         }
         let tenant = match self.caller.as_ref().map(|caller| &caller.rights) {
-            Some(Rights::Tenant(tenant)) => backend.limit_scope(tenant).name.to_string(),
+            Some(Rights::Tenant(tenant)) => backends.tenant_policy.limit_scope(tenant).name.to_string(),
             _ => String::new(),
         };
-        backend.record_denial(DeniedRequest {
+        backends.denial.record_denial(DeniedRequest {
             caller: self.caller.map(|caller| caller.subject).unwrap_or_default(),
             tenant,
             from: from(),
@@ -59,11 +60,11 @@ impl RequestTrace {
     }
 
     /// Resources outside a token's scope are reported as not found, so such a 404 is a denial.
-    fn may_be_out_of_scope(&self, backend: &dyn Backend) -> bool {
+    fn may_be_out_of_scope(&self, backends: &Backends) -> bool {
         let Some(Caller { rights: Rights::Tenant(own), services, .. }) = &self.caller else { return false };
         let path_tenant =
             self.uri.path().strip_prefix("/v1/tenants/").and_then(|rest| rest.split('/').next()?.parse().ok());
-        !services.is_empty() || path_tenant.is_none_or(|tenant| !backend.is_below(&tenant, own))
+        !services.is_empty() || path_tenant.is_none_or(|tenant| !backends.auth.is_below(&tenant, own))
     }
 }
 

@@ -391,8 +391,7 @@ mod tests {
     use axum::http::Method;
 
     use super::*;
-    use crate::extract::Routes;
-    use crate::handlers::Shared;
+    use crate::openapi::query_parameters;
     use crate::types::CreateMachine;
 
     #[test]
@@ -441,8 +440,8 @@ mod tests {
 
     #[test]
     fn route_accepts_its_documented_query_parameters() {
-        let names = Shared::query_parameters(&Method::HEAD, "/v1/operations/{id}");
+        let names = query_parameters(&Method::HEAD, "/v1/operations/{id}");
         assert_eq!(names, ["wait", "timeout_ms"]);
-        assert!(Shared::query_parameters(&Method::GET, "/v1/version").is_empty());
+        assert!(query_parameters(&Method::GET, "/v1/version").is_empty());
     }
 }

@@ -3,44 +3,45 @@
 
 use std::sync::Arc;
 
-use axum::Router;
+use async_trait::async_trait;
 use axum::body::{Body, Bytes};
 use axum::http::Request;
 use tower::ServiceExt;
 
-use super::backend::{Backend, Caller, Result};
-use super::extract::IDEMPOTENCY_KEY;
+use super::backend::{Caller, Duplex, LocalApi, Method, Result, TokenResolver};
+use super::client::IDEMPOTENCY_KEY;
 use super::failure::Failure;
 use super::gate::redact_response;
 use super::handlers::Shared;
 use super::types::Problem;
+use crate::backends::Backends;
 use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
 
-pub use axum::http::Method;
-
-/// An in-process API client.
-pub struct DirectClient {
-    router: Router,
-    backend: Arc<dyn Backend>,
-    caller: Caller,
-}
-
-impl DirectClient {
-    pub fn new(backend: Arc<dyn Backend>, caller: Caller) -> Self {
-        DirectClient { router: super::router::router(Shared::new(backend.clone(), Arc::default())), backend, caller }
+#[async_trait]
+impl LocalApi for Backends {
+    fn can(&self, caller: &Caller, verb: &str, kind: &str) -> Result<()> {
+        crate::rights::roles::can(caller, verb, kind)
     }
 
-    /// Sends a request with a JSON body and returns the response body. `key` is the idempotency key.
-    ///
-    /// # Errors
-    /// The same failure that a remote client would get.
-    pub async fn request(&self, method: Method, path: &str, body: Bytes, key: Option<&str>) -> Result<Bytes> {
-        let request = Request::builder().method(method).uri(path).extension(self.caller.clone());
+    async fn serve_machine(&self, resolve_token: TokenResolver, stream: Duplex) {
+        crate::service_api::serve(Arc::new(self.clone()), resolve_token, stream).await;
+    }
+
+    async fn request(
+        &self,
+        caller: &Caller,
+        method: Method,
+        path: &str,
+        body: Bytes,
+        key: Option<&str>,
+    ) -> Result<Bytes> {
+        let request = Request::builder().method(method).uri(path).extension(caller.clone());
         let request = key.iter().fold(request, |request, key| request.header(IDEMPOTENCY_KEY, *key));
         let request =
             request.body(Body::from(body)).map_err(|error| Failure::invalid("path", path, error.to_string()))?;
-        let Ok(response) = self.router.clone().oneshot(request).await;
-        let (head, body) = redact_response(&*self.backend, &self.caller, response).await.into_parts();
+        let shared = Shared::new(Arc::new(self.clone()), Arc::default());
+        let Ok(response) = crate::router::router(shared).oneshot(request).await;
+        let (head, body) = redact_response(&*self.auth, caller, response).await.into_parts();
         let body = axum::body::to_bytes(body, CLIENT_RESPONSE_BYTES_MAX).await;
         let body = body.map_err(|error| Failure::internal(format!("the answer to {path}: {error}")))?;
         if head.status.is_success() {

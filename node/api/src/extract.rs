@@ -1,21 +1,19 @@
 //! Request extractors: read and write options, pagination and the body. Invalid input is rejected with the offending
 //! value.
 
-use std::io::Write as _;
 use std::str::FromStr;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, FromRequestParts, MatchedPath, Path, Query as UrlQuery, Request};
-use axum::http::header::{HeaderName, IF_MATCH};
+use axum::http::HeaderMap;
+use axum::http::header::IF_MATCH;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method};
 use fabric::ids::IdempotencyKey;
 use fabric::json;
 use fabric::model::MachineState;
 use fabric::rpc::Refusal;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 #[cfg(test)]
 use utoipa::IntoParams;
 #[cfg(test)]
@@ -24,28 +22,24 @@ use utoipa::openapi::path::{Parameter, ParameterIn};
 use super::backend::{Caller, Query, Read, Write};
 use super::failure::Failure;
 use super::rights::roles;
+use crate::client::IDEMPOTENCY_KEY;
+use crate::json::{truncated_message, without_position};
 use crate::limits::*;
-
-pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-
-/// Provides the query parameters that a route accepts. They come from the OpenAPI document, which is generated from the
-/// handlers. The handlers import this module, so the router state implements this trait to avoid an import cycle.
-pub trait Routes: Sync {
-    /// Names of the query parameters that a route accepts. `path` is the route template, such as `/v1/nodes/{node}`.
-    fn query_parameters(method: &Method, path: &str) -> Vec<&'static str>;
-}
+use crate::openapi;
+use crate::respond::{ApiError, ApiResult};
+use crate::shared::Shared;
 
 /// Query parameters in the order of the URL.
 pub struct Params(Vec<(String, String)>);
 
 impl Params {
-    fn of<S: Routes>(parts: &Parts) -> Result<Self, Failure> {
+    fn of(parts: &Parts) -> Result<Self, Failure> {
         let Ok(UrlQuery(pairs)) = UrlQuery::<Vec<(String, String)>>::try_from_uri(&parts.uri) else {
             return Err(Failure::invalid("query", parts.uri.query().unwrap_or(""), "key=value pairs, URL-encoded"));
         };
         let route = parts.extensions.get::<MatchedPath>().filter(|_| !pairs.is_empty());
         let Some(route) = route else { return Ok(Params(pairs)) };
-        let allowed = S::query_parameters(&parts.method, route.as_str());
+        let allowed = openapi::query_parameters(&parts.method, route.as_str());
         for (index, (key, value)) in pairs.iter().enumerate() {
             if !allowed.contains(&key.as_str()) {
                 let message = format!("there is no query parameter {key:?} here");
@@ -84,10 +78,10 @@ impl Params {
     }
 }
 
-impl<S: Routes> FromRequestParts<S> for Params {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
-        Params::of::<S>(parts)
+impl FromRequestParts<Shared> for Params {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> ApiResult<Self> {
+        Ok(Params::of(parts)?)
     }
 }
 
@@ -111,13 +105,13 @@ pub struct ReadParams {
     consistency: Option<String>,
 }
 
-impl<S: Routes> FromRequestParts<S> for Read {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
-        let linearizable = match Params::of::<S>(parts)?.text("consistency") {
+impl FromRequestParts<Shared> for Read {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> ApiResult<Self> {
+        let linearizable = match Params::of(parts)?.text("consistency") {
             None | Some("stale") => false,
             Some("linearizable") => true,
-            Some(other) => return Err(Failure::invalid("consistency", other, "linearizable or stale")),
+            Some(other) => return Err(Failure::invalid("consistency", other, "linearizable or stale").into()),
         };
         Ok(Read { caller: caller(parts)?, linearizable })
     }
@@ -186,14 +180,14 @@ fn if_revision(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
     digits.parse().map(Some).map_err(|_| invalid())
 }
 
-impl<S: Routes> FromRequestParts<S> for Write {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+impl FromRequestParts<Shared> for Write {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> ApiResult<Self> {
         Ok(Write {
             caller: caller(parts)?,
             idempotency: idempotency(parts)?,
             if_revision: if_revision(&parts.headers)?,
-            dry_run: Params::of::<S>(parts)?.flag("dry_run", false)?,
+            dry_run: Params::of(parts)?.flag("dry_run", false)?,
         })
     }
 }
@@ -226,18 +220,20 @@ fn state(text: &str) -> Result<MachineState, Failure> {
     })
 }
 
-impl<S: Routes> FromRequestParts<S> for Query {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
-        let params = Params::of::<S>(parts)?;
+impl FromRequestParts<Shared> for Query {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> ApiResult<Self> {
+        let params = Params::of(parts)?;
         let rule = format!("1 to {API_LIST_MAX}");
         let limit = params.get("limit", &rule)?.unwrap_or(API_LIST_DEFAULT);
         if !(1..=API_LIST_MAX).contains(&limit) {
-            return Err(Failure::invalid("limit", limit, rule));
+            return Err(Failure::invalid("limit", limit, rule).into());
         }
         let labels: Vec<_> = params.0.iter().filter(|(key, _)| key == "label").map(|(_, text)| label(text)).collect();
         if labels.len() > API_LABEL_FILTERS_MAX {
-            return Err(Failure::invalid("label", labels.len(), format!("at most {API_LABEL_FILTERS_MAX} conditions")));
+            return Err(
+                Failure::invalid("label", labels.len(), format!("at most {API_LABEL_FILTERS_MAX} conditions")).into()
+            );
         }
         Ok(Query {
             after: params.text("cursor").map(str::to_owned),
@@ -298,11 +294,11 @@ impl Params {
 pub struct PathParams<T>(pub T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> ApiResult<Self> {
         match Path::<T>::from_request_parts(parts, state).await {
             Ok(Path(value)) => Ok(PathParams(value)),
-            Err(error) => Err(Failure::invalid("path", parts.uri.path(), error.to_string())),
+            Err(error) => Err(Failure::invalid("path", parts.uri.path(), error.to_string()).into()),
         }
     }
 }
@@ -311,41 +307,19 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathPar
 pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
-    type Rejection = Failure;
-    async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
-        parse_body(&read_body(request, API_BODY_BYTES_MAX).await?, API_JSON_ALLOWANCE_BYTES).map(JsonBody)
+    type Rejection = ApiError;
+    async fn from_request(request: Request<Body>, _: &S) -> ApiResult<Self> {
+        Ok(parse_body(&read_body(request, API_BODY_BYTES_MAX).await?, API_JSON_ALLOWANCE_BYTES).map(JsonBody)?)
     }
-}
-
-/// Deserialises JSON that was merged from a body. `5.0` is accepted for 5 here, too.
-pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, serde_json::Error> {
-    // Through text, so that the binary has only one deserializer for each type.
-    let text = value.to_string().into_bytes();
-    serde_json::from_slice(&json::with_integers(&text).unwrap_or(text)).map_err(without_position)
-}
-
-/// The start of an error message, which may quote a string as long as the body.
-fn truncated_message(error: &serde_json::Error) -> String {
-    let mut buffer = [0; 1_024];
-    let mut cursor = std::io::Cursor::new(&mut buffer[..]);
-    let ellipsis = if write!(cursor, "{error}").is_ok() { "" } else { "..." };
-    let length = cursor.position() as usize;
-    format!("{}{ellipsis}", String::from_utf8_lossy(&buffer[..length]))
-}
-
-/// Removes a position that refers to text which the client did not send.
-fn without_position(error: serde_json::Error) -> serde_json::Error {
-    let message = truncated_message(&error);
-    serde::de::Error::custom(message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause))
 }
 
 /// Like [`JsonBody`], with higher limits for bodies that contain files.
 pub struct BulkBody<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for BulkBody<T> {
-    type Rejection = Failure;
-    async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
-        parse_body(&read_body(request, API_BULK_BYTES_MAX).await?, API_BULK_JSON_ALLOWANCE_BYTES).map(BulkBody)
+    type Rejection = ApiError;
+    async fn from_request(request: Request<Body>, _: &S) -> ApiResult<Self> {
+        Ok(parse_body(&read_body(request, API_BULK_BYTES_MAX).await?, API_BULK_JSON_ALLOWANCE_BYTES).map(BulkBody)?)
     }
 }
 
@@ -408,7 +382,6 @@ pub fn invalid_json(error: &serde_json::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::handlers::Shared;
     use crate::types::{CreateImage, CreateMachine, CreateTenant, CreateToken, Exec};
     use proptest::prelude::*;
 
@@ -461,7 +434,7 @@ mod tests {
         #[test]
         fn arbitrary_queries_and_headers_do_not_panic(query in "[a-z%=&0-9]{0,60}", header in prop::collection::vec(any::<u8>(), 0..20)) {
             if let Some(parts) = parts(&format!("/v1/nodes?{query}"), &header) {
-                let params = Params::of::<Shared>(&parts);
+                let params = Params::of(&parts);
                 let _ = params.map(|params| (params.wait_timeout().is_ok(), params.flag("follow", true).is_ok()));
                 let _ = (if_revision(&parts.headers), idempotency(&parts));
             }

@@ -3,10 +3,12 @@
 
 pub mod access;
 mod ca;
+mod cluster;
 mod deployments;
 mod history;
 pub mod images;
 mod node_admin;
+mod operations;
 mod reach;
 mod reports;
 mod retained;
@@ -34,6 +36,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use crate::backend::*;
+use crate::backends::Backends;
 use crate::client::{Address, Client};
 use crate::failure::Failure;
 use crate::frames::ExecFrame;
@@ -100,6 +103,46 @@ fn node_record(node: &str) -> NodeRecord {
 }
 
 impl Fake {
+    pub fn backends(self: &Arc<Self>) -> Arc<Backends> {
+        Arc::new(Backends {
+            access: self.clone(),
+            audit: self.clone(),
+            auth: self.clone(),
+            backup: self.clone(),
+            ca: self.clone(),
+            cluster: self.clone(),
+            connectivity: self.clone(),
+            denial: self.clone(),
+            deployment: self.clone(),
+            disk: self.clone(),
+            event: self.clone(),
+            history: self.clone(),
+            image: self.clone(),
+            ingress: self.clone(),
+            kv: self.clone(),
+            log: self.clone(),
+            login: self.clone(),
+            machine: self.clone(),
+            migration: self.clone(),
+            network: self.clone(),
+            node_admin: self.clone(),
+            operation: self.clone(),
+            recovery: self.clone(),
+            retained: self.clone(),
+            secret: self.clone(),
+            service: self.clone(),
+            setting: self.clone(),
+            sink: self.clone(),
+            status: self.clone(),
+            stream: self.clone(),
+            tenant: self.clone(),
+            tenant_policy: self.clone(),
+            usage: self.clone(),
+            volume: self.clone(),
+            changes: self.changes.subscribe(),
+        })
+    }
+
     /// Changes the state and wakes waiting requests.
     pub fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state.lock().unwrap());
@@ -268,81 +311,6 @@ fn event(at: u64) -> EventView {
 }
 
 #[async_trait]
-impl Backend for Fake {
-    fn root(&self) -> Caller {
-        let is_worker = self.state.lock().unwrap().is_worker;
-        Caller::new("root@n1", if is_worker { Rights::Node(NodeId([0x11; 32])) } else { Rights::Operator })
-    }
-    async fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<Caller> {
-        access::caller_of(token, from)
-    }
-    async fn is_valid(&self, caller: &Caller) -> bool {
-        caller.token != Some(access::ROLE_TOKEN_ID) || !self.state.lock().unwrap().access.revoked
-    }
-    fn tenant_created_ms(&self, _: &Name) -> u64 {
-        self.state.lock().unwrap().access.created_ms
-    }
-    fn is_below(&self, _: &Name, _: &Name) -> bool {
-        false
-    }
-    fn node_name(&self, node: NodeId) -> Option<Name> {
-        (node == NodeId([0x11; 32])).then(|| name("n1"))
-    }
-    fn changes(&self) -> watch::Receiver<u64> {
-        self.changes.subscribe()
-    }
-    async fn ready(&self) -> Result<()> {
-        match self.state.lock().unwrap().failure.clone() {
-            Some(failure) => Err(failure),
-            None => Ok(()),
-        }
-    }
-    async fn status(&self, _: &Read) -> Result<StatusView> {
-        Ok(StatusView {
-            behind_nat: vec![],
-            cluster: ClusterId([1; 16]),
-            node: NodeId([b'1'; 32]),
-            name: name("n1"),
-            address: "127.0.0.1:7420".into(),
-            role: Role::Voter,
-            raft: RaftRole::Leader,
-            leader: Some(name("n1")),
-            term: 1,
-            applied: 9,
-            epoch: 1,
-            tolerance: self.state.lock().unwrap().tolerance,
-            tolerance_message: "losing n1 stops writes: add two nodes".into(),
-            voters: vec![VoterView { name: name("n1"), alive: true }],
-            standbys: vec![],
-            nodes: [1, 0, 0],
-            machines: [0, 0],
-            alerts: Default::default(),
-            no_machines: None,
-            balancing: None,
-            feature_level: 1,
-            started_ms: 1,
-            staleness_ms: 0,
-        })
-    }
-    async fn metrics(&self) -> Result<String> {
-        Ok("# TYPE smartnode_terms gauge\nsmartnode_terms 1\n".into())
-    }
-    async fn recover(&self, _: &Write, dead: &[String]) -> Result<Recovery> {
-        Ok(Recovery { epoch: 2, dead: dead.to_vec(), ..Recovery::default() })
-    }
-    async fn backup(&self, _: bool) -> Result<BoxStream<'static, Vec<u8>>> {
-        Ok(stream::empty().boxed())
-    }
-    async fn kv_request(&self, _: &Name, _: &Name, request: KvRequestV1) -> Result<KvResponseV1> {
-        Ok(match request {
-            KvRequestV1::Get { .. } => KvResponseV1::Value(None),
-            KvRequestV1::List { .. } => KvResponseV1::Page(PageV1::default()),
-            KvRequestV1::Put { .. } | KvRequestV1::Delete { .. } => KvResponseV1::Done,
-        })
-    }
-}
-
-#[async_trait]
 impl NetworkBackend for Fake {
     async fn create_network(&self, write: &Write, tenant: &Name, new: NewNetwork) -> Result<NetworkView> {
         let NewNetwork { name, subnets, mtu, firewall, .. } = new;
@@ -484,176 +452,6 @@ impl MachineBackend for Fake {
 }
 
 #[async_trait]
-impl StreamBackend for Fake {
-    async fn logs(
-        &self,
-        _: &Read,
-        _: &Name,
-        machine: &Name,
-        query: LogQuery,
-    ) -> Result<BoxStream<'static, Result<LogLine>>> {
-        Self::find(&mut self.state.lock().unwrap(), machine)?;
-        let lines = (0..10u64)
-            .map(|at| Ok(LogLine { at_ms: at, stderr: at == 9, text: format!("line {at}"), continues: false }));
-        let lines: Vec<_> = lines.skip(10 - query.tail.unwrap_or(10).min(10)).collect();
-        let lost = query.follow.then(|| Err(Failure::unreachable("node n1 does not answer")));
-        Ok(stream::iter(lines).chain(stream::iter(lost)).boxed())
-    }
-    async fn exec(&self, _: &Read, _: &Name, machine: &Name, query: ExecQuery) -> Result<Duplex> {
-        Self::find(&mut self.state.lock().unwrap(), machine)?;
-        let (client, mut server) = tokio::io::duplex(4096);
-        tokio::spawn(async move {
-            // Echoes its input in capitals, and then exits with the number of arguments as its code.
-            while let Ok(Some(ExecFrame::Stdin(bytes))) = ExecFrame::read(&mut server).await {
-                if bytes.is_empty() {
-                    break;
-                }
-                ExecFrame::Stdout(bytes.to_ascii_uppercase()).write(&mut server).await.unwrap();
-            }
-            ExecFrame::Stderr(b"bye".to_vec()).write(&mut server).await.unwrap();
-            ExecFrame::Exit(query.argv.len() as i32).write(&mut server).await.unwrap();
-        });
-        Ok(Box::new(client))
-    }
-    async fn console(&self, read: &Read, tenant: &Name, machine: &Name) -> Result<Duplex> {
-        self.exec(read, tenant, machine, ExecQuery::default()).await
-    }
-    async fn copy(&self, read: &Read, tenant: &Name, machine: &Name, _: CopyQuery) -> Result<Duplex> {
-        self.exec(read, tenant, machine, ExecQuery::default()).await
-    }
-    async fn connect(&self, _: &Read, _: &Name, machine: &Name, port: u16) -> Result<Duplex> {
-        Self::find(&mut self.state.lock().unwrap(), machine)?;
-        let (client, mut server) = tokio::io::duplex(4096);
-        tokio::spawn(async move {
-            let mut all = String::new();
-            server.read_to_string(&mut all).await.unwrap();
-            server.write_all(format!("{port}:{all}").as_bytes()).await.unwrap();
-        });
-        Ok(Box::new(client))
-    }
-    async fn events(&self, since: Option<String>, _: usize, _: bool) -> Result<BoxStream<'static, Result<EventView>>> {
-        let since = since.map_or(FIRST_EVENT, |cursor| cursor.parse().unwrap_or(0));
-        if since < FIRST_EVENT {
-            return Err(Failure::new("expired-cursor", "events before 5 are no longer kept").hint("begin without one"));
-        }
-        Ok(stream::iter((since + 1..=10).map(|at| Ok(event(at)))).boxed())
-    }
-}
-
-#[async_trait]
-impl OperationBackend for Fake {
-    async fn stop(&self, _: &Caller, _: u64) -> Result<()> {
-        self.change(|state| state.stopped = true);
-        Ok(())
-    }
-    async fn leave(&self, _: &Write, _: LeaveCluster) -> Result<OperationView> {
-        Ok(Self::operation_view("leave", "n1"))
-    }
-    async fn drain(&self, _: &Write, node: &str) -> Result<OperationView> {
-        Ok(OperationView { tenant: None, ..Self::operation_view("drain", node) })
-    }
-    async fn balance(&self, _: &Write) -> Result<OperationView> {
-        Ok(OperationView { tenant: None, state: OperationState::Done, ..Self::operation_view("balance", "n1") })
-    }
-    async fn move_machine(
-        &self,
-        write: &Write,
-        _: &Name,
-        machine: &Name,
-        request: &MoveMachine,
-    ) -> Result<OperationView> {
-        request.max_outage()?;
-        self.write(write, machine, |_| ())?;
-        let to = MachineMove { machine: machine.to_string(), to: request.to.clone(), ..MachineMove::default() };
-        let view = OperationView { moves: vec![to], ..Self::operation_view("move", machine.as_str()) };
-        self.state.lock().unwrap().operation = Some(view.clone());
-        Ok(view)
-    }
-    async fn cancel_move(&self, write: &Write, _: &Name, machine: &Name) -> Result<MachineView> {
-        self.write(write, machine, |_| ())
-    }
-    async fn operation(&self, id: OperationId) -> Result<OperationView> {
-        let state = self.state.lock().unwrap();
-        state.operation.clone().filter(|view| view.id == id).ok_or_else(|| Failure::not_found("operation", id))
-    }
-    async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>> {
-        let state = self.state.lock().unwrap();
-        Ok(page(state.operation.iter().map(|view| (view.id.to_string(), view.clone())), query))
-    }
-    async fn cancel_operation(&self, _: &Write, id: OperationId) -> Result<OperationView> {
-        Err(Failure::new("conflict", format!("operation {id} has switched already")))
-    }
-}
-
-#[async_trait]
-impl ClusterBackend for Fake {
-    async fn create_token(&self, _: &Write, token: NewToken) -> Result<IssuedJoinToken> {
-        let view =
-            TokenView { id: TokenId([7; 8]), role: token.role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };
-        Ok(IssuedJoinToken {
-            view,
-            token: "sn1-secret".into(),
-            peers: vec!["10.0.0.1:7420".into(), "10.0.0.2:7420".into()],
-        })
-    }
-    async fn list_tokens(&self, _: &Read, query: &Query) -> Result<Page<TokenView>> {
-        Ok(page(std::iter::empty(), query))
-    }
-    async fn revoke_token(&self, _: &Write, id: TokenId) -> Result<()> {
-        Err(Failure::not_found("token", id))
-    }
-    async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>> {
-        let names = ["n1", "n2", "n3"];
-        let mut views = vec![];
-        for node in names {
-            views.push((node.to_owned(), self.node(read, node).await?.item));
-        }
-        Ok(page(views.into_iter(), query))
-    }
-    async fn node(&self, _: &Read, node: &str) -> Result<One<NodeView>> {
-        if !["n1", "n2", "n3"].contains(&node) {
-            return Err(Failure::not_found("node", node));
-        }
-        Ok(one(NodeView {
-            is_witness: false,
-            host: Default::default(),
-            record: node_record(node),
-            liveness: Liveness::Alive,
-            liveness_since_ms: 1,
-            state: None,
-            pressure: None,
-            free: Capacity::default(),
-            machines: 0,
-            last_copies: vec![],
-            dedicated_to: None,
-            removal_warning: None,
-        }))
-    }
-    async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
-        let read = Read { caller: write.caller.clone(), linearizable: false };
-        let mut response = self.node(&read, node).await?;
-        response.item.record.cordoned = cordoned;
-        Ok(response)
-    }
-    async fn remove_node(&self, _: &Write, node: &str, force: bool) -> Result<()> {
-        let refusal = Refusal::new(codes::IN_USE, format!("node {node} owns 2 machines"));
-        if force { Ok(()) } else { Err(refusal.hint(format!("smartnode node drain {node}")).into()) }
-    }
-    async fn create_tenant(&self, _: &Write, name: Name, parent: Option<Name>, quota: Quota) -> Result<TenantRecord> {
-        Ok(TenantRecord { name, parent, quota, created_ms: 1, revision: 2 })
-    }
-    async fn list_tenants(&self, _: &Read, query: &Query) -> Result<Page<TenantRecord>> {
-        Ok(page(std::iter::empty(), query))
-    }
-    async fn tenant(&self, _: &Read, tenant: &Name) -> Result<One<TenantRecord>> {
-        Err(Failure::not_found("tenant", tenant))
-    }
-    async fn delete_tenant(&self, _: &Write, tenant: &Name) -> Result<()> {
-        Err(Failure::new(codes::IN_USE, format!("tenant {tenant} has machines")))
-    }
-}
-
-#[async_trait]
 impl DiskBackend for Fake {
     async fn list_disks(&self, _: &Read, query: &Query, _: Option<&Name>) -> Result<Page<Disk>> {
         let disk = Disk {
@@ -718,14 +516,79 @@ impl VolumeBackend for Fake {
 }
 
 #[async_trait]
+impl KvBackend for Fake {
+    async fn kv_request(&self, _: &Name, _: &Name, request: KvRequestV1) -> Result<KvResponseV1> {
+        Ok(match request {
+            KvRequestV1::Get { .. } => KvResponseV1::Value(None),
+            KvRequestV1::List { .. } => KvResponseV1::Page(PageV1::default()),
+            KvRequestV1::Put { .. } | KvRequestV1::Delete { .. } => KvResponseV1::Done,
+        })
+    }
+}
+
+#[async_trait]
+impl StreamBackend for Fake {
+    async fn logs(
+        &self,
+        _: &Read,
+        _: &Name,
+        machine: &Name,
+        query: LogQuery,
+    ) -> Result<BoxStream<'static, Result<LogLine>>> {
+        Self::find(&mut self.state.lock().unwrap(), machine)?;
+        let lines = (0..10u64)
+            .map(|at| Ok(LogLine { at_ms: at, stderr: at == 9, text: format!("line {at}"), continues: false }));
+        let lines: Vec<_> = lines.skip(10 - query.tail.unwrap_or(10).min(10)).collect();
+        let lost = query.follow.then(|| Err(Failure::unreachable("node n1 does not answer")));
+        Ok(stream::iter(lines).chain(stream::iter(lost)).boxed())
+    }
+    async fn exec(&self, _: &Read, _: &Name, machine: &Name, query: ExecQuery) -> Result<Duplex> {
+        Self::find(&mut self.state.lock().unwrap(), machine)?;
+        let (client, mut server) = tokio::io::duplex(4096);
+        tokio::spawn(async move {
+            // Echoes its input in capitals, and then exits with the number of arguments as its code.
+            while let Ok(Some(ExecFrame::Stdin(bytes))) = ExecFrame::read(&mut server).await {
+                if bytes.is_empty() {
+                    break;
+                }
+                ExecFrame::Stdout(bytes.to_ascii_uppercase()).write(&mut server).await.unwrap();
+            }
+            ExecFrame::Stderr(b"bye".to_vec()).write(&mut server).await.unwrap();
+            ExecFrame::Exit(query.argv.len() as i32).write(&mut server).await.unwrap();
+        });
+        Ok(Box::new(client))
+    }
+    async fn console(&self, read: &Read, tenant: &Name, machine: &Name) -> Result<Duplex> {
+        self.exec(read, tenant, machine, ExecQuery::default()).await
+    }
+    async fn copy(&self, read: &Read, tenant: &Name, machine: &Name, _: CopyQuery) -> Result<Duplex> {
+        self.exec(read, tenant, machine, ExecQuery::default()).await
+    }
+    async fn connect(&self, _: &Read, _: &Name, machine: &Name, port: u16) -> Result<Duplex> {
+        Self::find(&mut self.state.lock().unwrap(), machine)?;
+        let (client, mut server) = tokio::io::duplex(4096);
+        tokio::spawn(async move {
+            let mut all = String::new();
+            server.read_to_string(&mut all).await.unwrap();
+            server.write_all(format!("{port}:{all}").as_bytes()).await.unwrap();
+        });
+        Ok(Box::new(client))
+    }
+}
+
+#[async_trait]
+impl EventBackend for Fake {
+    async fn events(&self, since: Option<String>, _: usize, _: bool) -> Result<BoxStream<'static, Result<EventView>>> {
+        let since = since.map_or(FIRST_EVENT, |cursor| cursor.parse().unwrap_or(0));
+        if since < FIRST_EVENT {
+            return Err(Failure::new("expired-cursor", "events before 5 are no longer kept").hint("begin without one"));
+        }
+        Ok(stream::iter((since + 1..=10).map(|at| Ok(event(at)))).boxed())
+    }
+}
+
+#[async_trait]
 impl BackupBackend for Fake {
-    async fn schedule_backups(&self, _: &Write, request: BackUpCluster) -> Result<Option<VolumeBackups>> {
-        let BackUpCluster { place, every_ms, keep, .. } = request;
-        Ok(place.map(|place| VolumeBackups { to: place.to, every_ms, keep, last_ms: None, problem: None }))
-    }
-    async fn scheduled_backups(&self) -> Result<Option<VolumeBackups>> {
-        Ok(None)
-    }
     async fn back_up_volume(&self, _: &Write, _: &Name, volume: &Name, _: BackUpVolume) -> Result<OperationView> {
         Ok(Self::operation_view("backup", volume.as_str()))
     }
@@ -759,7 +622,7 @@ impl TestServer {
             pages: Some(|path, _| (path == "/page").then(|| axum::response::Response::new("a page".into()))),
             ..PortConfig::default()
         };
-        let port = AdminPort::start(config, fake.clone()).await.unwrap();
+        let port = AdminPort::start(config, fake.backends()).await.unwrap();
         TestServer { fake, port, directory }
     }
 

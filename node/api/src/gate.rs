@@ -24,16 +24,17 @@ use tower::ServiceExt;
 
 use super::anonymous::AnonymousRate;
 use super::attempts::FailedAttempts;
-use super::backend::{Backend, Caller, LimitScope, Rights, SessionId};
+use super::backend::{AuthBackend, Caller, LimitScope, Rights, SessionId};
 use super::denials::RequestTrace;
 use super::extract::{body_too_large, too_large};
 use super::failure::{Class, Failure};
 use super::handlers::sessions::no_console_on_worker;
 use super::metrics::HttpMetrics;
 use super::redact::Redaction;
-use super::respond::PROBLEM_JSON;
 use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
+use crate::backends::Backends;
 use crate::limits::*;
+use crate::respond::{ApiError, PROBLEM_JSON};
 
 /// Paths that need no token.
 pub const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
@@ -125,7 +126,7 @@ impl Transport {
 /// State that all connections of a port share.
 pub struct Gate {
     pub router: Router,
-    pub backend: Arc<dyn Backend>,
+    pub backends: Arc<Backends>,
     /// Host names, besides loopback, by which browsers may reach the TCP port.
     pub names: Vec<String>,
     /// The certificate for clients that send SNI. Its names are accepted as host names, too.
@@ -246,9 +247,9 @@ impl Gate {
     async fn authenticate(&self, transport: Transport, request: &mut Request<Incoming>) -> Result<Caller, Failure> {
         let (credential, session) = self.credential(transport, request)?;
         let caller = match &credential {
-            Credential::Root => self.backend.root(),
+            Credential::Root => self.backends.auth.root(),
             Credential::Token(token) => {
-                let result = self.backend.authenticate(token, transport.client()).await;
+                let result = self.backends.auth.authenticate(token, transport.client()).await;
                 result.map_err(|failure| {
                     if session.is_some() { failure } else { self.record_auth_failure(transport, failure) }
                 })?
@@ -262,7 +263,7 @@ impl Gate {
     fn page(&self, request: &Request<Incoming>) -> Option<Result<Response<Body>, Failure>> {
         let pages = self.pages.filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))?;
         let page = pages(request.uri().path(), request.headers())?;
-        Some(if self.backend.root().rights == Rights::Operator { Ok(page) } else { Err(no_console_on_worker()) })
+        Some(if self.backends.auth.root().rights == Rights::Operator { Ok(page) } else { Err(no_console_on_worker()) })
     }
 
     /// Counts a failed authentication, and throttles a host that has too many.
@@ -282,7 +283,7 @@ impl Gate {
     /// Acquires a request slot for the caller's tenant and waits for its rate limiter.
     async fn acquire_tenant_slot(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
         let Some(Rights::Tenant(tenant)) = caller.map(|caller| &caller.rights) else { return Ok(None) };
-        let LimitScope { name, per_second } = self.backend.limit_scope(tenant);
+        let LimitScope { name, per_second } = self.backends.tenant_policy.limit_scope(tenant);
         let busy = || {
             Failure::new("busy", "the tokens of this tenant make too many requests")
                 .hint("wait a moment, then ask again")
@@ -296,7 +297,7 @@ impl Gate {
 
     async fn acquire_upload_slot(&self, caller: &Caller) -> Result<Share<Option<Name>>, Failure> {
         let tenant = if let Rights::Tenant(tenant) = &caller.rights {
-            Some(self.backend.limit_scope(tenant).name)
+            Some(self.backends.tenant_policy.limit_scope(tenant).name)
         } else {
             None
         };
@@ -347,7 +348,7 @@ impl Gate {
         let request = Request::from_parts(parts, body);
         match tokio::time::timeout(timeout, self.router.clone().oneshot(request)).await {
             Ok(Ok(response)) => Ok(match &caller {
-                Some(caller) => redact_response(&*self.backend, caller, response).await,
+                Some(caller) => redact_response(&*self.backends.auth, caller, response).await,
                 None => response,
             }),
             Ok(Err(never)) => match never {},
@@ -357,9 +358,11 @@ impl Gate {
 
     pub async fn serve(&self, transport: Transport, request: Request<Incoming>) -> Response<Body> {
         let mut trace = RequestTrace::of(&request);
-        let mut response =
-            self.handle(transport, request, &mut trace).await.unwrap_or_else(IntoResponse::into_response);
-        trace.finish(&*self.backend, &response, &|| match transport {
+        let mut response = self
+            .handle(transport, request, &mut trace)
+            .await
+            .unwrap_or_else(|failure| ApiError(failure).into_response());
+        trace.finish(&self.backends, &response, &|| match transport {
             Transport::Unix { uid } => format!("uid {uid}"),
             Transport::Tcp(from) | Transport::Tls { from, .. } => from.to_canonical().to_string(),
         });
@@ -388,12 +391,12 @@ fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
 }
 
 /// Removes from a JSON response the data that the caller may not read.
-pub async fn redact_response(backend: &dyn Backend, caller: &Caller, response: Response<Body>) -> Response<Body> {
+pub async fn redact_response(auth: &dyn AuthBackend, caller: &Caller, response: Response<Body>) -> Response<Body> {
     let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if kind != b"application/json" && kind != PROBLEM_JSON.as_bytes() {
         return response;
     }
-    let Some(redaction) = Redaction::of(backend, caller) else { return response };
+    let Some(redaction) = Redaction::of(auth, caller) else { return response };
     let (mut parts, body) = response.into_parts();
     // The handler has already buffered the whole response.
     let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();

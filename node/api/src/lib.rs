@@ -1,44 +1,42 @@
-//! The admin port: HTTP and JSON under `/v1`, on a Unix socket and a loopback TCP port.
+//! The admin API server: HTTP and JSON under `/v1`, on a Unix socket and a TCP port.
 //!
-//! `backend` has the traits that the node implements, `types` the JSON types (separate from the domain types, converted
-//! with `From`), `failure` the only mapping of errors to statuses and exit codes, and `frames` the `exec` framing. This
-//! crate never accesses the ledger, gossip or machines directly, and makes no cluster decisions.
+//! A request passes `port` (connections), `gate` (authentication, limits and redaction), `routes` and a function in
+//! `handlers`, which checks `rights` and calls one of the [`Backends`]. This crate never accesses the ledger, gossip or
+//! machines directly, and makes no cluster decisions, so its tests need no cluster.
+//!
+//! The TLS certificate names the node, not its address. Clients accept any voter, since a voter can already do whatever
+//! their token allows, and reject workers.
 
 mod anonymous;
 mod attempts;
-pub mod backend;
-pub mod client;
+mod backends;
 mod denials;
 #[cfg(test)]
 mod description;
-pub mod direct;
+mod direct;
 mod extract;
-pub mod failure;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
-pub mod frames;
 mod gate;
 mod handlers;
-pub mod limits;
 mod metrics;
+mod openapi;
 mod port;
-pub mod redact;
 mod respond;
 mod rights;
 mod router;
 mod routes;
-pub mod service_api;
+mod service_api;
 mod sessions;
-pub mod types;
-mod waiting;
-
-pub use extract::IDEMPOTENCY_KEY;
-pub use gate::PageHandler;
-pub use handlers::streams::UPGRADE_PROTOCOL;
-pub use port::{AdminPort, PortConfig, PortError};
-pub use redact::{HIDDEN, LAST_LINES};
-pub use respond::PROBLEM_JSON;
-pub use rights::roles::can;
-
+mod shared;
 #[cfg(test)]
 mod tests;
+mod waiting;
+
+#[cfg(test)]
+use smartnode_api_schemas::types as schema;
+use smartnode_api_types::{backend, client, failure, frames, json, limits, redact, types};
+
+pub use backends::Backends;
+pub use gate::PageHandler;
+pub use port::{AdminPort, PortConfig, PortError};

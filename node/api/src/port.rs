@@ -28,13 +28,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::attempts::{FailedAttempts, client_key};
-use super::backend::Backend;
 use super::failure::Failure;
 use super::gate::{Gate, PageHandler, Transport};
 use super::handlers::{RemoteAddress, Shared};
 use super::metrics::HttpMetrics;
 use super::router::router;
 use super::types::Problem;
+use crate::backends::Backends;
 use crate::limits::*;
 
 /// The addresses to listen on, and their options.
@@ -80,7 +80,7 @@ pub struct AdminPort {
 
 impl AdminPort {
     /// Binds the listeners and starts serving. If any bind fails, nothing is served.
-    pub async fn start(config: PortConfig, backend: Arc<dyn Backend>) -> Result<AdminPort, PortError> {
+    pub async fn start(config: PortConfig, backends: Arc<Backends>) -> Result<AdminPort, PortError> {
         let tls = config.tls.filter(|_| config.listen.is_some_and(|address| !address.ip().is_loopback()));
         let tcp = match config.listen {
             Some(address) => Some(bind_tcp(address, tls.is_some()).await?),
@@ -94,14 +94,14 @@ impl AdminPort {
         let bound = tcp.as_ref().and_then(|listener| listener.local_addr().ok());
         let remote = bound.filter(|_| tls.is_some());
         let remote = remote.map(|bound| RemoteAddress { name: config.names.first().cloned(), port: bound.port() });
-        let mut shared = Shared::new(backend.clone(), metrics.clone());
+        let mut shared = Shared::new(backends.clone(), metrics.clone());
         shared.remote = remote;
         shared.address = bound.map(|bound| format!("{}://{bound}", if tls.is_some() { "https" } else { "http" }));
         let gate = Arc::new(Gate {
             pages: config.pages,
             sessions: shared.sessions.clone(),
             router: router(shared),
-            backend,
+            backends,
             names: config.names,
             custom_cert: config.custom_cert,
             metrics,

@@ -16,18 +16,30 @@ pub const PROBLEM_JSON: &str = "application/problem+json";
 #[derive(Clone)]
 pub struct ErrorCode(pub String);
 
-impl IntoResponse for Failure {
+pub type ApiResult<T> = Result<T, ApiError>;
+
+/// A failure as an HTTP response.
+pub struct ApiError(pub Failure);
+
+impl<E: Into<Failure>> From<E> for ApiError {
+    fn from(error: E) -> Self {
+        ApiError(error.into())
+    }
+}
+
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let problem = Problem::from(&self);
+        let ApiError(failure) = self;
+        let problem = Problem::from(&failure);
         let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, Json(problem)).into_response();
-        response.extensions_mut().insert(ErrorCode(self.refusal.code.clone()));
+        response.extensions_mut().insert(ErrorCode(failure.refusal.code.clone()));
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
-        if self.class == Class::Unauthenticated {
+        if failure.class == Class::Unauthenticated {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        if self.class == Class::Busy {
+        if failure.class == Class::Busy {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
@@ -76,9 +88,12 @@ impl IntoResponse for Accepted {
     }
 }
 
-impl IntoResponse for DeployOutcome {
+/// The plan of a dry run, or the operation that applies it.
+pub struct Deployed(pub DeployOutcome);
+
+impl IntoResponse for Deployed {
     fn into_response(self) -> Response {
-        match self {
+        match self.0 {
             DeployOutcome::Planned(plan) => Tagged::ok(plan.revision, plan).into_response(),
             DeployOutcome::Started(operation) => Accepted((*operation).into()).into_response(),
         }

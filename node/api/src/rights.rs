@@ -9,7 +9,7 @@ mod table;
 
 use fabric::model::{MachineOptions, Name};
 
-use super::backend::{Backend, Caller, Read, Rights};
+use super::backend::{AuthBackend, Caller, ClusterBackend, Read, Rights};
 use super::failure::Failure;
 
 const OPERATOR_HINT: &str = "run it as root on a node with role voter, or name an operator's token by --token-file";
@@ -79,10 +79,10 @@ pub fn check_daemon_access(caller: &Caller) -> Result<(), Failure> {
 }
 
 /// Only operators and root on `node` may modify that node.
-pub async fn check_node_write(backend: &dyn Backend, caller: &Caller, node: &str) -> Result<(), Failure> {
+pub async fn check_node_write(cluster: &dyn ClusterBackend, caller: &Caller, node: &str) -> Result<(), Failure> {
     let Rights::Node(own) = caller.rights else { return require_operator(caller) };
     let read = Read { caller: caller.clone(), linearizable: false };
-    if backend.node(&read, node).await?.item.record.id == own {
+    if cluster.node(&read, node).await?.item.record.id == own {
         return Ok(());
     }
     Err(Failure::denied(format!("{} may command that node alone, not {node:?}", caller.subject)).hint(OPERATOR_HINT))
@@ -97,10 +97,10 @@ pub fn check_any_tenant(caller: &Caller) -> Result<(), Failure> {
 ///
 /// # Errors
 /// `denied` for root on a worker. Other callers get `not-found`, as if the tenant did not exist.
-pub fn check_tenant(backend: &dyn Backend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
+pub fn check_tenant(auth: &dyn AuthBackend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
     match &caller.rights {
         Rights::Operator => Ok(()),
-        Rights::Tenant(root) if root == tenant || backend.is_below(tenant, root) => Ok(()),
+        Rights::Tenant(root) if root == tenant || auth.is_below(tenant, root) => Ok(()),
         Rights::Tenant(_) => Err(Failure::not_found("tenant", tenant)),
         Rights::Node(_) => {
             Err(Failure::denied(format!("{} has no rights in tenant {tenant}", caller.subject)).hint(OPERATOR_HINT))
@@ -114,7 +114,7 @@ pub fn check_tenant(backend: &dyn Backend, caller: &Caller, tenant: &Name) -> Re
 /// # Errors
 /// `not-found`, as if the resource did not exist.
 pub fn check_resource(
-    backend: &dyn Backend,
+    auth: &dyn AuthBackend,
     caller: &Caller,
     tenant: &Name,
     (kind, name): (&str, &Name),
@@ -123,7 +123,7 @@ pub fn check_resource(
         _ if caller.services.is_empty() => true,
         "image" => true,
         "service" => caller.services.contains(name),
-        "machine" => backend.service_of(tenant, name).is_some_and(|service| caller.services.contains(&service)),
+        "machine" => auth.service_of(tenant, name).is_some_and(|service| caller.services.contains(&service)),
         _ => false,
     };
     if is_own { Ok(()) } else { Err(Failure::not_found(kind, name)) }

@@ -10,7 +10,6 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{Method, Request, Response};
 use axum::response::IntoResponse;
 use axum::routing::get;
-use fabric::model::Name;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -18,42 +17,42 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tower::ServiceExt;
 
-use super::backend::{Backend, Caller, Rights};
+use super::backend::{Caller, Rights, TokenResolver};
 use super::denials::RequestTrace;
 use super::extract::parse_body;
 use super::failure::Failure;
 use super::gate::{read_body, redact_response};
 use super::handlers::{Shared, service};
 use super::types::UpdateService;
+use crate::backends::Backends;
 use crate::limits::*;
+use crate::respond::ApiError;
 
 /// Spec fields that a service may change on itself.
 const WRITABLE_FIELDS: [&str; 2] = ["replicas", "scaling"];
 
-/// Resolves a token to its tenant and service name.
-pub type TokenResolver = Box<dyn Fn(&str) -> Result<(Name, Name), Failure> + Send + Sync>;
-
 struct ServiceApi {
     router: Router,
-    backend: Arc<dyn Backend>,
+    backends: Arc<Backends>,
     resolve_token: TokenResolver,
 }
 
 /// Serves one connection until it ends.
-pub async fn serve<S>(backend: Arc<dyn Backend>, resolve_token: TokenResolver, stream: S)
+pub async fn serve<S>(backends: Arc<Backends>, resolve_token: TokenResolver, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let handlers = get(service::inspect).patch(service::update);
     let router = Router::new().route("/v1/tenants/{tenant}/services/{name}", handlers);
-    let router = router.with_state(Shared::new(backend.clone(), Arc::default()));
-    let api = Arc::new(ServiceApi { router, backend, resolve_token });
+    let router = router.with_state(Shared::new(backends.clone(), Arc::default()));
+    let api = Arc::new(ServiceApi { router, backends, resolve_token });
     let handler = service_fn(|request| {
         let api = api.clone();
         async move {
             let mut trace = RequestTrace::of(&request);
-            let response = api.handle(request, &mut trace).await.unwrap_or_else(IntoResponse::into_response);
-            trace.finish(&*api.backend, &response, &|| "machine".to_owned());
+            let response =
+                api.handle(request, &mut trace).await.unwrap_or_else(|failure| ApiError(failure).into_response());
+            trace.finish(&api.backends, &response, &|| "machine".to_owned());
             Ok::<_, Infallible>(response)
         }
     });
@@ -78,7 +77,7 @@ impl ServiceApi {
         let (tenant, service) = (self.resolve_token)(token.trim())?;
         let caller = Caller::new(format!("service {tenant}/{service}"), Rights::Tenant(tenant.clone()));
         trace.caller = Some(caller.clone());
-        self.backend.pace_service_request(&tenant).await?;
+        self.backends.tenant_policy.pace_service_request(&tenant).await?;
         let (mut parts, body) = request.into_parts();
         if parts.uri.path() != format!("/v1/tenants/{tenant}/services/{service}") {
             return Err(Failure::denied(format!("this token is for the service {service} alone"))
@@ -96,7 +95,7 @@ impl ServiceApi {
         parts.extensions.insert(caller.clone());
         let what = format!("{} {}", parts.method, parts.uri.path());
         match timeout(API_REQUEST_TIMEOUT, self.router.clone().oneshot(Request::from_parts(parts, body))).await {
-            Ok(Ok(response)) => Ok(redact_response(&*self.backend, &caller, response).await),
+            Ok(Ok(response)) => Ok(redact_response(&*self.backends.auth, &caller, response).await),
             Ok(Err(never)) => match never {},
             Err(_) => Err(Failure::timeout(&what, API_REQUEST_TIMEOUT)),
         }
@@ -133,7 +132,7 @@ mod tests {
             _ => Err(Failure::new("unauthenticated", "this is no token of a service")),
         });
         let (mut client, server) = tokio::io::duplex(64 << 10);
-        let server_task = tokio::spawn(serve(node.fake.clone(), resolve_token, server));
+        let server_task = tokio::spawn(serve(node.fake.backends(), resolve_token, server));
         let head = format!("{request} HTTP/1.1\r\nHost: 10.0.0.1:7421\r\nAuthorization: Bearer {token}\r\n");
         let rest = format!("Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         client.write_all(format!("{head}{rest}").as_bytes()).await.unwrap();

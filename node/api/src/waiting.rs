@@ -7,8 +7,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use self::ready::Readiness;
-use super::backend::{Backend, MachineView, One, OperationState, OperationView};
+use super::backend::{MachineView, One, OperationState, OperationView};
 use super::failure::{Class, Failure};
+use crate::backends::Backends;
 use crate::limits::API_POLL_INTERVAL;
 use fabric::model::{MachineState, NO_EXECUTABLE};
 
@@ -21,8 +22,8 @@ pub struct Waiter {
 
 impl Waiter {
     /// `timeout` bounds the total wait.
-    pub fn new(backend: &dyn Backend, timeout: Duration) -> Self {
-        let mut changes = backend.changes();
+    pub fn new(backends: &Backends, timeout: Duration) -> Self {
+        let mut changes = backends.changes.clone();
         changes.mark_unchanged();
         Waiter { deadline: tokio::time::Instant::now() + timeout, changes }
     }

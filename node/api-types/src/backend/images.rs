@@ -3,7 +3,7 @@
 use std::io;
 
 use async_trait::async_trait;
-use axum::body::Bytes;
+use bytes::Bytes;
 use fabric::model::{ImageRecord, Name};
 use futures_util::stream::BoxStream;
 use tokio::io::AsyncRead;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use async_trait::async_trait;
-use axum::body::Bytes;
+use bytes::Bytes;
 use fabric::model::{Bound, Limit, Name, PortGrant, Subnet, TenantRecord};
 use futures_util::stream::BoxStream;
 
@@ -86,6 +86,10 @@ pub trait TenantPolicyBackend: Send + Sync {
     /// Assigns a domain to a tenant. Callers other than operators need an ownership proof that this node can verify.
     async fn claim_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain>;
     async fn release_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<()>;
+}
+
+#[async_trait]
+pub trait AuditBackend: Send + Sync {
     /// All audit entries on this node, as JSON lines.
     async fn audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>>;
 }

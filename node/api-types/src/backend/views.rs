@@ -40,17 +40,40 @@ pub struct Caller {
     pub from: Option<std::net::IpAddr>,
     /// The browser session, if any.
     pub session: Option<SessionId>,
+    /// Set for a deployment's executor. The ledger rejects its writes once another node has taken over.
+    pub fence: Option<Fence>,
+}
+
+/// A deployment and the fencing token of its executor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fence {
+    pub tenant: Name,
+    /// Whether `name` is an app or a project.
+    pub is_app: bool,
+    pub name: String,
+    pub request: OperationId,
+    /// Increases with every takeover.
+    pub number: u64,
 }
 
 /// Identifies a browser session: the hash of its secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SessionId(pub(crate) [u8; 32]);
+pub struct SessionId(pub [u8; 32]);
 
 impl Caller {
     /// A caller with the default role for `rights`: member in a tenant, otherwise operator.
     pub fn new(subject: impl Into<String>, rights: Rights) -> Self {
         let role = if matches!(rights, Rights::Tenant(_)) { AccessRole::Member } else { AccessRole::Operator };
-        Caller { subject: subject.into(), rights, role, services: Vec::new(), token: None, from: None, session: None }
+        Caller {
+            subject: subject.into(),
+            rights,
+            role,
+            services: Vec::new(),
+            token: None,
+            from: None,
+            session: None,
+            fence: None,
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use axum::http::uri::Authority;
+use hyper::http::uri::Authority;
 use thiserror::Error;
 
 /// Port of the admin API (TCP).

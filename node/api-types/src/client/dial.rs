@@ -2,7 +2,7 @@
 
 use std::io;
 
-use axum::body::Body;
+use super::body::Body;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpStream, UnixStream};

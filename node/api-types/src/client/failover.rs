@@ -6,13 +6,13 @@
 use std::io;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::Request;
-use axum::http::header::HOST;
+use super::body::Body;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::{BodyExt, Limited};
 use hyper::client::conn::http1::SendRequest;
+use hyper::http::Request;
+use hyper::http::header::HOST;
 
 use super::address::Address;
 use super::dial;

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use axum::body::Body;
-use axum::http::{Method, Request, Response};
+use super::body::Body;
 use hyper::body::Incoming;
+use hyper::http::{Method, Request, Response};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;

@@ -2,10 +2,10 @@
 
 use std::io;
 
-use axum::body::Body;
-use axum::http::header::{HOST, PROXY_AUTHORIZATION};
-use axum::http::{HeaderValue, Request, StatusCode, Uri};
+use super::body::Body;
 use hyper::client::conn::http1::SendRequest;
+use hyper::http::header::{HOST, PROXY_AUTHORIZATION};
+use hyper::http::{HeaderValue, Request, StatusCode, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 

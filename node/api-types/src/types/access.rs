@@ -13,7 +13,7 @@ use crate::failure::Failure;
 
 /// The role of a member or token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum AccessRole {
     /// Can view the tenant's resources.
@@ -58,7 +58,7 @@ impl From<AccessRole> for model::AccessRole {
 
 /// A member of a tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TenantMember {
     /// Unique among the tenant's members.
     pub name: String,
@@ -72,7 +72,7 @@ pub struct TenantMember {
 
 /// A request to add a member or change a member's role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutMember {
     /// The role of the member's tokens. Cannot be `operator` or `auditor`.
@@ -81,7 +81,7 @@ pub struct PutMember {
 
 /// A request to create an API token. Set either `role` or `member`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateApiToken {
     /// The tenant that the token can access, including subtenants. Absent for `operator` and `auditor`.
@@ -151,7 +151,7 @@ impl CreateApiToken {
 
 /// An API token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApiToken {
     /// Token id.
     pub id: String,
@@ -182,8 +182,8 @@ pub struct ApiToken {
 
 /// A new token. This is the only response that contains its secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = NewApiTokenAnswer))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = NewApiTokenAnswer))]
 pub struct NewApiTokenResponse {
     /// The token.
     pub token: String,
@@ -207,7 +207,7 @@ impl fmt::Debug for NewApiTokenResponse {
 
 /// The caller of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WhoAmI {
     /// The caller's name in the audit log.
     pub subject: String,
@@ -224,8 +224,8 @@ pub struct WhoAmI {
 
 /// The result of a permission check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Verdict))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Verdict))]
 pub struct AccessDecision {
     /// Whether the action is allowed.
     pub allowed: bool,

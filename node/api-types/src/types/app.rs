@@ -11,7 +11,7 @@ pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
 
 /// The code of an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppCode {
     /// Name of the module whose default export handles requests.
@@ -25,7 +25,7 @@ pub struct AppCode {
 
 /// Limits of an app and its requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppLimits {
     /// CPU time per request until the response starts.
@@ -48,7 +48,7 @@ impl Default for AppLimits {
 
 /// The range of an app's instance count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppInstances {
     /// Minimum count. 0 requires a domain.
@@ -59,7 +59,7 @@ pub struct AppInstances {
 
 /// A JavaScript engine that replaces the built-in one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppEngine {
     /// `workerd`, `deno` or `bun`.
@@ -70,7 +70,7 @@ pub struct AppEngine {
 
 /// Runtime settings of an app. Omitted fields keep their current values, except `limits` and `engine`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppSettings {
     /// Variables available in `env`.
@@ -98,7 +98,7 @@ pub struct AppSettings {
 
 /// A new version of an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutApp {
     /// Source code.
@@ -113,7 +113,7 @@ pub struct PutApp {
 
 /// A request to roll an app back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackApp {
     /// The target version. Defaults to the previous one.
@@ -123,9 +123,9 @@ pub struct RollBackApp {
 
 /// One version's share of an app's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, schema(as = AppPart))]
+#[cfg_attr(feature = "openapi", schema(as = AppPart))]
 pub struct AppTrafficShare {
     /// The version.
     pub version: u32,
@@ -135,7 +135,7 @@ pub struct AppTrafficShare {
 
 /// The traffic split of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppTraffic {
     /// The versions to run. Percentages must total 100. All other versions are stopped.
@@ -144,7 +144,7 @@ pub struct AppTraffic {
 
 /// All schedules of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppSchedules {
     /// Cron expressions, in UTC.
@@ -164,7 +164,7 @@ pub enum AppChange {
 
 /// A machine of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppInstance {
     /// Machine name.
     pub name: String,
@@ -180,7 +180,7 @@ pub struct AppInstance {
 
 /// A version of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppVersion {
     /// Version number, starting at 1.
     pub number: u32,
@@ -190,7 +190,7 @@ pub struct AppVersion {
 
 /// A version that runs alongside the current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppPreview {
     /// Version number.
     pub version: u32,
@@ -205,7 +205,7 @@ pub struct AppPreview {
 
 /// An app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct App {
     /// App name.
     pub name: String,

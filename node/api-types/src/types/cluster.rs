@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// Version information of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Version {
     /// The smartnode version.
     pub version: String,
@@ -27,7 +27,7 @@ impl Version {
 
 /// A voter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Voter {
     /// Node name.
     pub name: String,
@@ -37,7 +37,7 @@ pub struct Voter {
 
 /// Node counts by liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeCounts {
     /// Nodes that respond.
     pub alive: u32,
@@ -49,7 +49,7 @@ pub struct NodeCounts {
 
 /// Machine counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MachineCounts {
     /// Machines in the ledger.
     pub total: u32,
@@ -63,9 +63,9 @@ pub struct MachineCounts {
 
 /// The kind of resource that an alert concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, schema(as = TroubleKind))]
+#[cfg_attr(feature = "openapi", schema(as = TroubleKind))]
 pub enum AlertKind {
     /// A machine.
     Machine,
@@ -115,8 +115,8 @@ impl AlertKind {
 
 /// An active alert.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Trouble))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Trouble))]
 pub struct Alert {
     /// The kind of the affected resource.
     pub kind: AlertKind,
@@ -150,7 +150,7 @@ pub struct AlertSummary {
 
 /// A request to configure automatic balancing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BalanceNodes {
     /// Balance after the load has been uneven for this many milliseconds. Absent disables it.
@@ -160,7 +160,7 @@ pub struct BalanceNodes {
 
 /// The state of automatic balancing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Balancing {
     /// Balancing starts after the load has been uneven for this many milliseconds.
     pub after_ms: u64,
@@ -171,7 +171,7 @@ pub struct Balancing {
 
 /// The responding node and its view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Status {
     /// The effect of losing nodes, and the recommended action.
     pub summary: String,
@@ -306,7 +306,7 @@ fn legacy_alerts(all: &[Alert]) -> Vec<Alert> {
 
 /// The state of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OperationState {
     /// In progress.
@@ -321,7 +321,7 @@ pub enum OperationState {
 
 /// A long-running operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Operation {
     /// Operation id.
     pub id: String,
@@ -426,7 +426,7 @@ impl Operation {
 
 /// A request to stop the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct StopNode {
     /// Planned downtime. Leases are extended and failovers are delayed for this long.
@@ -446,7 +446,7 @@ impl Default for StopNode {
 
 /// A request for this node to leave the cluster permanently.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LeaveCluster {
     /// Also delete the node's data.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Identical requests that one node has denied. Queries, headers, bodies and error messages are left out, since they may
 /// contain secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct DeniedRequest {
     /// The node that denied the requests.

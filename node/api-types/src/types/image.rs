@@ -13,7 +13,7 @@ use crate::failure::Failure;
 
 /// A request to pack an image from files on the node's host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateImage {
     /// Image name, unique within the tenant.
@@ -39,7 +39,7 @@ impl CreateImage {
 
 /// Registry credentials for one request: user and password, an identity token, or none. They are never stored.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RegistryLogin {
     /// User name.
@@ -68,7 +68,7 @@ impl fmt::Debug for RegistryLogin {
 
 /// A request to pull an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PullImage {
     /// Image reference, such as `nginx:1.27` or `ghcr.io/owner/app:2`. Defaults to the previously pulled reference.
@@ -84,7 +84,7 @@ pub struct PullImage {
 
 /// A request to check a registry for a newer image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CheckImage {
     /// Registry credentials.
@@ -94,7 +94,7 @@ pub struct CheckImage {
 
 /// A request to copy an image to nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PrefetchImage {
     /// Node names or ids. Empty means all nodes that run machines.
@@ -104,7 +104,7 @@ pub struct PrefetchImage {
 
 /// An image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Image {
     /// Tenant name.
     pub tenant: String,
@@ -153,7 +153,7 @@ impl From<model::ImageRecord> for Image {
 
 /// The runtime configuration of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageConfig {
     /// Platform, such as `linux/amd64`.
     pub platform: String,
@@ -181,7 +181,7 @@ pub struct ImageConfig {
 
 /// A layer of the source image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SourceLayer {
     /// Layer digest in the source.
     pub digest: String,
@@ -191,7 +191,7 @@ pub struct SourceLayer {
 
 /// The source image, identified by its original digests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageOrigin {
     /// The digest that the reference resolved to: an index for a multi-platform image.
     pub named: String,
@@ -207,7 +207,7 @@ pub struct ImageOrigin {
 
 /// An image with its details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InspectedImage {
     /// The image.
     #[serde(flatten)]

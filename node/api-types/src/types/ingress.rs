@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A domain that routes to machines.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Domain {
     /// Domain name, without a path.
     pub domain: String,
@@ -23,7 +23,7 @@ pub struct Domain {
 
 /// A machine that a domain routes to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DomainMachine {
     /// Path prefix. Empty for the default route.
     pub path: String,
@@ -41,7 +41,7 @@ pub struct DomainMachine {
 
 /// The certificate of a domain, without its key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Certificate {
     /// The domain, or a wildcard such as `*.example.org`.
     pub domain: String,
@@ -60,9 +60,9 @@ pub struct Certificate {
 
 /// A request to upload a certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, schema(as = GiveCertificate))]
+#[cfg_attr(feature = "openapi", schema(as = GiveCertificate))]
 pub struct PutCertificate {
     /// The PEM certificate chain, leaf first.
     pub chain: String,

@@ -6,7 +6,7 @@ use smartnode_kv::request::KeyV1;
 
 /// A key of a key-value store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StoredKey {
     /// The key.
     pub key: String,

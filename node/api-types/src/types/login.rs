@@ -11,7 +11,7 @@ pub const LOOPBACK_REDIRECT: &str = "http://127.0.0.1:7423/callback";
 
 /// Maps an identity provider group to a role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
     /// A group as the provider names it, or `email:` and a verified address.
@@ -25,7 +25,7 @@ pub struct Grant {
 
 /// The identity provider.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Sso {
     /// Issuer URL, starting with `https://`.
@@ -47,8 +47,8 @@ pub struct Sso {
 
 /// The available login methods.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = LoginWays))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = LoginWays))]
 pub struct LoginMethods {
     /// Whether an identity provider is configured. Tokens always work.
     pub sso: bool,
@@ -56,7 +56,7 @@ pub struct LoginMethods {
 
 /// A request to start a login.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BeginLogin {
     /// A page of this port, or `http://127.0.0.1:7423/callback` for a native client. Omit it for the device flow.
@@ -66,8 +66,8 @@ pub struct BeginLogin {
 
 /// A login in progress. Nodes store no state for it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = BegunLogin))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = BegunLogin))]
 pub struct PendingLogin {
     /// The URL at which the user logs in.
     pub url: String,
@@ -89,7 +89,7 @@ pub struct PendingLogin {
 
 /// A request to finish a login.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FinishLogin {
     /// The verifier returned when the login started.
@@ -107,8 +107,8 @@ pub struct FinishLogin {
 
 /// The result of a login.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = LoggedIn))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = LoggedIn))]
 pub struct LoginResult {
     /// An API token valid for 12 hours. Absent until the user completes the login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -120,9 +120,9 @@ pub struct LoginResult {
 
 /// Who may access a domain through the ingress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, schema(as = DoorLogin))]
+#[cfg_attr(feature = "openapi", schema(as = DoorLogin))]
 pub enum IngressLogin {
     /// Everybody.
     None,
@@ -132,9 +132,9 @@ pub enum IngressLogin {
 
 /// A request to set a domain's login requirement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, schema(as = SetDoorLogin))]
+#[cfg_attr(feature = "openapi", schema(as = SetDoorLogin))]
 pub struct SetIngressLogin {
     /// Who may access the domain.
     pub login: IngressLogin,

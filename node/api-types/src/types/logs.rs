@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A tenant's log retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LogRetention {
     /// Size limit on each of two nodes. 0 disables retention.
@@ -15,8 +15,8 @@ pub struct LogRetention {
 
 /// A matching log line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = FoundLine))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = FoundLine))]
 pub struct LogMatch {
     /// When it was printed.
     pub at_ms: u64,
@@ -30,8 +30,8 @@ pub struct LogMatch {
 
 /// The newest lines that match a search.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = FoundLines))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = FoundLines))]
 pub struct LogMatches {
     /// Oldest first.
     pub lines: Vec<LogMatch>,

@@ -12,7 +12,7 @@ pub const MAX_OUTAGE_MS: u64 = 3_600_000;
 
 /// A request to move a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MoveMachine {
     /// Name or id of the destination; absent means the best node.
@@ -38,7 +38,7 @@ impl MoveMachine {
 
 /// A preflight check of a move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MoveCheck {
     /// One of `pinned`, `node`, `version`, `disk`, `room`, `image`, `path`, `volumes`.
     pub name: String,
@@ -50,7 +50,7 @@ pub struct MoveCheck {
 
 /// A planned, running or completed machine move.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MachineMove {
     /// Tenant of the machine.
     pub tenant: String,
@@ -80,7 +80,7 @@ pub struct MachineMove {
 
 /// A planned or completed move of an unused volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeMove {
     /// Tenant of the volume.
     pub tenant: String,
@@ -98,7 +98,7 @@ pub struct VolumeMove {
 
 /// A completed machine move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PastMove {
     /// Source node.
     pub from: String,

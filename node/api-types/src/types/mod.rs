@@ -76,7 +76,7 @@ use super::backend::views::{One, Page};
 
 /// One page of a list.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct List<T> {
     /// The items, sorted by name.
     pub items: Vec<T>,
@@ -108,8 +108,8 @@ impl<T> List<T> {
 
 /// A single resource, with the age of its data.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Answer))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Answer))]
 pub struct ItemResponse<T> {
     /// The resource.
     #[serde(flatten)]

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 
 /// A machine's requested network attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Attachment {
     /// Name of a network of the machine's tenant.
@@ -42,7 +42,7 @@ impl From<model::Attachment> for Attachment {
 
 /// A machine's interface in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Interface {
     /// Name of the network.
     pub network: String,
@@ -54,7 +54,7 @@ pub struct Interface {
 
 /// A service's virtual addresses in a network, which forward to its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceAddresses {
     /// Name of the network.
     pub network: String,
@@ -71,7 +71,7 @@ impl From<(Name, Vec<IpAddr>)> for ServiceAddresses {
 
 /// Firewall rules. The first match decides; unmatched traffic is allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Firewall {
     /// Rules such as `allow in tcp 80,443 from 10.0.0.0/24` or `deny out any to tag role=db`.
@@ -93,7 +93,7 @@ pub fn format_rules(rules: &[firewall::FirewallRule]) -> Vec<String> {
 
 /// A request to create a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
     /// Network name, unique within the tenant.
@@ -147,7 +147,7 @@ impl CreateNetwork {
 
 /// A machine in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Member {
     /// Name of the machine.
     pub machine: String,
@@ -162,7 +162,7 @@ pub struct Member {
 
 /// A network's status on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkNode {
     /// Node name.
     pub node: String,
@@ -178,7 +178,7 @@ pub struct NetworkNode {
 
 /// The path from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkPath {
     /// Name of the peer node.
     pub to: String,
@@ -227,7 +227,7 @@ impl From<NetworkNodeView> for NetworkNode {
 
 /// One hop of a packet trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Hop {
     /// Location.
     pub at: String,
@@ -239,7 +239,7 @@ pub struct Hop {
 
 /// The path that a packet would take.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Trace {
     /// Whether the packet reaches its destination.
     pub reaches: bool,
@@ -256,7 +256,7 @@ impl From<TraceView> for Trace {
 
 /// A network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Network {
     /// Tenant name.
     pub tenant: String,

@@ -9,7 +9,7 @@ use crate::backend::views::{self, NodeView};
 
 /// The role with which a node joined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// May vote, act as a standby and hold the CA key.
@@ -23,7 +23,7 @@ pub enum Role {
 
 /// A node's liveness according to gossip membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Liveness {
     /// Responding.
@@ -38,7 +38,7 @@ pub enum Liveness {
 
 /// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RaftRole {
     /// The leader.
@@ -53,7 +53,7 @@ pub enum RaftRole {
 
 /// Cores, memory and disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Capacity {
     /// Thousandths of a core.
     pub cpu_millis: u32,
@@ -66,7 +66,7 @@ pub struct Capacity {
 /// A host's pressure stall information (PSI). Each field is the percentage of the last ten seconds in which some task
 /// was stalled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Pressure {
     /// Stalled on CPU, including tasks throttled by their machine's cap.
     pub cpu_percent: u8,
@@ -78,7 +78,7 @@ pub struct Pressure {
 
 /// A node's latest gossiped state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeGossip {
     /// The node's smartnode version.
     pub version: String,
@@ -112,7 +112,7 @@ pub struct NodeGossip {
 
 /// A node behind NAT, and how it is reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BehindNat {
     /// Node name.
     pub node: String,
@@ -126,7 +126,7 @@ pub struct BehindNat {
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Node {
     /// Node id.
     pub id: String,
@@ -181,7 +181,7 @@ pub struct Node {
 
 /// An operator's changes to a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdateNode {
     /// The new failure domain. An empty string removes it.

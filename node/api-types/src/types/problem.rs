@@ -7,7 +7,7 @@ use crate::failure::{Class, Failure};
 
 /// An error (RFC 9457, `application/problem+json`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Problem {
     /// Always `about:blank`. Use `code` to distinguish problems.
     #[serde(rename = "type", default = "blank")]

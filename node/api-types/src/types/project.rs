@@ -9,7 +9,7 @@ use super::{Operation, RegistryLogin};
 
 /// A file of a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFile {
     /// File content.
@@ -24,7 +24,7 @@ pub struct ProjectFile {
 
 /// A folder that services mount. It provides the initial content of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFolder {
     /// Digests of the uploaded chunks of the folder's tar archive, in order.
@@ -43,7 +43,7 @@ pub struct ProjectFolder {
 
 /// A compose file and the files that it references.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ProjectSource {
     /// The project as printed by `smartnode config -o json`, or the text of a compose file. All services are included,
@@ -65,9 +65,9 @@ pub struct ProjectSource {
 
 /// When an image is pulled from its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, schema(as = PullWhen))]
+#[cfg_attr(feature = "openapi", schema(as = PullWhen))]
 pub enum ImagePullPolicy {
     /// Every time.
     Always,
@@ -79,7 +79,7 @@ pub enum ImagePullPolicy {
 
 /// Options for deploying a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpOptions {
     /// Deploy only these services and their dependencies. Default: all.
@@ -105,7 +105,7 @@ pub struct UpOptions {
 
 /// The desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutProject {
     /// Source files.
@@ -124,7 +124,7 @@ pub struct PutProject {
 
 /// A request to roll a project back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackProject {
     /// The target version. Defaults to the last successful version before the current one.
@@ -136,9 +136,9 @@ pub struct RollBackProject {
 
 /// A request to take a project down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(test, schema(as = EndProject))]
+#[cfg_attr(feature = "openapi", schema(as = EndProject))]
 pub struct DownProject {
     /// Delete its volumes, too.
     pub volumes: bool,
@@ -156,7 +156,7 @@ pub enum ProjectChange {
 
 /// The planned action for one resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedAction {
     /// Leave unchanged.
@@ -173,7 +173,7 @@ pub enum PlannedAction {
 
 /// One resource in a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlannedChange {
     /// `image`, `network`, `secret`, `service` or `volume`.
     pub kind: String,
@@ -195,7 +195,7 @@ impl PlannedChange {
 
 /// The volume of a folder, in a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlannedFolder {
     /// Path of the folder.
     pub path: String,
@@ -220,7 +220,7 @@ pub struct PlannedFolder {
 
 /// The result of a dry run on a project or an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct DeploymentPlan {
     /// The revision that the plan is based on. Send it as `If-Match` to fail on a concurrent change.
@@ -242,7 +242,7 @@ pub struct DeploymentPlan {
 
 /// A service of a project.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectService {
     /// Service name in the cluster.
     pub name: String,
@@ -254,7 +254,7 @@ pub struct ProjectService {
 
 /// A version of a project.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectVersion {
     /// Version number, starting at 1.
     pub number: u64,
@@ -268,7 +268,7 @@ pub struct ProjectVersion {
 
 /// A project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Project {
     /// Project name.
     pub name: String,
@@ -288,7 +288,7 @@ pub struct Project {
 
 /// A list of hex-encoded blake3 chunk digests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Chunks {
     /// The digests.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A request to create a VPN client. The private key stays with the caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVpnClient {
     /// Client name, unique within the tenant.
@@ -28,7 +28,7 @@ pub struct CreateVpnClient {
 
 /// A node that a VPN client connects to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VpnGateway {
     /// Node name.
     pub node: String,
@@ -41,7 +41,7 @@ pub struct VpnGateway {
 
 /// A VPN client, with everything that its configuration needs except the private key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VpnClient {
     /// Client name.
     pub name: String,
@@ -69,7 +69,7 @@ pub struct VpnClient {
 
 /// A request to create or update a floating address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutFloating {
     /// Name of its network.
@@ -83,8 +83,8 @@ pub struct PutFloating {
 
 /// An address that points to the first running machine in a list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Floating))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Floating))]
 pub struct FloatingAddress {
     /// The name by which machines resolve the address.
     pub name: String,
@@ -96,7 +96,7 @@ pub struct FloatingAddress {
 
 /// A request to set the networks that a network routes to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetRoutes {
     /// Each is `NETWORK` or `TENANT/NETWORK`. Another tenant's network must list this one, too.
@@ -105,7 +105,7 @@ pub struct SetRoutes {
 
 /// A route of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkRoute {
     /// The other network, as `TENANT/NETWORK`.
     pub to: String,
@@ -115,7 +115,7 @@ pub struct NetworkRoute {
 
 /// A network's external connectivity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct NetworkReach {
     /// The host interface, if the network is attached to a LAN.

@@ -6,7 +6,7 @@ use super::BackupTarget;
 
 /// A request to recover from this node's copy of the ledger after a majority of voters is permanently lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RecoverLedger {
     /// Names or ids of the permanently lost nodes. They are removed from the cluster.
@@ -15,7 +15,7 @@ pub struct RecoverLedger {
 
 /// The result of a recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Recovery {
     /// The cluster epoch: the old one in a dry run, otherwise the new one.
     pub epoch: u64,
@@ -45,7 +45,7 @@ pub struct Recovery {
 
 /// A request to schedule cluster backups (the ledger and apps' key-value stores) to the same kind of target as volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackUpCluster {
     /// The backup target, stored encrypted in the ledger. Absent removes the schedule. A directory must exist on all
@@ -65,9 +65,9 @@ pub struct BackUpCluster {
 
 /// A request to create a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, schema(as = MakeBackup))]
+#[cfg_attr(feature = "openapi", schema(as = MakeBackup))]
 pub struct CreateBackup {
     /// Include the content of all images.
     #[serde(default)]

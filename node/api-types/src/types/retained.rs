@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Volume data that a node retains for a limited time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = KeptVolume))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = KeptVolume))]
 pub struct RetainedVolume {
     /// Id of the retained data.
     pub id: String,
@@ -46,9 +46,9 @@ impl RetainedVolume {
 
 /// A request to restore a retained volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, schema(as = RestoreKeptVolume))]
+#[cfg_attr(feature = "openapi", schema(as = RestoreKeptVolume))]
 pub struct RestoreRetainedVolume {
     /// Name of a new volume to create. If absent, the original volume is restored and its current data is retained
     /// instead.
@@ -58,7 +58,7 @@ pub struct RestoreRetainedVolume {
 
 /// A request to adopt a former node's volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AdoptVolumes {
     /// The former node's data directory, on the responding node's host.
@@ -67,7 +67,7 @@ pub struct AdoptVolumes {
 
 /// The result of adopting volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AdoptedVolumes {
     /// Number of newly retained volumes.
     pub volumes: u32,
@@ -75,7 +75,7 @@ pub struct AdoptedVolumes {
 
 /// A request to move an unused volume to another node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MoveVolume {
     /// Name or id of the destination; absent means the best node.

@@ -13,20 +13,20 @@ use serde_json::{Map, Number, Value};
 use super::machine::spec_of;
 use super::update::{changed_fields, merge};
 use super::{CreateMachine, Desired, Health, MachineSpec, MachineState, Restart, ServiceAddresses, parse_name};
-use crate::extract::read_value;
 use crate::failure::Failure;
+use crate::json::read_value;
 
 pub use policy::*;
 
 /// A metric that machines expose in Prometheus text format, such as a queue length.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Metric {
     /// Metric name. Samples with different labels are summed.
     pub name: String,
     /// Target maximum for the average per machine.
-    #[cfg_attr(test, schema(value_type = f64))]
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
     pub target: Number,
     /// HTTP path of the metrics endpoint.
     #[serde(default = "metrics_path")]
@@ -52,7 +52,7 @@ pub fn decimal(thousandths: u64) -> Number {
 
 /// Autoscaling settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Scaling {
     /// Minimum machine count. 0 scales to zero while the ingress receives no requests, and requires `domains` without
@@ -85,7 +85,7 @@ fn shrink_after_ms() -> u64 {
 
 /// A percentage range of a domain's ingress requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Share {
     /// Start of the range.
@@ -96,7 +96,7 @@ pub struct Share {
 
 /// A service whose machine runs to completion.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Job {
     /// Cron schedule: `MINUTE HOUR DAY MONTH WEEKDAY`, `@daily` or similar. If absent, the job runs once, immediately.
@@ -116,7 +116,7 @@ pub struct Job {
 
 /// The specification of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     /// The machine template.
@@ -212,7 +212,7 @@ impl ServiceSpec {
 
 /// A request to create a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateService {
     /// Service name, unique within the tenant. Machines are named NAME-1, NAME-2 and so on.
@@ -232,7 +232,7 @@ impl CreateService {
 
 /// A service update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateService {
     /// A JSON merge patch (RFC 7386) for the spec: null resets a field to its default, an object such as `machine` or
@@ -255,7 +255,7 @@ impl UpdateService {
 
 /// The spec fields that a service update changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceChanges {
     /// Fields that apply immediately, without replacing machines.
     pub at_once: Vec<String>,
@@ -288,7 +288,7 @@ impl ServiceChanges {
 
 /// A request to roll a service back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RollBackService {
     /// Template number from the service's `history`. Defaults to the latest.
@@ -298,7 +298,7 @@ pub struct RollBackService {
 
 /// The state of a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutState {
     /// New machines are replacing old ones.
@@ -315,7 +315,7 @@ pub enum RolloutState {
 
 /// A rolling update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Rollout {
     /// Current state.
     pub state: RolloutState,
@@ -328,7 +328,7 @@ pub struct Rollout {
 
 /// A machine of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceMachine {
     /// Machine name.
     pub name: String,
@@ -366,14 +366,14 @@ impl ServiceMachine {
 
 /// The current value of a service's scaling metric.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceMetric {
     /// Average per machine. Absent if no machine reports a value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(test, schema(value_type = Option<f64>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     pub average: Option<Number>,
     /// Target maximum.
-    #[cfg_attr(test, schema(value_type = f64))]
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
     pub target: Number,
     /// Machines without a value, with the reason. The service does not scale down while there are any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -382,7 +382,7 @@ pub struct ServiceMetric {
 
 /// An earlier machine template of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceTemplate {
     /// Template number.
     pub number: u64,
@@ -396,7 +396,7 @@ pub struct ServiceTemplate {
 
 /// One run of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobRun {
     /// Run number, starting at 1.
     pub number: u64,
@@ -420,7 +420,7 @@ pub struct JobRun {
 
 /// A service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Service {
     /// Tenant name.
     pub tenant: String,
@@ -466,7 +466,7 @@ pub struct Service {
 
 /// The result of a service update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpdatedService {
     /// The updated service.
     #[serde(flatten)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A one-time code that starts a session with its creator's permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionCode {
     /// The code. Send it as a bearer token to `POST /v1/session` on this node.
     pub code: String,
@@ -17,7 +17,7 @@ pub struct SessionCode {
 
 /// A new session. Requests also need the session cookie.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NewSession {
     /// To be sent as `Smartnode-Session` with each request, or as the second protocol of a websocket.
     pub key: String,

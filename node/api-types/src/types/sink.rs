@@ -6,7 +6,7 @@ use super::cluster::Alert;
 
 /// A category of messages that a sink can receive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Topic {
     /// Alarms that fire or resolve.
@@ -34,7 +34,7 @@ impl Topic {
 
 /// A request to create or replace a sink.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutSink {
     /// `https://`, `http://`, `smtp://`, `smtps://`, `syslog://`, `syslog+tls://`, `syslog+udp://`, `amqp://` or `amqps://`.
@@ -55,7 +55,7 @@ pub struct PutSink {
 
 /// An external destination for alarms, events and other messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Sink {
     /// Sink name.
     pub name: String,
@@ -95,7 +95,7 @@ pub struct Sink {
 
 /// Messages that were not delivered, or not to all mail recipients, and will not be retried.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SinkDrops {
     /// The number of messages.
     pub count: u64,
@@ -107,7 +107,7 @@ pub struct SinkDrops {
 
 /// An alert and its mute state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Alarm {
     /// The alert.
     #[serde(flatten)]
@@ -119,7 +119,7 @@ pub struct Alarm {
 
 /// A temporary suppression of alarms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Mute {
     /// Selects the muted alarms.
     pub what: String,
@@ -135,7 +135,7 @@ pub struct Mute {
 
 /// Active alarms and mutes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Alarms {
     /// The 100 most urgent alarms.
     pub items: Vec<Alarm>,
@@ -147,7 +147,7 @@ pub struct Alarms {
 
 /// A request to mute or unmute alarms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MuteAlarms {
     /// `all`, a kind such as `volume`, a resource such as `node/n2`, or a code such as `node-down`.

@@ -12,7 +12,7 @@ use crate::limits::EXEC_ENV_BYTES_MAX;
 
 /// A cluster event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Event {
     /// Send as `Last-Event-ID` to any node to resume after this event.
     pub cursor: String,
@@ -52,7 +52,7 @@ impl From<EventView> for Event {
 
 /// A log line of a machine. The response has one JSON object per line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LogLine {
     /// The machine, in the log of a project or an app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -167,7 +167,7 @@ fn parse_date(text: &str) -> Option<u64> {
 
 /// Size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Window {
     /// Number of rows.
@@ -178,7 +178,7 @@ pub struct Window {
 
 /// A command to run in a machine. Unset fields are inherited from the machine's main process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Exec {
     /// Command and arguments.
@@ -244,7 +244,7 @@ fn check_machine_path(field: &str, path: &str) -> Result<(), Failure> {
 
 /// Files to copy out of a machine or into it, as a tar archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CopyFiles {
     /// Absolute path in the machine.

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::TenantPolicy;
-use crate::extract::read_value;
 use crate::failure::{Failure, lowercase_hint};
+use crate::json::read_value;
 
 /// Parses a name. Errors refer to `field`.
 pub fn parse_name(field: &str, text: &str) -> Result<model::Name, Failure> {
@@ -36,7 +36,7 @@ pub fn check_host_name(name: &model::Name) -> Result<(), Failure> {
 
 /// Limits on a tenant's total machine guarantees and volumes. Absent fields are unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Quota {
     /// Thousandths of a core.
@@ -79,8 +79,8 @@ impl From<model::Quota> for Quota {
 
 /// A tenant's quota usage, including subtenants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Used))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Used))]
 pub struct QuotaUsage {
     /// Guaranteed CPU, in thousandths of a core.
     pub cpu_millis: u64,
@@ -94,7 +94,7 @@ pub struct QuotaUsage {
 
 /// A request to create a tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateTenant {
     /// Tenant name, unique in the cluster.
@@ -122,7 +122,7 @@ pub struct CreateTenant {
 
 /// A tenant update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateTenant {
     /// Quota fields; null removes a limit. A limit below current usage stops nothing, but blocks new resources.
@@ -159,7 +159,7 @@ impl UpdateTenant {
 
 /// A tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Tenant {
     /// Tenant name.
     pub name: String,

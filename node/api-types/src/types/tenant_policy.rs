@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// One of a tenant's additional limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TenantLimit {
     /// The limit for the tenant's tokens. Absent if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -18,9 +18,9 @@ pub struct TenantLimit {
 
 /// A tenant's grants and limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
-#[cfg_attr(test, schema(as = Walls))]
+#[cfg_attr(feature = "openapi", schema(as = Walls))]
 pub struct TenantPolicy {
     /// Whether the tenant is restricted: its limits also apply to operators, and its machines can reach only the
     /// private addresses in `reach`.
@@ -39,7 +39,7 @@ pub struct TenantPolicy {
 
 /// How domain ownership was established.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DomainProof {
     /// Granted by an operator, including all subdomains.
@@ -52,7 +52,7 @@ pub enum DomainProof {
 
 /// A domain that a tenant owns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OwnedDomain {
     /// Domain name.
     pub name: String,
@@ -67,7 +67,7 @@ pub struct OwnedDomain {
 
 /// A request to dedicate a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DedicateNode {
     /// The only tenant whose machines the node runs. If absent, the node is shared by all tenants without dedicated
@@ -78,7 +78,7 @@ pub struct DedicateNode {
 
 /// The result of changing a node's dedication.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct Dedication {
     /// The node's tenant. Absent for a shared node.

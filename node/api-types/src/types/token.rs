@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// A request to create a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
     /// The role of joining nodes.
@@ -46,7 +46,7 @@ impl CreateToken {
 
 /// A token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Token {
     /// Token id.
     pub id: String,
@@ -74,8 +74,8 @@ impl From<TokenView> for Token {
 
 /// A new token. This is the only response that contains its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = NewTokenAnswer))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = NewTokenAnswer))]
 pub struct NewTokenResponse {
     /// The token.
     pub token: String,

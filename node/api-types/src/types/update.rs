@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{Machine, MachineSpec};
-use crate::extract::read_value;
+use crate::json::read_value;
 
 /// Spec fields that can change while the machine runs. All others need a restart.
 const LIVE_FIELDS: [&str; 12] = [
@@ -27,7 +27,7 @@ const LIVE_FIELDS: [&str; 12] = [
 
 /// A machine update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMachine {
     /// Replaces all labels.
@@ -94,7 +94,7 @@ pub(super) fn changed_fields(old: &Map<String, Value>, new: &Map<String, Value>)
 
 /// The spec fields that an update changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Changes {
     /// Fields that apply immediately.
     pub at_once: Vec<String>,
@@ -127,7 +127,7 @@ impl Changes {
 
 /// The result of a machine update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpdatedMachine {
     /// The updated machine.
     #[serde(flatten)]

@@ -24,7 +24,7 @@ pub(super) fn week() -> u32 {
 
 /// A request to create a volume, snapshot or clone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
     /// Volume name: 1 to 63 characters from a-z, 0-9 and -, unique within the tenant.
@@ -60,7 +60,7 @@ pub struct CreateVolume {
 
 /// A volume update. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
     /// A larger size.
@@ -76,7 +76,7 @@ pub struct UpdateVolume {
 
 /// A request to restore a volume from a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreVolume {
     /// Name of the snapshot.
@@ -88,7 +88,7 @@ pub struct RestoreVolume {
 
 /// A request to repair a damaged volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RepairVolume {
     /// Keep the damaged content and overwrite the copies with it, instead of resuming from a copy.
@@ -98,7 +98,7 @@ pub struct RepairVolume {
 
 /// Damage to a volume's primary, and the effect of resuming from a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeDamage {
     /// A description of the damage.
     pub reason: String,
@@ -112,9 +112,9 @@ pub struct VolumeDamage {
 
 /// A backup target and the credentials to write to it. The decryption key is not needed.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, schema(as = BackupPlace))]
+#[cfg_attr(feature = "openapi", schema(as = BackupPlace))]
 pub struct BackupTarget {
     /// A directory on the volume's node, or `s3://BUCKET/PREFIX`.
     pub to: String,
@@ -148,7 +148,7 @@ impl fmt::Debug for BackupTarget {
 
 /// A request to back up a volume now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackUpVolume {
     /// Back up all volumes of the placement group at one instant.
@@ -170,7 +170,7 @@ pub struct BackUpVolume {
 
 /// A request to schedule backups, which the volume's node runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleBackups {
     /// Back up all volumes of the placement group at one instant.
@@ -196,7 +196,7 @@ pub struct ScheduleBackups {
 
 /// The backup schedule of a volume or the cluster, and its latest result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeBackups {
     /// The backup target.
     pub to: String,
@@ -306,7 +306,7 @@ pub const SNAPSHOT_IN_TRANSIT: &str = "snapshot-in-transit";
 
 /// The expected result of deleting a volume now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeletionForecast {
     /// A reachable node would retain the content.
     pub restorable: bool,
@@ -316,7 +316,7 @@ pub struct DeletionForecast {
 
 /// A copy of a volume on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeCopy {
     /// Name of the node.
     pub node: String,
@@ -338,7 +338,7 @@ pub struct VolumeCopy {
 
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Volume {
     /// Tenant name.
     pub tenant: String,

@@ -35,6 +35,10 @@ impl TenantPolicyBackend for Fake {
     async fn release_domain(&self, _: &Write, _: &Name, _: &str) -> Result<()> {
         Ok(())
     }
+}
+
+#[async_trait]
+impl AuditBackend for Fake {
     async fn audit(&self) -> Result<BoxStream<'static, std::io::Result<axum::body::Bytes>>> {
         Ok(Box::pin(futures_util::stream::empty()))
     }

@@ -7,44 +7,46 @@ use fabric::ids::TokenId;
 use fabric::model::Name;
 
 use super::{RemoteAddress, ResourcePath, Shared};
-use crate::backend::{IssuedApiToken, Query, Read, Result, Rights, Write};
+use crate::backend::{IssuedApiToken, Query, Read, Rights, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::{Class, Failure};
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Tagged};
 use crate::rights::{self, roles};
+#[cfg(test)]
+use crate::schema;
 use crate::types::{
     AccessDecision, ApiToken, CreateApiToken, List, NewApiTokenResponse, PutMember, TenantMember, WhoAmI, parse_name,
 };
 
 /// List a tenant's members by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/members", tag = "access",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<TenantMember>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::TenantMember>))))]
 pub async fn list_members(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<TenantMember>>> {
+) -> ApiResult<Json<List<TenantMember>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_members(&read, &tenant, &query).await?;
+    let page = shared.backends.access.list_members(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |member| member.name.clone())))
 }
 
 /// Add a member to a tenant or change a member's role. The new role applies to the member's tokens immediately.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
-    request_body = PutMember,
+    request_body = schema::PutMember,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = TenantMember))))]
+    responses((status = 200, body = schema::TenantMember))))]
 pub async fn put_member(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(member): JsonBody<PutMember>,
-) -> Result<Tagged<TenantMember>> {
+) -> ApiResult<Tagged<TenantMember>> {
     let (tenant, name) = shared.resource(&write.caller, "member", &path)?;
-    let member = shared.backend.put_member(&write, &tenant, &name, member.role.into()).await?;
+    let member = shared.backends.access.put_member(&write, &tenant, &name, member.role.into()).await?;
     Ok(Tagged::ok(member.revision, member))
 }
 
@@ -56,47 +58,47 @@ pub async fn remove_member(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "member", &path)?;
-    shared.backend.remove_member(&write, &tenant, &name).await?;
+    shared.backends.access.remove_member(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// List API tokens: those of one tenant, or all that the caller may see.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/api-tokens", tag = "access",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only tokens of this tenant")),
-    responses((status = 200, body = List<ApiToken>))))]
+    responses((status = 200, body = schema::List<schema::ApiToken>))))]
 pub async fn list_tokens(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     params: Params,
-) -> Result<Json<List<ApiToken>>> {
+) -> ApiResult<Json<List<ApiToken>>> {
     let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
     match &tenant {
-        Some(tenant) => rights::check_tenant(&*shared.backend, &read.caller, tenant)?,
+        Some(tenant) => rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?,
         None => rights::check_any_tenant(&read.caller)?,
     }
-    let page = shared.backend.list_api_tokens(&read, &query, tenant.as_ref()).await?;
+    let page = shared.backends.access.list_api_tokens(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::of(page, |token| token.id.clone())))
 }
 
 /// Create an API token. Its secret appears only in this response. A repeated `Idempotency-Key` is rejected and creates
 /// no second token.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = CreateApiToken,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = schema::CreateApiToken,
     params(WriteParams),
-    responses((status = 201, body = NewApiTokenResponse))))]
+    responses((status = 201, body = schema::NewApiTokenResponse))))]
 pub async fn create_token(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(token): JsonBody<CreateApiToken>,
-) -> Result<(StatusCode, Json<NewApiTokenResponse>)> {
+) -> ApiResult<(StatusCode, Json<NewApiTokenResponse>)> {
     let new = token.check()?;
     match &new.tenant {
-        Some(tenant) => rights::check_tenant(&*shared.backend, &write.caller, tenant)?,
+        Some(tenant) => rights::check_tenant(&*shared.backends.auth, &write.caller, tenant)?,
         None => rights::require_operator(&write.caller).map_err(|failure| failure.hint("name a tenant: --tenant"))?,
     }
-    let created = shared.backend.create_api_token(&write, new).await?;
+    let created = shared.backends.access.create_api_token(&write, new).await?;
     let status = if write.dry_run { StatusCode::OK } else { StatusCode::CREATED };
     Ok((status, Json(token_response(created, shared.remote.as_ref()))))
 }
@@ -118,21 +120,21 @@ pub async fn revoke_token(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     rights::check_any_tenant(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
     let read = Read { caller: write.caller.clone(), linearizable: false };
     // A token that the caller may not see is reported as not found.
-    shared.backend.api_token(&read, id).await?;
-    shared.backend.revoke_api_token(&write, id).await?;
+    shared.backends.access.api_token(&read, id).await?;
+    shared.backends.access.revoke_api_token(&write, id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Show the caller's role, tenant and token.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access", responses((status = 200, body = WhoAmI))))]
-pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> Result<Json<WhoAmI>> {
+#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access", responses((status = 200, body = schema::WhoAmI))))]
+pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> ApiResult<Json<WhoAmI>> {
     let token = match read.caller.token {
-        Some(id) => Some(shared.backend.api_token(&read, id).await?.item),
+        Some(id) => Some(shared.backends.access.api_token(&read, id).await?.item),
         None => None,
     };
     let tenant = match &read.caller.rights {
@@ -148,8 +150,8 @@ pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> Result<Json<W
     params(("verb" = String, Query, description = "Such as `see`, `update` or `exec`"),
         ("resource" = String, Query, description = "A kind of resource, such as `machine`; with a name, `machine/web`"),
         ("tenant" = Option<String>, Query, description = "The tenant of the resource")),
-    responses((status = 200, body = AccessDecision))))]
-pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<AccessDecision>> {
+    responses((status = 200, body = schema::AccessDecision))))]
+pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<AccessDecision>> {
     let verb = params.get::<String>("verb", "a verb")?.unwrap_or_default();
     let resource = params.get::<String>("resource", "a kind of resource")?.unwrap_or_default();
     let (kind, name) = resource.split_once('/').map_or((&*resource, None), |(kind, name)| (kind, Some(name)));
@@ -158,9 +160,9 @@ pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> 
     let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
     let decision = roles::can(&read.caller, verb, kind).and_then(|()| match (&tenant, &name) {
         (Some(tenant), name) => {
-            rights::check_tenant(&*shared.backend, &read.caller, tenant)?;
+            rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?;
             let item = name.as_ref().map(|name| (kind, name));
-            item.map_or(Ok(()), |item| rights::check_resource(&*shared.backend, &read.caller, tenant, item))
+            item.map_or(Ok(()), |item| rights::check_resource(&*shared.backends.auth, &read.caller, tenant, item))
         }
         (None, _) => Ok(()),
     });
@@ -169,7 +171,7 @@ pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> 
         Err(failure) if matches!(failure.class, Class::Denied | Class::NotFound) => {
             Ok(Json(AccessDecision { allowed: false, reason: Some(failure.refusal.message) }))
         }
-        Err(failure) => Err(failure),
+        Err(failure) => Err(failure.into()),
     }
 }
 

@@ -9,33 +9,36 @@ use crate::backend::{DeployOutcome, Query, Read, Result, Write};
 use crate::extract::{BulkBody, JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{DeployTimeoutParams, ListParams, ReadParams, WriteParams};
+use crate::respond::{ApiResult, Deployed};
+#[cfg(test)]
+use crate::schema;
 use crate::types::*;
 
 /// List a tenant's apps by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps", tag = "apps",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<App>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::App>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<App>>> {
+) -> ApiResult<Json<List<App>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_apps(&read, &tenant, &query).await?;
+    let page = shared.backends.deployment.list_apps(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |app| app.name.clone())))
 }
 
 /// Get an app with its versions, previews and schedules.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<App>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::App>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Json<ItemResponse<App>>> {
+) -> ApiResult<Json<ItemResponse<App>>> {
     let (tenant, name) = shared.resource(&read.caller, "app", &path)?;
-    Ok(Json(ItemResponse::of(shared.backend.app(&read, &tenant, &name).await?)))
+    Ok(Json(ItemResponse::of(shared.backends.deployment.app(&read, &tenant, &name).await?)))
 }
 
 async fn change(
@@ -46,109 +49,109 @@ async fn change(
     change: AppChange,
 ) -> Result<DeployOutcome> {
     let (tenant, name) = shared.resource(&write.caller, "app", &path)?;
-    shared.backend.change_app(&write, (&tenant, &name), change, params.deploy_timeout()?).await
+    shared.backends.deployment.change_app(&write, (&tenant, &name), change, params.deploy_timeout()?).await
 }
 
 /// Deploy a new version of an app.
 ///
 /// If it does not start, the operation fails with its last output and the previous version keeps running.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = PutApp,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = schema::PutApp,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     BulkBody(request): BulkBody<PutApp>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, AppChange::Deploy(Box::new(request))).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, AppChange::Deploy(Box::new(request))).await?))
 }
 
 /// Roll an app back to an earlier version. Variables and secrets are unchanged.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/apps/{name}/rollback", tag = "apps",
-    request_body = RollBackApp,
+    request_body = schema::RollBackApp,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RollBackApp>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, AppChange::RollBack(request)).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, AppChange::RollBack(request)).await?))
 }
 
 /// Split an app's traffic between its versions.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/traffic", tag = "apps",
-    request_body = AppTraffic,
+    request_body = schema::AppTraffic,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn traffic(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<AppTraffic>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, AppChange::Traffic(request)).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, AppChange::Traffic(request)).await?))
 }
 
 /// Replace the schedules of an app.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/schedules", tag = "apps",
-    request_body = AppSchedules,
+    request_body = schema::AppSchedules,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn schedules(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<AppSchedules>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, AppChange::Schedules(request)).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, AppChange::Schedules(request)).await?))
 }
 
 /// Set an app secret. The app's instances are replaced.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
-    request_body = SetSecret,
+    request_body = schema::SetSecret,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn set_secret(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams((tenant, name, key)): PathParams<(String, String, String)>,
     JsonBody(request): JsonBody<SetSecret>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, (tenant, name), AppChange::Secret(key, Some(request))).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, (tenant, name), AppChange::Secret(key, Some(request))).await?))
 }
 
 /// Delete an app secret. The app's instances are replaced.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn delete_secret(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams((tenant, name, key)): PathParams<(String, String, String)>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, (tenant, name), AppChange::Secret(key, None)).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, (tenant, name), AppChange::Secret(key, None)).await?))
 }
 
 /// Delete an app with all its versions. Its key-value store and database are not deleted.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, AppChange::Delete).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, AppChange::Delete).await?))
 }
 
 /// Stream the logs of an app's current machines as JSON lines.
@@ -158,12 +161,12 @@ pub async fn delete(
         ("since" = Option<String>, Query, description = "No lines from before, as for the log of a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
 pub async fn logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
-    super::streams::logs_by_label(&shared, &read, &params, &path, "app").await
+) -> ApiResult<Response> {
+    Ok(super::streams::logs_by_label(&shared, &read, &params, &path, "app").await?)
 }

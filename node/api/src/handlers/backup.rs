@@ -11,46 +11,47 @@ use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 
 use super::{Shared, StreamSlot};
-use crate::backend::{Read, Result, Write};
+use crate::backend::{Read, Write};
 use crate::extract::JsonBody;
 #[cfg(test)]
 use crate::extract::WriteParams;
 use crate::failure::Failure;
+use crate::respond::ApiResult;
 use crate::rights;
 #[cfg(test)]
-use crate::types::Problem;
+use crate::schema;
 use crate::types::{BackUpCluster, CreateBackup, RecoverLedger, Recovery, VolumeBackups};
 
 /// Recover from this node's copy of the ledger after a majority of voters is permanently lost. Machines keep running.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = RecoverLedger,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = schema::RecoverLedger,
     params(WriteParams),
-    responses((status = 200, body = Recovery), (status = 403, body = Problem), (status = 404, body = Problem),
-        (status = 409, description = "A majority may be there, or another node has to do it", body = Problem))))]
+    responses((status = 200, body = schema::Recovery), (status = 403, body = schema::Problem), (status = 404, body = schema::Problem),
+        (status = 409, description = "A majority may be there, or another node has to do it", body = schema::Problem))))]
 pub async fn recover(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<RecoverLedger>,
-) -> Result<Json<Recovery>> {
+) -> ApiResult<Json<Recovery>> {
     rights::require_operator(&write.caller)?;
     if request.dead.is_empty() {
-        return Err(Failure::invalid("dead", "nobody", "at least one node is gone when a majority is lost"));
+        return Err(Failure::invalid("dead", "nobody", "at least one node is gone when a majority is lost").into());
     }
-    Ok(Json(shared.backend.recover(&write, &request.dead).await?))
+    Ok(Json(shared.backends.recovery.recover(&write, &request.dead).await?))
 }
 
 /// Download everything needed to restore the cluster, including the CA's private key. The body consists of framed
 /// records, described in `docs/recovery.md`. The last record marks the backup as complete.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = CreateBackup,
-    responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = Problem),
-        (status = 409, description = "This node has no whole copy of the ledger", body = Problem))))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = schema::CreateBackup,
+    responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = schema::Problem),
+        (status = 409, description = "This node has no whole copy of the ledger", body = schema::Problem))))]
 pub async fn backup(
     State(shared): State<Shared>,
     read: Read,
     JsonBody(request): JsonBody<CreateBackup>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     rights::require_operator(&read.caller)?;
     let StreamSlot { permit, revoked } = shared.stream_slot(&read.caller)?;
-    let frames = shared.backend.backup(request.images).await?;
+    let frames = shared.backends.recovery.backup(request.images).await?;
     let body = Body::from_stream(frames.take_until(revoked).map(move |frame| {
         let _permit = &permit;
         Ok::<_, Infallible>(frame)
@@ -59,17 +60,17 @@ pub async fn backup(
 }
 
 /// Set or remove the cluster backup schedule. Operators only.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/backup", tag = "cluster", request_body = BackUpCluster,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/backup", tag = "cluster", request_body = schema::BackUpCluster,
     params(WriteParams),
-    responses((status = 200, body = VolumeBackups), (status = 204, description = "There is no schedule any more"),
-        (status = 403, body = Problem))))]
+    responses((status = 200, body = schema::VolumeBackups), (status = 204, description = "There is no schedule any more"),
+        (status = 403, body = schema::Problem))))]
 pub async fn schedule(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<BackUpCluster>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     rights::require_operator(&write.caller)?;
-    Ok(match shared.backend.schedule_backups(&write, request).await? {
+    Ok(match shared.backends.recovery.schedule_backups(&write, request).await? {
         Some(schedule) => Json(schedule).into_response(),
         None => StatusCode::NO_CONTENT.into_response(),
     })
@@ -78,11 +79,11 @@ pub async fn schedule(
 /// Get the cluster backup schedule and its latest result. Operators only.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/backup", tag = "cluster",
     operation_id = "scheduled",
-    responses((status = 200, body = VolumeBackups), (status = 403, body = Problem),
-        (status = 404, description = "There is no schedule", body = Problem))))]
-pub async fn get_schedule(State(shared): State<Shared>, read: Read) -> Result<Json<VolumeBackups>> {
+    responses((status = 200, body = schema::VolumeBackups), (status = 403, body = schema::Problem),
+        (status = 404, description = "There is no schedule", body = schema::Problem))))]
+pub async fn get_schedule(State(shared): State<Shared>, read: Read) -> ApiResult<Json<VolumeBackups>> {
     rights::require_operator(&read.caller)?;
-    let schedule = shared.backend.scheduled_backups().await?;
+    let schedule = shared.backends.recovery.scheduled_backups().await?;
     let not_found = || Failure::new("not-found", "the cluster has no schedule of backups");
-    schedule.map(Json).ok_or_else(|| not_found().hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d"))
+    Ok(schedule.map(Json).ok_or_else(|| not_found().hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d"))?)
 }

@@ -7,26 +7,28 @@ use axum::http::StatusCode;
 use fabric::ids::Digest;
 
 use super::{ResourcePath, Shared};
-use crate::backend::{ImportImage, Result, Write};
+use crate::backend::{ImportImage, Write};
 #[cfg(test)]
 use crate::extract::WriteParams;
 use crate::extract::{BulkBody, PathParams, too_large};
 use crate::failure::Failure;
 use crate::limits::UPLOAD_CHUNK_BYTES_MAX;
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Tagged};
+#[cfg(test)]
+use crate::schema;
 use crate::types::{Chunks, Image, parse_chunks};
 
 /// List which of the given chunks this node lacks. The others are retained for another day.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks", request_body = Chunks,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Chunks))))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks", request_body = schema::Chunks,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::Chunks))))]
 pub async fn missing(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     BulkBody(request): BulkBody<Chunks>,
-) -> Result<Json<Chunks>> {
+) -> ApiResult<Json<Chunks>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let missing = shared.backend.missing_chunks(&tenant, parse_chunks(&request.chunks)?).await?;
+    let missing = shared.backends.deployment.missing_chunks(&tenant, parse_chunks(&request.chunks)?).await?;
     Ok(Json(Chunks { chunks: missing.iter().map(ToString::to_string).collect() }))
 }
 
@@ -40,34 +42,34 @@ pub async fn put(
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     body: Body,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
     let content = axum::body::to_bytes(body, UPLOAD_CHUNK_BYTES_MAX).await;
     let content = content.map_err(|_| too_large(UPLOAD_CHUNK_BYTES_MAX))?;
     let digest = Digest::of(&content).to_string();
     if digest != path.1 {
-        return Err(Failure::invalid("digest", &path.1, format!("that of the body, which is {digest}")));
+        return Err(Failure::invalid("digest", &path.1, format!("that of the body, which is {digest}")).into());
     }
     if !write.dry_run {
-        shared.backend.put_chunk(&tenant, content.into()).await?;
+        shared.backends.deployment.put_chunk(&tenant, content.into()).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Create an image from an archive that was uploaded as chunks.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/import", tag = "images",
-    request_body = Chunks,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 201, body = Image))))]
+    request_body = schema::Chunks,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 201, body = schema::Image))))]
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     BulkBody(request): BulkBody<Chunks>,
-) -> Result<Tagged<Image>> {
+) -> ApiResult<Tagged<Image>> {
     let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
-    let archive = shared.backend.joined_chunks(&tenant, parse_chunks(&request.chunks)?);
+    let archive = shared.backends.deployment.joined_chunks(&tenant, parse_chunks(&request.chunks)?);
     let import = ImportImage { name: Some(name), ..ImportImage::default() };
     let slot = shared.stream_slot(&write.caller)?;
-    let record = slot.run(shared.backend.import_image(&write, &tenant, import, archive)).await?;
+    let record = slot.run(shared.backends.image.import_image(&write, &tenant, import, archive)).await?;
     Ok(Tagged::created(write.dry_run, record.revision, record.into()))
 }

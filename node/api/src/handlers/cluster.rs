@@ -13,7 +13,9 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::Accepted;
+use crate::respond::{Accepted, ApiResult};
+#[cfg(test)]
+use crate::schema;
 use crate::types::*;
 use crate::waiting::{self, Waiter};
 use crate::{metrics, rights};
@@ -28,23 +30,23 @@ pub async fn healthz() -> &'static str {
 /// Check that the node has joined and can serve requests. Needs no token.
 #[cfg_attr(test, utoipa::path(get, path = "/readyz", tag = "health", responses(
     (status = 200, description = "Ready", body = str),
-    (status = 503, description = "What is missing", body = Problem))))]
-pub async fn readyz(State(shared): State<Shared>) -> Result<&'static str> {
-    shared.backend.ready().await?;
+    (status = 503, description = "What is missing", body = schema::Problem))))]
+pub async fn readyz(State(shared): State<Shared>) -> ApiResult<&'static str> {
+    shared.backends.status.ready().await?;
     Ok("ready\n")
 }
 
 /// Metrics in OpenMetrics text.
 #[cfg_attr(test, utoipa::path(get, path = "/metrics", tag = "health", responses(
     (status = 200, description = "OpenMetrics", body = str, content_type = "application/openmetrics-text"))))]
-pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> Result<impl IntoResponse> {
+pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> ApiResult<impl IntoResponse> {
     rights::check_cluster_read(&read.caller)?;
-    let text = shared.metrics.text(&shared.backend.metrics().await?);
+    let text = shared.metrics.text(&shared.backends.status.metrics().await?);
     Ok(([(CONTENT_TYPE, metrics::OPENMETRICS)], text))
 }
 
 /// Get the version of the running binary.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster", responses((status = 200, body = Version))))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster", responses((status = 200, body = schema::Version))))]
 pub async fn version(_: Params) -> Json<Version> {
     Json(Version::current())
 }
@@ -55,14 +57,14 @@ pub async fn version(_: Params) -> Json<Version> {
         ("wait_tolerance" = Option<u32>, Query, description = "Wait until this many voters may be lost"),
         ("wait_well" = Option<bool>, Query, description = "Wait until nothing is told to be not well"),
         ("timeout_ms" = Option<u64>, Query, description = "Wait at most this long, up to 25000")),
-    responses((status = 200, body = Status), (status = 504, description = "Not yet", body = Problem))))]
-pub async fn status(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Status>> {
-    let backend = &*shared.backend;
+    responses((status = 200, body = schema::Status), (status = 504, description = "Not yet", body = schema::Problem))))]
+pub async fn status(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<Status>> {
+    let backends = &shared.backends;
     let tolerance = params.get::<u32>("wait_tolerance", "a small number")?;
     let wait_healthy = params.flag("wait_well", false)?;
-    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
+    let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
-        let status = Status::from(backend.status(&read).await?);
+        let status = Status::from(backends.status.status(&read).await?);
         let has_tolerance = tolerance.is_none_or(|wanted| status.writable && status.tolerance >= wanted);
         let first_alert = status.alerts.first().filter(|_| wait_healthy);
         let reason = match first_alert {
@@ -75,58 +77,58 @@ pub async fn status(State(shared): State<Shared>, read: Read, params: Params) ->
 }
 
 /// Stop this node's daemon. Its machines keep running.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/self/stop", tag = "cluster", request_body = StopNode,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/self/stop", tag = "cluster", request_body = schema::StopNode,
     params(WriteParams),
     responses((status = 202, description = "It stops"))))]
 pub async fn stop(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(stop): JsonBody<StopNode>,
-) -> Result<axum::http::StatusCode> {
+) -> ApiResult<axum::http::StatusCode> {
     rights::check_daemon_access(&write.caller)?;
     if stop.absence_ms > ABSENCE_MAX.as_millis() as u64 {
-        return Err(Failure::invalid("absence_ms", stop.absence_ms, "at most one hour"));
+        return Err(Failure::invalid("absence_ms", stop.absence_ms, "at most one hour").into());
     }
     if !write.dry_run {
-        shared.backend.stop(&write.caller, stop.absence_ms).await?;
+        shared.backends.migration.stop(&write.caller, stop.absence_ms).await?;
     }
     Ok(axum::http::StatusCode::ACCEPTED)
 }
 
 /// Remove this node from the cluster permanently.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = LeaveCluster,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = schema::LeaveCluster,
     params(WriteParams),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn leave(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(leave): JsonBody<LeaveCluster>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     rights::check_daemon_access(&write.caller)?;
-    Ok(Accepted(shared.backend.leave(&write, leave).await?.into()))
+    Ok(Accepted(shared.backends.migration.leave(&write, leave).await?.into()))
 }
 
 /// List valid join tokens.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tokens", tag = "tokens", params(ListParams, ReadParams),
-    responses((status = 200, body = List<Token>))))]
-pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Token>>> {
+    responses((status = 200, body = schema::List<schema::Token>))))]
+pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Token>>> {
     rights::require_operator(&read.caller)?;
-    let page = shared.backend.list_tokens(&read, &query).await?;
+    let page = shared.backends.cluster.list_tokens(&read, &query).await?;
     Ok(Json(List::of(page, |token| token.id.to_string())))
 }
 
 /// Create a join token. Its secret appears only in this response. A repeated `Idempotency-Key` is rejected and creates
 /// no second token.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = CreateToken,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = schema::CreateToken,
     params(WriteParams),
-    responses((status = 201, body = NewTokenResponse))))]
+    responses((status = 201, body = schema::NewTokenResponse))))]
 pub async fn create_token(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(token): JsonBody<CreateToken>,
-) -> Result<(axum::http::StatusCode, Json<NewTokenResponse>)> {
+) -> ApiResult<(axum::http::StatusCode, Json<NewTokenResponse>)> {
     rights::require_operator(&write.caller)?;
-    let created = shared.backend.create_token(&write, token.check()?).await?;
+    let created = shared.backends.cluster.create_token(&write, token.check()?).await?;
     let status = if write.dry_run { axum::http::StatusCode::OK } else { axum::http::StatusCode::CREATED };
     Ok((status, Json(created.into())))
 }
@@ -139,10 +141,10 @@ pub async fn revoke_token(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
-) -> Result<axum::http::StatusCode> {
+) -> ApiResult<axum::http::StatusCode> {
     rights::require_operator(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
-    shared.backend.revoke_token(&write, id).await?;
+    shared.backends.cluster.revoke_token(&write, id).await?;
     Ok(axum::http::StatusCode::NO_CONTENT)
 }
 
@@ -151,7 +153,7 @@ fn operation_id(text: &str) -> Result<OperationId> {
 }
 
 fn check_visible(shared: &Shared, caller: &Caller, view: &OperationView) -> Result<()> {
-    let is_own = |tenant| rights::check_tenant(&*shared.backend, caller, tenant).is_ok();
+    let is_own = |tenant| rights::check_tenant(&*shared.backends.auth, caller, tenant).is_ok();
     // Image pulls are the only operations that a service-scoped token can start.
     let is_in_scope = caller.services.is_empty() || view.kind == "pull";
     match &caller.rights {
@@ -163,11 +165,15 @@ fn check_visible(shared: &Shared, caller: &Caller, view: &OperationView) -> Resu
 
 /// List this node's operations.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/operations", tag = "operations", params(ListParams),
-    responses((status = 200, body = List<Operation>))))]
-pub async fn list_operations(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Operation>>> {
+    responses((status = 200, body = schema::List<schema::Operation>))))]
+pub async fn list_operations(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+) -> ApiResult<Json<List<Operation>>> {
     // Fetch all operations, so that pagination applies after filtering by permission.
     let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
-    let mut page = shared.backend.list_operations(&all).await?;
+    let mut page = shared.backends.operation.list_operations(&all).await?;
     page.items.retain(|view| check_visible(&shared, &read.caller, view).is_ok());
     page.more = page.items.len() > query.limit;
     page.items.truncate(query.limit);
@@ -177,23 +183,23 @@ pub async fn list_operations(State(shared): State<Shared>, read: Read, query: Qu
 /// Get an operation. With `wait=done`, wait until it has finished.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/operations/{id}", tag = "operations", params(WaitParams, ("id" = String,
     Path)),
-    responses((status = 200, body = Operation))))]
+    responses((status = 200, body = schema::Operation))))]
 pub async fn operation(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(id): PathParams<String>,
-) -> Result<Json<Operation>> {
+) -> ApiResult<Json<Operation>> {
     let id = operation_id(&id)?;
-    let backend = &*shared.backend;
+    let backends = &shared.backends;
     let wait = match params.get::<String>("wait", "done")?.as_deref() {
         None => false,
         Some("done") => true,
-        Some(other) => return Err(Failure::invalid("wait", other, "done")),
+        Some(other) => return Err(Failure::invalid("wait", other, "done").into()),
     };
-    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
+    let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
-        let view = backend.operation(id).await?;
+        let view = backends.operation.operation(id).await?;
         check_visible(&shared, &read.caller, &view)?;
         match waiting::operation_pending(&view).filter(|_| wait) {
             None => return Ok(Json(view.into())),
@@ -205,18 +211,18 @@ pub async fn operation(
 /// Request cancellation of an operation.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/operations/{id}", tag = "operations", params(WriteParams,
     ("id" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn cancel_operation(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     let id = operation_id(&id)?;
-    let view = shared.backend.operation(id).await?;
+    let view = shared.backends.operation.operation(id).await?;
     check_visible(&shared, &write.caller, &view)?;
     match &view.tenant {
-        Some(tenant) => rights::check_tenant(&*shared.backend, &write.caller, tenant)?,
+        Some(tenant) => rights::check_tenant(&*shared.backends.auth, &write.caller, tenant)?,
         None => rights::check_cluster_read(&write.caller)?,
     }
-    Ok(Accepted(shared.backend.cancel_operation(&write, id).await?.into()))
+    Ok(Accepted(shared.backends.operation.cancel_operation(&write, id).await?.into()))
 }

@@ -6,12 +6,14 @@ use axum::http::StatusCode;
 use fabric::model::Name;
 
 use super::{ResourcePath, Shared};
-use crate::backend::{Query, Read, Result, Write};
+use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{Accepted, Tagged};
+use crate::respond::{Accepted, ApiResult, Tagged};
 pub(super) use crate::rights::check_any_tenant as check;
+#[cfg(test)]
+use crate::schema;
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
@@ -19,27 +21,32 @@ use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
 /// List quarantined disks by tenant and machine.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/disks", tag = "disks",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only disks of this tenant")),
-    responses((status = 200, body = List<Disk>))))]
-pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params: Params) -> Result<Json<List<Disk>>> {
+    responses((status = 200, body = schema::List<schema::Disk>))))]
+pub async fn list(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    params: Params,
+) -> ApiResult<Json<List<Disk>>> {
     check(&read.caller)?;
     let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
-    let page = shared.backend.list_disks(&read, &query, tenant.as_ref()).await?;
+    let page = shared.backends.disk.list_disks(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::of(page, Disk::key)))
 }
 
 /// Restore a quarantined disk to a machine. The machine's current disk is quarantined in its place.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/disks/{id}/restore", tag = "disks", request_body = RestoreDisk,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/disks/{id}/restore", tag = "disks", request_body = schema::RestoreDisk,
     params(WriteParams, ("id" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
     JsonBody(request): JsonBody<RestoreDisk>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     check(&write.caller)?;
     let to = request.to.map(|to| parse_name("to", &to)).transpose()?;
-    Ok(Accepted(shared.backend.restore_disk(&write, &id, to.as_ref()).await?.into()))
+    Ok(Accepted(shared.backends.disk.restore_disk(&write, &id, to.as_ref()).await?.into()))
 }
 
 /// Delete a quarantined disk.
@@ -50,23 +57,23 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     check(&write.caller)?;
-    shared.backend.delete_disk(&write, &id).await?;
+    shared.backends.disk.delete_disk(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Abandon the disk that a machine is waiting for, and start the machine on another node.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/abandon-disk", tag = "disks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine))))]
+    responses((status = 200, body = schema::Machine))))]
 pub async fn abandon(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
-    let view = shared.backend.abandon_disk(&write, &tenant, &name).await?;
+    let view = shared.backends.disk.abandon_disk(&write, &tenant, &name).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
 

@@ -12,7 +12,10 @@ use crate::backend::{HistoryScope, Read, Result};
 #[cfg(test)]
 use crate::extract::ReadParams;
 use crate::extract::{Params, PathParams};
+use crate::respond::ApiResult;
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{History, TimeArg};
 
 const DEFAULT_SINCE: TimeArg = TimeArg::Ago(3_600_000);
@@ -30,73 +33,73 @@ struct HistoryParams {
 async fn query_history(shared: &Shared, read: &Read, params: &Params, scope: HistoryScope) -> Result<Json<History>> {
     let since = params.get::<TimeArg>("since", "a duration such as 24h, or a time such as 2026-01-31T12:00:00Z")?;
     let from_ms = since.unwrap_or(DEFAULT_SINCE).at_ms(KernelClock.wall().as_millis() as u64);
-    Ok(Json(shared.backend.history(read, &scope, from_ms).await?))
+    Ok(Json(shared.backends.history.history(read, &scope, from_ms).await?))
 }
 
 /// Get the usage history of all machines.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/history", tag = "cluster",
     operation_id = "of_cluster", params(ReadParams, HistoryParams),
-    responses((status = 200, body = History))))]
-pub async fn for_cluster(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<History>> {
+    responses((status = 200, body = schema::History))))]
+pub async fn for_cluster(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<History>> {
     rights::require_operator(&read.caller)?;
-    query_history(&shared, &read, &params, HistoryScope::Cluster).await
+    Ok(query_history(&shared, &read, &params, HistoryScope::Cluster).await?)
 }
 
 /// Get the usage history of a node's machines, and its ingress requests.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}/history", tag = "nodes",
     operation_id = "of_node",
-    params(ReadParams, HistoryParams, ("node" = String, Path)), responses((status = 200, body = History))))]
+    params(ReadParams, HistoryParams, ("node" = String, Path)), responses((status = 200, body = schema::History))))]
 pub async fn for_node(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(node): PathParams<String>,
-) -> Result<Json<History>> {
+) -> ApiResult<Json<History>> {
     rights::require_operator(&read.caller)?;
-    let node = shared.backend.node(&read, &node).await?.item.record.id;
-    query_history(&shared, &read, &params, HistoryScope::Node(node)).await
+    let node = shared.backends.cluster.node(&read, &node).await?.item.record.id;
+    Ok(query_history(&shared, &read, &params, HistoryScope::Node(node)).await?)
 }
 
 /// Get the usage history of a tenant's machines, excluding subtenants.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/history", tag = "tenants",
     operation_id = "of_tenant",
-    params(ReadParams, HistoryParams, ("tenant" = String, Path)), responses((status = 200, body = History))))]
+    params(ReadParams, HistoryParams, ("tenant" = String, Path)), responses((status = 200, body = schema::History))))]
 pub async fn for_tenant(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<History>> {
+) -> ApiResult<Json<History>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    query_history(&shared, &read, &params, HistoryScope::Tenant(tenant)).await
+    Ok(query_history(&shared, &read, &params, HistoryScope::Tenant(tenant)).await?)
 }
 
 /// Get the usage history of a service's machines, including replaced ones.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/history", tag = "services",
     operation_id = "of_service",
     params(ReadParams, HistoryParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
-    body = History))))]
+    body = schema::History))))]
 pub async fn for_service(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Json<History>> {
+) -> ApiResult<Json<History>> {
     let (tenant, name) = shared.resource(&read.caller, "service", &path)?;
-    query_history(&shared, &read, &params, HistoryScope::Service(tenant, name)).await
+    Ok(query_history(&shared, &read, &params, HistoryScope::Service(tenant, name)).await?)
 }
 
 /// Get the usage history of a machine across all nodes it has run on.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/history", tag = "machines",
     operation_id = "of_machine",
     params(ReadParams, HistoryParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
-    body = History))))]
+    body = schema::History))))]
 pub async fn for_machine(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Json<History>> {
+) -> ApiResult<Json<History>> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
-    query_history(&shared, &read, &params, HistoryScope::Machine(tenant, name)).await
+    Ok(query_history(&shared, &read, &params, HistoryScope::Machine(tenant, name)).await?)
 }

@@ -26,10 +26,10 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, Tagged};
+use crate::respond::{Accepted, ApiResult, Tagged};
 use crate::rights;
 #[cfg(test)]
-use crate::types::Operation;
+use crate::schema;
 use crate::types::{
     CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PrefetchImage, PullImage, parse_name,
 };
@@ -47,41 +47,42 @@ const BUFFERED_CHUNKS: usize = 16;
     params(ListParams, ReadParams, ("tenant" = String, Path),
         ("reference" = Option<String>, Query,
     description = "Only those of this name, here or in a registry: `nginx:1.27`")),
-    responses((status = 200, body = List<Image>))))]
+    responses((status = 200, body = schema::List<schema::Image>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     params: Params,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Image>>> {
+) -> ApiResult<Json<List<Image>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let reference = params.get::<String>("reference", "a name of an image")?;
-    let page = shared.backend.list_images(&read, &tenant, &query, reference.as_deref()).await?;
+    let page = shared.backends.image.list_images(&read, &tenant, &query, reference.as_deref()).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
 /// Pack files from this node's host into an image. Operators only, since it reads host files.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images", request_body = CreateImage,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images", request_body = schema::CreateImage,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Image))))]
+    responses((status = 201, body = schema::Image))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(image): JsonBody<CreateImage>,
-) -> Result<Tagged<Image>> {
+) -> ApiResult<Tagged<Image>> {
     rights::require_operator(&write.caller)?;
     let tenant = parse_name("tenant", &tenant)?;
     let (name, paths) = image.check()?;
-    match shared.backend.image_from_host(&write, &tenant, name, paths).await {
+    match shared.backends.image.image_from_host(&write, &tenant, name, paths).await {
         Ok(record) => Ok(Tagged::created(write.dry_run, record.revision, record.into())),
         Err(failure) => {
             let read = Read { caller: write.caller, linearizable: false };
-            Err(match shared.backend.status(&read).await {
+            Err(match shared.backends.status.status(&read).await {
                 Ok(status) => with_node_name(failure, &status.name),
                 Err(_) => failure,
-            })
+            }
+            .into())
         }
     }
 }
@@ -100,14 +101,14 @@ fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
 /// Get an image with its configuration, its origin and the nodes that have it.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<InspectedImage>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::InspectedImage>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<ItemResponse<InspectedImage>>> {
+) -> ApiResult<Tagged<ItemResponse<InspectedImage>>> {
     let (tenant, name) = shared.resource(&read.caller, "image", &path)?;
-    let one = shared.backend.image(&read, &tenant, &name).await?;
+    let one = shared.backends.image.image(&read, &tenant, &name).await?;
     Ok(Tagged::ok(one.item.image.revision, ItemResponse::of(one)))
 }
 
@@ -119,9 +120,9 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
-    shared.backend.delete_image(&write, &tenant, &name).await?;
+    shared.backends.image.delete_image(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -130,48 +131,48 @@ pub async fn delete(
 /// This node pulls it, and other nodes fetch it from this one. An unchanged image is not pulled again. Credentials are
 /// used for this pull only and are not stored.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/pull", tag = "images",
-    request_body = PullImage,
+    request_body = schema::PullImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn pull(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(pull): JsonBody<PullImage>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
-    Ok(Accepted(shared.backend.pull_image(&write, &tenant, &name, pull).await?.into()))
+    Ok(Accepted(shared.backends.image.pull_image(&write, &tenant, &name, pull).await?.into()))
 }
 
 /// Check the registry for a newer version of an image. The result is in `update_available`.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/check", tag = "images",
-    request_body = CheckImage,
+    request_body = schema::CheckImage,
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Image))))]
+    responses((status = 200, body = schema::Image))))]
 pub async fn check(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(check): JsonBody<CheckImage>,
-) -> Result<Json<Image>> {
+) -> ApiResult<Json<Image>> {
     let (tenant, name) = shared.resource(&read.caller, "image", &path)?;
-    Ok(Json(shared.backend.check_image(&read, &tenant, &name, check.login).await?))
+    Ok(Json(shared.backends.image.check_image(&read, &tenant, &name, check.login).await?))
 }
 
 /// Copy an image to nodes before a machine needs it there.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/prefetch", tag = "images",
-    request_body = PrefetchImage,
+    request_body = schema::PrefetchImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn prefetch(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<PrefetchImage>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
     rights::check_node_choice(&write.caller, !request.nodes.is_empty())?;
-    Ok(Accepted(shared.backend.prefetch_image(&write, &tenant, &name, request.nodes).await?.into()))
+    Ok(Accepted(shared.backends.image.prefetch_image(&write, &tenant, &name, request.nodes).await?.into()))
 }
 
 /// Get an image as an archive that Docker, podman and skopeo load: an OCI layout as a tar file.
@@ -182,10 +183,10 @@ pub async fn export(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "image", &path)?;
     let slot = shared.stream_slot(&read.caller)?;
-    let archive = shared.backend.export_image(&read, &tenant, &name).await?;
+    let archive = shared.backends.image.export_image(&read, &tenant, &name).await?;
     Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(while_authorized(archive, slot))).into_response())
 }
 
@@ -213,14 +214,14 @@ fn while_authorized(
     description = "Name of the image; without it, one that follows from its name in the archive"),
         ("image" = Option<String>, Query, description = "Which image of several: its name in the archive"),
         ("platform" = Option<String>, Query, description = "For another processor than the node's: `linux/arm64`")),
-    responses((status = 201, body = Image))))]
+    responses((status = 201, body = schema::Image))))]
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(tenant): PathParams<String>,
     body: Body,
-) -> Result<Tagged<Image>> {
+) -> ApiResult<Tagged<Image>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     let name = params.get::<String>("name", "a name")?.map(|name| parse_name("name", &name)).transpose()?;
     let import = ImportImage {
@@ -229,7 +230,7 @@ pub async fn import(
         platform: params.get("platform", "a platform")?,
     };
     let slot = shared.stream_slot(&write.caller)?;
-    let consume = |archive| slot.run(shared.backend.import_image(&write, &tenant, import, archive));
+    let consume = |archive| slot.run(shared.backends.image.import_image(&write, &tenant, import, archive));
     let record = stream_body(body, ARCHIVE_BYTES_MAX, consume).await?;
     Ok(Tagged::created(write.dry_run, record.revision, record.into()))
 }

@@ -5,54 +5,56 @@ use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::{ResourcePath, Shared};
-use crate::backend::{Query, Read, Result, Write};
+use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Tagged};
+#[cfg(test)]
+use crate::schema;
 use crate::types::{Certificate, Domain, List, PutCertificate};
 
 /// List the domains that route to a tenant's machines, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Domain>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Domain>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Domain>>> {
+) -> ApiResult<Json<List<Domain>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_domains(&read, &tenant, &query).await?;
+    let page = shared.backends.ingress.list_domains(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |domain| domain.domain.clone())))
 }
 
 /// List a tenant's certificates by domain, without their keys.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Certificate>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Certificate>))))]
 pub async fn list_certificates(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Certificate>>> {
+) -> ApiResult<Json<List<Certificate>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_certificates(&read, &tenant, &query).await?;
+    let page = shared.backends.ingress.list_certificates(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |certificate| certificate.domain.clone())))
 }
 
 /// Upload a certificate for a domain. The ingress then orders no other certificate for it.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
     operation_id = "give_certificate",
-    request_body = PutCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
-    responses((status = 200, body = Certificate))))]
+    request_body = schema::PutCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
+    responses((status = 200, body = schema::Certificate))))]
 pub async fn put_certificate(
     State(shared): State<Shared>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<PutCertificate>,
-) -> Result<Tagged<Certificate>> {
+) -> ApiResult<Tagged<Certificate>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let certificate = shared.backend.put_certificate(&write, &tenant, &domain, request).await?;
+    let certificate = shared.backends.ingress.put_certificate(&write, &tenant, &domain, request).await?;
     Ok(Tagged::ok(certificate.revision, certificate))
 }
 
@@ -64,9 +66,9 @@ pub async fn delete_certificate(
     State(shared): State<Shared>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    shared.backend.delete_certificate(&write, &tenant, &domain).await?;
+    shared.backends.ingress.delete_certificate(&write, &tenant, &domain).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

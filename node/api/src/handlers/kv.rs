@@ -13,11 +13,14 @@ use super::{ResourcePath, Shared};
 use crate::backend::{Caller, Read, Result, Write};
 use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
+use crate::respond::ApiResult;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{List, StoredKey};
 
 async fn store_request(shared: &Shared, caller: &Caller, path: ResourcePath, ask: KvRequestV1) -> Result<KvResponseV1> {
     let (tenant, name) = shared.resource(caller, "store", &path)?;
-    shared.backend.kv_request(&tenant, &name, ask).await
+    shared.backends.kv.kv_request(&tenant, &name, ask).await
 }
 
 /// Sends a write to the store. A dry run only validates it.
@@ -41,20 +44,20 @@ fn key(params: &Params) -> Result<String> {
         ("prefix" = Option<String>, Query, description = "Only keys that begin so"),
         ("limit" = Option<u32>, Query, description = "At most this many items, 1 to 1000"),
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the part before")),
-    responses((status = 200, body = List<StoredKey>))))]
+    responses((status = 200, body = schema::List<schema::StoredKey>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Json<List<StoredKey>>> {
+) -> ApiResult<Json<List<StoredKey>>> {
     let request = KvRequestV1::List {
         prefix: params.get("prefix", "a text")?.unwrap_or_default(),
         after: params.get("cursor", "a cursor")?,
         limit: params.get("limit", "1 to 1000")?.unwrap_or(LIST_MAX),
     };
     let KvResponseV1::Page(page) = store_request(&shared, &read.caller, path, request).await? else {
-        return Err(Failure::internal("another answer than a list"));
+        return Err(Failure::internal("another answer than a list").into());
     };
     let items = page.keys.into_iter().map(Into::into).collect();
     Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Vec::new(), partial: false }))
@@ -69,14 +72,14 @@ pub async fn get(
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (key, list_hint) = (key(&params)?, format!("smartnode app kv list {}", path.1));
     match store_request(&shared, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await? {
         KvResponseV1::Value(Some(value)) => {
             Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response())
         }
         // The default hint suggests lower case, but keys may contain upper case.
-        _ => Err(Failure::not_found("key", key).hint(list_hint)),
+        _ => Err(Failure::not_found("key", key).hint(list_hint).into()),
     }
 }
 
@@ -94,10 +97,11 @@ pub async fn put(
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     body: Bytes,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let expiry = params.get("ttl", "seconds")?.map(ExpiryV1::After);
     let metadata = params.get("metadata", "JSON")?;
-    change(&shared, &write, path, KvRequestV1::Put { key: key(&params)?, value: body.into(), metadata, expiry }).await
+    Ok(change(&shared, &write, path, KvRequestV1::Put { key: key(&params)?, value: body.into(), metadata, expiry })
+        .await?)
 }
 
 /// Delete a key if it exists.
@@ -110,8 +114,8 @@ pub async fn delete(
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
-    change(&shared, &write, path, KvRequestV1::Delete { key: key(&params)? }).await
+) -> ApiResult<StatusCode> {
+    Ok(change(&shared, &write, path, KvRequestV1::Delete { key: key(&params)? }).await?)
 }
 
 #[cfg(test)]

@@ -12,7 +12,10 @@ use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::respond::ApiResult;
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{
     BeginLogin, FinishLogin, LOOPBACK_REDIRECT, LoginMethods, LoginResult, PendingLogin, SetIngressLogin, Sso,
 };
@@ -34,79 +37,83 @@ fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Res
 
 /// List the available login methods.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins",
-    operation_id = "ways", responses((status = 200, body = LoginMethods))))]
+    operation_id = "ways", responses((status = 200, body = schema::LoginMethods))))]
 pub async fn methods(State(shared): State<Shared>) -> Json<LoginMethods> {
-    Json(LoginMethods { sso: shared.backend.has_sso() })
+    Json(LoginMethods { sso: shared.backends.login.has_sso() })
 }
 
 /// Start a login with the identity provider.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = BeginLogin,
-    responses((status = 200, body = PendingLogin), (status = 404, description = "There is no provider",
-    body = crate::types::Problem))))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = schema::BeginLogin,
+    responses((status = 200, body = schema::PendingLogin), (status = 404, description = "There is no provider",
+    body = schema::Problem))))]
 pub async fn begin(
     State(shared): State<Shared>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<BeginLogin>,
-) -> Result<Json<PendingLogin>> {
+) -> ApiResult<Json<PendingLogin>> {
     check_redirect_uri(&headers, request.redirect_uri.as_ref())?;
-    Ok(Json(shared.backend.begin_login(request).await?))
+    Ok(Json(shared.backends.login.begin_login(request).await?))
 }
 
 /// Finish a login, at any voter.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = FinishLogin,
-    responses((status = 200, body = LoginResult), (status = 404, description = "There is no provider",
-    body = crate::types::Problem))))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = schema::FinishLogin,
+    responses((status = 200, body = schema::LoginResult), (status = 404, description = "There is no provider",
+    body = schema::Problem))))]
 pub async fn finish(
     State(shared): State<Shared>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<FinishLogin>,
-) -> Result<Json<LoginResult>> {
+) -> ApiResult<Json<LoginResult>> {
     check_redirect_uri(&headers, request.redirect_uri.as_ref())?;
-    Ok(Json(shared.backend.finish_login(request).await?))
+    Ok(Json(shared.backends.login.finish_login(request).await?))
 }
 
 /// Get the identity provider.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sso", tag = "logins", params(ReadParams),
-    responses((status = 200, body = Sso), (status = 404, description = "There is none",
-    body = crate::types::Problem))))]
-pub async fn sso(State(shared): State<Shared>, read: Read) -> Result<Json<Sso>> {
+    responses((status = 200, body = schema::Sso), (status = 404, description = "There is none",
+    body = schema::Problem))))]
+pub async fn sso(State(shared): State<Shared>, read: Read) -> ApiResult<Json<Sso>> {
     rights::require_operator(&read.caller)?;
-    Ok(Json(shared.backend.sso(&read).await?))
+    Ok(Json(shared.backends.login.sso(&read).await?))
 }
 
 /// Set the identity provider, after fetching its configuration. Operators only.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = Sso, params(WriteParams),
+#[cfg_attr(test, utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = schema::Sso, params(WriteParams),
     responses((status = 204, description = "Set"))))]
-pub async fn set_sso(State(shared): State<Shared>, write: Write, JsonBody(sso): JsonBody<Sso>) -> Result<StatusCode> {
+pub async fn set_sso(
+    State(shared): State<Shared>,
+    write: Write,
+    JsonBody(sso): JsonBody<Sso>,
+) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
-    shared.backend.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)
+    Ok(shared.backends.login.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)?)
 }
 
 /// Delete the identity provider. Tokens from past logins stay valid. Operators only.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/sso", tag = "logins", params(WriteParams),
     responses((status = 204, description = "Deleted"), (status = 404, description = "There is none",
-    body = crate::types::Problem))))]
-pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> Result<StatusCode> {
+    body = schema::Problem))))]
+pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
-    shared.backend.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)
+    Ok(shared.backends.login.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)?)
 }
 
 /// Set who may access a domain through the ingress. The domain does not have to be in use yet.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains",
     operation_id = "set_door",
-    request_body = SetIngressLogin,
+    request_body = schema::SetIngressLogin,
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
-    body = SetIngressLogin))))]
+    body = schema::SetIngressLogin))))]
 pub async fn set_ingress_login(
     State(shared): State<Shared>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<SetIngressLogin>,
-) -> Result<Json<SetIngressLogin>> {
+) -> ApiResult<Json<SetIngressLogin>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     let parsed = Domain::parse(&domain).filter(|domain| domain.path.is_empty() && domain.port.is_none());
     let parsed = parsed.ok_or_else(|| Failure::invalid("domain", &domain, "the name of one host, without a path"))?;
-    shared.backend.set_ingress_login(&write, &tenant, &parsed.host, request.login).await?;
+    shared.backends.login.set_ingress_login(&write, &tenant, &parsed.host, request.login).await?;
     Ok(Json(request))
 }
 

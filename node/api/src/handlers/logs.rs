@@ -4,11 +4,14 @@ use axum::Json;
 use axum::extract::State;
 
 use super::Shared;
-use crate::backend::{LogSearch, Read, Result, Write};
+use crate::backend::{LogSearch, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::respond::ApiResult;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{LogMatches, LogRetention};
 
 /// Default and maximum number of lines in a response.
@@ -27,13 +30,13 @@ const TEXT_BYTES_MAX: usize = 1_024;
         ("until" = Option<String>, Query, description = "No lines from this moment on, written like `since`"),
         ("lines" = Option<u32>, Query, minimum = 1, maximum = 10_000,
     description = "So many of the newest; 1,000 without it")),
-    responses((status = 200, body = LogMatches))))]
+    responses((status = 200, body = schema::LogMatches))))]
 pub async fn search(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<LogMatches>> {
+) -> ApiResult<Json<LogMatches>> {
     const TIME_RULE: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
     let (tenant, rule) = (shared.tenant(&read.caller, &tenant)?, format!("1 to {}", LINE_LIMITS[1]));
     let search = LogSearch {
@@ -44,35 +47,35 @@ pub async fn search(
         limit: params.get("lines", &rule)?.unwrap_or(LINE_LIMITS[0]),
     };
     if !(1..=LINE_LIMITS[1]).contains(&search.limit) {
-        return Err(Failure::invalid("lines", search.limit, rule));
+        return Err(Failure::invalid("lines", search.limit, rule).into());
     }
     if search.text.len() > TEXT_BYTES_MAX {
-        return Err(Failure::invalid("search", search.text, format!("at most {TEXT_BYTES_MAX} bytes")));
+        return Err(Failure::invalid("search", search.text, format!("at most {TEXT_BYTES_MAX} bytes")).into());
     }
-    Ok(Json(shared.backend.search_logs(&read, &tenant, search).await?))
+    Ok(Json(shared.backends.log.search_logs(&read, &tenant, search).await?))
 }
 
 /// Get a tenant's log retention.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
-    params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention))))]
+    params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::LogRetention))))]
 pub async fn retention(
     State(shared): State<Shared>,
     read: Read,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<LogRetention>> {
-    Ok(Json(shared.backend.log_retention(&read, &shared.tenant(&read.caller, &tenant)?).await?))
+) -> ApiResult<Json<LogRetention>> {
+    Ok(Json(shared.backends.log.log_retention(&read, &shared.tenant(&read.caller, &tenant)?).await?))
 }
 
 /// Set a tenant's log retention. A tenant cannot change a value set by a parent tenant or an operator.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
-    request_body = LogRetention,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention))))]
+    request_body = schema::LogRetention,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::LogRetention))))]
 pub async fn set_retention(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(retention): JsonBody<LogRetention>,
-) -> Result<Json<LogRetention>> {
-    shared.backend.set_log_retention(&write, &shared.tenant(&write.caller, &tenant)?, retention).await?;
+) -> ApiResult<Json<LogRetention>> {
+    shared.backends.log.set_log_retention(&write, &shared.tenant(&write.caller, &tenant)?, retention).await?;
     Ok(Json(retention))
 }

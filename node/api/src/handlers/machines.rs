@@ -12,8 +12,10 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, Tagged};
+use crate::respond::{Accepted, ApiResult, Tagged};
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::*;
 use crate::waiting::{self, AwaitedState, Waiter};
 
@@ -23,65 +25,65 @@ fn tagged(view: MachineView) -> Tagged<Machine> {
 
 /// List a tenant's machines by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines", tag = "machines",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Machine>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Machine>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Machine>>> {
+) -> ApiResult<Json<List<Machine>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     rights::check_node_choice(&read.caller, query.node.is_some())?;
-    let page = shared.backend.list_machines(&read, &tenant, &query).await?;
+    let page = shared.backends.machine.list_machines(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
 /// Create and schedule a machine.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines", tag = "machines",
-    request_body = CreateMachine,
+    request_body = schema::CreateMachine,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Machine))))]
+    responses((status = 201, body = schema::Machine))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(machine): JsonBody<CreateMachine>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let pinned = resolve_node(&*shared.backend, &write.caller, machine.spec.node.as_ref()).await?;
+    let pinned = resolve_node(&*shared.backends.cluster, &write.caller, machine.spec.node.as_ref()).await?;
     let machine = machine.into_domain(pinned)?;
     check_host_name(&machine.name)?;
     if machine.spec.options.api {
-        return Err(Failure::invalid("api", true, "for machines of a service alone"));
+        return Err(Failure::invalid("api", true, "for machines of a service alone").into());
     }
     rights::check_privileges(&write.caller, &Default::default(), &machine.spec.options)?;
-    let view = shared.backend.create_machine(&write, &tenant, machine).await?;
+    let view = shared.backends.machine.create_machine(&write, &tenant, machine).await?;
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
 
 /// Get a machine. With `wait`, wait until it reaches that state (204 for `gone`).
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<Machine>), (status = 204, description = "Gone, as wanted"),
-        (status = 409, description = "It will not get there", body = Problem),
-        (status = 504, description = "Not yet", body = Problem))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Machine>), (status = 204, description = "Gone, as wanted"),
+        (status = 409, description = "It will not get there", body = schema::Problem),
+        (status = 504, description = "Not yet", body = schema::Problem))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
-    let backend = &*shared.backend;
+    let backends = &shared.backends;
     let respond = |one: crate::backend::One<MachineView>| {
         Tagged::ok(one.item.record.revision, ItemResponse::<Machine>::of(one)).into_response()
     };
     let Some(awaited) = params.get::<AwaitedState>("wait", "ready, running, stopped or gone")? else {
-        return Ok(respond(backend.machine(&read, &tenant, &name).await?));
+        return Ok(respond(backends.machine.machine(&read, &tenant, &name).await?));
     };
-    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
+    let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
-        let result = backend.machine(&read, &tenant, &name).await;
+        let result = backends.machine.machine(&read, &tenant, &name).await;
         if awaited == AwaitedState::Gone && waiting::is_gone(&result) {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
@@ -90,7 +92,7 @@ pub async fn inspect(
             None => {
                 // The machine may run before every node has tried to open its published ports.
                 if matches!(awaited, AwaitedState::Running | AwaitedState::Ready)
-                    && let Some(why) = backend.closed_ports(&one.item.record).await
+                    && let Some(why) = backends.machine.closed_ports(&one.item.record).await
                     && let Some(status) = &mut one.item.status
                 {
                     status.reason = Some(why);
@@ -107,34 +109,34 @@ pub async fn inspect(
 /// The response lists the changes that apply immediately and those that restart the machine. With `dry_run`, nothing is
 /// changed.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
-    request_body = UpdateMachine,
+    request_body = schema::UpdateMachine,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = UpdatedMachine))))]
+    responses((status = 200, body = schema::UpdatedMachine))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<UpdateMachine>,
-) -> Result<Tagged<UpdatedMachine>> {
+) -> ApiResult<Tagged<UpdatedMachine>> {
     let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
-    let attempt = |read, write| update::machine(&*shared.backend, (read, write), (&tenant, &name), &request);
-    update::retry_on_conflict(&write, attempt).await
+    let attempt = |read, write| update::machine(&shared.backends, (read, write), (&tenant, &name), &request);
+    Ok(update::retry_on_conflict(&write, attempt).await?)
 }
 
 async fn set_desired(shared: Shared, write: Write, path: ResourcePath, desired: model::Desired) -> Result<MachineView> {
     let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
-    shared.backend.set_desired(&write, &tenant, &name, desired).await
+    shared.backends.machine.set_desired(&write, &tenant, &name, desired).await
 }
 
 /// Delete a machine and its disk.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, description = "Its node destroys it", body = Machine))))]
+    responses((status = 202, description = "Its node destroys it", body = schema::Machine))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     let view = set_desired(shared, write, path, model::Desired::Deleted).await?;
     Ok(Tagged { status: StatusCode::ACCEPTED, revision: view.record.revision, body: view.into() })
 }
@@ -142,38 +144,38 @@ pub async fn delete(
 /// Start a machine.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/start", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine))))]
+    responses((status = 200, body = schema::Machine))))]
 pub async fn start(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     Ok(tagged(set_desired(shared, write, path, model::Desired::Running).await?))
 }
 
 /// Stop a machine and keep its disk.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine))))]
+    responses((status = 200, body = schema::Machine))))]
 pub async fn stop(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     Ok(tagged(set_desired(shared, write, path, model::Desired::Stopped).await?))
 }
 
 /// Restart a machine.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/restart", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine))))]
+    responses((status = 200, body = schema::Machine))))]
 pub async fn restart(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
-    Ok(tagged(shared.backend.restart(&write, &tenant, &name).await?))
+    Ok(tagged(shared.backends.machine.restart(&write, &tenant, &name).await?))
 }
 
 /// Move a machine to another node.
@@ -186,17 +188,17 @@ pub async fn restart(
 /// returns the original operation or, if that has expired, a new one that tracks the move. A request that failed before
 /// its move started is retried.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
-    request_body = MoveMachine, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    request_body = schema::MoveMachine, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 202, body = schema::Operation))))]
 pub async fn move_machine(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<MoveMachine>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
     rights::check_node_choice(&write.caller, request.to.is_some())?;
-    let view = shared.backend.move_machine(&write, &tenant, &name, &request).await?;
+    let view = shared.backends.migration.move_machine(&write, &tenant, &name, &request).await?;
     Ok(Accepted(view.into()))
 }
 
@@ -206,12 +208,12 @@ pub async fn move_machine(
 /// destination owns the machine.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine))))]
+    responses((status = 200, body = schema::Machine))))]
 pub async fn cancel_move(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
-    Ok(tagged(shared.backend.cancel_move(&write, &tenant, &name).await?))
+    Ok(tagged(shared.backends.migration.cancel_move(&write, &tenant, &name).await?))
 }

@@ -6,55 +6,57 @@ use axum::http::StatusCode;
 use fabric::model::firewall::Protocol;
 
 use super::{ResourcePath, Shared};
-use crate::backend::{Query, Read, Result, TraceProbe, Write};
+use crate::backend::{Query, Read, TraceProbe, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Tagged};
+#[cfg(test)]
+use crate::schema;
 use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network, Trace, parse_rules};
 
 /// List a tenant's networks by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Network>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Network>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Network>>> {
+) -> ApiResult<Json<List<Network>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_networks(&read, &tenant, &query).await?;
+    let page = shared.backends.network.list_networks(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
 /// Create a network.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/networks", tag = "networks",
-    request_body = CreateNetwork,
+    request_body = schema::CreateNetwork,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Network))))]
+    responses((status = 201, body = schema::Network))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(network): JsonBody<CreateNetwork>,
-) -> Result<Tagged<Network>> {
+) -> ApiResult<Tagged<Network>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let view = shared.backend.create_network(&write, &tenant, network.into_domain()?).await?;
+    let view = shared.backends.network.create_network(&write, &tenant, network.into_domain()?).await?;
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
 
 /// Get a network and its machines.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<Network>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Network>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<ItemResponse<Network>>> {
+) -> ApiResult<Tagged<ItemResponse<Network>>> {
     let (tenant, name) = shared.resource(&read.caller, "network", &path)?;
-    let one = shared.backend.network(&read, &tenant, &name).await?;
+    let one = shared.backends.network.network(&read, &tenant, &name).await?;
     Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
@@ -64,13 +66,13 @@ pub async fn inspect(
         ("to" = String, Query, description = "Name of another machine, or an address"),
         ("protocol" = Option<String>, Query, description = "`tcp`, `udp`, or without it `icmp`"),
         ("port" = Option<u16>, Query, description = "The target's port")),
-    responses((status = 200, body = Trace))))]
+    responses((status = 200, body = schema::Trace))))]
 pub async fn trace(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Json<Trace>> {
+) -> ApiResult<Json<Trace>> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let to: String = params.get("to", "a machine or an address")?.unwrap_or_default();
     let rule = "tcp, udp or icmp";
@@ -78,13 +80,13 @@ pub async fn trace(
         Some("tcp") => Protocol::Tcp,
         Some("udp") => Protocol::Udp,
         Some("icmp") | None => Protocol::Icmp,
-        Some(other) => return Err(Failure::invalid("protocol", other, rule)),
+        Some(other) => return Err(Failure::invalid("protocol", other, rule).into()),
     };
     let port = params.get::<u16>("port", "1 to 65535")?;
     if port.is_some() == (protocol == Protocol::Icmp) {
-        return Err(Failure::invalid("port", port.unwrap_or_default(), "the port of tcp or udp"));
+        return Err(Failure::invalid("port", port.unwrap_or_default(), "the port of tcp or udp").into());
     }
-    Ok(Json(shared.backend.trace(&read, &tenant, &name, &to, TraceProbe { protocol, port }).await?.into()))
+    Ok(Json(shared.backends.network.trace(&read, &tenant, &name, &to, TraceProbe { protocol, port }).await?.into()))
 }
 
 /// Delete a network that has no machines.
@@ -95,42 +97,44 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "network", &path)?;
-    shared.backend.delete_network(&write, &tenant, &name).await?;
+    shared.backends.network.delete_network(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Replace a network's firewall rules.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/firewall", tag = "networks",
     operation_id = "guard",
-    request_body = Firewall,
+    request_body = schema::Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Network))))]
+    responses((status = 200, body = schema::Network))))]
 pub async fn set_firewall(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(firewall): JsonBody<Firewall>,
-) -> Result<Tagged<Network>> {
+) -> ApiResult<Tagged<Network>> {
     let (tenant, name) = shared.resource(&write.caller, "network", &path)?;
-    let view = shared.backend.set_network_firewall(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
+    let view =
+        shared.backends.network.set_network_firewall(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
 
 /// Replace a machine's firewall rules.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/machines/{name}/firewall", tag = "networks",
     operation_id = "guard_machine",
-    request_body = Firewall,
+    request_body = schema::Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine))))]
+    responses((status = 200, body = schema::Machine))))]
 pub async fn set_machine_firewall(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(firewall): JsonBody<Firewall>,
-) -> Result<Tagged<Machine>> {
+) -> ApiResult<Tagged<Machine>> {
     let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
-    let view = shared.backend.set_machine_firewall(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
+    let view =
+        shared.backends.network.set_machine_firewall(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }

@@ -11,87 +11,87 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, Tagged};
+use crate::respond::{Accepted, ApiResult, Tagged};
 use crate::rights;
 #[cfg(test)]
-use crate::types::Operation;
+use crate::schema;
 use crate::types::{BalanceNodes, ItemResponse, List, Node, UpdateNode};
 
 /// List admitted nodes by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
-    responses((status = 200, body = List<Node>))))]
-pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Node>>> {
+    responses((status = 200, body = schema::List<schema::Node>))))]
+pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Node>>> {
     rights::check_cluster_read(&read.caller)?;
-    let page = shared.backend.list_nodes(&read, &query).await?;
+    let page = shared.backends.cluster.list_nodes(&read, &query).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
 /// Get a node by name or id.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}", tag = "nodes", params(ReadParams, ("node" = String,
     Path)),
-    responses((status = 200, body = ItemResponse<Node>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(node): PathParams<String>,
-) -> Result<Tagged<ItemResponse<Node>>> {
+) -> ApiResult<Tagged<ItemResponse<Node>>> {
     rights::check_cluster_read(&read.caller)?;
-    let one = shared.backend.node(&read, &node).await?;
+    let one = shared.backends.cluster.node(&read, &node).await?;
     Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
 /// Set a node's zone or labels. The node cannot override them afterwards.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/nodes/{node}", tag = "nodes", request_body = UpdateNode,
-    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = ItemResponse<Node>))))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/nodes/{node}", tag = "nodes", request_body = schema::UpdateNode,
+    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(update): JsonBody<UpdateNode>,
-) -> Result<Tagged<ItemResponse<Node>>> {
+) -> ApiResult<Tagged<ItemResponse<Node>>> {
     rights::require_operator(&write.caller)?;
-    let one = shared.backend.update_node(&write, &node, update).await?;
+    let one = shared.backends.node_admin.update_node(&write, &node, update).await?;
     Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
 /// Move the machines and volumes that a dedication has left outside their tenant's pool. No node is cordoned.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/relocate", tag = "nodes",
     params(WriteParams, ("node" = Option<String>, Query, description = "Move them only from this node")),
-    responses((status = 202, body = Operation))))]
-pub async fn relocate(State(shared): State<Shared>, write: Write, params: Params) -> Result<Accepted> {
+    responses((status = 202, body = schema::Operation))))]
+pub async fn relocate(State(shared): State<Shared>, write: Write, params: Params) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
     let node: Option<String> = params.get("node", "a name or id")?;
-    Ok(Accepted(shared.backend.relocate(&write, node.as_deref()).await?.into()))
+    Ok(Accepted(shared.backends.node_admin.relocate(&write, node.as_deref()).await?.into()))
 }
 
 async fn set_cordon(shared: Shared, write: Write, node: String, cordoned: bool) -> Result<Tagged<ItemResponse<Node>>> {
-    rights::check_node_write(&*shared.backend, &write.caller, &node).await?;
-    let one = shared.backend.cordon(&write, &node, cordoned).await?;
+    rights::check_node_write(&*shared.backends.cluster, &write.caller, &node).await?;
+    let one = shared.backends.cluster.cordon(&write, &node, cordoned).await?;
     Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
 /// Stop scheduling new machines on a node.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/cordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
-    responses((status = 200, body = ItemResponse<Node>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
 pub async fn cordon(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
-) -> Result<Tagged<ItemResponse<Node>>> {
-    set_cordon(shared, write, node, true).await
+) -> ApiResult<Tagged<ItemResponse<Node>>> {
+    Ok(set_cordon(shared, write, node, true).await?)
 }
 
 /// Resume scheduling machines on a node. This also stops a drain.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/uncordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
-    responses((status = 200, body = ItemResponse<Node>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
 pub async fn uncordon(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
-) -> Result<Tagged<ItemResponse<Node>>> {
-    set_cordon(shared, write, node, false).await
+) -> ApiResult<Tagged<ItemResponse<Node>>> {
+    Ok(set_cordon(shared, write, node, false).await?)
 }
 
 /// Cordon a node and move all its machines away, several at a time, as well as the volumes that no machine uses.
@@ -99,14 +99,14 @@ pub async fn uncordon(
 /// Uncordoning the node stops the drain. `moves` reports each machine; a dry run shows where it would currently go.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn drain(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
-) -> Result<Accepted> {
-    rights::check_node_write(&*shared.backend, &write.caller, &node).await?;
-    Ok(Accepted(shared.backend.drain(&write, &node).await?.into()))
+) -> ApiResult<Accepted> {
+    rights::check_node_write(&*shared.backends.cluster, &write.caller, &node).await?;
+    Ok(Accepted(shared.backends.migration.drain(&write, &node).await?.into()))
 }
 
 /// Balance load by moving machines from full nodes to empty ones, several at a time.
@@ -114,10 +114,10 @@ pub async fn drain(
 /// Nothing moves while the load is nearly even, so this is safe to repeat. Pinned machines never move, and exclusive
 /// ones move only as a last resort. `moves` lists the moves; with `dry_run`, the planned ones.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/balance", tag = "nodes", params(WriteParams), responses((status = 202,
-    body = Operation))))]
-pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accepted> {
+    body = schema::Operation))))]
+pub async fn balance(State(shared): State<Shared>, write: Write) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
-    Ok(Accepted(shared.backend.balance(&write).await?.into()))
+    Ok(Accepted(shared.backends.migration.balance(&write).await?.into()))
 }
 
 /// Enable or disable automatic balancing.
@@ -125,20 +125,20 @@ pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accep
 /// The cluster moves a few machines at a time, and none twice within an hour. `status` shows when it balances, or why
 /// it currently does not.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/balance", tag = "nodes",
-    operation_id = "balance_after", request_body = BalanceNodes,
+    operation_id = "balance_after", request_body = schema::BalanceNodes,
     params(WriteParams),
-    responses((status = 200, body = BalanceNodes))))]
+    responses((status = 200, body = schema::BalanceNodes))))]
 pub async fn set_auto_balance(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<BalanceNodes>,
-) -> Result<Json<BalanceNodes>> {
+) -> ApiResult<Json<BalanceNodes>> {
     rights::require_operator(&write.caller)?;
     // Validate here: for a repeated idempotency key the ledger returns the earlier result, regardless of the value.
     if let Some(after_ms) = request.after_ms.filter(|after_ms| !BALANCE_AFTER_MS.contains(after_ms)) {
-        return Err(Failure::invalid("after_ms", after_ms, "1 second to 1 day"));
+        return Err(Failure::invalid("after_ms", after_ms, "1 second to 1 day").into());
     }
-    shared.backend.balance_after(&write, request.after_ms).await?;
+    shared.backends.setting.balance_after(&write, request.after_ms).await?;
     Ok(Json(request))
 }
 
@@ -154,8 +154,8 @@ pub async fn remove(
     write: Write,
     params: Params,
     PathParams(node): PathParams<String>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
-    shared.backend.remove_node(&write, &node, params.flag("force", false)?).await?;
+    shared.backends.cluster.remove_node(&write, &node, params.flag("force", false)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -9,34 +9,36 @@ use crate::backend::{DeployOutcome, Query, Read, Result, Write};
 use crate::extract::{BulkBody, JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{DeployTimeoutParams, ListParams, ReadParams, WriteParams};
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Deployed, Tagged};
+#[cfg(test)]
+use crate::schema;
 use crate::types::*;
 
 /// List a tenant's projects by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects", tag = "projects",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Project>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Project>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Project>>> {
+) -> ApiResult<Json<List<Project>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_projects(&read, &tenant, &query).await?;
+    let page = shared.backends.deployment.list_projects(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |project| project.name.clone())))
 }
 
 /// Get a project with its resolved compose file.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<Project>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Project>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<ItemResponse<Project>>> {
+) -> ApiResult<Tagged<ItemResponse<Project>>> {
     let tenant = shared.tenant(&read.caller, &path.0)?;
-    let one = shared.backend.project(&read, &tenant, &path.1).await?;
+    let one = shared.backends.deployment.project(&read, &tenant, &path.1).await?;
     Ok(Tagged::ok(one.item.revision, ItemResponse::of(one)))
 }
 
@@ -48,7 +50,7 @@ async fn change(
     change: ProjectChange,
 ) -> Result<DeployOutcome> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
-    shared.backend.change_project(&write, (&tenant, &path.1), change, params.deploy_timeout()?).await
+    shared.backends.deployment.change_project(&write, (&tenant, &path.1), change, params.deploy_timeout()?).await
 }
 
 /// Create or update a project from a compose file.
@@ -56,60 +58,60 @@ async fn change(
 /// This node validates the request, then the cluster runs the operation, even if this node fails. Any running operation
 /// of the project is cancelled.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
-    request_body = PutProject,
+    request_body = schema::PutProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     BulkBody(request): BulkBody<PutProject>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, ProjectChange::Up(Box::new(request))).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, ProjectChange::Up(Box::new(request))).await?))
 }
 
 /// Roll a project back to an earlier version. Volumes keep their content.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/rollback", tag = "projects",
-    request_body = RollBackProject,
+    request_body = schema::RollBackProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RollBackProject>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, ProjectChange::RollBack(request)).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, ProjectChange::RollBack(request)).await?))
 }
 
 /// Take a project down, optionally deleting its volumes.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/down", tag = "projects",
-    request_body = DownProject,
+    request_body = schema::DownProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn down(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     BulkBody(request): BulkBody<DownProject>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, ProjectChange::Down(request)).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, ProjectChange::Down(request)).await?))
 }
 
 /// Take a project down and keep its volumes.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<DeployOutcome> {
-    change(shared, write, params, path, ProjectChange::Down(DownProject::default())).await
+) -> ApiResult<Deployed> {
+    Ok(Deployed(change(shared, write, params, path, ProjectChange::Down(DownProject::default())).await?))
 }
 
 /// Stream the logs of a project's current machines as JSON lines.
@@ -119,12 +121,12 @@ pub async fn delete(
         ("since" = Option<String>, Query, description = "No lines from before, as for the log of a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
 pub async fn logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
-    super::streams::logs_by_label(&shared, &read, &params, &path, "project").await
+) -> ApiResult<Response> {
+    Ok(super::streams::logs_by_label(&shared, &read, &params, &path, "project").await?)
 }

@@ -9,38 +9,41 @@ use crate::backend::{Query, Read, Result, Write};
 use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::respond::ApiResult;
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{
     CreateVpnClient, FloatingAddress, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name,
 };
 
 /// List a tenant's VPN clients by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<VpnClient>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::VpnClient>))))]
 pub async fn list_clients(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<VpnClient>>> {
+) -> ApiResult<Json<List<VpnClient>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_vpn_clients(&read, &tenant, &query).await?;
+    let page = shared.backends.connectivity.list_vpn_clients(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |client| client.name.clone())))
 }
 
 /// Give a laptop or phone access to a network through WireGuard.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
-    request_body = CreateVpnClient,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = VpnClient))))]
+    request_body = schema::CreateVpnClient,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::VpnClient))))]
 pub async fn create_client(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(client): JsonBody<CreateVpnClient>,
-) -> Result<Json<VpnClient>> {
+) -> ApiResult<Json<VpnClient>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     rights::check_node_choice(&write.caller, !client.gateways.is_empty())?;
-    Ok(Json(shared.backend.create_vpn_client(&write, &tenant, client).await?))
+    Ok(Json(shared.backends.connectivity.create_vpn_client(&write, &tenant, client).await?))
 }
 
 /// Revoke a VPN client. A `member` can revoke only the clients that it created.
@@ -51,25 +54,25 @@ pub async fn delete_client(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "vpn", &path)?;
-    shared.backend.delete_vpn_client(&write, &tenant, &name).await?;
+    shared.backends.connectivity.delete_vpn_client(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Create a floating address or change its machines. It is listed with its network.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
-    request_body = PutFloating,
+    request_body = schema::PutFloating,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
-    body = FloatingAddress))))]
+    body = schema::FloatingAddress))))]
 pub async fn put_floating(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(floating): JsonBody<PutFloating>,
-) -> Result<Json<FloatingAddress>> {
+) -> ApiResult<Json<FloatingAddress>> {
     let (tenant, name) = shared.resource(&write.caller, "floating", &path)?;
-    Ok(Json(shared.backend.put_floating(&write, &tenant, &name, floating).await?))
+    Ok(Json(shared.backends.connectivity.put_floating(&write, &tenant, &name, floating).await?))
 }
 
 /// Delete a floating address.
@@ -80,28 +83,28 @@ pub async fn delete_floating(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "floating", &path)?;
-    shared.backend.delete_floating(&write, &tenant, &name).await?;
+    shared.backends.connectivity.delete_floating(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Replace the routes of a network.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/routes", tag = "networks",
-    request_body = SetRoutes,
+    request_body = schema::SetRoutes,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
-    body = NetworkReach))))]
+    body = schema::NetworkReach))))]
 pub async fn set_routes(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(routes): JsonBody<SetRoutes>,
-) -> Result<Json<NetworkReach>> {
+) -> ApiResult<Json<NetworkReach>> {
     let (tenant, name) = shared.resource(&write.caller, "network", &path)?;
     let parse = |text: &String| {
         let (owner, network) = text.split_once('/').unwrap_or((tenant.as_str(), text));
         Ok((parse_name("to", owner)?, parse_name("to", network)?))
     };
     let to = routes.to.iter().map(parse).collect::<Result<_>>()?;
-    Ok(Json(shared.backend.set_routes(&write, &tenant, &name, to).await?))
+    Ok(Json(shared.backends.connectivity.set_routes(&write, &tenant, &name, to).await?))
 }

@@ -7,12 +7,14 @@ use fabric::model::Name;
 
 use super::disks::check;
 use super::{ResourcePath, Shared};
-use crate::backend::{Query, Read, Result, Write};
+use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::Accepted;
+use crate::respond::{Accepted, ApiResult};
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetainedVolume, RetainedVolume, parse_name};
@@ -20,47 +22,47 @@ use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetain
 /// List retained volumes, such as deleted ones, by tenant and volume.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/kept-volumes", tag = "volumes",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only those of this tenant")),
-    responses((status = 200, body = List<RetainedVolume>))))]
+    responses((status = 200, body = schema::List<schema::RetainedVolume>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     params: Params,
-) -> Result<Json<List<RetainedVolume>>> {
+) -> ApiResult<Json<List<RetainedVolume>>> {
     check(&read.caller)?;
     let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
-    let page = shared.backend.list_retained(&read, &query, tenant.as_ref()).await?;
+    let page = shared.backends.retained.list_retained(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::of(page, RetainedVolume::key)))
 }
 
 /// Adopt the volumes in a former node's data directory on this host as retained volumes. Operators only.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = AdoptVolumes,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = schema::AdoptVolumes,
     params(WriteParams),
-    responses((status = 200, body = AdoptedVolumes))))]
+    responses((status = 200, body = schema::AdoptedVolumes))))]
 pub async fn adopt(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<AdoptVolumes>,
-) -> Result<Json<AdoptedVolumes>> {
+) -> ApiResult<Json<AdoptedVolumes>> {
     rights::require_operator(&write.caller)?;
-    let volumes = shared.backend.adopt_volumes(&write, &request.directory).await?;
+    let volumes = shared.backends.retained.adopt_volumes(&write, &request.directory).await?;
     Ok(Json(AdoptedVolumes { volumes }))
 }
 
 /// Restore retained data to an existing or new volume. The volume's current data is retained in its place.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes/{id}/restore", tag = "volumes",
-    request_body = RestoreRetainedVolume,
+    request_body = schema::RestoreRetainedVolume,
     params(WriteParams, ("id" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
     JsonBody(request): JsonBody<RestoreRetainedVolume>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     check(&write.caller)?;
     let to = request.to.map(|to| parse_name("to", &to)).transpose()?;
-    Ok(Accepted(shared.backend.restore_retained(&write, &id, to.as_ref()).await?.into()))
+    Ok(Accepted(shared.backends.retained.restore_retained(&write, &id, to.as_ref()).await?.into()))
 }
 
 /// Delete a retained volume.
@@ -71,26 +73,26 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     check(&write.caller)?;
-    shared.backend.delete_retained(&write, &id).await?;
+    shared.backends.retained.delete_retained(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Move an unused volume to another node. A volume in use moves with its machine.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/move", tag = "volumes",
-    request_body = MoveVolume,
+    request_body = schema::MoveVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn move_volume(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<MoveVolume>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
     rights::check_node_choice(&write.caller, request.to.is_some())?;
-    Ok(Accepted(shared.backend.move_volume(&write, &tenant, &name, request.to.as_deref()).await?.into()))
+    Ok(Accepted(shared.backends.retained.move_volume(&write, &tenant, &name, request.to.as_deref()).await?.into()))
 }
 
 #[cfg(test)]

@@ -5,39 +5,41 @@ use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::{ResourcePath, Shared};
-use crate::backend::{Query, Read, Result, Write};
+use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Tagged};
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{ItemResponse, List, RotatedSecrets, Secret, SetSecret};
 
 /// List a tenant's secrets by name, without their values.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Secret>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Secret>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Secret>>> {
+) -> ApiResult<Json<List<Secret>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_secrets(&read, &tenant, &query).await?;
+    let page = shared.backends.secret.list_secrets(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |secret| secret.name.clone())))
 }
 
 /// Get a secret without its value.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<Secret>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Secret>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<ItemResponse<Secret>>> {
+) -> ApiResult<Tagged<ItemResponse<Secret>>> {
     let (tenant, name) = shared.resource(&read.caller, "secret", &path)?;
-    let one = shared.backend.secret(&read, &tenant, &name).await?;
+    let one = shared.backends.secret.secret(&read, &tenant, &name).await?;
     Ok(Tagged::ok(one.item.revision, ItemResponse::of(one)))
 }
 
@@ -45,17 +47,17 @@ pub async fn inspect(
 ///
 /// Machines keep the value that they were created with. To apply the new value, set the secret in their spec again.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
-    request_body = SetSecret,
+    request_body = schema::SetSecret,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Secret))))]
+    responses((status = 200, body = schema::Secret))))]
 pub async fn set(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<SetSecret>,
-) -> Result<Tagged<Secret>> {
+) -> ApiResult<Tagged<Secret>> {
     let (tenant, name) = shared.resource(&write.caller, "secret", &path)?;
-    let secret = shared.backend.set_secret(&write, &tenant, &name, request.bytes()?).await?;
+    let secret = shared.backends.secret.set_secret(&write, &tenant, &name, request.bytes()?).await?;
     Ok(Tagged::ok(secret.revision, secret))
 }
 
@@ -67,18 +69,18 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "secret", &path)?;
-    shared.backend.delete_secret(&write, &tenant, &name).await?;
+    shared.backends.secret.delete_secret(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Encrypt all secrets of the cluster with a new key. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/secrets/rotate", tag = "secrets", params(WriteParams),
-    responses((status = 200, body = RotatedSecrets))))]
-pub async fn rotate(State(shared): State<Shared>, write: Write) -> Result<Json<RotatedSecrets>> {
+    responses((status = 200, body = schema::RotatedSecrets))))]
+pub async fn rotate(State(shared): State<Shared>, write: Write) -> ApiResult<Json<RotatedSecrets>> {
     rights::require_operator(&write.caller)?;
-    Ok(Json(shared.backend.rotate_secrets(&write).await?))
+    Ok(Json(shared.backends.secret.rotate_secrets(&write).await?))
 }
 
 #[cfg(test)]

@@ -7,27 +7,30 @@ use axum::response::{IntoResponse, Response};
 use fabric::model::{self, Name, ServiceChange, ServiceSpecUpdate};
 
 use super::{ResourcePath, Shared, resolve_node, update};
-use crate::backend::{Backend, Query, Read, Result, Write};
+use crate::backend::{Query, Read, Result, Write};
+use crate::backends::Backends;
 use crate::extract::{JsonBody, Params, PathParams, invalid_json};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Tagged};
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::*;
 use crate::waiting::Waiter;
 
 /// List a tenant's services by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Service>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Service>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Service>>> {
+) -> ApiResult<Json<List<Service>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_services(&read, &tenant, &query).await?;
+    let page = shared.backends.service.list_services(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
 
@@ -35,45 +38,45 @@ pub async fn list(
 ///
 /// Its machines are created in the background and kept at the requested count.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services", tag = "services",
-    request_body = CreateService,
+    request_body = schema::CreateService,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Service))))]
+    responses((status = 201, body = schema::Service))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(service): JsonBody<CreateService>,
-) -> Result<Tagged<Service>> {
+) -> ApiResult<Tagged<Service>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let pinned = resolve_node(&*shared.backend, &write.caller, service.spec.machine.node.as_ref()).await?;
+    let pinned = resolve_node(&*shared.backends.cluster, &write.caller, service.spec.machine.node.as_ref()).await?;
     let (name, spec) = service.into_domain(pinned)?;
     check_host_name(&name)?;
     rights::check_privileges(&write.caller, &Default::default(), &spec.machine.options)?;
-    let view = shared.backend.create_service(&write, &tenant, &name, spec).await?;
+    let view = shared.backends.service.create_service(&write, &tenant, &name, spec).await?;
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
 
 /// Get a service. With `wait=ready`, wait until all its machines match the spec or its job has run.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<Service>),
-        (status = 409, description = "It will not get there", body = Problem),
-        (status = 504, description = "Not yet", body = Problem))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Service>),
+        (status = 409, description = "It will not get there", body = schema::Problem),
+        (status = 504, description = "Not yet", body = schema::Problem))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "service", &path)?;
-    let backend = &*shared.backend;
+    let backends = &shared.backends;
     let wait: Option<String> = params.get("wait", "ready")?;
     if let Some(other) = wait.as_ref().filter(|wait| *wait != "ready") {
-        return Err(Failure::invalid("wait", other, "ready"));
+        return Err(Failure::invalid("wait", other, "ready").into());
     }
-    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
+    let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
-        let one = backend.service(&read, &tenant, &name).await?;
+        let one = backends.service.service(&read, &tenant, &name).await?;
         let revision = one.item.record.revision;
         let response = ItemResponse::<Service>::of(one);
         let pending = if wait.is_some() { pending_reason(&response.item)? } else { None };
@@ -128,28 +131,28 @@ pub fn pending_reason(service: &Service) -> Result<Option<String>> {
 /// The response lists the changes that apply immediately and those that replace its machines. With `dry_run`, nothing
 /// is changed.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
-    request_body = UpdateService,
+    request_body = schema::UpdateService,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = UpdatedService))))]
+    responses((status = 200, body = schema::UpdatedService))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<UpdateService>,
-) -> Result<Tagged<UpdatedService>> {
+) -> ApiResult<Tagged<UpdatedService>> {
     let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
-    let attempt = |read, write| try_update(&*shared.backend, (read, write), (&tenant, &name), &request);
-    update::retry_on_conflict(&write, attempt).await
+    let attempt = |read, write| try_update(&shared.backends, (read, write), (&tenant, &name), &request);
+    Ok(update::retry_on_conflict(&write, attempt).await?)
 }
 
 /// Merges the request into the current spec and writes the result.
 async fn try_update(
-    backend: &dyn Backend,
+    backends: &Backends,
     (read, write): (Read, Write),
     (tenant, name): (&Name, &Name),
     update: &UpdateService,
 ) -> Result<Tagged<UpdatedService>> {
-    let before = backend.service(&read, tenant, name).await?.item;
+    let before = backends.service.service(&read, tenant, name).await?.item;
     let record = before.record.clone();
     let current = Service::from(before).spec;
     let desired = update.applied_to(&current).map_err(|error| invalid_json(&error))?;
@@ -157,7 +160,7 @@ async fn try_update(
     rights::check_service_fields(&write.caller, changes.at_once.iter().chain(&changes.by_replacement))?;
     let pinned = match desired.machine.node == current.machine.node {
         true => record.spec.machine.pinned,
-        false => resolve_node(backend, &write.caller, desired.machine.node.as_ref()).await?,
+        false => resolve_node(&*backends.cluster, &write.caller, desired.machine.node.as_ref()).await?,
     };
     let mut spec: model::ServiceSpec = desired.into_domain(&record.name, pinned)?;
     // Keep the fields of the old spec that the API does not show.
@@ -166,7 +169,7 @@ async fn try_update(
     rights::check_privileges(&write.caller, &record.spec.machine.options, &spec.machine.options)?;
     let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
     let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: update.pull }));
-    let after = backend.change_service(&write, tenant, name, change).await?;
+    let after = backends.service.change_service(&write, tenant, name, change).await?;
     if after.record.image != record.image && !changes.by_replacement.iter().any(|field| field == "image") {
         changes.by_replacement.push("image".to_owned());
     }
@@ -175,34 +178,34 @@ async fn try_update(
 
 async fn change(shared: Shared, write: Write, path: ResourcePath, change: ServiceChange) -> Result<Tagged<Service>> {
     let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
-    let view = shared.backend.change_service(&write, &tenant, &name, change).await?;
+    let view = shared.backends.service.change_service(&write, &tenant, &name, change).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
 
 /// Roll a service back to an earlier machine template.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rollback", tag = "services",
-    request_body = RollBackService, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Service))))]
+    request_body = schema::RollBackService, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 200, body = schema::Service))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RollBackService>,
-) -> Result<Tagged<Service>> {
+) -> ApiResult<Tagged<Service>> {
     let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
-    let attempt = |read, write| try_roll_back(&*shared.backend, (read, write), (&tenant, &name), request.to);
-    update::retry_on_conflict(&write, attempt).await
+    let attempt = |read, write| try_roll_back(&shared.backends, (read, write), (&tenant, &name), request.to);
+    Ok(update::retry_on_conflict(&write, attempt).await?)
 }
 
 /// Rolls back to an earlier template only if the caller may make the resulting changes. For example, an operator may
 /// have removed a device since then.
 async fn try_roll_back(
-    backend: &dyn Backend,
+    backends: &Backends,
     (read, write): (Read, Write),
     (tenant, name): (&Name, &Name),
     to: Option<u64>,
 ) -> Result<Tagged<Service>> {
-    let before = backend.service(&read, tenant, name).await?.item;
+    let before = backends.service.service(&read, tenant, name).await?.item;
     let (record, current) = (before.record.clone(), Service::from(before));
     let mut earlier = record.history.iter().zip(current.history);
     if let Some((template, ServiceTemplate { machine, .. })) =
@@ -216,20 +219,20 @@ async fn try_roll_back(
         rights::check_privileges(&write.caller, &record.spec.machine.options, &template.machine.options)?;
     }
     let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
-    let after = backend.change_service(&write, tenant, name, ServiceChange::RollBack(to)).await?;
+    let after = backends.service.change_service(&write, tenant, name, ServiceChange::RollBack(to)).await?;
     Ok(Tagged::ok(after.record.revision, after.into()))
 }
 
 /// Resume a paused update.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/resume", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Service))))]
+    responses((status = 200, body = schema::Service))))]
 pub async fn resume(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Service>> {
-    change(shared, write, path, ServiceChange::Resume).await
+) -> ApiResult<Tagged<Service>> {
+    Ok(change(shared, write, path, ServiceChange::Resume).await?)
 }
 
 /// Revoke the token of a service and issue a new one.
@@ -237,25 +240,25 @@ pub async fn resume(
 /// A rolling update replaces the machines, which read the token when they start.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rotate-token", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Service))))]
+    responses((status = 200, body = schema::Service))))]
 pub async fn rotate_token(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Service>> {
-    change(shared, write, path, ServiceChange::RotateToken).await
+) -> ApiResult<Tagged<Service>> {
+    Ok(change(shared, write, path, ServiceChange::RotateToken).await?)
 }
 
 /// Run a job once, now.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/run", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Service))))]
+    responses((status = 200, body = schema::Service))))]
 pub async fn run(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<Service>> {
-    change(shared, write, path, ServiceChange::Run).await
+) -> ApiResult<Tagged<Service>> {
+    Ok(change(shared, write, path, ServiceChange::Run).await?)
 }
 
 /// Delete a service and its machines.
@@ -266,9 +269,9 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
-    shared.backend.delete_service(&write, &tenant, &name).await?;
+    shared.backends.service.delete_service(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -10,6 +10,9 @@ use super::Shared;
 use crate::backend::{Caller, Read, Result, Rights};
 use crate::failure::Failure;
 use crate::limits::{SESSION_CODE_TTL, SESSION_TTL};
+use crate::respond::ApiResult;
+#[cfg(test)]
+use crate::schema;
 use crate::sessions::Credential;
 use crate::types::{NewSession, SessionCode};
 
@@ -21,7 +24,7 @@ pub fn no_console_on_worker() -> Failure {
 
 /// The key under which a caller's sessions are counted.
 fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
-    if shared.backend.root().rights != Rights::Operator {
+    if shared.backends.auth.root().rights != Rights::Operator {
         return Err(no_console_on_worker());
     }
     match caller.session {
@@ -34,12 +37,12 @@ fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
 /// Create a one-time code that starts a browser session with the caller's permissions.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions",
     operation_id = "make_code", responses((status = 200,
-    body = SessionCode))))]
+    body = schema::SessionCode))))]
 pub async fn create_code(
     State(shared): State<Shared>,
     read: Read,
     Extension(credential): Extension<Credential>,
-) -> Result<Json<SessionCode>> {
+) -> ApiResult<Json<SessionCode>> {
     let address = shared.address.clone().filter(|_| read.caller.from.is_none());
     let code = shared.sessions.create_code(credential, holder(&shared, &read.caller)?);
     Ok(Json(SessionCode { code, ttl_ms: SESSION_CODE_TTL.as_millis() as u64, address }))
@@ -48,13 +51,13 @@ pub async fn create_code(
 /// Start a session with the token or code in `Authorization`. Later requests to this node need the session's cookie and
 /// key.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/session", tag = "sessions", responses((status = 200,
-    body = NewSession))))]
+    body = schema::NewSession))))]
 pub async fn begin(
     State(shared): State<Shared>,
     read: Read,
     Extension(credential): Extension<Credential>,
     headers: HeaderMap,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     // A proxy may have terminated TLS.
     let is_https = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
     let (key, cookie) = shared.sessions.begin(credential, holder(&shared, &read.caller)?, is_https);

@@ -7,47 +7,55 @@ use axum::http::StatusCode;
 use super::Shared;
 #[cfg(test)]
 use super::TenantScope;
-use crate::backend::{Query, Read, Result, Write};
+use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::respond::ApiResult;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{Alarms, List, MuteAlarms, PutSink, Sink, parse_name};
 
 /// List sinks without their secrets. Operators also see the sinks of all tenants.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, TenantScope),
-    responses((status = 200, body = List<Sink>))))]
-pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params: Params) -> Result<Json<List<Sink>>> {
+    responses((status = 200, body = schema::List<schema::Sink>))))]
+pub async fn list(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    params: Params,
+) -> ApiResult<Json<List<Sink>>> {
     let tenant = shared.scope(&read.caller, &params)?;
-    let page = shared.backend.list_sinks(&read, tenant.as_ref(), &query).await?;
+    let page = shared.backends.sink.list_sinks(&read, tenant.as_ref(), &query).await?;
     Ok(Json(List::of(page, |sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name))))
 }
 
 /// Create a sink, which receives events from now on. A replaced sink resumes at its previous position with a new
 /// secret.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = PutSink,
-    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = Sink))))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = schema::PutSink,
+    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = schema::Sink))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(name): PathParams<String>,
     JsonBody(sink): JsonBody<PutSink>,
-) -> Result<Json<Sink>> {
+) -> ApiResult<Json<Sink>> {
     let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
-    Ok(Json(shared.backend.put_sink(&write, tenant.as_ref(), &name, sink).await?))
+    Ok(Json(shared.backends.sink.put_sink(&write, tenant.as_ref(), &name, sink).await?))
 }
 
 /// Send a test message to a sink. It is delivered once `sent_to` reaches the `revision` in this response.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
-    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = Sink))))]
+    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = schema::Sink))))]
 pub async fn test(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(name): PathParams<String>,
-) -> Result<Json<Sink>> {
+) -> ApiResult<Json<Sink>> {
     let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
-    Ok(Json(shared.backend.test_sink(&write, tenant.as_ref(), &name).await?))
+    Ok(Json(shared.backends.sink.test_sink(&write, tenant.as_ref(), &name).await?))
 }
 
 /// Delete a sink.
@@ -58,30 +66,30 @@ pub async fn delete(
     write: Write,
     params: Params,
     PathParams(name): PathParams<String>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
-    shared.backend.delete_sink(&write, tenant.as_ref(), &name).await?;
+    shared.backends.sink.delete_sink(&write, tenant.as_ref(), &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// List active alarms and mutes.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, TenantScope),
-    responses((status = 200, body = Alarms))))]
-pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Alarms>> {
+    responses((status = 200, body = schema::Alarms))))]
+pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<Alarms>> {
     let tenant = shared.scope(&read.caller, &params)?;
-    Ok(Json(shared.backend.alarms(&read, tenant.as_ref()).await?))
+    Ok(Json(shared.backends.sink.alarms(&read, tenant.as_ref()).await?))
 }
 
 /// Mute new alarms for a period, or unmute them.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = MuteAlarms,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = schema::MuteAlarms,
     params(WriteParams, TenantScope), responses((status = 204, description = "Done"))))]
 pub async fn mute(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     JsonBody(mute): JsonBody<MuteAlarms>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let tenant = shared.scope(&write.caller, &params)?;
-    shared.backend.mute(&write, tenant.as_ref(), mute).await?;
+    shared.backends.sink.mute(&write, tenant.as_ref(), mute).await?;
     Ok(StatusCode::NO_CONTENT)
 }

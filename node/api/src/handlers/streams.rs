@@ -30,21 +30,21 @@ use tokio_util::io::InspectWriter;
 use utoipa::IntoParams;
 
 use super::{ResourcePath, Shared, StreamSlot};
-use crate::backend::{Backend, Caller, Duplex, EventView, LogQuery, Read, Result, Rights};
+use crate::backend::{Caller, ClusterBackend, Duplex, EventView, LogQuery, Read, Result, Rights};
+use crate::backends::Backends;
 #[cfg(test)]
 use crate::extract::ReadParams;
 use crate::extract::{JsonBody, Params, PathParams};
 use crate::failure::Failure;
+use crate::frames::UPGRADE_PROTOCOL;
 use crate::limits::MERGED_LOGS_MAX;
 use crate::limits::{FORWARD_DRAIN_TIMEOUT, FORWARD_POLL_INTERVAL};
 use crate::redact::{self, Redaction};
+use crate::respond::ApiResult;
 use crate::rights;
 #[cfg(test)]
-use crate::types::Problem;
+use crate::schema;
 use crate::types::{CopyFiles, Event, Exec, LogLine, TimeArg};
-
-/// The protocol that `exec` and the like switch to.
-pub const UPGRADE_PROTOCOL: &str = "smartnode-stream";
 
 #[cfg(test)]
 #[derive(Debug, IntoParams)]
@@ -65,46 +65,46 @@ struct UpgradeParams {
         ("tenant" = Option<String>, Query, description = "Only events of this tenant and those below it"),
         ("Last-Event-ID" = Option<String>, Header, description = "The same as `since`, as browsers send it")),
     responses(
-        (status = 200, description = "Each has an `Event` as data", body = Event, content_type = "text/event-stream"),
-        (status = 410, description = "The cursor is too old", body = Problem))))]
+        (status = 200, description = "Each has an `Event` as data", body = schema::Event, content_type = "text/event-stream"),
+        (status = 410, description = "The cursor is too old", body = schema::Problem))))]
 pub async fn events(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     headers: HeaderMap,
-) -> Result<Sse<impl Stream<Item = std::result::Result<SseEvent, Infallible>>>> {
+) -> ApiResult<Sse<impl Stream<Item = std::result::Result<SseEvent, Infallible>>>> {
     let StreamSlot { permit, revoked } = shared.event_stream_slot(&read.caller)?;
     let last_id = headers.get("last-event-id").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let since = last_id.or(params.get::<String>("since", "a cursor")?).filter(|cursor| !cursor.is_empty());
     let tenant_filter = params.get::<Name>("tenant", "the name of a tenant")?;
     if let Some(tenant) = &tenant_filter {
-        rights::check_tenant(&*shared.backend, &read.caller, tenant)?;
+        rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?;
     }
     let recent = params.get::<u32>("recent", "a number of events")?.map_or(usize::MAX, |recent| recent as usize);
-    let events = shared.backend.events(since, recent, params.flag("follow", true)?).await?;
-    let backend = shared.backend.clone();
+    let events = shared.backends.event.events(since, recent, params.flag("follow", true)?).await?;
+    let backends = shared.backends.clone();
     let caller = read.caller;
-    let within = |backend: &dyn Backend, tenant: &Option<Name>, root: &Name| {
-        tenant.as_ref().is_some_and(|tenant| tenant == root || backend.is_below(tenant, root))
+    let within = |backends: &Backends, tenant: &Option<Name>, root: &Name| {
+        tenant.as_ref().is_some_and(|tenant| tenant == root || backends.auth.is_below(tenant, root))
     };
     let visible = move |tenant: &Option<Name>, caller: &Caller| match (tenant, &caller.rights) {
-        _ if tenant_filter.as_ref().is_some_and(|root| !within(&*backend, tenant, root)) => false,
+        _ if tenant_filter.as_ref().is_some_and(|root| !within(&backends, tenant, root)) => false,
         (_, Rights::Operator) => true,
         (None, Rights::Node(_)) => true,
-        (Some(tenant), _) => rights::check_tenant(&*backend, caller, tenant).is_ok(),
+        (Some(tenant), _) => rights::check_tenant(&*backends.auth, caller, tenant).is_ok(),
         (None, Rights::Tenant(_)) => false,
     };
-    let stream_backend = shared.backend.clone();
+    let stream_backends = shared.backends.clone();
     let stream = events.filter_map(move |event| {
         let _permit = &permit;
         std::future::ready(match event {
             Ok(view) if !visible(&view.tenant, &caller) => None,
-            Ok(view) => redact_event(&*stream_backend, &caller, view).and_then(|event| {
+            Ok(view) => redact_event(&stream_backends, &caller, view).and_then(|event| {
                 let sse = SseEvent::default().id(&event.cursor).event(&event.kind).json_data(&event);
                 sse.ok().map(Ok)
             }),
             Err(failure) => {
-                let problem = redact::problem(Redaction::of(&*stream_backend, &caller).as_ref(), &failure);
+                let problem = redact::problem(Redaction::of(&*stream_backends.auth, &caller).as_ref(), &failure);
                 SseEvent::default().event("problem").json_data(problem).ok().map(Ok)
             }
         })
@@ -113,24 +113,24 @@ pub async fn events(
 }
 
 /// Redacts an event for a caller. Returns `None` if it belongs to an earlier tenant with the same name.
-fn redact_event(backend: &dyn Backend, caller: &Caller, view: EventView) -> Option<Event> {
-    let redaction = Redaction::of(backend, caller);
+fn redact_event(backends: &Backends, caller: &Caller, view: EventView) -> Option<Event> {
+    let redaction = Redaction::of(&*backends.auth, caller);
     if !matches!(caller.rights, Rights::Tenant(_)) {
-        let mut event = with_node_name(backend, view.into());
+        let mut event = with_node_name(&*backends.cluster, view.into());
         if let Some(redaction) = redaction {
             event.message = redaction.text(&event.message);
         }
         return Some(event);
     }
-    let created_ms = view.tenant.as_ref().map_or(0, |tenant| backend.tenant_created_ms(tenant));
-    let is_own = |tenant: &Name| rights::check_tenant(backend, caller, tenant).is_ok();
+    let created_ms = view.tenant.as_ref().map_or(0, |tenant| backends.auth.tenant_created_ms(tenant));
+    let is_own = |tenant: &Name| rights::check_tenant(&*backends.auth, caller, tenant).is_ok();
     redaction.filter(|_| view.stamp_ms >= created_ms).map(|redaction| redaction.event(view.into(), is_own))
 }
 
 /// Adds the node's name to a node event and its message, since events are recorded with ids only. `subject` stays the
 /// id, which clients expect.
-fn with_node_name(backend: &dyn Backend, mut event: Event) -> Event {
-    let node = event.subject.parse::<NodeId>().ok().and_then(|id| Some((id, backend.node_name(id)?)));
+fn with_node_name(cluster: &dyn ClusterBackend, mut event: Event) -> Event {
+    let node = event.subject.parse::<NodeId>().ok().and_then(|id| Some((id, cluster.node_name(id)?)));
     if let Some((id, name)) = node {
         event.message = event.message.replace(&event.subject, name.as_str()).replace(&id.short(), name.as_str());
         event.node = Some(name.to_string());
@@ -147,16 +147,16 @@ fn with_node_name(backend: &dyn Backend, mut event: Event) -> Event {
         ("until" = Option<String>, Query, description = "No lines from this moment on, written like `since`"),
         ("follow" = Option<bool>, Query,
             description = "Go on with new lines, also after restarts and moves, until the machine is to be down")),
-    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
 pub async fn logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let slot = shared.stream_slot(&read.caller)?;
-    let lines = shared.backend.logs(&read, &tenant, &name, log_query(&params)?).await?;
+    let lines = shared.backends.stream.logs(&read, &tenant, &name, log_query(&params)?).await?;
     Ok(log_response(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), slot))
 }
 
@@ -167,16 +167,16 @@ pub async fn logs(
         ("since" = Option<String>, Query, description = "No lines from before, as for a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
 pub async fn service_logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "service", &path)?;
-    shared.backend.service(&read, &tenant, &name).await?;
-    logs_by_label(&shared, &read, &params, &path, fabric::model::SERVICE_LABEL).await
+    shared.backends.service.service(&read, &tenant, &name).await?;
+    Ok(logs_by_label(&shared, &read, &params, &path, fabric::model::SERVICE_LABEL).await?)
 }
 
 /// Streams the interleaved logs of the machines whose label `key` equals the name in the path.
@@ -190,7 +190,7 @@ pub(super) async fn logs_by_label(
     let (tenant, slot) = (shared.tenant(&read.caller, &path.0)?, shared.stream_slot(&read.caller)?);
     let labels = vec![(key.to_owned(), Some(path.1.clone()))];
     let query = crate::backend::Query { labels, limit: MERGED_LOGS_MAX, ..Default::default() };
-    let machines = shared.backend.list_machines(read, &tenant, &query).await?;
+    let machines = shared.backends.machine.list_machines(read, &tenant, &query).await?;
     if machines.more {
         let message = format!("the {key} has more than {MERGED_LOGS_MAX} machines");
         return Err(Failure::new("limit", message).hint("ask for the logs of its machines one by one"));
@@ -198,10 +198,10 @@ pub(super) async fn logs_by_label(
     let mut logs = Vec::new();
     for name in machines.items.into_iter().filter(|view| view.status.is_some()).map(|view| view.record.name) {
         // Other machines can carry the label of a service.
-        if rights::check_resource(&*shared.backend, &read.caller, &tenant, ("machine", &name)).is_err() {
+        if rights::check_resource(&*shared.backends.auth, &read.caller, &tenant, ("machine", &name)).is_err() {
             continue;
         }
-        let lines = shared.backend.logs(read, &tenant, &name, log_query(params)?).await?;
+        let lines = shared.backends.stream.logs(read, &tenant, &name, log_query(params)?).await?;
         let with_machine = move |line| LogLine { machine: Some(name.to_string()), ..LogLine::from(line) };
         logs.push(lines.map(move |line| line.map(&with_machine)));
     }
@@ -228,7 +228,7 @@ fn log_response(
     lines: BoxStream<'static, Result<LogLine>>,
     slot: StreamSlot,
 ) -> Response {
-    let body = Body::from_stream(json_lines(lines, slot, Redaction::of(&*shared.backend, &read.caller)));
+    let body = Body::from_stream(json_lines(lines, slot, Redaction::of(&*shared.backends.auth, &read.caller)));
     ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
@@ -374,7 +374,7 @@ async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
 /// keep-alive); 2 stderr; 3 exit code (four bytes); 4 why the command could not run; 5 terminal size (rows and columns,
 /// two bytes each); 6 detach and leave a process with a terminal running.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
-    request_body = Exec,
+    request_body = schema::Exec,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Frames follow"))))]
 pub async fn exec(
@@ -382,12 +382,12 @@ pub async fn exec(
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let JsonBody(exec) = <JsonBody<Exec> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
     let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backend.exec(&read, &tenant, &name, exec.check()?).await?;
+    let machine = shared.backends.stream.exec(&read, &tenant, &name, exec.check()?).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
@@ -401,11 +401,11 @@ pub async fn console(
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backend.console(&read, &tenant, &name).await?;
+    let machine = shared.backends.stream.console(&read, &tenant, &name).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
@@ -413,7 +413,7 @@ pub async fn console(
 /// `smartnode-stream` with the frames of `exec`: a tar archive is sent as stdout or stdin, and a non-zero exit code
 /// comes with the reason on stderr.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/copy", tag = "machines",
-    request_body = CopyFiles,
+    request_body = schema::CopyFiles,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Frames follow"))))]
 pub async fn copy(
@@ -421,12 +421,12 @@ pub async fn copy(
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let JsonBody(files) = <JsonBody<CopyFiles> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
     let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backend.copy(&read, &tenant, &name, files.check()?).await?;
+    let machine = shared.backends.stream.copy(&read, &tenant, &name, files.check()?).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
@@ -441,13 +441,13 @@ pub async fn forward(
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let port = params.get::<u16>("port", "1 to 65535")?.filter(|port| *port > 0);
     let port = port.ok_or_else(|| Failure::invalid("port", "absent", "1 to 65535"))?;
     let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backend.connect(&read, &tenant, &name, port).await?;
+    let machine = shared.backends.stream.connect(&read, &tenant, &name, port).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_forward(upgraded, machine)))
 }
 

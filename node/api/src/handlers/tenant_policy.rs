@@ -16,7 +16,10 @@ use crate::extract::{JsonBody, Params, PathParams};
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::limits::{DENIALS_DEFAULT, DENIALS_MAX};
+use crate::respond::ApiResult;
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{DedicateNode, Dedication, DeniedRequest, List, OwnedDomain, parse_name};
 
 fn parse_host(text: &str) -> Result<String> {
@@ -29,15 +32,17 @@ fn parse_host(text: &str) -> Result<String> {
 /// List the domains that a tenant owns, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/owned-domains", tag = "domains",
     operation_id = "owned",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<OwnedDomain>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::OwnedDomain>))))]
 pub async fn list_domains(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<OwnedDomain>>> {
+) -> ApiResult<Json<List<OwnedDomain>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    Ok(Json(List::of(shared.backend.owned_domains(&read, &tenant, &query).await?, |domain| domain.name.clone())))
+    Ok(Json(List::of(shared.backends.tenant_policy.owned_domains(&read, &tenant, &query).await?, |domain| {
+        domain.name.clone()
+    })))
 }
 
 /// Claim a domain for a tenant. Operators grant it directly; other callers get `unproven` with the DNS record or page
@@ -45,14 +50,14 @@ pub async fn list_domains(
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
     operation_id = "own",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
-    body = OwnedDomain))))]
+    body = schema::OwnedDomain))))]
 pub async fn claim(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Json<OwnedDomain>> {
+) -> ApiResult<Json<OwnedDomain>> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
-    Ok(Json(shared.backend.claim_domain(&write, &tenant, &parse_host(&path.1)?).await?))
+    Ok(Json(shared.backends.tenant_policy.claim_domain(&write, &tenant, &parse_host(&path.1)?).await?))
 }
 
 /// Release a domain. Machines that use it keep running.
@@ -63,34 +68,34 @@ pub async fn release(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
-    shared.backend.release_domain(&write, &tenant, &parse_host(&path.1)?).await?;
+    shared.backends.tenant_policy.release_domain(&write, &tenant, &parse_host(&path.1)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Dedicate a node to one tenant, or share it again. Machines stay where they are until they are moved.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = DedicateNode,
-    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = Dedication))))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = schema::DedicateNode,
+    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = schema::Dedication))))]
 pub async fn dedicate(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(request): JsonBody<DedicateNode>,
-) -> Result<Json<Dedication>> {
+) -> ApiResult<Json<Dedication>> {
     rights::require_operator(&write.caller)?;
     let tenant = request.tenant.as_deref().map(|tenant| parse_name("tenant", tenant)).transpose()?;
-    let warnings = shared.backend.dedicate(&write, &node, tenant).await?;
+    let warnings = shared.backends.tenant_policy.dedicate(&write, &node, tenant).await?;
     Ok(Json(Dedication { tenant: request.tenant, warnings }))
 }
 
 /// Stream the audit log stored on this node, oldest first. Each line contains the hash of the previous one.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/audit", tag = "events",
     responses((status = 200, description = "`application/x-ndjson`, which `smartnode audit verify` checks"))))]
-pub async fn audit(State(shared): State<Shared>, read: Read) -> Result<Response> {
+pub async fn audit(State(shared): State<Shared>, read: Read) -> ApiResult<Response> {
     rights::require_operator(&read.caller)?;
     let StreamSlot { permit, revoked } = shared.stream_slot(&read.caller)?;
-    let lines = shared.backend.audit().await?.take_until(revoked).inspect(move |_| _ = &permit);
+    let lines = shared.backends.audit.audit().await?.take_until(revoked).inspect(move |_| _ = &permit);
     Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
 }
 
@@ -99,14 +104,14 @@ pub async fn audit(State(shared): State<Shared>, read: Read) -> Result<Response>
     params(("node" = Option<String>, Query, description = "Query only this node"),
         ("caller" = Option<String>, Query, description = "Text that the caller or its address must contain"),
         ("last" = Option<u32>, Query, minimum = 1, maximum = 2000, description = "Number of entries; default 200")),
-    responses((status = 200, body = List<DeniedRequest>))))]
-pub async fn denied(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<List<DeniedRequest>>> {
+    responses((status = 200, body = schema::List<schema::DeniedRequest>))))]
+pub async fn denied(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<List<DeniedRequest>>> {
     rights::check_cluster_read(&read.caller)?;
     let rule = format!("1 to {DENIALS_MAX}");
     let last = params.get("last", &rule)?.unwrap_or(DENIALS_DEFAULT);
     if !(1..=DENIALS_MAX).contains(&last) {
-        return Err(Failure::invalid("last", last, rule));
+        return Err(Failure::invalid("last", last, rule).into());
     }
     let (node, caller) = (params.get("node", "a name or id")?, params.get("caller", "text")?.unwrap_or_default());
-    Ok(Json(List::of(shared.backend.denials(DenialQuery { node, caller, last }).await?, |_| String::new())))
+    Ok(Json(List::of(shared.backends.denial.denials(DenialQuery { node, caller, last }).await?, |_| String::new())))
 }

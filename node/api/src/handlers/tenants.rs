@@ -6,28 +6,30 @@ use axum::http::StatusCode;
 use fabric::model::TenantRecord;
 
 use super::Shared;
-use crate::backend::{Query, Read, Result, TenantPolicyChange, Write};
+use crate::backend::{Query, Read, TenantPolicyChange, Write};
 use crate::extract::{JsonBody, PathParams, invalid_json};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::Tagged;
+use crate::respond::{ApiResult, Tagged};
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{CreateTenant, ItemResponse, List, Tenant, UpdateTenant, parse_name};
 
 fn tenant_view(shared: &Shared, record: TenantRecord) -> Tenant {
     Tenant {
-        used: shared.backend.quota_usage(&record.name),
-        policy: shared.backend.tenant_policy(&record.name),
+        used: shared.backends.setting.quota_usage(&record.name),
+        policy: shared.backends.tenant_policy.tenant_policy(&record.name),
         ..record.into()
     }
 }
 
 /// List the tenants that the caller may access, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants", tag = "tenants", params(ListParams, ReadParams),
-    responses((status = 200, body = List<Tenant>))))]
-pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Tenant>>> {
+    responses((status = 200, body = schema::List<schema::Tenant>))))]
+pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
     rights::check_any_tenant(&read.caller)?;
-    let page = shared.backend.list_tenants(&read, &query).await?;
+    let page = shared.backends.tenant.list_tenants(&read, &query).await?;
     let items = page.items.iter().map(|record| tenant_view(&shared, record.clone())).collect();
     let list = List { items, ..List::<Tenant>::of(page, |record| record.name.to_string()) };
     Ok(Json(list))
@@ -36,33 +38,33 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Res
 /// Get a tenant.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}", tag = "tenants", params(ReadParams,
     ("tenant" = String, Path)),
-    responses((status = 200, body = ItemResponse<Tenant>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Tenant>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(tenant): PathParams<String>,
-) -> Result<Tagged<ItemResponse<Tenant>>> {
+) -> ApiResult<Tagged<ItemResponse<Tenant>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let one = shared.backend.tenant(&read, &tenant).await?;
+    let one = shared.backends.tenant.tenant(&read, &tenant).await?;
     let mut response: ItemResponse<Tenant> = ItemResponse::of(one);
     (response.item.used, response.item.policy) =
-        (shared.backend.quota_usage(&tenant), shared.backend.tenant_policy(&tenant));
+        (shared.backends.setting.quota_usage(&tenant), shared.backends.tenant_policy.tenant_policy(&tenant));
     Ok(Tagged::ok(response.item.revision, response))
 }
 
 /// Create a tenant.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants", tag = "tenants", request_body = CreateTenant,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants", tag = "tenants", request_body = schema::CreateTenant,
     params(WriteParams),
-    responses((status = 201, body = Tenant))))]
+    responses((status = 201, body = schema::Tenant))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(tenant): JsonBody<CreateTenant>,
-) -> Result<Tagged<Tenant>> {
+) -> ApiResult<Tagged<Tenant>> {
     let name = parse_name("name", &tenant.name)?;
     let parent = tenant.parent.map(|parent| parse_name("parent", &parent)).transpose()?;
     match &parent {
-        Some(parent) => rights::check_tenant(&*shared.backend, &write.caller, parent)?,
+        Some(parent) => rights::check_tenant(&*shared.backends.auth, &write.caller, parent)?,
         None => {
             rights::check_any_tenant(&write.caller)?;
             rights::require_operator(&write.caller)
@@ -71,11 +73,12 @@ pub async fn create(
     }
     let record = match TenantPolicyChange::read(tenant.limits, [tenant.ports, tenant.reach], tenant.guarded)? {
         change if change == TenantPolicyChange::default() => {
-            shared.backend.create_tenant(&write, name, parent, tenant.quota.into()).await?
+            shared.backends.tenant.create_tenant(&write, name, parent, tenant.quota.into()).await?
         }
         change => {
             shared
-                .backend
+                .backends
+                .tenant_policy
                 .change_tenant_policy(&write, (&name, Some(parent)), tenant.quota.limits().into(), change)
                 .await?
         }
@@ -84,23 +87,23 @@ pub async fn create(
 }
 
 /// Change a tenant's limits, ports or reach. Existing resources that exceed them keep running.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = UpdateTenant,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Tenant))))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = schema::UpdateTenant,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::Tenant))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(update): JsonBody<UpdateTenant>,
-) -> Result<Tagged<Tenant>> {
+) -> ApiResult<Tagged<Tenant>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     let limits = update.limits().map_err(|error| invalid_json(&error))?;
     let mut change = TenantPolicyChange::read(update.limits, [update.ports, update.reach], update.guarded)?;
     change.require_dedicated = update.require_dedicated;
     let record = match change {
         change if change == TenantPolicyChange::default() => {
-            shared.backend.limit_tenant(&write, &tenant, limits).await?
+            shared.backends.setting.limit_tenant(&write, &tenant, limits).await?
         }
-        change => shared.backend.change_tenant_policy(&write, (&tenant, None), limits, change).await?,
+        change => shared.backends.tenant_policy.change_tenant_policy(&write, (&tenant, None), limits, change).await?,
     };
     Ok(Tagged::ok(record.revision, tenant_view(&shared, record)))
 }
@@ -113,9 +116,9 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    shared.backend.delete_tenant(&write, &tenant).await?;
+    shared.backends.tenant.delete_tenant(&write, &tenant).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -14,15 +14,17 @@ use tokio::io::AsyncWriteExt;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
-use super::streams::{UPGRADE_PROTOCOL, serve_upgraded};
+use super::streams::serve_upgraded;
 use super::{ResourcePath, Shared, StreamSlot};
 use crate::backend::{Duplex, Read, Result};
 #[cfg(test)]
 use crate::extract::ReadParams;
 use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
+use crate::frames::UPGRADE_PROTOCOL;
 use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
 use crate::redact::{self, Redaction};
+use crate::respond::ApiResult;
 use crate::types::{Exec, Window};
 
 /// A message holds one frame, including its header.
@@ -79,7 +81,7 @@ fn switch_protocols(
     machine: Result<Duplex>,
 ) -> Response {
     let machine = machine.map_err(|failure| {
-        let problem = redact::problem(Redaction::of(&*shared.backend, &read.caller).as_ref(), &failure);
+        let problem = redact::problem(Redaction::of(&*shared.backends.auth, &read.caller).as_ref(), &failure);
         ExecFrame::Failed(problem["detail"].as_str().unwrap_or_default().to_owned())
     });
     serve_upgraded(upgrade, slot, |upgraded| async {
@@ -111,7 +113,7 @@ pub async fn exec_by_websocket(
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let size = |key, default| params.get::<u16>(key, "0 to 65535").map(|size| size.unwrap_or(default));
     let exec = Exec {
@@ -122,7 +124,7 @@ pub async fn exec_by_websocket(
         ..Exec::default()
     };
     let (upgrade, exec, slot) = (handshake(&mut request)?, exec.check()?, shared.stream_slot(&read.caller)?);
-    let machine = shared.backend.exec(&read, &tenant, &name, exec).await;
+    let machine = shared.backends.stream.exec(&read, &tenant, &name, exec).await;
     Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
 }
 
@@ -135,9 +137,9 @@ pub async fn console_by_websocket(
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
-) -> Result<Response> {
+) -> ApiResult<Response> {
     let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let (upgrade, slot) = (handshake(&mut request)?, shared.stream_slot(&read.caller)?);
-    let machine = shared.backend.console(&read, &tenant, &name).await;
+    let machine = shared.backends.stream.console(&read, &tenant, &name).await;
     Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
 }

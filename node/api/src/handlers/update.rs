@@ -7,7 +7,8 @@ use fabric::codes;
 use fabric::ids::{IdempotencyKey, NodeId};
 use fabric::model::{self, Name, check};
 
-use crate::backend::{Backend, MachineView, Read, Result, Write};
+use crate::backend::{MachineView, Read, Result, Write};
+use crate::backends::Backends;
 use crate::extract::invalid_json;
 use crate::respond::Tagged;
 use crate::rights;
@@ -46,17 +47,17 @@ where
 
 /// Merges the request into a machine's current spec and writes the result.
 pub async fn machine(
-    backend: &dyn Backend,
+    backends: &Backends,
     (read, write): (Read, Write),
     (tenant, name): (&Name, &Name),
     update: &UpdateMachine,
 ) -> Result<Tagged<UpdatedMachine>> {
-    let before = backend.machine(&read, tenant, name).await?.item;
+    let before = backends.machine.machine(&read, tenant, name).await?.item;
     // A cheaper command that all node versions support.
     if let Some(labels) = update.labels.as_ref().filter(|_| update.is_labels_only()) {
         check::labels(labels)?;
         let at_once = Vec::from_iter((*labels != before.record.spec.labels).then(|| "labels".to_owned()));
-        let after = backend.update_labels(&write, tenant, name, labels.clone()).await?;
+        let after = backends.machine.update_labels(&write, tenant, name, labels.clone()).await?;
         let changes = Changes { at_once, ..Changes::default() };
         return Ok(Tagged::ok(after.record.revision, UpdatedMachine { machine: after.into(), changes }));
     }
@@ -70,13 +71,13 @@ pub async fn machine(
         ));
     }
     let mut changes = Changes::between(&current, &desired);
-    let pinned = pinned_node(backend, &read, &before, (&current, &desired)).await?;
+    let pinned = pinned_node(backends, &read, &before, (&current, &desired)).await?;
     let spec = to_model_spec(&before, desired, pinned)?;
     rights::check_privileges(&write.caller, &before.record.spec.options, &spec.options)?;
     let (restart, pull, keep_disk) = (!changes.by_restart.is_empty(), update.pull, update.keep_disk);
     let change = MachineChange { spec, restart, pull, keep_disk };
     let write = Write { if_revision: write.if_revision.or(Some(before.record.revision)), ..write };
-    let after = backend.update_machine(&write, tenant, name, change).await?;
+    let after = backends.machine.update_machine(&write, tenant, name, change).await?;
     if after.record.image != before.record.image {
         if !changes.by_restart.iter().any(|field| field == "image") {
             changes.by_restart.push("image".to_owned());
@@ -90,7 +91,7 @@ pub async fn machine(
 
 /// The node that the new spec names.
 async fn pinned_node(
-    backend: &dyn Backend,
+    backends: &Backends,
     read: &Read,
     before: &MachineView,
     (current, desired): (&MachineSpec, &MachineSpec),
@@ -100,7 +101,7 @@ async fn pinned_node(
         same if *same == current.node => Ok(before.record.spec.pinned),
         Some(node) => {
             rights::check_node_choice(&read.caller, true)?;
-            Ok(Some(backend.node(read, node).await?.item.record.id))
+            Ok(Some(backends.cluster.node(read, node).await?.item.record.id))
         }
     }
 }

@@ -13,7 +13,10 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::respond::ApiResult;
 use crate::rights;
+#[cfg(test)]
+use crate::schema;
 use crate::types::{Prices, SetBudget, UsageReport};
 
 fn month(params: &Params) -> Result<Option<u32>> {
@@ -26,38 +29,38 @@ fn month(params: &Params) -> Result<Option<u32>> {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/usage", tag = "usage",
     params(ReadParams, TenantScope, ("month" = Option<String>, Query,
     description = "Such as `2026-12`; the present one without it")),
-    responses((status = 200, body = UsageReport))))]
-pub async fn report(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<UsageReport>> {
+    responses((status = 200, body = schema::UsageReport))))]
+pub async fn report(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<UsageReport>> {
     let tenant = shared.scope(&read.caller, &params)?;
-    Ok(Json(shared.backend.usage(&read, tenant.as_ref(), month(&params)?).await?))
+    Ok(Json(shared.backends.usage.usage(&read, tenant.as_ref(), month(&params)?).await?))
 }
 
 /// Set the prices from a month on. Operators only.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/prices", tag = "usage", request_body = Prices,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/prices", tag = "usage", request_body = schema::Prices,
     params(WriteParams, ("month" = Option<String>, Query,
     description = "Such as `2026-12`; the present one without it")),
-    responses((status = 200, body = Prices))))]
+    responses((status = 200, body = schema::Prices))))]
 pub async fn set_prices(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     JsonBody(prices): JsonBody<Prices>,
-) -> Result<Json<Prices>> {
+) -> ApiResult<Json<Prices>> {
     rights::require_operator(&write.caller)?;
-    shared.backend.set_prices(&write, month(&params)?, &prices).await?;
+    shared.backends.usage.set_prices(&write, month(&params)?, &prices).await?;
     Ok(Json(prices))
 }
 
 /// Set a tenant's budget. A tenant cannot change a budget set by a parent tenant or an operator.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage", request_body = SetBudget,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = SetBudget))))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage", request_body = schema::SetBudget,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::SetBudget))))]
 pub async fn set_budget(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(budget): JsonBody<SetBudget>,
-) -> Result<Json<SetBudget>> {
-    shared.backend.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, Some(budget.clone())).await?;
+) -> ApiResult<Json<SetBudget>> {
+    shared.backends.usage.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, Some(budget.clone())).await?;
     Ok(Json(budget))
 }
 
@@ -68,7 +71,7 @@ pub async fn delete_budget(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
-) -> Result<StatusCode> {
-    shared.backend.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, None).await?;
+) -> ApiResult<StatusCode> {
+    shared.backends.usage.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -10,15 +10,15 @@ use axum::http::StatusCode;
 use fabric::model::check_volume;
 
 use super::{ResourcePath, Shared, images};
-use crate::backend::{Query, Read, Result, Write};
+use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, Tagged};
+use crate::respond::{Accepted, ApiResult, Tagged};
 use crate::rights;
 #[cfg(test)]
-use crate::types::Operation;
+use crate::schema;
 use crate::types::{
     BackUpVolume, CreateVolume, ItemResponse, List, RepairVolume, RestoreVolume, ScheduleBackups, UpdateVolume, Volume,
     VolumeChange, parse_name,
@@ -29,98 +29,98 @@ const CONTENT_BYTES_MAX: u64 = 16 << 40;
 
 /// List a tenant's volumes and snapshots by name, with the age of their copies.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes", tag = "volumes",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Volume>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Volume>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
-) -> Result<Json<List<Volume>>> {
+) -> ApiResult<Json<List<Volume>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    let page = shared.backend.list_volumes(&read, &tenant, &query).await?;
+    let page = shared.backends.volume.list_volumes(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |volume: &Volume| volume.name.clone())))
 }
 
 /// Create a volume, snapshot or clone. Only operators may create host directory and NFS volumes.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes", tag = "volumes", request_body = CreateVolume,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes", tag = "volumes", request_body = schema::CreateVolume,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Volume))))]
+    responses((status = 201, body = schema::Volume))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(volume): JsonBody<CreateVolume>,
-) -> Result<Tagged<Volume>> {
+) -> ApiResult<Tagged<Volume>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     if volume.is_external() {
         rights::require_operator(&write.caller)?;
     }
     let (name, change) = volume.into_domain()?;
-    let volume = shared.backend.change_volume(&write, &tenant, &name, change).await?;
+    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, change).await?;
     Ok(Tagged::created(write.dry_run, volume.revision, volume))
 }
 
 /// Get a volume and its copies.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = ItemResponse<Volume>))))]
+    responses((status = 200, body = schema::ItemResponse<schema::Volume>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<Tagged<ItemResponse<Volume>>> {
+) -> ApiResult<Tagged<ItemResponse<Volume>>> {
     let (tenant, name) = shared.resource(&read.caller, "volume", &path)?;
-    let one = shared.backend.volume(&read, &tenant, &name).await?;
+    let one = shared.backends.volume.volume(&read, &tenant, &name).await?;
     Ok(Tagged::ok(one.item.revision, ItemResponse::of(one)))
 }
 
 /// Grow a volume or change its copies.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
-    request_body = UpdateVolume,
+    request_body = schema::UpdateVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Volume))))]
+    responses((status = 200, body = schema::Volume))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(update): JsonBody<UpdateVolume>,
-) -> Result<Tagged<Volume>> {
+) -> ApiResult<Tagged<Volume>> {
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
-    let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Update(update)).await?;
+    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Update(update)).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
 
 /// Replace a volume's content with one of its snapshots.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/restore", tag = "volumes",
-    request_body = RestoreVolume,
+    request_body = schema::RestoreVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Volume))))]
+    responses((status = 200, body = schema::Volume))))]
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RestoreVolume>,
-) -> Result<Tagged<Volume>> {
+) -> ApiResult<Tagged<Volume>> {
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
     let change = VolumeChange::Restore { from: parse_name("snapshot", &request.snapshot)?, group: request.group };
-    let volume = shared.backend.change_volume(&write, &tenant, &name, change).await?;
+    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, change).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
 
 /// Resume a damaged volume and its placement group from their copies. The repair is complete when `damage` is absent and
 /// `ready` is true.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/repair", tag = "volumes",
-    request_body = RepairVolume,
+    request_body = schema::RepairVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Volume))))]
+    responses((status = 200, body = schema::Volume))))]
 pub async fn repair(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RepairVolume>,
-) -> Result<Tagged<Volume>> {
+) -> ApiResult<Tagged<Volume>> {
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
-    let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Repair(request)).await?;
+    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Repair(request)).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
 
@@ -132,42 +132,42 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-) -> Result<StatusCode> {
+) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
-    shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
+    shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Back up a volume now. Operators only. The volume's node runs the backup and stores nothing from this request.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/backup", tag = "volumes",
-    request_body = BackUpVolume,
+    request_body = schema::BackUpVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation))))]
+    responses((status = 202, body = schema::Operation))))]
 pub async fn back_up(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<BackUpVolume>,
-) -> Result<Accepted> {
+) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
-    Ok(Accepted(shared.backend.back_up_volume(&write, &tenant, &name, request).await?.into()))
+    Ok(Accepted(shared.backends.backup.back_up_volume(&write, &tenant, &name, request).await?.into()))
 }
 
 /// Set or remove a volume's backup schedule. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/schedule", tag = "volumes",
-    request_body = ScheduleBackups,
+    request_body = schema::ScheduleBackups,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Volume))))]
+    responses((status = 200, body = schema::Volume))))]
 pub async fn schedule(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<ScheduleBackups>,
-) -> Result<Tagged<Volume>> {
+) -> ApiResult<Tagged<Volume>> {
     rights::require_operator(&write.caller)?;
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
-    let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Schedule(request)).await?;
+    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Schedule(request)).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
 
@@ -178,14 +178,14 @@ pub async fn schedule(
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path),
         ("size_bytes" = u64, Query, description = "Bytes of its file system"),
         ("copies" = Option<u32>, Query, description = "Copies on other nodes")),
-    responses((status = 201, body = Volume))))]
+    responses((status = 201, body = schema::Volume))))]
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
     PathParams(path): PathParams<ResourcePath>,
     body: Body,
-) -> Result<Tagged<Volume>> {
+) -> ApiResult<Tagged<Volume>> {
     rights::require_operator(&write.caller)?;
     let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
     const RULE: &str = "a number of bytes";
@@ -194,7 +194,7 @@ pub async fn import(
     let new = CreateVolume { size_bytes, copies, ..CreateVolume::named(name.as_str()) };
     check_volume(new.size_bytes, new.copies, new.every_ms)?;
     let slot = shared.stream_slot(&write.caller)?;
-    let consume = |content| slot.run(shared.backend.import_volume(&write, &tenant, &name, new, content));
+    let consume = |content| slot.run(shared.backends.backup.import_volume(&write, &tenant, &name, new, content));
     let volume = images::stream_body(body, CONTENT_BYTES_MAX, consume).await?;
     Ok(Tagged::created(write.dry_run, volume.revision, volume))
 }

@@ -1,12 +1,11 @@
 //! Image endpoints: archive import and export, and registry logins.
 
-use axum::body::Body;
 use axum::http::Method;
 use fabric::codes;
 use futures_util::stream;
 use serde_json::{Value, json};
 
-use crate::client::Client;
+use crate::client::{Body, Client};
 use crate::failure::{Class, Failure};
 use crate::fake::images::PASSWORD;
 use crate::fake::{TENANT, TestServer};
@@ -17,8 +16,8 @@ const ARCHIVES: &str = "/v1/tenants/acme/archives";
 
 /// A streamed archive: `first`, followed by `chunks` chunks of 64 KiB.
 fn archive(first: &'static str, chunks: usize) -> Body {
-    let rest = (0..chunks).map(|_| Ok::<_, std::io::Error>(vec![b'x'; 64 << 10]));
-    Body::from_stream(stream::iter([Ok(first.as_bytes().to_vec())].into_iter().chain(rest)))
+    let rest = (0..chunks).map(|_| Ok::<_, std::io::Error>(vec![b'x'; 64 << 10].into()));
+    Body::from_stream(stream::iter([Ok(first.into())].into_iter().chain(rest)))
 }
 
 /// Downloads an image's archive. The stream may fail before the first byte.

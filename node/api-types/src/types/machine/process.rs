@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The kind of machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
     /// A container that shares the host's kernel.
@@ -35,7 +35,7 @@ impl From<model::MachineKind> for MachineKind {
 
 /// Which process is pid 1 of a machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Init {
     /// The built-in init, unless the command must be pid 1, such as systemd.
@@ -79,7 +79,7 @@ impl From<model::Init> for Init {
 
 /// A machine's health check. Unset fields use the image's values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HealthCheck {
     /// `["CMD", PROGRAM, ARG...]`, `["CMD-SHELL", LINE]`, `["TCP", PORT]`, `["HTTP", PORT, PATH]` or `["NONE"]`; empty means the
@@ -130,7 +130,7 @@ impl From<model::HealthCheck> for HealthCheck {
 
 /// The result of a machine's health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
     /// No check has passed yet.
@@ -153,7 +153,7 @@ impl From<model::Health> for Health {
 
 /// A finished run of a machine's main process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PastRun {
     /// Start time, or 0 if the process did not start.
     pub started_ms: u64,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use fabric::model::{AccessRole, Name};
 use serde_json::Value;
 
-use super::backend::{Backend, Caller, HiddenNames, Rights};
+use super::backend::{AuthBackend, Caller, HiddenNames, Rights};
 use super::failure::Failure;
 use super::types::{Event, Problem};
 
@@ -91,7 +91,7 @@ pub struct Redaction {
 
 impl Redaction {
     /// Returns `None` if the caller may read everything.
-    pub fn of(backend: &dyn Backend, caller: &Caller) -> Option<Self> {
+    pub fn of(backend: &dyn AuthBackend, caller: &Caller) -> Option<Self> {
         match &caller.rights {
             Rights::Tenant(tenant) => {
                 let HiddenNames { nodes, ancestors: above } = backend.hidden_from(tenant);

@@ -1,0 +1,29 @@
+//! Deserialization of request bodies with bounded error messages.
+
+use std::io::Write;
+
+use fabric::json;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// Deserialises JSON that was merged from a body. `5.0` is accepted for 5 here, too.
+pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, serde_json::Error> {
+    // Through text, so that the binary has only one deserializer for each type.
+    let text = value.to_string().into_bytes();
+    serde_json::from_slice(&json::with_integers(&text).unwrap_or(text)).map_err(without_position)
+}
+
+/// The start of an error message, which may quote a string as long as the body.
+pub fn truncated_message(error: &serde_json::Error) -> String {
+    let mut buffer = [0; 1_024];
+    let mut cursor = std::io::Cursor::new(&mut buffer[..]);
+    let ellipsis = if write!(cursor, "{error}").is_ok() { "" } else { "..." };
+    let length = cursor.position() as usize;
+    format!("{}{ellipsis}", String::from_utf8_lossy(&buffer[..length]))
+}
+
+/// Removes a position that refers to text which the client did not send.
+pub fn without_position(error: serde_json::Error) -> serde_json::Error {
+    let message = truncated_message(&error);
+    serde::de::Error::custom(message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause))
+}

@@ -1,0 +1,155 @@
+//! Fake nodes, tenants, status and recovery.
+
+use super::*;
+
+#[async_trait]
+impl AuthBackend for Fake {
+    fn root(&self) -> Caller {
+        let is_worker = self.state.lock().unwrap().is_worker;
+        Caller::new("root@n1", if is_worker { Rights::Node(NodeId([0x11; 32])) } else { Rights::Operator })
+    }
+    async fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<Caller> {
+        access::caller_of(token, from)
+    }
+    async fn is_valid(&self, caller: &Caller) -> bool {
+        caller.token != Some(access::ROLE_TOKEN_ID) || !self.state.lock().unwrap().access.revoked
+    }
+    fn tenant_created_ms(&self, _: &Name) -> u64 {
+        self.state.lock().unwrap().access.created_ms
+    }
+    fn is_below(&self, _: &Name, _: &Name) -> bool {
+        false
+    }
+}
+
+#[async_trait]
+impl ClusterBackend for Fake {
+    fn node_name(&self, node: NodeId) -> Option<Name> {
+        (node == NodeId([0x11; 32])).then(|| name("n1"))
+    }
+    async fn create_token(&self, _: &Write, token: NewToken) -> Result<IssuedJoinToken> {
+        let view =
+            TokenView { id: TokenId([7; 8]), role: token.role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };
+        Ok(IssuedJoinToken {
+            view,
+            token: "sn1-secret".into(),
+            peers: vec!["10.0.0.1:7420".into(), "10.0.0.2:7420".into()],
+        })
+    }
+    async fn list_tokens(&self, _: &Read, query: &Query) -> Result<Page<TokenView>> {
+        Ok(page(std::iter::empty(), query))
+    }
+    async fn revoke_token(&self, _: &Write, id: TokenId) -> Result<()> {
+        Err(Failure::not_found("token", id))
+    }
+    async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>> {
+        let names = ["n1", "n2", "n3"];
+        let mut views = vec![];
+        for node in names {
+            views.push((node.to_owned(), self.node(read, node).await?.item));
+        }
+        Ok(page(views.into_iter(), query))
+    }
+    async fn node(&self, _: &Read, node: &str) -> Result<One<NodeView>> {
+        if !["n1", "n2", "n3"].contains(&node) {
+            return Err(Failure::not_found("node", node));
+        }
+        Ok(one(NodeView {
+            is_witness: false,
+            host: Default::default(),
+            record: node_record(node),
+            liveness: Liveness::Alive,
+            liveness_since_ms: 1,
+            state: None,
+            pressure: None,
+            free: Capacity::default(),
+            machines: 0,
+            last_copies: vec![],
+            dedicated_to: None,
+            removal_warning: None,
+        }))
+    }
+    async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
+        let read = Read { caller: write.caller.clone(), linearizable: false };
+        let mut response = self.node(&read, node).await?;
+        response.item.record.cordoned = cordoned;
+        Ok(response)
+    }
+    async fn remove_node(&self, _: &Write, node: &str, force: bool) -> Result<()> {
+        let refusal = Refusal::new(codes::IN_USE, format!("node {node} owns 2 machines"));
+        if force { Ok(()) } else { Err(refusal.hint(format!("smartnode node drain {node}")).into()) }
+    }
+}
+
+#[async_trait]
+impl TenantBackend for Fake {
+    async fn create_tenant(&self, _: &Write, name: Name, parent: Option<Name>, quota: Quota) -> Result<TenantRecord> {
+        Ok(TenantRecord { name, parent, quota, created_ms: 1, revision: 2 })
+    }
+    async fn list_tenants(&self, _: &Read, query: &Query) -> Result<Page<TenantRecord>> {
+        Ok(page(std::iter::empty(), query))
+    }
+    async fn tenant(&self, _: &Read, tenant: &Name) -> Result<One<TenantRecord>> {
+        Err(Failure::not_found("tenant", tenant))
+    }
+    async fn delete_tenant(&self, _: &Write, tenant: &Name) -> Result<()> {
+        Err(Failure::new(codes::IN_USE, format!("tenant {tenant} has machines")))
+    }
+}
+
+#[async_trait]
+impl StatusBackend for Fake {
+    async fn ready(&self) -> Result<()> {
+        match self.state.lock().unwrap().failure.clone() {
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
+    }
+    async fn status(&self, _: &Read) -> Result<StatusView> {
+        Ok(StatusView {
+            behind_nat: vec![],
+            cluster: ClusterId([1; 16]),
+            node: NodeId([b'1'; 32]),
+            name: name("n1"),
+            address: "127.0.0.1:7420".into(),
+            role: Role::Voter,
+            raft: RaftRole::Leader,
+            leader: Some(name("n1")),
+            term: 1,
+            applied: 9,
+            epoch: 1,
+            tolerance: self.state.lock().unwrap().tolerance,
+            tolerance_message: "losing n1 stops writes: add two nodes".into(),
+            voters: vec![VoterView { name: name("n1"), alive: true }],
+            standbys: vec![],
+            nodes: [1, 0, 0],
+            machines: [0, 0],
+            alerts: Default::default(),
+            no_machines: None,
+            balancing: None,
+            feature_level: 1,
+            started_ms: 1,
+            staleness_ms: 0,
+        })
+    }
+    async fn metrics(&self) -> Result<String> {
+        Ok("# TYPE smartnode_terms gauge\nsmartnode_terms 1\n".into())
+    }
+}
+
+#[async_trait]
+impl RecoveryBackend for Fake {
+    async fn recover(&self, _: &Write, dead: &[String]) -> Result<Recovery> {
+        Ok(Recovery { epoch: 2, dead: dead.to_vec(), ..Recovery::default() })
+    }
+    async fn backup(&self, _: bool) -> Result<BoxStream<'static, Vec<u8>>> {
+        Ok(stream::empty().boxed())
+    }
+    async fn schedule_backups(&self, _: &Write, request: BackUpCluster) -> Result<Option<VolumeBackups>> {
+        let BackUpCluster { place, every_ms, keep, .. } = request;
+        Ok(place.map(|place| VolumeBackups { to: place.to, every_ms, keep, last_ms: None, problem: None }))
+    }
+    async fn scheduled_backups(&self) -> Result<Option<VolumeBackups>> {
+        Ok(None)
+    }
+}

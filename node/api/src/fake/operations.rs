@@ -1,0 +1,52 @@
+//! Fake operations and migrations.
+
+use super::*;
+
+#[async_trait]
+impl OperationBackend for Fake {
+    async fn operation(&self, id: OperationId) -> Result<OperationView> {
+        let state = self.state.lock().unwrap();
+        state.operation.clone().filter(|view| view.id == id).ok_or_else(|| Failure::not_found("operation", id))
+    }
+    async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>> {
+        let state = self.state.lock().unwrap();
+        Ok(page(state.operation.iter().map(|view| (view.id.to_string(), view.clone())), query))
+    }
+    async fn cancel_operation(&self, _: &Write, id: OperationId) -> Result<OperationView> {
+        Err(Failure::new("conflict", format!("operation {id} has switched already")))
+    }
+}
+
+#[async_trait]
+impl MigrationBackend for Fake {
+    async fn stop(&self, _: &Caller, _: u64) -> Result<()> {
+        self.change(|state| state.stopped = true);
+        Ok(())
+    }
+    async fn leave(&self, _: &Write, _: LeaveCluster) -> Result<OperationView> {
+        Ok(Self::operation_view("leave", "n1"))
+    }
+    async fn drain(&self, _: &Write, node: &str) -> Result<OperationView> {
+        Ok(OperationView { tenant: None, ..Self::operation_view("drain", node) })
+    }
+    async fn balance(&self, _: &Write) -> Result<OperationView> {
+        Ok(OperationView { tenant: None, state: OperationState::Done, ..Self::operation_view("balance", "n1") })
+    }
+    async fn move_machine(
+        &self,
+        write: &Write,
+        _: &Name,
+        machine: &Name,
+        request: &MoveMachine,
+    ) -> Result<OperationView> {
+        request.max_outage()?;
+        self.write(write, machine, |_| ())?;
+        let to = MachineMove { machine: machine.to_string(), to: request.to.clone(), ..MachineMove::default() };
+        let view = OperationView { moves: vec![to], ..Self::operation_view("move", machine.as_str()) };
+        self.state.lock().unwrap().operation = Some(view.clone());
+        Ok(view)
+    }
+    async fn cancel_move(&self, write: &Write, _: &Name, machine: &Name) -> Result<MachineView> {
+        self.write(write, machine, |_| ())
+    }
+}

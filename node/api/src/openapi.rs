@@ -1,0 +1,43 @@
+//! The embedded OpenAPI document, which also defines the query parameters of each route.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use axum::http::Method;
+use serde::Deserialize;
+
+/// The checked-in OpenAPI document. Its generator is slow to compile, so only a test runs it and compares the result.
+pub fn openapi_json() -> String {
+    let compressed: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openapi.json.gz"));
+    std::io::read_to_string(flate2::bufread::GzDecoder::new(compressed)).expect("the build script compressed text")
+}
+
+/// The part of the OpenAPI document that requests are checked against.
+#[derive(Deserialize)]
+struct Document {
+    /// Operations by path and lower-case method.
+    paths: BTreeMap<String, BTreeMap<String, Operation>>,
+}
+
+#[derive(Deserialize)]
+struct Operation {
+    #[serde(default)]
+    parameters: Vec<Parameter>,
+}
+
+#[derive(Deserialize)]
+struct Parameter {
+    name: String,
+    #[serde(rename = "in")]
+    location: String,
+}
+
+/// Names of the query parameters that a route accepts. `path` is the route template, such as `/v1/nodes/{node}`.
+pub fn query_parameters(method: &Method, path: &str) -> Vec<&'static str> {
+    static PARSED: LazyLock<Document> =
+        LazyLock::new(|| serde_json::from_str(&openapi_json()).expect("a test validates the OpenAPI document"));
+    let method = if *method == Method::HEAD { "get".to_owned() } else { method.as_str().to_lowercase() };
+    let operation = PARSED.paths.get(path).and_then(|methods| methods.get(&method));
+    let parameters = operation.into_iter().flat_map(|operation| &operation.parameters);
+    parameters.filter(|parameter| parameter.location == "query").map(|parameter| parameter.name.as_str()).collect()
+}

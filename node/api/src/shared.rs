@@ -1,0 +1,145 @@
+//! State that all handlers share: the backends, browser sessions and stream slots.
+
+use std::sync::Arc;
+
+use fabric::model::Name;
+use fabric::rpc::BoxFuture;
+use fabric::shares::{Share, Shares};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::backend::{Caller, Result, Rights};
+use super::failure::Failure;
+use super::metrics::HttpMetrics;
+use super::rights;
+use crate::backends::Backends;
+use crate::limits::{API_SESSION_STREAMS_MAX, API_STREAMS_MAX, API_TOKEN_CHECK_INTERVAL, API_TOKEN_STREAMS_MAX};
+use crate::sessions::Sessions;
+use crate::types::parse_name;
+
+/// The tenant name and resource name from a URL path.
+pub type ResourcePath = (String, String);
+
+/// Error message for long-running work that is aborted because the caller lost access.
+pub const ACCESS_REVOKED: &str = "the token of this request is over, or has another role by now";
+
+/// One of the limited slots for long-lived streams.
+pub struct StreamSlot {
+    /// Releases the slot when dropped.
+    pub permit: (Option<OwnedSemaphorePermit>, Option<Share<String>>),
+    /// Completes when the caller loses the permissions it had when it opened the stream.
+    pub revoked: BoxFuture<()>,
+}
+
+impl StreamSlot {
+    /// Runs `work`, aborting it if the caller loses access.
+    pub async fn run<T>(self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let StreamSlot { permit: _permit, revoked } = self;
+        tokio::select! {
+            biased;
+            () = revoked => Err(Failure::new("unauthenticated", ACCESS_REVOKED).hint("ask its creator for another one")),
+            result = work => result,
+        }
+    }
+}
+
+/// The address at which remote clients reach the admin port.
+#[derive(Debug, Clone)]
+pub struct RemoteAddress {
+    /// The configured host name, if any. Otherwise the node's address is used.
+    pub name: Option<String>,
+    pub port: u16,
+}
+
+/// State that the handlers share.
+#[derive(Clone)]
+pub struct Shared {
+    pub backends: Arc<Backends>,
+    pub metrics: Arc<HttpMetrics>,
+    /// `None` if the port serves only the local host.
+    pub remote: Option<RemoteAddress>,
+    /// The URL of the TCP port, if there is one.
+    pub address: Option<String>,
+    pub sessions: Arc<Sessions>,
+    /// Event stream slots of browser sessions.
+    session_streams: Arc<Shares<String>>,
+    streams: Arc<Semaphore>,
+    /// Streams opened with API tokens, per tenant. They may use only part of the slots, so that the rest stays
+    /// available to root.
+    token_streams: Arc<Shares<String>>,
+}
+
+impl Shared {
+    pub fn new(backends: Arc<Backends>, metrics: Arc<HttpMetrics>) -> Self {
+        let streams = Arc::new(Semaphore::new(API_STREAMS_MAX));
+        let token_streams = Shares::new(API_TOKEN_STREAMS_MAX, API_TOKEN_STREAMS_MAX);
+        let (sessions, session_streams) =
+            (Arc::default(), Shares::new(API_SESSION_STREAMS_MAX, API_SESSION_STREAMS_MAX));
+        Shared { backends, metrics, remote: None, address: None, sessions, session_streams, streams, token_streams }
+    }
+
+    /// Parses a tenant name from the path and checks the caller's access to that tenant.
+    pub fn tenant(&self, caller: &Caller, tenant: &str) -> Result<Name> {
+        let tenant = parse_name("tenant", tenant)?;
+        rights::check_tenant(&*self.backends.auth, caller, &tenant)?;
+        Ok(tenant)
+    }
+
+    /// Like [`Shared::tenant`], but also parses and authorizes the name of a resource of the given `kind`.
+    pub fn resource(&self, caller: &Caller, kind: &str, path: &ResourcePath) -> Result<(Name, Name)> {
+        let (tenant, name) = (parse_name("tenant", &path.0)?, parse_name(kind, &path.1)?);
+        rights::check_tenant(&*self.backends.auth, caller, &tenant)?;
+        rights::check_resource(&*self.backends.auth, caller, &tenant, (kind, &name))?;
+        Ok((tenant, name))
+    }
+
+    /// Acquires a slot for a long-lived stream, or fails with `busy`. Dropping the permit releases it.
+    pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit> {
+        self.streams.clone().try_acquire_owned().map_err(|_| {
+            Failure::new("busy", format!("this node serves {API_STREAMS_MAX} streams already")).hint("try another node")
+        })
+    }
+
+    /// Acquires a slot for a stream that closes when the caller loses access.
+    pub fn stream_slot(&self, caller: &Caller) -> Result<StreamSlot> {
+        let full = || {
+            Failure::new("busy", "too many streams are open with the tokens of this tenant").hint("close some of them")
+        };
+        let share =
+            caller.token.map(|_| self.token_streams.take(&self.slot_key(caller)).ok_or_else(full)).transpose()?;
+        Ok(StreamSlot { permit: (Some(self.stream_permit()?), share), revoked: self.on_revoked(caller) })
+    }
+
+    /// Acquires a slot for an event stream. Browser sessions have a separate pool.
+    pub fn event_stream_slot(&self, caller: &Caller) -> Result<StreamSlot> {
+        if caller.session.is_none() {
+            return self.stream_slot(caller);
+        }
+        let full =
+            || Failure::new("busy", "too many pages are open at this node").hint("close some, or ask another node");
+        let share = self.session_streams.take(&self.slot_key(caller)).ok_or_else(full)?;
+        Ok(StreamSlot { permit: (None, Some(share)), revoked: self.on_revoked(caller) })
+    }
+
+    /// The key under which a caller's slots are counted.
+    pub fn slot_key(&self, caller: &Caller) -> String {
+        match (&caller.rights, caller.token) {
+            (Rights::Tenant(tenant), _) => self.backends.tenant_policy.limit_scope(tenant).name.to_string(),
+            (_, Some(token)) => format!("token {token}"),
+            (_, None) => caller.subject.clone(),
+        }
+    }
+
+    /// Completes when the session ends, or the API token is revoked, expires or changes role. Never completes for other
+    /// credentials.
+    pub fn on_revoked(&self, caller: &Caller) -> BoxFuture<()> {
+        if caller.token.is_none() && caller.session.is_none() {
+            return Box::pin(std::future::pending());
+        }
+        let (backends, sessions, caller) = (self.backends.clone(), self.sessions.clone(), caller.clone());
+        Box::pin(async move {
+            while caller.session.is_none_or(|id| sessions.is_open(id)) && backends.auth.is_valid(&caller).await {
+                tokio::time::sleep(API_TOKEN_CHECK_INTERVAL).await;
+            }
+        })
+    }
+}
