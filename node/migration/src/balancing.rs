@@ -13,16 +13,14 @@ use fabric::model::{MachineRecord, NodeRecord, RaftRole};
 use fabric::rpc::Refusal;
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::{Purpose, State};
-use smartnode_api::types::Balancing;
-use smartnode_member::cluster::{Cluster, wait_for_ledger};
-use smartnode_member::owners::is_absent;
-use smartnode_member::schedule::balance::{self, ImbalanceTimer, MachineLoad, PERCENT};
+use smartnode_api_types::types::Balancing;
+use smartnode_cluster::{Cluster, is_absent, wait_for_ledger};
+use smartnode_scheduler::balance::{self, ImbalanceTimer, MachineLoad, PERCENT};
 use smartnode_settings::limits::BALANCE_MOVES_MAX;
 use tokio::time::sleep;
 
-use super::batch::{self, Eviction};
-use crate::context::Context;
-use crate::observed::observe;
+use crate::batch::{self, Eviction};
+use crate::migrator::Migrator;
 
 /// Number of checks within the configured delay.
 const CHECKS_PER_DELAY: u32 = 5;
@@ -35,22 +33,22 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 ///
 /// The shared nodes and each tenant's dedicated nodes are separate pools, since no machine can move between them.
 pub async fn plan(
-    context: &Context,
+    migrator: &Migrator,
     stay: impl Fn(&State, MachineId) -> bool,
 ) -> (Vec<Eviction>, BTreeMap<NodeId, u64>) {
-    let cluster = &context.cluster;
+    let cluster = &migrator.cluster;
     let placed = |state: &State| -> Vec<MachineRecord> {
         state.machines.values().filter(|record| record.placement.is_some()).cloned().collect()
     };
-    let records = cluster.ledger.read(placed);
-    let statuses = observe(cluster, &context.hosting, &records).await.statuses;
+    let records = cluster.ledger().read(placed);
+    let statuses = migrator.agent.observe(&records).await.statuses;
     let now_ms = cluster.now_ms();
     // One machine per pool, whose inventory lists that pool's nodes as open.
-    let pools: BTreeMap<_, &MachineRecord> = cluster.ledger.read(|state| {
+    let pools: BTreeMap<_, &MachineRecord> = cluster.ledger().read(|state| {
         let members = records.iter().filter(|record| is_in_pool(state, record));
         members.filter_map(|record| Some((state.dedicated_to(record.placement?.node).cloned(), record))).collect()
     });
-    let weights: Vec<MachineLoad> = cluster.ledger.read(|state| {
+    let weights: Vec<MachineLoad> = cluster.ledger().read(|state| {
         let weigh = |record: &MachineRecord| {
             let weight = MachineLoad::of(record, statuses.get(&record.id), now_ms)?;
             // A machine whose volume another machine uses cannot move: it would be planned again and again, and refused
@@ -65,7 +63,7 @@ pub async fn plan(
         groups.iter().filter_map(|group| balance::combine(group.iter().filter_map(&weigh))).collect()
     });
     let (mut steps, mut loads) = (Vec::new(), BTreeMap::new());
-    for inventory in pools.into_values().map(|member| cluster.inventory(member)) {
+    for inventory in pools.into_values().map(|member| smartnode_scheduler::inventory(cluster, member)) {
         if steps.is_empty() {
             loads = balance::loads(&inventory, &weights);
         }
@@ -86,19 +84,19 @@ fn is_in_pool(state: &State, machine: &MachineRecord) -> bool {
 }
 
 /// Balances the nodes while operators have enabled that, and this node is the leader. Returns when the node stops.
-pub async fn run(context: Arc<Context>) {
+pub async fn run(migrator: Arc<Migrator>) {
     tokio::select! {
         biased;
-        () = context.cluster.shutdown.cancelled() => {}
-        () = watch(&context) => {}
+        () = migrator.cluster.shutdown().cancelled() => {}
+        () = watch(&migrator) => {}
     }
 }
 
-async fn watch(context: &Arc<Context>) {
-    let cluster = &context.cluster;
-    let (mut changes, mut imbalance) = (cluster.ledger.changed(), ImbalanceTimer::default());
+async fn watch(migrator: &Arc<Migrator>) {
+    let cluster = &migrator.cluster;
+    let (mut changes, mut imbalance) = (cluster.ledger().changed(), ImbalanceTimer::default());
     loop {
-        let Some(after_ms) = cluster.ledger.read(after_ms) else {
+        let Some(after_ms) = cluster.ledger().read(after_ms) else {
             imbalance = ImbalanceTimer::default();
             if changes.changed().await.is_err() {
                 return;
@@ -106,9 +104,9 @@ async fn watch(context: &Arc<Context>) {
             continue;
         };
         let after = Duration::from_millis(after_ms);
-        if cluster.ledger.status().role != RaftRole::Leader {
+        if cluster.ledger().status().role != RaftRole::Leader {
             imbalance = ImbalanceTimer::default();
-        } else if let Err(refusal) = balance_once(context, after, &mut imbalance).await {
+        } else if let Err(refusal) = balance_once(migrator, after, &mut imbalance).await {
             tracing::debug!(reason = %refusal, "the nodes stay as they are");
         }
         sleep((after / CHECKS_PER_DELAY).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
@@ -120,28 +118,32 @@ fn after_ms(state: &State) -> Option<u64> {
 }
 
 /// Checks the nodes once, and moves a few machines if the nodes have been uneven for long enough.
-async fn balance_once(context: &Arc<Context>, after: Duration, imbalance: &mut ImbalanceTimer) -> Result<(), Refusal> {
-    let cluster = &context.cluster;
+async fn balance_once(
+    migrator: &Arc<Migrator>,
+    after: Duration,
+    imbalance: &mut ImbalanceTimer,
+) -> Result<(), Refusal> {
+    let cluster = &migrator.cluster;
     // A leader that was deposed may not know it yet.
-    cluster.ledger.linearizable().await?;
-    let now_ms = cluster.ledger.now_ms();
+    cluster.ledger().linearizable().await?;
+    let now_ms = cluster.ledger().now_ms();
     let (mut moves, loads) = match pause_reason(cluster) {
         Some(_) => (Vec::new(), BTreeMap::new()),
-        None => plan(context, |state, machine| state.in_balance_cooldown(machine, now_ms)).await,
+        None => plan(migrator, |state, machine| state.in_balance_cooldown(machine, now_ms)).await,
     };
-    if !imbalance.observe(!moves.is_empty(), cluster.clock.boottime(), after) {
+    if !imbalance.observe(!moves.is_empty(), cluster.clock().boottime(), after) {
         return Ok(());
     }
     moves.truncate(BALANCE_MOVES_MAX);
     let machines = moves.iter().map(|machine| machine.record.id).collect();
     let command = SettingCommand::Rebalance { machines, reason: reason(&loads, |node| cluster.node_name(node)) };
     // Registered before the ledger records the moves: if the registry is full, these machines can still move later.
-    let progress = context.operations.begin("balance", None, cluster.name.as_str())?;
+    let progress = migrator.requests.operations().begin("balance", None, cluster.name().as_str())?;
     let moved = match cluster.submit(Command::Setting(Box::new(command))).await {
         Ok(_) => {
-            tracing::info!(machines = moves.len(), "machines move to even out the nodes");
+            tracing::info!(name: "balanced", machines = moves.len(), "machines move to even out the nodes");
             let disabled = wait_for_ledger(cluster, |state| after_ms(state).is_none());
-            batch::move_all_until(context, moves, &progress, disabled).await
+            batch::move_all_until(migrator, moves, &progress, disabled).await
         }
         Err(refusal) => Err(refusal),
     };
@@ -160,17 +162,12 @@ fn reason(loads: &BTreeMap<NodeId, u64>, name: impl Fn(NodeId) -> String) -> Str
     text.collect::<Vec<_>>().join(", ")
 }
 
-/// The setting for automatic balancing, with the reason if it is paused now; none while it is off.
-pub fn status(cluster: &Cluster) -> Option<Balancing> {
-    cluster.ledger.read(after_ms).map(|after_ms| Balancing { after_ms, paused: pause_reason(cluster) })
-}
-
 fn pause_reason(cluster: &Cluster) -> Option<String> {
-    let (members, now_ms) = (cluster.membership.members(), cluster.ledger.now_ms());
+    let (members, now_ms) = (cluster.membership().members(), cluster.ledger().now_ms());
     let members = members.borrow();
     let is_suspect = |node: &NodeId| members.get(node).is_some_and(|member| member.state == membership::State::Suspect);
     cluster
-        .ledger
+        .ledger()
         .read(|state| state.nodes.values().find_map(|node| unavailable_reason(node, is_suspect(&node.id), now_ms)))
 }
 
@@ -185,6 +182,14 @@ fn unavailable_reason(node: &NodeRecord, is_suspect: bool, now_ms: u64) -> Optio
         return Some(format!("{name} is absent for a while"));
     }
     is_suspect.then(|| format!("{name} does not answer"))
+}
+
+impl Migrator {
+    /// The setting for automatic balancing, with the reason if it is paused now; none while it is off.
+    pub fn balancing_status(&self) -> Option<Balancing> {
+        let cluster = &self.cluster;
+        cluster.ledger().read(after_ms).map(|after_ms| Balancing { after_ms, paused: pause_reason(cluster) })
+    }
 }
 
 #[cfg(test)]

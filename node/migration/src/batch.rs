@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,19 +12,18 @@ use fabric::human;
 use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord};
 use fabric::rpc::Refusal;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use raft_store::state::State;
-use smartnode_api::types::MachineMove;
-use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use smartnode_api_types::types::MachineMove;
+use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
+use smartnode_volumes::Selection;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::destination::{self, find_node};
-use super::driver::move_machine;
-use super::errors::NOT_STARTED;
-use crate::context::Context;
-use crate::operations::Progress;
-use crate::volumes::evacuation;
+use crate::destination::{self, find_node};
+use crate::errors::is_start_failure;
+use crate::migrator::Migrator;
 
 const CONCURRENT_MOVES: usize = 4;
 /// How long a move may keep the next one from choosing its destination.
@@ -68,25 +66,30 @@ pub type PlacementLock = Mutex<()>;
 ///
 /// # Errors
 /// Lists the machines and volumes that did not move, or `cancelled`.
-pub async fn drain(context: &Arc<Context>, node: NodeId, begin_index: u64, progress: &Progress) -> Result<(), Refusal> {
-    let machines = evictions(&context.cluster, node, |_| true);
+pub async fn drain(
+    migrator: &Arc<Migrator>,
+    node: NodeId,
+    begin_index: u64,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let machines = evictions(&migrator.cluster, node, |_| true);
     let undrained = async {
-        if !context.cluster.wait_for_index(begin_index).await {
+        if !migrator.cluster.wait_for_index(begin_index).await {
             std::future::pending::<()>().await;
         }
-        wait_for_ledger(&context.cluster, |state| state.nodes.get(&node).is_none_or(|node| !node.draining)).await;
+        wait_for_ledger(&migrator.cluster, |state| state.nodes.get(&node).is_none_or(|node| !node.draining)).await;
     };
     let work = async {
-        let mut moved = move_all(context, machines, progress).await;
+        let mut moved = move_all(migrator, machines, progress).await;
         // If a group's first machine was deleted before the move, the others are still here.
-        let others = evictions(&context.cluster, node, |machine| machine.desired != Desired::Deleted);
+        let others = evictions(&migrator.cluster, node, |machine| machine.desired != Desired::Deleted);
         if moved.is_ok() && !others.is_empty() {
-            moved = move_all(context, others, progress).await;
+            moved = move_all(migrator, others, progress).await;
         }
         if progress.cancelled.is_cancelled() {
             return moved;
         }
-        let failed_volumes = evacuation::evacuate(context, node, evacuation::Selection::All, progress).await?;
+        let failed_volumes = migrator.volumes.evacuate(node, Selection::All, progress).await?;
         drain_result(moved, failed_volumes)
     };
     cancel_on(progress, undrained, work).await
@@ -96,16 +99,16 @@ pub async fn drain(context: &Arc<Context>, node: NodeId, begin_index: u64, progr
 ///
 /// # Errors
 /// As [`drain`].
-pub async fn relocate(context: &Arc<Context>, nodes: &[NodeId], progress: &Progress) -> Result<(), Refusal> {
+pub async fn relocate(migrator: &Arc<Migrator>, nodes: &[NodeId], progress: &Progress) -> Result<(), Refusal> {
     let (mut machines, mut failed_volumes) = (Vec::new(), Vec::new());
     for &from in nodes {
-        let groups = context.cluster.ledger.read(|state| move_groups(state, state.misplaced_machines(from)));
+        let groups = migrator.cluster.ledger().read(|state| move_groups(state, state.misplaced_machines(from)));
         let first = groups.into_iter().filter_map(|group| group.into_iter().next());
         machines.extend(first.map(|record| Eviction { record, from, to: None }));
     }
-    let moved = move_all(context, machines, progress).await;
+    let moved = move_all(migrator, machines, progress).await;
     for &node in nodes {
-        failed_volumes.extend(evacuation::evacuate(context, node, evacuation::Selection::Misplaced, progress).await?);
+        failed_volumes.extend(migrator.volumes.evacuate(node, Selection::Misplaced, progress).await?);
     }
     if progress.cancelled.is_cancelled() {
         return moved.and(Err(Refusal::new("cancelled", "the relocation was cancelled")));
@@ -115,7 +118,7 @@ pub async fn relocate(context: &Arc<Context>, nodes: &[NodeId], progress: &Progr
 
 /// One eviction per move group, for the node's machines that match `filter`.
 fn evictions(cluster: &Cluster, node: NodeId, filter: impl Fn(&MachineRecord) -> bool) -> Vec<Eviction> {
-    let groups = cluster.ledger.read(|state| {
+    let groups = cluster.ledger().read(|state| {
         let machines = state.machines_on(node).filter(|machine| filter(machine));
         move_groups(state, machines)
     });
@@ -136,13 +139,13 @@ fn drain_result(moved: Result<(), Refusal>, failed_volumes: Vec<(String, Refusal
 }
 
 /// Like [`move_all`], but starts no more moves once `cancel` completes.
-pub(crate) async fn move_all_until(
-    context: &Arc<Context>,
+pub async fn move_all_until(
+    migrator: &Arc<Migrator>,
     machines: Vec<Eviction>,
     progress: &Progress,
     cancel: impl Future<Output = ()>,
 ) -> Result<(), Refusal> {
-    cancel_on(progress, cancel, move_all(context, machines, progress)).await
+    cancel_on(progress, cancel, move_all(migrator, machines, progress)).await
 }
 
 /// Runs `work`, and cancels it when `cancel` completes.
@@ -164,13 +167,13 @@ async fn cancel_on(
 }
 
 /// Moves the machines, a few at a time. Errors are as for [`drain`].
-pub async fn move_all(context: &Arc<Context>, machines: Vec<Eviction>, progress: &Progress) -> Result<(), Refusal> {
+pub async fn move_all(migrator: &Arc<Migrator>, machines: Vec<Eviction>, progress: &Progress) -> Result<(), Refusal> {
     let (count, placement_lock, deadline) =
         (machines.len(), PlacementLock::default(), Instant::now() + DELETION_TIMEOUT);
     progress.phase("moving", 0);
     let moves: Vec<_> = machines
         .into_iter()
-        .map(|machine| move_with_retries(context, machine, &placement_lock, deadline, progress))
+        .map(|machine| move_with_retries(migrator, machine, &placement_lock, deadline, progress))
         .collect();
     let mut results = stream::iter(moves).buffer_unordered(CONCURRENT_MOVES);
     let (mut done, mut failed) = (0, Vec::new());
@@ -190,23 +193,23 @@ pub async fn move_all(context: &Arc<Context>, machines: Vec<Eviction>, progress:
 
 /// Returns the machine's name and the result of its move.
 async fn move_with_retries(
-    context: &Arc<Context>,
+    migrator: &Arc<Migrator>,
     machine: Eviction,
     placement_lock: &PlacementLock,
     deadline: Instant,
     progress: &Progress,
 ) -> (String, Result<(), Refusal>) {
     let name = format!("{}/{}", machine.record.tenant, machine.record.name);
-    let mut result = move_one(context, &machine, placement_lock, progress).await;
+    let mut result = move_one(migrator, &machine, placement_lock, progress).await;
     for pause in RETRY_DELAYS {
-        if result.as_ref().is_err_and(|refusal| refusal.message.contains(NOT_STARTED)) {
+        if result.as_ref().is_err_and(is_start_failure) {
             let _ = timeout(pause, progress.cancelled.cancelled()).await;
-            result = move_one(context, &machine, placement_lock, progress).await;
+            result = move_one(migrator, &machine, placement_lock, progress).await;
         }
     }
     let Err(refusal) = result else { return (name, Ok(())) };
     if refusal.code != "cancelled" {
-        if has_left(&context.cluster, machine.from, &machine.record, deadline).await {
+        if has_left(&migrator.cluster, machine.from, &machine.record, deadline).await {
             return (name, Ok(()));
         }
         tracing::warn!(machine = %name, reason = %refusal, "a machine did not move");
@@ -216,7 +219,7 @@ async fn move_with_retries(
 
 /// Moves one machine as its own operation, which is cancelled with `parent`. Failures are also listed in `parent`.
 pub async fn move_one(
-    context: &Arc<Context>,
+    migrator: &Arc<Migrator>,
     machine: &Eviction,
     placement_lock: &PlacementLock,
     parent: &Progress,
@@ -228,21 +231,21 @@ pub async fn move_one(
     }
     let chosen = match to {
         Some(to) => Ok(*to),
-        None => find_node(context, record, *from).await,
+        None => find_node(migrator, record, *from).await,
     };
     let to = match chosen {
         Ok(to) => to,
         // The machine has left the node meanwhile.
         Err(refusal) if refusal.code == "not-found" => return Ok(()),
         Err(refusal) => {
-            let entry = destination::describe(record, context.cluster.node_name(*from));
+            let entry = destination::describe(record, migrator.cluster.node_name(*from));
             parent.report_moves([MachineMove { reason: Some(refusal.message.clone()), ..entry }]);
             return Err(refusal);
         }
     };
-    let step = context.operations.begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+    let step = migrator.requests.operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
     let moved = {
-        let mut moving = pin!(move_machine(context, record, to, None, &step));
+        let mut moving = migrator.migrate(record, to, &step);
         let is_reserved = |state: &State| {
             let placement = state.machines.get(&record.id).and_then(|record| record.placement);
             placement.is_none_or(|placement| placement.node != *from || placement.moving.is_some())
@@ -250,7 +253,7 @@ pub async fn move_one(
         let early = tokio::select! {
             biased;
             result = &mut moving => Some(result),
-            _ = timeout(PLACEMENT_TIMEOUT, wait_for_ledger(&context.cluster, is_reserved)) => None,
+            _ = timeout(PLACEMENT_TIMEOUT, wait_for_ledger(&migrator.cluster, is_reserved)) => None,
         };
         drop(guard);
         match early {
@@ -282,9 +285,9 @@ pub async fn move_one(
 /// Whether a machine left the node although its move failed. Waits for one that is being deleted, or that a per-node
 /// service is removing from this node.
 async fn has_left(cluster: &Cluster, node: NodeId, record: &MachineRecord, deadline: Instant) -> bool {
-    let mut changed = cluster.ledger.changed();
+    let mut changed = cluster.ledger().changed();
     let desired = || {
-        cluster.ledger.read(|state| {
+        cluster.ledger().read(|state| {
             let now = state.machines.get(&record.id)?;
             now.placement.is_some_and(|placement| placement.node == node).then_some(now.desired)
         })
@@ -324,6 +327,23 @@ fn combine_errors(summary: String, failed: Vec<(String, Refusal)>) -> Refusal {
     let first = failed.into_iter().next().map(|(_, refusal)| refusal);
     let (code, hint) = first.map_or(("internal".into(), None), |refusal| (refusal.code, refusal.hint));
     Refusal { hint, ..Refusal::new(&code, message) }
+}
+
+impl Migrator {
+    /// Moves a local machine and its disk to the best other node. Cancelling `parent` cancels the move.
+    pub fn move_away<'a>(
+        &'a self,
+        record: &'a MachineRecord,
+        parent: &'a Progress,
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
+        let machine = Eviction { record: record.clone(), from: self.cluster.me(), to: None };
+        Box::pin(async move { move_one(&self.shared(), &machine, &PlacementLock::default(), parent).await })
+    }
+
+    /// Whether another node has capacity for a local machine.
+    pub fn fits_elsewhere<'a>(&'a self, record: &'a MachineRecord) -> BoxFuture<'a, bool> {
+        Box::pin(async move { find_node(self, record, self.cluster.me()).await.is_ok() })
+    }
 }
 
 #[cfg(test)]

@@ -10,15 +10,16 @@ use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use futures_util::future::try_join_all;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::types::{MachineMove, MoveCheck};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc::{self, FIND_NODE, FindNodeRequestV1, FindNodeResponseV1, STATUS, StatusRequestV1};
-use smartnode_member::schedule::preflight::{self, Check};
-use smartnode_member::schedule::{self, Inventory};
+use smartnode_api_types::types::{MachineMove, MoveCheck};
+use smartnode_cluster::rpc::{self, FIND_NODE, FindNodeRequestV1, FindNodeResponseV1, STATUS, StatusRequestV1};
+use smartnode_cluster::{Cluster, Starting, started};
+use smartnode_scheduler::preflight::{self, Check};
+use smartnode_scheduler::{Inventory, VolumeLocality};
+use smartnode_volumes::group_volumes;
 
-use super::outage::Forecast;
-use crate::context::{Context, Starting, started};
-use crate::volumes::{self, locality};
+use crate::live;
+use crate::migrator::Migrator;
+use crate::outage::Forecast;
 
 /// Requests a move estimate from a machine's owner.
 pub const ESTIMATE_MOVE: Kind = 346;
@@ -91,7 +92,7 @@ fn candidates(
         let node = cluster.node_name(owner);
         return Err(Refusal::new("conflict", format!("machine {} is on {node} already", record.name)));
     }
-    let (spec, machines, pinned) = cluster.ledger.read(|state| {
+    let (spec, machines, pinned) = cluster.ledger().read(|state| {
         let group = state.migration_group(record);
         let pinned = group.machines().iter().find(|machine| machine.spec.pinned == Some(owner));
         (group.spec(), group.describe(), pinned.map(|machine| machine.name.clone()))
@@ -104,7 +105,7 @@ fn candidates(
         );
         return Err(Refusal::new("conflict", message).hint(hint));
     }
-    let mut inventory = cluster.inventory(record);
+    let mut inventory = smartnode_scheduler::inventory(cluster, record);
     planned.apply(&mut inventory);
     let refuse = |why: String| Refusal::new("no-node", why).hint("smartnode node list");
     if let Some(to) = to {
@@ -115,22 +116,40 @@ fn candidates(
         if let Some(why) = why {
             return Err(refuse(format!("{name} cannot take {}: {why}", record.name)));
         }
-        return cluster.ledger.read(|state| state.check_volume_migration(record, to)).map(|()| vec![to]);
+        return cluster.ledger().read(|state| state.check_volume_migration(record, to)).map(|()| vec![to]);
     }
     inventory.remove(&owner);
-    locality::retain_reachable(cluster, record, &mut inventory)?;
+    retain_reachable(cluster, record, &mut inventory)?;
     // Prefer nodes that also fit the group's unplaced machines, but do not require it.
     let total = with_waiting(cluster, record, &spec);
-    if let Some(found) = total.and_then(|total| schedule::plan(record.id, &total, &inventory).ok()) {
+    if let Some(found) = total.and_then(|total| smartnode_scheduler::plan(record.id, &total, &inventory).ok()) {
         return Ok(found);
     }
-    let found = schedule::plan(record.id, &spec, &inventory);
+    let found = smartnode_scheduler::plan(record.id, &spec, &inventory);
     found.map_err(|reason| refuse(reason.for_group(machines.as_deref()).to_string()))
+}
+
+/// Keeps only the nodes that a machine's volumes can move to. Fails if there are none.
+fn retain_reachable(cluster: &Cluster, record: &MachineRecord, inventory: &mut Inventory) -> Result<(), Refusal> {
+    if record.spec.options.volumes.is_empty() {
+        return Ok(());
+    }
+    let mut refused = None;
+    cluster.ledger().read(|state| {
+        inventory.retain(|node, _| match state.check_volume_migration(record, *node) {
+            Ok(()) => true,
+            Err(refusal) => {
+                refused = Some(refusal);
+                false
+            }
+        });
+    });
+    refused.filter(|_| inventory.is_empty()).map_or(Ok(()), Err)
 }
 
 /// Adds the resources of the group's unplaced machines to `spec`. `None` if there are none.
 fn with_waiting(cluster: &Cluster, record: &MachineRecord, spec: &MachineSpec) -> Option<MachineSpec> {
-    let waiting: Vec<Resources> = cluster.ledger.read(|state| {
+    let waiting: Vec<Resources> = cluster.ledger().read(|state| {
         let is_pending = |other: &&MachineRecord| other.placement.is_none() && other.desired == Desired::Running;
         state.group(record).into_iter().filter(is_pending).map(|other| other.spec.resources).collect()
     });
@@ -147,78 +166,78 @@ fn with_waiting(cluster: &Cluster, record: &MachineRecord, spec: &MachineSpec) -
 ///
 /// # Errors
 /// As [`choose`]; `not-found` if the machine has left `node`.
-pub async fn find_node(context: &Context, record: &MachineRecord, node: NodeId) -> Result<NodeId, Refusal> {
-    if context.cluster.role == Role::Worker {
+pub async fn find_node(migrator: &Migrator, record: &MachineRecord, node: NodeId) -> Result<NodeId, Refusal> {
+    if migrator.cluster.role() == Role::Worker {
         let request = wire::encode(&FindNodeRequestV1 { machine: record.id });
-        return Ok(context.cluster.call_voters::<FindNodeResponseV1>(FIND_NODE, request).await?.node);
+        return Ok(migrator.cluster.call_voters::<FindNodeResponseV1>(FIND_NODE, request).await?.node);
     }
-    find_node_local(context, record.id, node).await
+    find_node_local(migrator, record.id, node).await
 }
 
-async fn find_node_local(context: &Context, machine: MachineId, node: NodeId) -> Result<NodeId, Refusal> {
-    let cluster = &context.cluster;
-    let record = cluster.ledger.read(|state| state.machines.get(&machine).cloned());
+async fn find_node_local(migrator: &Migrator, machine: MachineId, node: NodeId) -> Result<NodeId, Refusal> {
+    let cluster = &migrator.cluster;
+    let record = cluster.ledger().read(|state| state.machines.get(&machine).cloned());
     let owned = record.filter(|record| record.placement.is_some_and(|placement| placement.node == node));
     let record = owned.ok_or_else(|| Refusal::new("not-found", "the node does not own this machine"))?;
     let ranked = candidates(cluster, &record, node, None, &PlannedUsage::default())?;
-    let volumes = volumes::group_volumes(cluster, &record);
-    if !volumes.iter().any(|volume| volume.primary.is_some_and(|home| home.lost)) {
+    let volumes = group_volumes(cluster, &record);
+    if !volumes.iter().any(|volume| volume.primary.is_some_and(|primary| primary.lost)) {
         return Ok(ranked[0]);
     }
-    Ok(locality::newest_first(cluster, &context.hosting, &record, ranked).await[0])
+    Ok(migrator.volumes.newest_first(&record, ranked).await[0])
 }
 
 /// Serves [`FIND_NODE`] and [`ESTIMATE_MOVE`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, starting: &Starting<Migrator>) {
     let handle = starting.clone();
     router.on(FIND_NODE, move |peer, body| serve_find_node(handle.clone(), peer, body));
     let handle = starting.clone();
     router.on(ESTIMATE_MOVE, move |peer, body| serve_estimate(handle.clone(), peer, body));
 }
 
-async fn serve_find_node(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let context = started(&starting)?;
+async fn serve_find_node(starting: Starting<Migrator>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let migrator = started(&starting)?;
     let request: FindNodeRequestV1 = rpc::read(&body)?;
-    let node = find_node_local(&context, request.machine, peer.id).await?;
+    let node = find_node_local(&migrator, request.machine, peer.id).await?;
     Ok(wire::encode(&FindNodeResponseV1 { node }))
 }
 
-async fn serve_estimate(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_estimate(starting: Starting<Migrator>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
-    Ok(wire::encode(&estimate_local(&context, rpc::read(&body)?).await?))
+    let migrator = started(&starting)?;
+    Ok(wire::encode(&estimate_local(&migrator, rpc::read(&body)?).await?))
 }
 
 /// Tests the connection to the other node with an empty request, and measures the machine's disk.
-async fn estimate_local(context: &Context, request: EstimateRequestV1) -> Result<EstimateResponseV1, Refusal> {
-    let cluster = &context.cluster;
+async fn estimate_local(migrator: &Migrator, request: EstimateRequestV1) -> Result<EstimateResponseV1, Refusal> {
+    let cluster = &migrator.cluster;
     let ping = wire::encode(&StatusRequestV1 { machines: Vec::new() });
     if let Err(error) = cluster.call(request.to, STATUS, ping, CALL_TIMEOUT).await {
-        let message = format!("{} does not reach {}: {error}", cluster.name, cluster.node_name(request.to));
+        let message = format!("{} does not reach {}: {error}", cluster.name(), cluster.node_name(request.to));
         return Err(Refusal::new("unreachable", message).hint("smartnode node list"));
     }
-    let rtt = cluster.transport.round_trips().get(&request.to).copied().unwrap_or_default();
-    let (machines, used) = cluster.ledger.read(|state| {
+    let rtt = cluster.transport().round_trips().get(&request.to).copied().unwrap_or_default();
+    let (machines, used) = cluster.ledger().read(|state| {
         let group = state.machines.get(&request.machine).map(|record| state.migration_group(record));
         let volumes = group.iter().flat_map(|group| group.volumes()).cloned().collect::<Vec<VolumeRecord>>();
         (group.map_or_else(|| vec![request.machine], |group| group.ids()), volumes)
     });
-    let layers = machines.iter().map(|machine| context.hosting.runtime.layer_bytes(*machine));
+    let layers = machines.iter().map(|machine| migrator.agent.runtime().layer_bytes(*machine));
     let measured = tokio::time::timeout(MEASURE_TIMEOUT, try_join_all(layers)).await;
     let layers = measured.ok().and_then(Result::ok);
-    let volumes = volume_bytes(context, &used, request.to).await;
+    let volumes = volume_bytes(migrator, &used, request.to).await;
     let disk_bytes = layers.map(|layers| layers.into_iter().fold(volumes, u64::saturating_add));
     Ok(EstimateResponseV1 { disk_bytes, path_us: rtt.as_micros() as u64 })
 }
 
 /// Total size of the volumes that the destination has no copy of.
-async fn volume_bytes(context: &Context, used: &[VolumeRecord], to: NodeId) -> u64 {
+async fn volume_bytes(migrator: &Migrator, used: &[VolumeRecord], to: NodeId) -> u64 {
     let has_copy = |volume: &VolumeRecord| volume.copies.iter().any(|copy| copy.node == to);
     let missing: BTreeSet<VolumeId> = used.iter().filter(|volume| !has_copy(volume)).map(|volume| volume.id).collect();
     if missing.is_empty() {
         return 0;
     }
-    let stored = context.hosting.volumes.list_local().await.unwrap_or_default();
+    let stored = migrator.agent.volume_store().list_local().await.unwrap_or_default();
     stored.iter().filter(|(volume, _)| missing.contains(volume)).map(|(_, stored)| stored.bytes).sum()
 }
 
@@ -227,20 +246,20 @@ async fn volume_bytes(context: &Context, used: &[VolumeRecord], to: NodeId) -> u
 /// # Errors
 /// Fails if the owner is unreachable or cannot reach the destination.
 pub async fn dry_run(
-    context: &Context,
+    migrator: &Migrator,
     record: &MachineRecord,
     (owner, to): (NodeId, NodeId),
 ) -> Result<Vec<MachineMove>, Refusal> {
-    let (cluster, request) = (&context.cluster, EstimateRequestV1 { machine: record.id, to });
-    let EstimateResponseV1 { disk_bytes, path_us } = if owner == cluster.me {
-        estimate_local(context, request).await?
+    let (cluster, request) = (&migrator.cluster, EstimateRequestV1 { machine: record.id, to });
+    let EstimateResponseV1 { disk_bytes, path_us } = if owner == cluster.me() {
+        estimate_local(migrator, request).await?
     } else {
         rpc::read(&cluster.call(owner, ESTIMATE_MOVE, wire::encode(&request), CALL_TIMEOUT * 2).await?)?
     };
     let (rtt, past) = (Duration::from_micros(path_us), &record.spec.options.history.moves);
     let image_bytes = image_bytes(cluster, record.image);
-    let candidate = cluster.inventory(record).remove(&to);
-    let (spec, companions) = cluster.ledger.read(|state| {
+    let candidate = smartnode_scheduler::inventory(cluster, record).remove(&to);
+    let (spec, companions) = cluster.ledger().read(|state| {
         let group = state.migration_group(record);
         (group.spec(), group.machines()[1..].iter().map(|other| (*other).clone()).collect::<Vec<_>>())
     });
@@ -279,11 +298,11 @@ pub async fn dry_run(
 
 /// Reports whether a VM would migrate live. Always passes, since it can move either way.
 fn live_check(cluster: &Cluster, record: &MachineRecord, (from, to): (NodeId, NodeId), is_alone: bool) -> Check {
-    let supplements = cluster.gossip.supplements();
+    let supplements = cluster.gossip().supplements();
     let obstacle = match [from, to].map(|node| supplements.host(node).and_then(|host| host.hypervisor.as_ref())) {
         _ if record.desired != Desired::Running => Some("it does not run".to_owned()),
         _ if !is_alone => Some("other machines share its volumes".to_owned()),
-        [Some(from), Some(to)] => super::live::incompatibility(&record.spec.options, from, to),
+        [Some(from), Some(to)] => live::incompatibility(&record.spec.options, from, to),
         _ => Some("a node does not tell of its QEMU".to_owned()),
     };
     let message = match obstacle {
@@ -301,7 +320,7 @@ fn image_bytes(cluster: &Cluster, digest: Digest) -> Option<u64> {
         let image = state.images.values().find(|image| image.digest == digest);
         image.map(|image| image.size_bytes)
     };
-    cluster.ledger.read(find_size)
+    cluster.ledger().read(find_size)
 }
 
 fn to_api(Check { name, passed, message }: Check) -> MoveCheck {
@@ -316,11 +335,12 @@ pub fn describe(record: &MachineRecord, from: String) -> MachineMove {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
+    use smartnode_scheduler::fixtures::candidate;
 
     #[test]
     fn planned_moves_reduce_free_capacity() {
-        let (node, record) = (fixtures::candidate(1), fixtures::machine(1, None));
+        let (node, record) = (candidate(1), fixtures::machine(1, None));
         let mut inventory = Inventory::from([(node.id, node.clone())]);
         let mut planned = PlannedUsage::default();
         (0..2).for_each(|_| planned.add(node.id, &record));

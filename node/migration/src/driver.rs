@@ -11,29 +11,26 @@ use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use fabric::transport::{Class, StreamRequest};
 use fabric::{records, wire};
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use raft_store::codes;
 use raft_store::command::{Command, Outcome};
 use raft_store::state::State;
 use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::failure;
-use smartnode_api::types::MachineMove;
-use smartnode_member::cluster::{Cluster, LEDGER_RETRY_DELAY, wait_for_ledger};
-use smartnode_member::rpc::{self, MOVE};
-use smartnode_member::streams;
+use smartnode_agent::{MachineGuard, MarkerV1, Phase, local_machine};
+use smartnode_api_types::failure;
+use smartnode_api_types::types::MachineMove;
+use smartnode_cluster::rpc::{self, MOVE};
+use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY, Progress, Starting, started, streams, wait_for_ledger};
 use smartnode_runtime::Observed;
 use tokio::io::AsyncWriteExt;
 
-use super::errors::{ABORTED_MESSAGE, NOT_STARTED, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
-use super::group::{self, MoveGroup};
-use super::marker::MarkerV1;
-use super::payload::{self, OPEN_TIMEOUT, Stopped, TransferParams};
-use super::{Verdict, destination, idempotency, verdict};
-use crate::context::{Context, Starting, started};
-use crate::operations::Progress;
-use crate::reconcile::{self, Phase, locks::MachineGuard};
-use crate::volumes::machine_move;
+use crate::decisions::{Verdict, has_stale_disk, moved_away, stale_reservations, verdict};
+use crate::errors::{ABORTED_MESSAGE, NOT_STARTED, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
+use crate::group::{self, MoveGroup};
+use crate::migrator::Migrator;
+use crate::payload::{self, OPEN_TIMEOUT, Stopped, TransferParams};
+use crate::{destination, idempotency};
 
 const RESERVATION_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for recording a finished move's outage in the ledger.
@@ -99,23 +96,12 @@ pub struct MoveProgressV1 {
 
 records!(MoveRequestV1 = (372, 1), MoveProgressV1 = (373, 1));
 
-/// Like [`execute`], without an outage limit.
-pub async fn move_machine(
-    context: &Arc<Context>,
-    record: &MachineRecord,
-    to: NodeId,
-    key: Option<IdempotencyKey>,
-    progress: &Progress,
-) -> Result<(), Refusal> {
-    execute(context, record, MoveParams { to, key, max_outage: None }, progress).await
-}
-
 /// Moves a machine owned by any node. Repeated requests with the same key move it once.
 ///
 /// # Errors
 /// On failure the machine stays on its source, unless the error reports an unknown outcome.
 pub async fn execute(
-    context: &Arc<Context>,
+    migrator: &Arc<Migrator>,
     record: &MachineRecord,
     params: MoveParams,
     progress: &Progress,
@@ -123,14 +109,14 @@ pub async fn execute(
     let Some(placement) = record.placement else {
         return Err(Refusal::new("not-placed", format!("machine {} is on no node", record.name)));
     };
-    let (cluster, key) = (&context.cluster, params.key);
+    let (cluster, key) = (&migrator.cluster, params.key);
     let (from, to) = (cluster.node_name(placement.node), cluster.node_name(params.to));
     let describe =
         |record: &MachineRecord| MachineMove { to: Some(to.clone()), ..destination::describe(record, from.clone()) };
     progress.report_moves(group::members(cluster, record).iter().map(describe));
     let moving = async {
-        if placement.node == cluster.me {
-            return Ok(move_from_here(context, record, params, progress).await);
+        if placement.node == cluster.me() {
+            return Ok(move_from_here(migrator, record, params, progress).await);
         }
         let options = MoveExtension { max_outage_ms: params.max_outage.map(|limit| limit.as_millis() as u64) };
         let header = MoveRequestV1 { machine: record.id, to: params.to, key, options };
@@ -183,7 +169,7 @@ async fn propose_abort(cluster: &Cluster, record: &MachineRecord) {
         Some(placement?.moving?.id)
     };
     wait_for_ledger(cluster, |state| open(state).is_some()).await;
-    while let Some(id) = cluster.ledger.read(open) {
+    while let Some(id) = cluster.ledger().read(open) {
         if let Err(failure) = cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await {
             tracing::debug!(machine = %record.name, reason = %failure, "a move is not called off yet");
             tokio::time::sleep(LEDGER_RETRY_DELAY).await;
@@ -216,7 +202,7 @@ async fn forward_to_owner(
         progress.phase(&update.phase, update.permille);
         match update.outcome {
             Some(None) => {
-                let is_measured = cluster.ledger.read(|state| state.settings.feature_level >= MEASURED_LEVEL);
+                let is_measured = cluster.ledger().read(|state| state.settings.feature_level >= MEASURED_LEVEL);
                 update
                     .outage_ms
                     .filter(|_| is_measured)
@@ -231,27 +217,28 @@ async fn forward_to_owner(
 }
 
 /// Serves [`MOVE`]: this node is the owner.
-pub async fn serve(starting: Starting, request: StreamRequest) {
+pub async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
     let prepared = async {
         rpc::require_voter(request.peer)?;
-        let context = started(&starting)?;
+        let migrator = started(&starting)?;
         let header: MoveRequestV1 = extension::decode(&request.header)
             .map_err(|error| Refusal::new("garbled", error.to_string()).hint("do all nodes run one version?"))?;
-        let record = local_record(&context.cluster, header.machine).await?;
-        let progress = context.operations.begin("move", Some(record.tenant.clone()), record.name.as_str())?;
-        Ok::<_, Refusal>((context, record, header, progress))
+        let record = local_record(&migrator.cluster, header.machine).await?;
+        let progress =
+            migrator.requests.operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+        Ok::<_, Refusal>((migrator, record, header, progress))
     };
-    let (context, record, header, progress) = match prepared.await {
+    let (migrator, record, header, progress) = match prepared.await {
         Ok(prepared) => prepared,
         Err(refusal) => return request.refuse(refusal).await,
     };
     let Ok(mut stream) = request.accept().await else { return };
-    let mut steps = context.operations.watch();
+    let mut steps = migrator.requests.operations().watch();
     let outcome = {
         let max_outage = header.options.max_outage_ms.map(Duration::from_millis);
         let params = MoveParams { to: header.to, key: header.key, max_outage };
-        let moving = move_from_here(&context, &record, params, &progress);
-        let moving = cancellable(&context.cluster, &record, &progress, moving);
+        let moving = move_from_here(&migrator, &record, params, &progress);
+        let moving = cancellable(&migrator.cluster, &record, &progress, moving);
         tokio::pin!(moving);
         loop {
             tokio::select! {
@@ -275,12 +262,12 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
 
 /// Finds a local machine's record. The requester's replica may be ahead of this node's.
 async fn local_record(cluster: &Cluster, machine: MachineId) -> Result<MachineRecord, Refusal> {
-    let find = || cluster.ledger.read(|state| state.machines.get(&machine).cloned());
-    let is_local = |record: &MachineRecord| record.placement.is_some_and(|placement| placement.node == cluster.me);
+    let find = || cluster.ledger().read(|state| state.machines.get(&machine).cloned());
+    let is_local = |record: &MachineRecord| record.placement.is_some_and(|placement| placement.node == cluster.me());
     if let Some(record) = find().filter(is_local) {
         return Ok(record);
     }
-    cluster.ledger.linearizable().await?;
+    cluster.ledger().linearizable().await?;
     find().ok_or_else(|| Refusal::new("not-found", "there is no such machine here"))
 }
 
@@ -297,35 +284,35 @@ async fn send_progress(
 
 /// Moves a machine that this node owns, and those that share volumes with it.
 async fn move_from_here(
-    context: &Arc<Context>,
+    migrator: &Arc<Migrator>,
     record: &MachineRecord,
     MoveParams { to, key, max_outage }: MoveParams,
     progress: &Progress,
 ) -> Result<(), Refusal> {
     progress.phase("preflight", 20);
-    let Some(placement) = record.placement.filter(|placement| placement.node == context.cluster.me) else {
+    let Some(placement) = record.placement.filter(|placement| placement.node == migrator.cluster.me()) else {
         return Err(Refusal::new("conflict", "the machine has left this node").hint("look where it is, and try again"));
     };
-    let (machines, locks) = group::lock_group(context, record).await?;
-    prepare_source(context, &machines).await?;
-    let (id, epoch) = (MoveId(random_bytes(&*context.seams.entropy)), placement.epoch);
+    let (machines, locks) = group::lock_group(migrator, record).await?;
+    prepare_source(migrator, &machines).await?;
+    let (id, epoch) = (MoveId(random_bytes(&*migrator.cluster.seams().entropy)), placement.epoch);
     let begin = Command::MoveBegin { machine: record.id, from_epoch: epoch, id, to };
-    let applied = context.cluster.propose_once(key, begin).await?;
+    let applied = migrator.cluster.propose_once(key, begin).await?;
     if applied.outcome != (Outcome::Moving { id, epoch }) {
         return Err(Refusal::new(codes::MOVING, format!("the move of {} was begun by the same request", record.name)));
     }
     let group = MoveGroup::new(machines, id);
-    let open = PendingMove { context: context.clone(), markers: group.markers.clone(), locks, switching: false };
+    let open = PendingMove { migrator: migrator.clone(), markers: group.markers.clone(), locks, switching: false };
     let transfer = async {
-        if context.cluster.wait_for_index(applied.index).await
-            && !group::matches_ledger(&context.cluster, &group.markers)
+        if migrator.cluster.wait_for_index(applied.index).await
+            && !group::matches_ledger(&migrator.cluster, &group.markers)
         {
             let message = format!("a machine that shares volumes with {} has come to this node just now", record.name);
             return Err(Refusal::new(codes::MOVING, message).hint("try again"));
         }
         let params = TransferParams { to, max_outage, begin_index: applied.index };
-        let mut stopped = payload::send_all(context, &group, params, progress).await?;
-        let exited = record_exits(context, &group).await?;
+        let mut stopped = payload::send_all(migrator, &group, params, progress).await?;
+        let exited = record_exits(migrator, &group).await?;
         stopped.were_running.retain(|machine| !exited.contains(machine));
         Ok::<_, Refusal>(stopped)
     };
@@ -336,12 +323,12 @@ async fn move_from_here(
             return Err(failure);
         }
     };
-    switch(context, &group, (open, stopped), key, progress).await
+    switch(migrator, &group, (open, stopped), key, progress).await
 }
 
 /// Proposes SWITCH once all data is transferred, and waits for the move to finish.
 async fn switch(
-    context: &Arc<Context>,
+    migrator: &Arc<Migrator>,
     group: &MoveGroup,
     (mut open, stopped): (PendingMove, Stopped),
     key: Option<IdempotencyKey>,
@@ -351,34 +338,34 @@ async fn switch(
     else {
         return Err(Refusal::internal("no machine is to move"));
     };
-    let volumes = machine_move::local_primaries(context, record);
+    let volumes = migrator.volumes.local_primaries(record);
     progress.phase("switch", 900);
     open.switching = true;
     let switch = Command::MoveSwitch { machine: record.id, id, from_epoch: epoch };
-    let decided = match context.cluster.propose_once(key, switch).await {
+    let decided = match migrator.cluster.propose_once(key, switch).await {
         Ok(applied) => {
-            mark_switched(context, &group.markers, applied.index).await;
+            mark_switched(migrator, &group.markers, applied.index).await;
             Some((Verdict::Switched, applied.index))
         }
         // Rejected or unknown: only the ledger shows whether SWITCH or ABORT came first.
         Err(failure) => {
-            tracing::warn!(machine = %record.name, reason = %failure, "asking for the verdict of a move");
-            await_verdict(context, &group.markers).await
+            tracing::warn!(name: "verdict-asked", machine = %record.name, reason = %failure, "asking for the verdict of a move");
+            await_verdict(migrator, &group.markers).await
         }
     };
     if stopped.is_live && matches!(decided, Some((Verdict::Switched, _))) {
         // Keep the machine locked, so that its guest can resume here if the move is rolled back.
-        let result = wait_started(context, group, &stopped, progress).await;
+        let result = wait_started(migrator, group, &stopped, progress).await;
         if result.is_ok() {
-            machine_move::demote_to_copies(context, &volumes).await;
+            migrator.volumes.demote_to_copies(&volumes).await;
             // If this fails, the reconciler does it.
-            let _ = context.hosting.runtime.stop(record.id, Duration::ZERO).await;
+            let _ = migrator.agent.runtime().stop(record.id, Duration::ZERO).await;
         }
         open.decided(decided);
         return result;
     }
     match open.decided(decided) {
-        Some(Verdict::Switched) => wait_started(context, group, &stopped, progress).await,
+        Some(Verdict::Switched) => wait_started(migrator, group, &stopped, progress).await,
         Some(_) => Err(Refusal::new(ABORTED, ABORTED_MESSAGE)),
         None => Err(unknown_outcome(&record.name)),
     }
@@ -386,21 +373,21 @@ async fn switch(
 
 /// Waits until machines that were switched over run at their destination.
 async fn wait_started(
-    context: &Context,
+    migrator: &Migrator,
     group: &MoveGroup,
     stopped: &Stopped,
     progress: &Progress,
 ) -> Result<(), Refusal> {
     progress.phase("start", 950);
     let moved = group.machines.iter().zip(&group.markers);
-    try_join_all(moved.map(|(record, marker)| wait_running(&context.cluster, record, marker.epoch))).await?;
-    record_outage(&context.cluster, group, stopped, progress).await;
+    try_join_all(moved.map(|(record, marker)| wait_running(&migrator.cluster, record, marker.epoch))).await?;
+    record_outage(&migrator.cluster, group, stopped, progress).await;
     Ok(())
 }
 
 /// Checks that the local disks are current, and confirms machines that may have written to their volumes.
-async fn prepare_source(context: &Context, machines: &[MachineRecord]) -> Result<(), Refusal> {
-    let observed = context.hosting.runtime.list().await?;
+async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Result<(), Refusal> {
+    let observed = migrator.agent.runtime().list().await?;
     for record in machines {
         let Some(placement) = record.placement else { continue };
         if has_stale_disk(&observed, record.id, &placement) {
@@ -409,26 +396,18 @@ async fn prepare_source(context: &Context, machines: &[MachineRecord]) -> Result
             return Err(Refusal::new(codes::MOVING, message).hint("wait until it runs, and try again"));
         }
         if !placement.confirmed && has_written(&observed, record, placement.epoch) {
-            context.hosting.runtime.persist(record.id).await?;
-            context.cluster.submit(Command::Confirm { machine: record.id, epoch: placement.epoch }).await?;
+            migrator.agent.runtime().persist(record.id).await?;
+            migrator.cluster.submit(Command::Confirm { machine: record.id, epoch: placement.epoch }).await?;
         }
     }
     Ok(())
-}
-
-/// Whether the local disk is from an earlier epoch, because the machine was reassigned here and is not prepared yet.
-/// Such a disk must not be sent. A disk with a damaged launch record has an unknown epoch, and counts as current if
-/// this node has confirmed the placement.
-pub(super) fn has_stale_disk(observed: &[Observed], machine: MachineId, placement: &Placement) -> bool {
-    let is_current = |observed: &Observed| observed.image.is_none() && placement.confirmed;
-    observed.iter().any(|observed| observed.id == machine && observed.epoch < placement.epoch && !is_current(observed))
 }
 
 /// Whether the machine may have written to volumes that the ledger still considers empty, in which case the destination
 /// would start with empty ones.
 fn has_written(observed: &[Observed], record: &MachineRecord, epoch: u64) -> bool {
     let has_run = |observed: &Observed| {
-        observed.id == record.id && observed.epoch == epoch && reconcile::driver::local(observed).phase != Phase::Down
+        observed.id == record.id && observed.epoch == epoch && local_machine(observed).phase != Phase::Down
     };
     !record.spec.options.volumes.is_empty() && observed.iter().any(has_run)
 }
@@ -436,7 +415,7 @@ fn has_written(observed: &[Observed], record: &MachineRecord, epoch: u64) -> boo
 /// An announced move without a verdict. Even if its driver is dropped halfway, the ledger decides, and only that
 /// decision releases the machines.
 struct PendingMove {
-    context: Arc<Context>,
+    migrator: Arc<Migrator>,
     /// One per machine. The first represents the whole move.
     markers: Vec<MarkerV1>,
     /// Empty once there is a verdict.
@@ -450,21 +429,21 @@ impl PendingMove {
     /// no other node can propose SWITCH, so they are this node's, however old its ledger replica is.
     async fn abort(mut self) {
         self.locks.clear();
-        remove_markers(&self.context, &self.markers);
+        remove_markers(&self.migrator, &self.markers);
         let Some(MarkerV1 { machine, id, epoch: from_epoch }) = self.markers.first().copied() else { return };
-        if let Err(failure) = self.context.cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await {
+        if let Err(failure) = self.migrator.cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await {
             tracing::warn!(machine = %machine.short(), reason = %failure, "the reservation of a move is still there");
-            let (context, markers) = (self.context.clone(), std::mem::take(&mut self.markers));
-            tokio::spawn(async move { await_verdict(&context, &markers).await });
+            let (migrator, markers) = (self.migrator.clone(), std::mem::take(&mut self.markers));
+            tokio::spawn(async move { await_verdict(&migrator, &markers).await });
         }
     }
 
     /// Completes the move with its verdict and ledger index, or `None` if the node stops first.
     fn decided(mut self, decided: Option<(Verdict, u64)>) -> Option<Verdict> {
         let (locks, markers) = (std::mem::take(&mut self.locks), std::mem::take(&mut self.markers));
-        let context = self.context.clone();
+        let migrator = self.migrator.clone();
         let verdict = decided.map(|(verdict, _)| verdict);
-        tokio::spawn(async move { release(&context, &markers, locks, decided.map(|(_, index)| index)).await });
+        tokio::spawn(async move { release(&migrator, &markers, locks, decided.map(|(_, index)| index)).await });
         verdict
     }
 }
@@ -475,18 +454,18 @@ impl Drop for PendingMove {
             return;
         }
         let (mut locks, markers) = (std::mem::take(&mut self.locks), std::mem::take(&mut self.markers));
-        let context = self.context.clone();
+        let migrator = self.migrator.clone();
         if !self.switching {
             locks.clear();
         }
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(async move {
                 if locks.is_empty() {
-                    remove_markers(&context, &markers);
+                    remove_markers(&migrator, &markers);
                 }
-                let decided = await_verdict(&context, &markers).await;
+                let decided = await_verdict(&migrator, &markers).await;
                 if !locks.is_empty() {
-                    release(&context, &markers, locks, decided.map(|(_, index)| index)).await;
+                    release(&migrator, &markers, locks, decided.map(|(_, index)| index)).await;
                 }
             })),
             Err(_) => locks.into_iter().for_each(MachineGuard::leak),
@@ -496,15 +475,15 @@ impl Drop for PendingMove {
 
 /// Before SWITCH, records in the ledger which machines have exited on their own, so that they do not run again at the
 /// destination. Machines stopped for the move do not count. Returns the exited machines.
-async fn record_exits(context: &Context, group: &MoveGroup) -> Result<Vec<MachineId>, Refusal> {
-    let observed = context.hosting.runtime.list().await?;
+async fn record_exits(migrator: &Migrator, group: &MoveGroup) -> Result<Vec<MachineId>, Refusal> {
+    let observed = migrator.agent.runtime().list().await?;
     let mut exited = Vec::new();
     for MarkerV1 { machine, epoch, .. } in group.markers.iter().copied() {
         let current = observed.iter().find(|observed| observed.id == machine && observed.epoch == epoch);
-        let Some(local) = current.map(reconcile::driver::local) else { continue };
+        let Some(local) = current.map(local_machine) else { continue };
         let Phase::Exited(code) = local.phase else { continue };
         let command = Command::Ended { machine, epoch, restarts: local.restarts, code };
-        match context.cluster.submit(command).await {
+        match migrator.cluster.submit(command).await {
             // The exit is already recorded, or a restart was requested since.
             Err(failure) if [codes::NOT_WANTED, codes::REVISION].contains(&failure.code.as_str()) => {}
             result => drop(result?),
@@ -522,7 +501,7 @@ async fn record_outage(cluster: &Cluster, group: &MoveGroup, stopped: &Stopped, 
     let should_run = |marker: &&MarkerV1| {
         let now = |state: &State| state.machines.get(&marker.machine).map(|now| now.desired);
         stopped.were_running.contains(&marker.machine)
-            && cluster.ledger.read(now).is_none_or(|now| now == Desired::Running)
+            && cluster.ledger().read(now).is_none_or(|now| now == Desired::Running)
     };
     let ran: Vec<MarkerV1> = group.markers.iter().filter(should_run).copied().collect();
     if ran.is_empty() {
@@ -530,7 +509,7 @@ async fn record_outage(cluster: &Cluster, group: &MoveGroup, stopped: &Stopped, 
     }
     let [outage_ms, sync_ms] = [stopped.since.elapsed(), stopped.sync].map(|span| span.as_millis() as u64);
     progress.set_outage(outage_ms);
-    if cluster.ledger.read(|state| state.settings.feature_level < MEASURED_LEVEL) {
+    if cluster.ledger().read(|state| state.settings.feature_level < MEASURED_LEVEL) {
         return;
     }
     join_all(ran.into_iter().map(|MarkerV1 { machine, epoch, .. }| async move {
@@ -545,26 +524,26 @@ async fn record_outage(cluster: &Cluster, group: &MoveGroup, stopped: &Stopped, 
 
 /// Proposes ABORT until the ledger shows whether ABORT or SWITCH won. Returns the verdict and the replica index that
 /// shows it, or `None` on shutdown. There is no timeout, since the machines must not restart without a verdict.
-async fn await_verdict(context: &Context, markers: &[MarkerV1]) -> Option<(Verdict, u64)> {
-    let (first, me) = (*markers.first()?, context.cluster.me);
+async fn await_verdict(migrator: &Migrator, markers: &[MarkerV1]) -> Option<(Verdict, u64)> {
+    let (first, me) = (*markers.first()?, migrator.cluster.me());
     loop {
         let abort = Command::MoveAbort { machine: first.machine, id: first.id, from_epoch: first.epoch };
-        let _ = context.cluster.submit(abort).await;
-        if context.cluster.ledger.linearizable().await.is_ok() {
-            let (found, index, gone) = context.cluster.ledger.read_at(|index, state| {
+        let _ = migrator.cluster.submit(abort).await;
+        if migrator.cluster.ledger().linearizable().await.is_ok() {
+            let (found, index, gone) = migrator.cluster.ledger().read_at(|index, state| {
                 let record = |marker: &MarkerV1| state.machines.get(&marker.machine);
-                let has_moved = |marker: &&MarkerV1| super::moved_away(record(marker), me, marker.epoch);
+                let has_moved = |marker: &&MarkerV1| moved_away(record(marker), me, marker.epoch);
                 let gone: Vec<MarkerV1> = markers.iter().filter(has_moved).copied().collect();
                 (verdict(record(&first), me, first.id, first.epoch), index, gone)
             });
             if found != Verdict::Open {
-                gone.into_iter().for_each(|marker| mark_moved(context, marker));
+                gone.into_iter().for_each(|marker| mark_moved(migrator, marker));
                 return Some((found, index));
             }
         }
         tokio::select! {
             biased;
-            () = context.cluster.shutdown.cancelled() => return None,
+            () = migrator.cluster.shutdown().cancelled() => return None,
             () = tokio::time::sleep(LEDGER_RETRY_DELAY) => {}
         }
     }
@@ -572,23 +551,23 @@ async fn await_verdict(context: &Context, markers: &[MarkerV1]) -> Option<(Verdi
 
 /// Calls [`mark_moved`] for each machine that the SWITCH at `index` moved. One that was marked for deletion meanwhile
 /// stays here.
-async fn mark_switched(context: &Context, markers: &[MarkerV1], index: u64) {
-    let (me, Some((first, others))) = (context.cluster.me, markers.split_first()) else { return };
-    mark_moved(context, *first);
-    if others.is_empty() || !context.cluster.wait_for_index(index).await {
+async fn mark_switched(migrator: &Migrator, markers: &[MarkerV1], index: u64) {
+    let (me, Some((first, others))) = (migrator.cluster.me(), markers.split_first()) else { return };
+    mark_moved(migrator, *first);
+    if others.is_empty() || !migrator.cluster.wait_for_index(index).await {
         return;
     }
     let has_moved = |marker: &&MarkerV1| {
         let placement = |state: &State| state.machines.get(&marker.machine).and_then(|now| now.placement);
-        context.cluster.ledger.read(placement).is_none_or(|now| (now.node, now.epoch) != (me, marker.epoch))
+        migrator.cluster.ledger().read(placement).is_none_or(|now| (now.node, now.epoch) != (me, marker.epoch))
     };
-    others.iter().filter(has_moved).for_each(|marker| mark_moved(context, *marker));
+    others.iter().filter(has_moved).for_each(|marker| mark_moved(migrator, *marker));
 }
 
 /// Records that the destination has the local disk's data. Written before the move's marker is removed, since a disk
 /// without a marker is quarantined.
-fn mark_moved(context: &Context, marker: MarkerV1) {
-    if let Err(error) = context.markers.done.push(marker) {
+fn mark_moved(migrator: &Migrator, marker: MarkerV1) {
+    if let Err(error) = migrator.agent.markers().done.push(marker) {
         tracing::warn!(%error, "a move that is done could not be noted: the copy here will be kept aside");
     }
 }
@@ -596,20 +575,20 @@ fn mark_moved(context: &Context, marker: MarkerV1) {
 /// Releases machines to the reconciler and removes their markers once the local replica shows the verdict. A replica
 /// from before SWITCH still assigns the machines here, so a daemon that starts with one needs the markers. If the node
 /// stops without a verdict, the markers stay and the machines remain locked.
-async fn release(context: &Context, markers: &[MarkerV1], locks: Vec<MachineGuard>, decided: Option<u64>) {
+async fn release(migrator: &Migrator, markers: &[MarkerV1], locks: Vec<MachineGuard>, decided: Option<u64>) {
     if let Some(index) = decided {
         locks.iter().for_each(|guard| guard.require_index(index));
-        if context.cluster.wait_for_index(index).await {
-            return remove_markers(context, markers);
+        if migrator.cluster.wait_for_index(index).await {
+            return remove_markers(migrator, markers);
         }
     }
     locks.into_iter().for_each(MachineGuard::leak);
 }
 
 /// Removes the markers of a move whose verdict is known.
-fn remove_markers(context: &Context, markers: &[MarkerV1]) {
+fn remove_markers(migrator: &Migrator, markers: &[MarkerV1]) {
     for marker in markers {
-        if let Err(error) = context.markers.outgoing.remove(*marker) {
+        if let Err(error) = migrator.agent.markers().outgoing.remove(*marker) {
             tracing::warn!(%error, "a move's note stays and is looked at again at the next start");
         }
     }
@@ -620,14 +599,14 @@ fn remove_markers(context: &Context, markers: &[MarkerV1]) {
 /// # Errors
 /// When it comes back, since it could not be started there.
 async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
-    let is_back = |placement: &Placement| placement.node == cluster.me && placement.epoch > epoch;
+    let is_back = |placement: &Placement| placement.node == cluster.me() && placement.epoch > epoch;
     let decided = |state: &State| match state.machines.get(&record.id) {
         None => true,
-        Some(now) => now.placement.is_some_and(|at| is_back(&at) || (at.node != cluster.me && at.confirmed)),
+        Some(now) => now.placement.is_some_and(|at| is_back(&at) || (at.node != cluster.me() && at.confirmed)),
     };
     let waited = tokio::time::timeout(RUNNING_TIMEOUT, wait_for_ledger(cluster, decided)).await;
     waited.map_err(|_| not_running_yet(&record.name))?;
-    let reason = cluster.ledger.read(|state| {
+    let reason = cluster.ledger().read(|state| {
         let now = state.machines.get(&record.id)?;
         now.placement.filter(is_back).map(|_| now.wait_reason.clone().unwrap_or_default())
     });
@@ -638,64 +617,78 @@ async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> 
     }
 }
 
-/// At daemon startup, locks machines with an undecided move until the verdict is known.
-///
-/// # Errors
-/// Fails if the markers cannot be read. No machine may be started then.
-pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
-    let markers = context.markers.outgoing.load()?;
-    for marker in markers {
-        let Some(lock) = context.locks.lock_for_move(marker.machine) else { continue };
-        let context = context.clone();
-        tokio::spawn(async move {
-            let decided = await_verdict(&context, &[marker]).await;
-            tracing::info!(machine = %marker.machine.short(), ?decided, "a move of before the restart is decided");
-            release(&context, &[marker], vec![lock], decided.map(|(_, index)| index)).await;
-        });
-    }
-    Ok(())
-}
-
 /// Aborts announced moves of local machines that have neither a driver nor a marker, because an earlier daemon died
 /// before proposing SWITCH. Repeats until shutdown, since the replica is stale at startup. The machines keep running
 /// meanwhile: without a marker, no SWITCH was proposed.
-pub async fn clear_reservations(context: Arc<Context>) {
+pub async fn clear_reservations(migrator: Arc<Migrator>) {
     let scan = async {
         loop {
             tokio::time::sleep(RESERVATION_SCAN_INTERVAL).await;
-            abort_unused(&context).await;
+            abort_unused(&migrator).await;
         }
     };
     tokio::select! {
         biased;
-        () = context.cluster.shutdown.cancelled() => {}
+        () = migrator.cluster.shutdown().cancelled() => {}
         () = scan => {}
     }
 }
 
-async fn abort_unused(context: &Context) {
-    let reserved: Vec<MarkerV1> = context.cluster.ledger.read(|state| {
-        let moving = state.machines_on(context.cluster.me).filter_map(|record| {
+async fn abort_unused(migrator: &Migrator) {
+    let reserved: Vec<MarkerV1> = migrator.cluster.ledger().read(|state| {
+        let moving = state.machines_on(migrator.cluster.me()).filter_map(|record| {
             let placement = record.placement?;
             Some(MarkerV1 { machine: record.id, id: placement.moving?.id, epoch: placement.epoch })
         });
-        moving.filter(|marker| !context.locks.is_moving(marker.machine)).collect()
+        moving.filter(|marker| !migrator.agent.locks().is_moving(marker.machine)).collect()
     });
     if reserved.is_empty() {
         return;
     }
-    let markers = match context.markers.outgoing.load() {
+    let markers = match migrator.agent.markers().outgoing.load() {
         Ok(markers) => markers,
         Err(error) => return tracing::warn!(%error, "the notes of moves cannot be read: no reservation is given back"),
     };
-    for MarkerV1 { machine, id, epoch } in super::stale_reservations(reserved, &markers) {
-        match context.cluster.submit(Command::MoveAbort { machine, id, from_epoch: epoch }).await {
-            Ok(_) => tracing::info!(machine = %machine.short(), "a reservation that no move holds is given back"),
+    for MarkerV1 { machine, id, epoch } in stale_reservations(reserved, &markers) {
+        match migrator.cluster.submit(Command::MoveAbort { machine, id, from_epoch: epoch }).await {
+            Ok(_) => {
+                tracing::info!(name: "reservation-given-back", machine = %machine.short(), "a reservation that no move holds is given back")
+            }
             // The next check tries them all again.
             Err(failure) => {
                 tracing::debug!(machine = %machine.short(), reason = %failure, "a reservation is not given back yet");
                 return;
             }
         }
+    }
+}
+
+impl Migrator {
+    /// At daemon startup, locks machines with an undecided move until the verdict is known.
+    ///
+    /// # Errors
+    /// Fails if the markers cannot be read. No machine may be started then.
+    pub fn resume(self: &Arc<Self>) -> std::io::Result<()> {
+        let markers = self.agent.markers().outgoing.load()?;
+        for marker in markers {
+            let Some(lock) = self.agent.locks().lock_for_move(marker.machine) else { continue };
+            let migrator = self.clone();
+            tokio::spawn(async move {
+                let decided = await_verdict(&migrator, &[marker]).await;
+                tracing::info!(name: "move-resumed", machine = %marker.machine.short(), ?decided, "a move of before the restart is decided");
+                release(&migrator, &[marker], vec![lock], decided.map(|(_, index)| index)).await;
+            });
+        }
+        Ok(())
+    }
+
+    /// Moves a machine owned by any node, without an idempotency key or an outage limit.
+    pub fn migrate<'a>(
+        self: &'a Arc<Self>,
+        record: &'a MachineRecord,
+        to: NodeId,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(execute(self, record, MoveParams { to, key: None, max_outage: None }, progress))
     }
 }

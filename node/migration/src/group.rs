@@ -7,12 +7,11 @@ use fabric::model::{Desired, MachineRecord, Placement};
 use fabric::rpc::Refusal;
 use raft_store::codes;
 use raft_store::state::{State, move_id_for};
-use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use smartnode_agent::{MachineGuard, MarkerV1};
+use smartnode_cluster::{Cluster, wait_for_ledger};
 use tokio::time::timeout;
 
-use super::marker::MarkerV1;
-use crate::context::Context;
-use crate::reconcile::locks::MachineGuard;
+use crate::migrator::Migrator;
 
 /// How long a move waits for the reconciler's current action on one of its machines.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +20,7 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Local machines that move together. Ledger commands name the first one.
 #[derive(Debug, Clone)]
-pub(super) struct MoveGroup {
+pub struct MoveGroup {
     pub machines: Vec<MachineRecord>,
     /// One per machine, in the same order.
     pub markers: Vec<MarkerV1>,
@@ -48,8 +47,8 @@ fn is_shared_with_deleted(state: &State, record: &MachineRecord) -> bool {
 }
 
 /// The machines that move with this one, which comes first.
-pub(super) fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineRecord> {
-    cluster.ledger.read(|state| {
+pub fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineRecord> {
+    cluster.ledger().read(|state| {
         let group = state.migration_group(record);
         group.machines().iter().map(|machine| (*machine).clone()).collect()
     })
@@ -59,11 +58,11 @@ pub(super) fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineR
 ///
 /// # Errors
 /// Fails if another move or a long action holds one of them.
-pub(super) async fn lock_group(
-    context: &Context,
+pub async fn lock_group(
+    migrator: &Migrator,
     record: &MachineRecord,
 ) -> Result<(Vec<MachineRecord>, Vec<MachineGuard>), Refusal> {
-    let cluster = &context.cluster;
+    let cluster = &migrator.cluster;
     // After the timeout, the ledger rejects the move with a reason.
     let _ = timeout(DELETION_TIMEOUT, wait_for_ledger(cluster, |state| !is_shared_with_deleted(state, record))).await;
     let mut machines = members(cluster, record);
@@ -71,7 +70,7 @@ pub(super) async fn lock_group(
     machines.sort_by_key(|machine| machine.id);
     let mut locks = Vec::new();
     for machine in &machines {
-        let Some(guard) = context.locks.wait_for_move(machine.id, LOCK_TIMEOUT).await else {
+        let Some(guard) = migrator.agent.locks().wait_for_move(machine.id, LOCK_TIMEOUT).await else {
             let message = format!("machine {} is being moved or started already", machine.name);
             return Err(Refusal::new(codes::MOVING, message));
         };
@@ -83,10 +82,10 @@ pub(super) async fn lock_group(
 
 /// Whether the ledger moves exactly these machines, in these epochs. A machine placed here at the last moment would not
 /// be stopped. An aborted move always matches.
-pub(super) fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
+pub fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
     let Some(first) = markers.first() else { return true };
-    let announced: Vec<MarkerV1> = cluster.ledger.read(|state| {
-        let included = state.machines_on(cluster.me).filter_map(|machine| {
+    let announced: Vec<MarkerV1> = cluster.ledger().read(|state| {
+        let included = state.machines_on(cluster.me()).filter_map(|machine| {
             let Placement { epoch, moving, .. } = machine.placement?;
             let id = moving?.id;
             let is_included = id == move_id_for(first.id, first.machine, machine.id);

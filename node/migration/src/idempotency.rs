@@ -7,10 +7,9 @@ use fabric::ids::IdempotencyKey;
 use fabric::model::{MachineRecord, Name};
 use fabric::rpc::Refusal;
 use raft_store::state::KeyedMove;
-use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 
-use super::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
-use crate::operations::Progress;
+use crate::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
 
 /// Waits for the outcome of the move requested with `key`. `None` if the ledger has no such move or cannot be read.
 pub async fn await_outcome(
@@ -19,14 +18,14 @@ pub async fn await_outcome(
     key: IdempotencyKey,
     progress: &Progress,
 ) -> Option<Result<(), Refusal>> {
-    cluster.ledger.linearizable().await.ok()?;
-    let lookup = || cluster.ledger.read(|state| state.keyed_move(record.id, key));
+    cluster.ledger().linearizable().await.ok()?;
+    let lookup = || cluster.ledger().read(|state| state.keyed_move(record.id, key));
     lookup()?;
     progress.phase("under way", progress.view().progress_permille);
     let decided = wait_for_ledger(cluster, |state| state.keyed_move(record.id, key) != Some(KeyedMove::InProgress));
     tokio::select! {
         biased;
-        () = cluster.shutdown.cancelled() => {}
+        () = cluster.shutdown().cancelled() => {}
         () = decided => {
             let running = wait_for_ledger(cluster, |state| state.keyed_move(record.id, key) != Some(KeyedMove::Switched));
             // The result is read below.

@@ -6,22 +6,22 @@ use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::MachineRecord;
 use fabric::rpc::Refusal;
 use fabric::transport::StreamRequest;
+use smartnode_agent::{MarkerV1, quarantine_time};
+use smartnode_cluster::{Starting, started};
 use smartnode_runtime::Launch;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::transfer;
 
-use super::DiskLocation;
-use super::marker::MarkerV1;
-use crate::cleanup::driver::quarantine_time;
-use crate::context::{Context, Starting, started};
+use crate::decisions::{DiskLocation, locate_disk};
+use crate::migrator::Migrator;
 
 /// How long this node waits for its ledger replica to show a move that the source announced.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a stream that carries a machine's layer.
-pub async fn serve(starting: Starting, request: StreamRequest) {
+pub async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
     let peer = request.peer.id;
-    let Ok(context) = started(&starting) else { return };
+    let Ok(migrator) = started(&starting) else { return };
     let Ok(mut stream) = request.accept().await else { return };
     let (id, machine) = match transfer::accept(&mut stream.reader).await {
         Ok(open) => open,
@@ -30,19 +30,19 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
             return;
         }
     };
-    if let Err(refusal) = prepare_move(&context, peer, id, machine).await {
+    if let Err(refusal) = prepare_move(&migrator, peer, id, machine).await {
         let _ = transfer::refuse(&mut stream.writer, refusal).await;
         return;
     }
-    let mut claim = context.hosting.incoming_bytes.claim();
-    let mut reserve = |needed| context.hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
-    match context.hosting.layers.receive(&mut stream, id, &mut reserve).await {
+    let mut claim = migrator.agent.incoming_bytes().claim();
+    let mut reserve = |needed| migrator.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+    match migrator.agent.layers().receive(&mut stream, id, &mut reserve).await {
         Ok(prepared) => tracing::info!(machine = %machine.short(), bytes = prepared.sent_bytes, "a layer is prepared"),
         Err(error) => {
-            tracing::warn!(machine = %machine.short(), %error, "a layer did not arrive");
+            tracing::warn!(name: "layer-lost", machine = %machine.short(), %error, "a layer did not arrive");
             if matches!(error, transfer::ReceiveError::NoSpace { .. }) {
                 // The next garbage collection tries again.
-                if let Err(error) = context.hosting.layers.abort(id).await {
+                if let Err(error) = migrator.agent.layers().abort(id).await {
                     tracing::warn!(%error, "what is staged of a layer that found no room stays");
                 }
             }
@@ -53,17 +53,17 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
 
 /// Checks that the ledger has this move from `source` to this node. Writes the marker before any data arrives, and
 /// fetches the image up front so that it does not add to the outage.
-async fn prepare_move(context: &Context, source: NodeId, id: MoveId, machine: MachineId) -> Result<(), Refusal> {
+async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: MachineId) -> Result<(), Refusal> {
     let announced = || {
-        context.cluster.ledger.read(|state| {
+        migrator.cluster.ledger().read(|state| {
             let record = state.machines.get(&machine)?;
             let placement = record.placement?;
             let moving = placement.moving?;
-            let ours = moving.id == id && moving.to == context.cluster.me && placement.node == source;
+            let ours = moving.id == id && moving.to == migrator.cluster.me() && placement.node == source;
             ours.then_some((record.image, placement.epoch))
         })
     };
-    let mut changed = context.cluster.ledger.changed();
+    let mut changed = migrator.cluster.ledger().changed();
     let wait = async {
         loop {
             if let Some(found) = announced() {
@@ -76,38 +76,38 @@ async fn prepare_move(context: &Context, source: NodeId, id: MoveId, machine: Ma
     let (image, epoch) =
         found.ok_or_else(|| Refusal::new("no-move", "the ledger knows of no such move to this node"))?;
     let marker = MarkerV1 { machine, id, epoch };
-    context.markers.incoming.add(marker).map_err(storage_error)?;
-    context.hosting.runtime.prepare_incoming(machine).await;
-    context.hosting.ensure_image(image, &context.cluster).await.map(drop)
+    migrator.agent.markers().incoming.add(marker).map_err(storage_error)?;
+    migrator.agent.runtime().prepare_incoming(machine).await;
+    migrator.images.ensure_image(image).await.map(drop)
 }
 
 /// Gives the machine the disk that came with its move, if this placement results from one.
 ///
 /// # Errors
 /// When the disk should be here and is not: starting without it would lose acknowledged data.
-pub async fn adopt(context: &Context, record: &MachineRecord, launch: &Launch) -> Result<(), Refusal> {
+pub async fn adopt(migrator: &Migrator, record: &MachineRecord, launch: &Launch) -> Result<(), Refusal> {
     let Some(placement) = record.placement else { return Ok(()) };
-    let was_moved = placement.previous.is_some_and(|previous| previous.node != context.cluster.me);
+    let was_moved = placement.previous.is_some_and(|previous| previous.node != migrator.cluster.me());
     if placement.fresh {
         // A layer staged for an earlier epoch never became the machine's disk, and must not be mistaken for it later.
-        let markers = context.markers.incoming.load().map_err(storage_error)?;
+        let markers = migrator.agent.markers().incoming.load().map_err(storage_error)?;
         let mut stale =
             markers.into_iter().filter(|marker| marker.machine == record.id && marker.epoch < placement.epoch);
-        return stale.try_for_each(|marker| remove_marker(context, marker));
+        return stale.try_for_each(|marker| remove_marker(migrator, marker));
     }
     if !was_moved || placement.confirmed {
         return Ok(());
     }
-    let local = context.hosting.runtime.list().await?.into_iter().find(|machine| machine.id == record.id);
+    let local = migrator.agent.runtime().list().await?.into_iter().find(|machine| machine.id == record.id);
     if local.as_ref().is_some_and(|local| local.epoch == placement.epoch && local.is_up()) {
         return Ok(());
     }
-    let markers = context.markers.incoming.load().map_err(storage_error)?;
+    let markers = migrator.agent.markers().incoming.load().map_err(storage_error)?;
     let marker = markers.into_iter().find(|marker| marker.machine == record.id);
     let ready = match marker {
-        Some(marker) => context
-            .hosting
-            .layers
+        Some(marker) => migrator
+            .agent
+            .layers()
             .is_prepared(marker.id)
             .map_err(|error| storage_error(std::io::Error::other(error)))?,
         None => false,
@@ -116,53 +116,57 @@ pub async fn adopt(context: &Context, record: &MachineRecord, launch: &Launch) -
     if local.as_ref().is_some_and(|local| local.image.is_none()) && !ready {
         return Err(Refusal::new("damaged", "the launch record of the disk here is missing or damaged"));
     }
-    let marker = match (
-        super::locate_disk(marker.as_ref(), ready, local.as_ref().map(|local| local.epoch), placement.epoch),
-        marker,
-    ) {
-        (DiskLocation::Staged, Some(marker)) => marker,
-        (DiskLocation::InPlace, marker) => {
-            if local.is_some_and(|local| local.epoch < placement.epoch) {
-                // The machine came back. Update its disk's epoch now, since it may not start for a long time.
-                context.hosting.runtime.prepare(launch).await?;
+    let marker =
+        match (locate_disk(marker.as_ref(), ready, local.as_ref().map(|local| local.epoch), placement.epoch), marker) {
+            (DiskLocation::Staged, Some(marker)) => marker,
+            (DiskLocation::InPlace, marker) => {
+                if local.is_some_and(|local| local.epoch < placement.epoch) {
+                    // The machine came back. Update its disk's epoch now, since it may not start for a long time.
+                    migrator.agent.runtime().prepare(launch).await?;
+                }
+                return marker.map_or(Ok(()), |marker| remove_marker(migrator, marker));
             }
-            return marker.map_or(Ok(()), |marker| remove_marker(context, marker));
-        }
-        _ => {
-            let lost = "the disk that was moved here is not here";
-            return Err(Refusal::new("damaged", lost).hint("its former node has it"));
-        }
-    };
+            _ => {
+                let lost = "the disk that was moved here is not here";
+                return Err(Refusal::new("damaged", lost).hint("its former node has it"));
+            }
+        };
     if local.is_some_and(|local| local.epoch < placement.epoch) {
-        context.hosting.runtime.quarantine(record.id, quarantine_time(&context.cluster)).await?;
+        migrator.agent.runtime().quarantine(record.id, quarantine_time(&migrator.cluster)).await?;
     }
     // After a crash between the next two steps, the empty disk must not be mistaken for the machine's. So the marker
     // assigns the staged layer to the previous epoch.
     let marker = MarkerV1 { epoch: placement.epoch - 1, ..marker };
-    context.markers.incoming.add(marker).map_err(storage_error)?;
-    context.hosting.runtime.prepare(launch).await?;
+    migrator.agent.markers().incoming.add(marker).map_err(storage_error)?;
+    migrator.agent.runtime().prepare(launch).await?;
     // The marker stays until the ledger confirms the machine; see [`clear_markers`].
-    context.hosting.layers.adopt(marker.id, record.id).map_err(|error| storage_error(std::io::Error::other(error)))
+    migrator.agent.layers().adopt(marker.id, record.id).map_err(|error| storage_error(std::io::Error::other(error)))
 }
 
 /// Removes the markers of moves that brought a machine here, once the ledger has confirmed it in this epoch. Doing so
 /// only then also keeps it out of the outage. After an error, garbage collection removes them.
-pub fn clear_markers(context: &Context, machine: MachineId, epoch: u64) -> Result<(), Refusal> {
-    let markers = context.markers.incoming.load().map_err(storage_error)?;
+pub fn clear_markers(migrator: &Migrator, machine: MachineId, epoch: u64) -> Result<(), Refusal> {
+    let markers = migrator.agent.markers().incoming.load().map_err(storage_error)?;
     let mut past = markers.into_iter().filter(|marker| marker.machine == machine && marker.epoch < epoch);
-    past.try_for_each(|marker| remove_marker(context, marker))
+    past.try_for_each(|marker| remove_marker(migrator, marker))
 }
 
 /// The monitor command that resumes the guest of the last incoming move. Fails if there is no marker.
-pub fn run_command(context: &Context, machine: MachineId) -> Result<String, Refusal> {
-    let marker =
-        context.markers.incoming.load().map_err(storage_error)?.into_iter().find(|marker| marker.machine == machine);
+pub fn run_command(migrator: &Migrator, machine: MachineId) -> Result<String, Refusal> {
+    let marker = migrator
+        .agent
+        .markers()
+        .incoming
+        .load()
+        .map_err(storage_error)?
+        .into_iter()
+        .find(|marker| marker.machine == machine);
     let marker = marker.ok_or_else(|| Refusal::new("no-move", "no move has brought its memory here"))?;
     Ok(format!("{} {}", smartnode_vm::protocol::RUN, marker.id))
 }
 
-fn remove_marker(context: &Context, marker: MarkerV1) -> Result<(), Refusal> {
-    context.markers.incoming.remove(marker).map_err(storage_error)
+fn remove_marker(migrator: &Migrator, marker: MarkerV1) -> Result<(), Refusal> {
+    migrator.agent.markers().incoming.remove(marker).map_err(storage_error)
 }
 
 fn storage_error(error: std::io::Error) -> Refusal {

@@ -13,23 +13,22 @@ use fabric::rpc::Refusal;
 use fabric::transport::{Class, Stream};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::rpc::MEMORY;
+use smartnode_agent::MarkerV1;
+use smartnode_cluster::rpc::MEMORY;
 use smartnode_runtime::{Duplex, Monitor};
 use smartnode_vm::protocol;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::marker::MarkerV1;
-use crate::context::Context;
-use crate::guests;
+use crate::migrator::Migrator;
 
 /// Error code of a destination that can only take the machine with a reboot.
-pub(super) const NEEDS_REBOOT: &str = "unsupported";
+pub const NEEDS_REBOOT: &str = "unsupported";
 /// Idle timeout for the monitor and the stream while the guest runs.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the whole memory transfer.
-pub(super) const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+pub const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How long the destination may take to start QEMU, which it packs for its first guest.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const CHUNK_BYTES: usize = 256 << 10;
@@ -62,7 +61,7 @@ pub fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &Hypervi
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MemoryProgress {
+pub enum MemoryProgress {
     /// Bytes still to send while the guest runs.
     Remaining(u64),
     /// The guest has been paused since this time.
@@ -70,7 +69,7 @@ pub(super) enum MemoryProgress {
 }
 
 /// A guest whose destination QEMU is waiting. Until the machine is frozen, dropping this resumes the guest.
-pub(super) struct OutgoingGuest {
+pub struct OutgoingGuest {
     control: BufReader<Box<dyn Duplex>>,
     memory: Box<dyn Duplex>,
     stream: Stream,
@@ -81,10 +80,7 @@ fn transfer_error(error: io::Error) -> Refusal {
 }
 
 /// Copies until EOF.
-pub(super) async fn copy_stream(
-    from: &mut (impl AsyncRead + Unpin),
-    to: &mut (impl AsyncWrite + Unpin),
-) -> io::Result<()> {
+pub async fn copy_stream(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         match timeout(IDLE_TIMEOUT, from.read(&mut buffer)).await?? {
@@ -95,32 +91,32 @@ pub(super) async fn copy_stream(
 }
 
 /// Whether a machine runs with no stop or restart pending. Otherwise its destination could only power it off.
-pub(super) async fn should_keep_running(context: &Context, machine: MachineId) -> bool {
-    let Ok(status) = context.hosting.runtime.status(machine).await else { return false };
+pub async fn should_keep_running(migrator: &Migrator, machine: MachineId) -> bool {
+    let Ok(status) = migrator.agent.runtime().status(machine).await else { return false };
     let is_desired = |now: &MachineRecord| now.desired == Desired::Running && now.restarts <= status.requested_restarts;
     status.state == MachineState::Running
-        && context.cluster.ledger.read(|state| state.machines.get(&machine).is_some_and(is_desired))
+        && migrator.cluster.ledger().read(|state| state.machines.get(&machine).is_some_and(is_desired))
 }
 
 impl OutgoingGuest {
     /// Has the destination start a QEMU. `None` if the machine is not a running VM, or must reboot there.
     pub async fn open(
-        context: &Context,
+        migrator: &Migrator,
         record: &MachineRecord,
         marker: MarkerV1,
         to: NodeId,
     ) -> Result<Option<Self>, Refusal> {
-        let (runtime, machine) = (&context.hosting.runtime, record.id);
-        if !record.spec.options.is_vm() || !should_keep_running(context, machine).await {
+        let (runtime, machine) = (migrator.agent.runtime(), record.id);
+        if !record.spec.options.is_vm() || !should_keep_running(migrator, machine).await {
             return Ok(None);
         }
         // QEMU may have been removed from this host since the guest was started.
-        let Ok(hypervisor) = guests::hypervisor(context, record).await else { return Ok(None) };
+        let Ok(hypervisor) = migrator.agent.hypervisor(record).await else { return Ok(None) };
         let Monitor { control, memory } = runtime.monitor(machine, protocol::SEND).await?;
         let mut control = BufReader::new(control);
         let layout = protocol::read_line(&mut control, START_TIMEOUT).await.map_err(transfer_error)?;
         let header = wire::encode(&MemoryRequestV1 { machine, id: marker.id, hypervisor, layout });
-        match context.cluster.open(to, Class::Bulk, MEMORY, header, START_TIMEOUT).await {
+        match migrator.cluster.open(to, Class::Bulk, MEMORY, header, START_TIMEOUT).await {
             Ok(stream) => Ok(Some(OutgoingGuest { control, memory, stream })),
             Err(refusal) if refusal.code == NEEDS_REBOOT => {
                 tracing::info!(machine = %record.name, reason = refusal.message, "it is shut down for its move");

@@ -8,37 +8,35 @@ use fabric::model::{HealthCheck, MachineRecord, MachineSpec, Restart};
 use fabric::rpc::Refusal;
 use fabric::transport::{Stream, StreamRequest};
 use raft_store::state::State;
-use smartnode_member::cluster::wait_for_ledger;
-use smartnode_member::rpc;
+use smartnode_agent::configure_monitor;
+use smartnode_cluster::{Starting, rpc, started, wait_for_ledger};
 use smartnode_runtime::{Duplex, INCOMING_EPOCH, Monitor};
 use smartnode_vm::plan::{GuestLayout, IncomingMigration};
 use smartnode_vm::protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 
-use super::live::{self, IDLE_TIMEOUT, MemoryRequestV1, NEEDS_REBOOT};
-use crate::context::{Context, Starting, started};
-use crate::guests;
-use crate::reconcile::driver::build_launch;
+use crate::live::{self, IDLE_TIMEOUT, MemoryRequestV1, NEEDS_REBOOT};
+use crate::migrator::Migrator;
 
 type Control = BufReader<Box<dyn Duplex>>;
 
 /// Serves a stream that carries a guest's memory.
-pub async fn serve(starting: Starting, request: StreamRequest) {
+pub async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
     let prepared = async {
-        let (context, header) = (started(&starting)?, rpc::read::<MemoryRequestV1>(&request.header)?);
-        let record = context.cluster.ledger.read(|state| announced(state, &header, context.cluster.me).cloned());
+        let (migrator, header) = (started(&starting)?, rpc::read::<MemoryRequestV1>(&request.header)?);
+        let record = migrator.cluster.ledger().read(|state| announced(state, &header, migrator.cluster.me()).cloned());
         let record =
             record.filter(|record| record.placement.is_some_and(|placement| placement.node == request.peer.id));
         let record = record.ok_or_else(|| Refusal::new("no-move", "the ledger knows of no such move to this node"))?;
-        let monitor = start_monitor(&context, &record, &header).await?;
-        Ok::<_, Refusal>((context, record, header, monitor))
+        let monitor = start_monitor(&migrator, &record, &header).await?;
+        Ok::<_, Refusal>((migrator, record, header, monitor))
     };
-    let (context, record, header, (mut control, mut memory)) = match prepared.await {
+    let (migrator, record, header, (mut control, mut memory)) = match prepared.await {
         Ok(prepared) => prepared,
         Err(refusal) => return request.refuse(refusal).await,
     };
     let Ok(mut stream) = request.accept().await else { return };
-    let (me, epoch) = (context.cluster.me, record.placement.map_or(0, |placement| placement.epoch));
+    let (me, epoch) = (migrator.cluster.me(), record.placement.map_or(0, |placement| placement.epoch));
     let is_settled = |state: &State| {
         let placement = state.machines.get(&header.machine).and_then(|record| record.placement);
         let is_starting = placement.is_some_and(|now| (now.node, now.epoch, now.confirmed) == (me, epoch + 1, false));
@@ -52,7 +50,7 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
     };
     tokio::select! {
         biased;
-        () = wait_for_ledger(&context.cluster, is_settled) => {}
+        () = wait_for_ledger(&migrator.cluster, is_settled) => {}
         () = received => {}
     }
 }
@@ -65,21 +63,20 @@ fn announced<'a>(state: &'a State, header: &MemoryRequestV1, me: NodeId) -> Opti
 
 /// Starts a monitor that is ready for the memory.
 async fn start_monitor(
-    context: &Context,
+    migrator: &Migrator,
     record: &MachineRecord,
     header: &MemoryRequestV1,
 ) -> Result<(Control, Box<dyn Duplex>), Refusal> {
-    let runtime = &context.hosting.runtime;
-    let local =
-        guests::hypervisor(context, record).await.map_err(|refusal| Refusal::new("no-node", refusal.message))?;
+    let runtime = migrator.agent.runtime();
+    let local = migrator.agent.hypervisor(record).await.map_err(|refusal| Refusal::new("no-node", refusal.message))?;
     if let Some(why) = live::incompatibility(&record.spec.options, &header.hypervisor, &local) {
         return Err(Refusal::new(NEEDS_REBOOT, why));
     }
     // The monitor runs no guest code yet, so it needs no lease or health check.
     let spec = MachineSpec { exclusive: false, restart: Restart::Never, ..record.spec.clone() };
-    let mut launch = build_launch(context, &MachineRecord { spec, ..record.clone() }, INCOMING_EPOCH).await?;
+    let mut launch = migrator.agent.build_launch(&MachineRecord { spec, ..record.clone() }, INCOMING_EPOCH).await?;
     (launch.spec.options.health, launch.spec.options.volumes) = (HealthCheck::default(), Vec::new());
-    let mut plan = guests::plan(context, record, &launch).await?;
+    let mut plan = migrator.agent.guest_plan(record, &launch).await?;
     let layout: GuestLayout =
         serde_json::from_str(&header.layout).map_err(|error| Refusal::new("transfer", error.to_string()))?;
     plan.hardware.limit_mitigations_to(&layout.hardware);
@@ -87,9 +84,9 @@ async fn start_monitor(
         return Err(Refusal::new(NEEDS_REBOOT, "it was started with other hardware than it would get now"));
     }
     plan.arrival = Some(IncomingMigration { id: header.id.to_string(), sizes: layout.sizes });
-    guests::configure_monitor(&mut launch, record, &plan);
-    let lock = context.locks.wait_for_move(record.id, IDLE_TIMEOUT).await;
-    let is_wanted = context.cluster.ledger.read(|state| announced(state, header, context.cluster.me).is_some());
+    configure_monitor(&mut launch, record, &plan);
+    let lock = migrator.agent.locks().wait_for_move(record.id, IDLE_TIMEOUT).await;
+    let is_wanted = migrator.cluster.ledger().read(|state| announced(state, header, migrator.cluster.me()).is_some());
     let _lock = lock.filter(|_| is_wanted).ok_or_else(|| Refusal::new("no-move", "the move was given up"))?;
     // Leftovers from an earlier placement hold no data, which is all in volumes.
     runtime.destroy(record.id).await?;
@@ -97,7 +94,9 @@ async fn start_monitor(
     let Monitor { control, memory } = runtime.monitor(record.id, protocol::RECEIVE).await?;
     let mut control = BufReader::new(control);
     let ready = protocol::expect(&mut control, protocol::READY, IDLE_TIMEOUT).await;
-    ready.map_err(|error| Refusal::new("start", format!("QEMU did not start on {}: {error}", context.cluster.name)))?;
+    ready.map_err(|error| {
+        Refusal::new("start", format!("QEMU did not start on {}: {error}", migrator.cluster.name()))
+    })?;
     Ok((control, memory))
 }
 

@@ -1,12 +1,14 @@
 //! Sends a machine's data to its destination: in repeated syncs while it runs, and the rest once it is down.
 //!
 //! [`Payload`] covers the writable layer and the volumes; another kind of disk would be one more part in
-//! [`Payload::open`]. The destination adopts the layer in [`super::incoming::adopt`], and volumes before each start.
+//! [`Payload::open`]. The destination adopts the layer in [`crate::incoming::adopt`], and volumes before each start.
 //! Machines that share volumes form one payload and stop together.
 //!
 //! The outage has only three sequential steps: the stop, sending the last changes to the destination's disk (all parts
 //! in parallel), and SWITCH. The source's marker and all other data are written earlier. If possible, the machine is
 //! stopped when it has written little since the last sync, so that the outage does not include a write burst.
+//!
+//! A cold move stops the machine instead of freezing it, so that its process can flush its data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +20,23 @@ use fabric::rpc::{CallError, Refusal};
 use fabric::transport::Class;
 use futures_util::future::try_join_all;
 use raft_store::state::State;
-use smartnode_member::cluster::{Cluster, wait_for_ledger};
-use smartnode_member::rpc::LAYER;
+use smartnode_agent::MarkerV1;
+use smartnode_cluster::rpc::LAYER;
+use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 use smartnode_runtime::{Runtime, RuntimeError};
 use smartnode_storage::transfer::limits::READY_TIMEOUT;
 use smartnode_storage::transfer::{self, LayerSender, ProgressCallback};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::group::MoveGroup;
-use super::live::{self, MemoryProgress, OutgoingGuest};
-use super::marker::MarkerV1;
-use super::outage::{Forecast, SyncDecision};
-use super::{Verdict, verdict};
-use crate::context::Context;
-use crate::operations::Progress;
-use crate::volumes::machine_move;
+use crate::decisions::{Verdict, verdict};
+use crate::group::MoveGroup;
+use crate::live::{self, MemoryProgress, OutgoingGuest};
+use crate::migrator::Migrator;
+use crate::outage::{Forecast, SyncDecision};
 
 /// How long a peer may take to open a stream.
-pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stop grace period of a moving machine.
 const GRACE: Duration = Duration::from_secs(10);
 /// Delay between syncs of a machine that writes too much to be stopped.
@@ -55,7 +55,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Machines that were stopped, with all of their data at their destination.
 #[derive(Debug, Clone)]
-pub(super) struct Stopped {
+pub struct Stopped {
     /// When their stop began.
     pub since: Instant,
     /// How long sending their last changes took.
@@ -68,7 +68,7 @@ pub(super) struct Stopped {
 
 /// Parameters of the transfer.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TransferParams {
+pub struct TransferParams {
     pub to: NodeId,
     /// For how long the machines may be down.
     pub max_outage: Option<Duration>,
@@ -84,7 +84,7 @@ struct Payload {
 impl Payload {
     /// `report` gets the progress of the first machine's layer.
     async fn open(
-        context: &Arc<Context>,
+        migrator: &Arc<Migrator>,
         group: &MoveGroup,
         to: NodeId,
         report: ProgressCallback,
@@ -92,8 +92,8 @@ impl Payload {
         let silent: ProgressCallback = Arc::new(|_| {});
         let reports = std::iter::once(report).chain(std::iter::repeat(silent));
         let layers = group.markers.iter().zip(reports);
-        let layers = try_join_all(layers.map(|(marker, report)| open_layer(context, *marker, to, report))).await?;
-        let volumes = machine_move::transfers(context, &group.machines, to).await;
+        let layers = try_join_all(layers.map(|(marker, report)| open_layer(migrator, *marker, to, report))).await?;
+        let volumes = migrator.volumes.transfers(&group.machines, to).await;
         Ok(Payload { parts: layers.into_iter().chain(volumes).collect() })
     }
 
@@ -162,27 +162,27 @@ impl Payload {
 
 /// Opens the stream of a machine's layer.
 async fn open_layer(
-    context: &Context,
+    migrator: &Migrator,
     marker: MarkerV1,
     to: NodeId,
     report: ProgressCallback,
 ) -> Result<Box<dyn LayerSender>, Refusal> {
-    let open = || context.cluster.transport.open(to, Class::Bulk, LAYER, Vec::new(), OPEN_TIMEOUT);
+    let open = || migrator.cluster.transport().open(to, Class::Bulk, LAYER, Vec::new(), OPEN_TIMEOUT);
     let stream = match open().await {
         // The connection may be stale after a restart of the destination. Nothing was sent yet, so retry once.
         Err(CallError::Timeout { .. } | CallError::Broken { .. } | CallError::Unreachable { .. }) => open().await,
         opened => opened,
     };
-    let stream = stream.map_err(|error| context.cluster.refusal(error))?;
-    let opening = context.hosting.layers.send(stream, (marker.id, marker.machine), report);
+    let stream = stream.map_err(|error| migrator.cluster.refusal(error))?;
+    let opening = migrator.agent.layers().send(stream, (marker.id, marker.machine), report);
     let opened = tokio::time::timeout(READY_TIMEOUT, opening).await;
     opened.map_err(|_| Refusal::timeout("the destination", READY_TIMEOUT))?.map_err(transfer_error)
 }
 
 /// Sends all data of these machines, stopping them for the last part. Writes their markers before the stop; the caller
 /// may then propose SWITCH, and removes the markers.
-pub(super) async fn send_all(
-    context: &Arc<Context>,
+pub async fn send_all(
+    migrator: &Arc<Migrator>,
     group: &MoveGroup,
     params: TransferParams,
     progress: &Progress,
@@ -190,37 +190,37 @@ pub(super) async fn send_all(
     let (Some(record), Some(first)) = (group.machines.first(), group.markers.first().copied()) else {
         return Err(Refusal::internal("no machine is to move"));
     };
-    let mut payload = Payload::open(context, group, params.to, report(progress)).await?;
-    let can_stay_live = group.machines.len() == 1 && !crate::volumes::damage::may_roll_back(context, record);
+    let mut payload = Payload::open(migrator, group, params.to, report(progress)).await?;
+    let can_stay_live = group.machines.len() == 1 && !migrator.volumes.may_roll_back(record);
     progress.phase("sync", SYNC_PERMILLE);
     let ready = async {
         payload.converge(&record.spec.options.history.moves, params.max_outage, progress).await?;
-        let saved = group.markers.iter().try_for_each(|marker| context.markers.outgoing.add(*marker));
+        let saved = group.markers.iter().try_for_each(|marker| migrator.agent.markers().outgoing.add(*marker));
         saved.map_err(|error| Refusal::internal(format!("the move could not be noted on disk: {error}")))?;
         // Machines that share volumes stop together.
-        let guest = if can_stay_live { OutgoingGuest::open(context, record, first, params.to).await? } else { None };
+        let guest = if can_stay_live { OutgoingGuest::open(migrator, record, first, params.to).await? } else { None };
         payload.sync_until_quiet().await.map(|()| guest)
     };
     // A large disk may take hours, so the move can be cancelled meanwhile.
     let guest = tokio::select! {
         biased;
         () = progress.cancelled.cancelled() => return Err(cancelled()),
-        () = aborted(&context.cluster, first, params.begin_index) => return Err(cancelled()),
+        () = aborted(&migrator.cluster, first, params.begin_index) => return Err(cancelled()),
         ready = ready => ready?,
     };
     if let Some(mut guest) = guest {
         let stopped = tokio::select! {
             biased;
-            () = aborted(&context.cluster, first, params.begin_index) => return Err(cancelled()),
+            () = aborted(&migrator.cluster, first, params.begin_index) => return Err(cancelled()),
             stopped = send_live(&mut guest, payload, record, progress) => stopped?,
         };
-        if !live::should_keep_running(context, record.id).await {
+        if !live::should_keep_running(migrator, record.id).await {
             return Err(cancelled().hint("it was to be stopped or restarted meanwhile: move it afterwards"));
         }
-        context.hosting.runtime.freeze(record.id).await?;
+        migrator.agent.runtime().freeze(record.id).await?;
         return Ok(stopped);
     }
-    let runtime = &*context.hosting.runtime;
+    let runtime = &**migrator.agent.runtime();
     let mut were_running = Vec::new();
     for machine in &group.machines {
         if runtime.status(machine.id).await.is_ok_and(|status| status.state == MachineState::Running) {
@@ -234,7 +234,7 @@ pub(super) async fn send_all(
     // The link may be slow while the machine is down, so the move can still be aborted.
     let sent_bytes = tokio::select! {
         biased;
-        () = aborted(&context.cluster, first, params.begin_index) => return Err(cancelled()),
+        () = aborted(&migrator.cluster, first, params.begin_index) => return Err(cancelled()),
         finished = payload.finish(false) => finished?,
     };
     tracing::info!(machine = %record.name, machines = group.machines.len(), bytes = sent_bytes, "the data is across");
@@ -293,12 +293,12 @@ fn cancelled() -> Refusal {
 /// move's announcement.
 async fn aborted(cluster: &Cluster, marker: MarkerV1, begin_index: u64) {
     let is_decided = |state: &State| {
-        verdict(state.machines.get(&marker.machine), cluster.me, marker.id, marker.epoch) != Verdict::Open
+        verdict(state.machines.get(&marker.machine), cluster.me(), marker.id, marker.epoch) != Verdict::Open
     };
     if cluster.wait_for_index(begin_index).await {
         wait_for_ledger(cluster, is_decided).await;
     }
-    if !cluster.ledger.read(is_decided) {
+    if !cluster.ledger().read(is_decided) {
         // The node is stopping, which does not abort the move.
         std::future::pending::<()>().await;
     }

@@ -12,8 +12,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::session::{Request, Session};
 use super::{
-    DualTimestamp, Duplex, Launch, Limits, LogLine, LogQuery, MachineNetworks, Observed, QuarantinedDisk, Runtime,
-    RuntimeError,
+    AttachError, DualTimestamp, Duplex, Launch, Limits, LogLine, LogQuery, MachineNetworks, Observed, QuarantinedDisk,
+    Runtime, RuntimeError,
 };
 
 #[derive(Debug)]
@@ -114,7 +114,7 @@ pub struct NoNetworks;
 
 #[async_trait]
 impl MachineNetworks for NoNetworks {
-    async fn attach(&self, _: MachineId, _: u64, _: OwnedFd) -> Result<(), String> {
+    async fn attach(&self, _: MachineId, _: u64, _: OwnedFd) -> Result<(), AttachError> {
         Err("this host has no networks".into())
     }
 }

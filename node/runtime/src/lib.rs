@@ -4,6 +4,9 @@
 //! implementation (namespaces, cgroups, one supervisor process per machine); the simulator has a fake. This crate does
 //! not decide *whether* a machine should run: `reconcile` does, from the ledger's records. It is also independent of
 //! images and networks: a launch names a directory, and [`MachineNetworks`] provides the interfaces.
+//!
+//! The daemon is not the parent of machines. Their supervisors are, and outlive it; no machine runs without one. A
+//! supervisor freezes an exclusive machine when its lease expires.
 
 pub mod absent;
 pub mod cgroup;
@@ -15,6 +18,7 @@ pub mod files;
 mod lease;
 pub mod limits;
 pub mod log;
+mod owners;
 pub mod policy;
 pub mod preflight;
 mod process;
@@ -320,6 +324,9 @@ pub struct Monitor {
     pub memory: Box<dyn Duplex>,
 }
 
+/// The error of a [`MachineNetworks`] implementation.
+pub type AttachError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Connects machines to their networks.
 #[async_trait]
 pub trait MachineNetworks: Send + Sync + Debug {
@@ -327,17 +334,17 @@ pub trait MachineNetworks: Send + Sync + Debug {
     ///
     /// # Errors
     /// Returns a user-facing reason. The machine is then not started.
-    async fn attach(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String>;
+    async fn attach(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), AttachError>;
 
     /// Prepares the interfaces of a VM at [`INCOMING_EPOCH`], so that attaching it later is fast.
-    async fn prepare_incoming(&self, _machine: MachineId, _namespace: OwnedFd) -> Result<(), String> {
+    async fn prepare_incoming(&self, _machine: MachineId, _namespace: OwnedFd) -> Result<(), AttachError> {
         Ok(())
     }
 
     /// Creates a VM's NICs in its network namespace before it is attached. `owner` is the host UID of the machine's
     /// root.
-    async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), String> {
-        Err("virtual machines have no networks here".to_owned())
+    async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), AttachError> {
+        Err("virtual machines have no networks here".into())
     }
 }
 

@@ -105,3 +105,6 @@ pub const OPEN_FILES_MAX: u64 = 65_536;
 pub const SHM_BYTES: u64 = 64 << 20;
 /// Bytes that are read of a machine's own `passwd(5)`, `group(5)` or `hosts(5)`.
 pub const TEXT_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum bytes of the paths of directories that are queued while walking a disk layer.
+pub const NAMES_BYTES_MAX: usize = 64 << 20;

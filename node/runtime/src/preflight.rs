@@ -75,20 +75,28 @@ pub fn preflight_in(data: &Path, exe: &Path) -> Preflight {
         report.checks.push(Check {
             requirement: "a file system for machines' disks",
             ok: result.is_ok(),
-            found: format!("{}: {}", data.display(), result.err().unwrap_or_else(|| "good".into())),
+            found: format!("{}: {}", data.display(), result.map_or_else(|error| error.to_string(), |()| "good".into())),
             fix: "use a --data-dir on ext4, xfs or btrfs",
         });
     }
     report
 }
 
-fn probe_file_system(data: &Path, exe: &Path) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error("cannot be tried: {0}")]
+    Spawn(std::io::Error),
+    #[error("{}", String::from_utf8_lossy(.stderr).trim())]
+    Failed { stderr: Vec<u8> },
+}
+
+fn probe_file_system(data: &Path, exe: &Path) -> Result<(), ProbeError> {
     let mut command = Command::new(exe);
     command.arg0(ARGV0_PROBE).arg(data).stdin(Stdio::null()).stdout(Stdio::null());
-    let output = command.output().map_err(|error| format!("cannot be tried: {error}"))?;
+    let output = command.output().map_err(ProbeError::Spawn)?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+        false => Err(ProbeError::Failed { stderr: output.stderr }),
     }
 }
 
@@ -152,7 +160,7 @@ pub fn preflight() -> Preflight {
             check(
                 "control groups",
                 groups.is_ok(),
-                groups.as_ref().map_or_else(Clone::clone, |host| host.describe().to_owned()),
+                groups.as_ref().map_or_else(ToString::to_string, |host| host.describe().to_owned()),
                 cgroup_fix(&read("/proc/cgroups"), &read("/proc/cmdline")),
             ),
         ],

@@ -289,11 +289,21 @@ impl fmt::Display for StatusLine {
     }
 }
 
-impl FromStr for StatusLine {
-    type Err = String;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseStatusError {
+    #[error("{line:?} is no status")]
+    NotStatus { line: String },
+    #[error("{key}={value} is no number")]
+    InvalidNumber { key: &'static str, value: String },
+    #[error("a status without a state")]
+    MissingState,
+}
 
-    fn from_str(line: &str) -> Result<Self, String> {
-        let rest = line.strip_prefix("status ").ok_or_else(|| format!("{line:?} is no status"))?;
+impl FromStr for StatusLine {
+    type Err = ParseStatusError;
+
+    fn from_str(line: &str) -> Result<Self, ParseStatusError> {
+        let rest = line.strip_prefix("status ").ok_or_else(|| ParseStatusError::NotStatus { line: line.to_owned() })?;
         let (fields, reason) = match rest.split_once(" reason=") {
             Some((fields, reason)) => (fields, Some(reason.to_owned())),
             None => (rest, None),
@@ -301,10 +311,12 @@ impl FromStr for StatusLine {
         let get = |key: &str| {
             fields.split(' ').find_map(|field| field.split_once('=').filter(|(k, _)| *k == key).map(|(_, v)| v))
         };
-        fn number<T: FromStr>(key: &str, value: Option<&str>) -> Result<Option<T>, String> {
-            value.map(|v| v.parse().map_err(|_| format!("{key}={v} is no number"))).transpose()
+        fn number<T: FromStr>(key: &'static str, value: Option<&str>) -> Result<Option<T>, ParseStatusError> {
+            value
+                .map(|v| v.parse().map_err(|_| ParseStatusError::InvalidNumber { key, value: v.to_owned() }))
+                .transpose()
         }
-        let word = get("state").ok_or("a status without a state")?;
+        let word = get("state").ok_or(ParseStatusError::MissingState)?;
         // An unknown state comes from a newer version. The machine counts as up, since its supervisor responds.
         let state = STATES.iter().find(|(name, _)| *name == word).map_or(MachineState::Running, |(_, state)| *state);
         Ok(StatusLine {

@@ -34,14 +34,20 @@ impl fmt::Display for WindowSizeV1 {
     }
 }
 
-impl FromStr for WindowSizeV1 {
-    type Err = String;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{input:?} is no size of a terminal")]
+pub struct ParseWindowSizeError {
+    input: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for WindowSizeV1 {
+    type Err = ParseWindowSizeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseWindowSizeError> {
         let (rows, columns) = text.split_once('x').unwrap_or_default();
         match (rows.parse(), columns.parse()) {
             (Ok(rows), Ok(columns)) => Ok(WindowSizeV1 { rows, columns }),
-            _ => Err(format!("{text:?} is no size of a terminal")),
+            _ => Err(ParseWindowSizeError { input: text.to_owned() }),
         }
     }
 }

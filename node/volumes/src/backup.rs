@@ -3,6 +3,8 @@
 //! Only a volume's primary backs it up. A backup is a point-in-time capture, taken as for copies. Most data that the
 //! target lacks is uploaded beforehand while the volume is changing, so little is spooled on this node's disk and no
 //! copy waits for a slow target.
+//!
+//! Nodes can write backups but cannot read them: blocks are encrypted to a key that only the operator has.
 
 pub mod hooks;
 pub mod remote;
@@ -13,15 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::VolumeId;
-use fabric::model::{BackupPlan, EpochOrigin, VolumeRecord};
+use fabric::model::{BackupPlan, EpochOrigin, VolumeRecord, check_backup};
 use fabric::rpc::{Refusal, Router};
 use fabric::seams::{Clock, random_bytes};
 use fabric::transport::StreamRouter;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
-use smartnode_api::types::{BackUpVolume, BackupTarget};
+use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::places::{StoredBackup, merge_warnings};
+use smartnode_cluster::{Cluster, Progress, Starting};
 use smartnode_storage::repository::{
     Backup, BackupEnv, BackupGroup, LockHolder, RepoError, Repository, S3Credentials, Store, StoreConfig,
     VolumeCheckpoint, WriteKey, Writer, pre_copy, read_checkpoint,
@@ -31,10 +34,10 @@ use smartnode_storage::stream::StreamError;
 use smartnode_storage::volumes::pseudo_node_id;
 
 use self::hooks::Hooks;
-use super::controller::{PIPE_BYTES, pipe};
-use super::{local_primary, sets};
-use crate::context::{Context, Starting};
-use crate::operations::Progress;
+use crate::controller::{PIPE_BYTES, pipe};
+use crate::lookup::local_primary;
+use crate::manager::VolumeManager;
+use crate::sets;
 
 /// Longest pause between two checks of the schedules.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -57,7 +60,7 @@ pub fn hooks_of(before: &[String], after: &[String]) -> Result<Hooks, Refusal> {
 }
 
 /// Registers the backup RPC handlers.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting) {
+pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(secrets::OPEN, move |peer, body| secrets::serve(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -112,7 +115,8 @@ pub fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<VolumeR
             .hint("smartnode node upgrade"));
     }
     let mut group = group_of(state, volume);
-    group.retain(|member| member.primary.is_some_and(|home| home.settled || home.origin != EpochOrigin::Empty));
+    group
+        .retain(|member| member.primary.is_some_and(|primary| primary.settled || primary.origin != EpochOrigin::Empty));
     state.check_capture(&group)?;
     Ok(group.into_iter().cloned().collect())
 }
@@ -128,24 +132,25 @@ struct Source {
 /// Backs up a local volume or its group. Only the `first` backup may initialize an empty target. A failure leaves
 /// earlier backups unchanged.
 pub async fn create(
-    context: &Context,
+    manager: &VolumeManager,
     id: VolumeId,
     (request, first): (&BackUpVolume, bool),
     progress: &Progress,
 ) -> Result<StoredBackup, Refusal> {
     progress.phase("waiting for another backup", 0);
-    let lock = async { Ok::<_, RepoError>(context.hosting.backup_lock.lock().await) };
+    let lock = async { Ok::<_, RepoError>(manager.backup_lock.lock().await) };
     let _guard = unless_cancelled(progress, lock).await?;
-    let cluster = &context.cluster;
+    let cluster = &manager.cluster;
     // The volume may have left this node.
-    cluster.ledger.linearizable().await?;
-    let found = cluster.ledger.read(|state| state.volumes.get(&id).cloned());
-    let Some(volume) = found.filter(|volume| local_primary(cluster, volume).is_some_and(|home| home.settled)) else {
-        return Err(Refusal::new("conflict", format!("the volume is not on {} any more", cluster.name))
+    cluster.ledger().linearizable().await?;
+    let found = cluster.ledger().read(|state| state.volumes.get(&id).cloned());
+    let Some(volume) = found.filter(|volume| local_primary(cluster, volume).is_some_and(|primary| primary.settled))
+    else {
+        return Err(Refusal::new("conflict", format!("the volume is not on {} any more", cluster.name()))
             .hint("look where it is, and try again: smartnode volume list"));
     };
     let members = match request.group {
-        true => cluster.ledger.read(|state| group_sources(state, &volume))?,
+        true => cluster.ledger().read(|state| group_sources(state, &volume))?,
         false => vec![volume.clone()],
     };
     progress.phase("looking at the backups", 10);
@@ -153,18 +158,18 @@ pub async fn create(
     let mut sources = Vec::new();
     for volume in members {
         // Another member may be new to the group. The named volume, which comes first, detects a replaced store.
-        let mut writer = open_writer(context, volume.id, (request, first || volume.id != id)).await?;
-        let Some(path) = context.hosting.volumes.image_path(volume.id) else {
+        let mut writer = open_writer(manager, volume.id, (request, first || volume.id != id)).await?;
+        let Some(path) = manager.store.image_path(volume.id) else {
             return Err(Refusal::new("backup", "this node keeps volumes in a way that cannot be backed up"));
         };
         if writer.is_empty() {
             pre_upload(&mut writer, &path, progress).await?;
         }
-        sources.push(Source { epoch: volume.primary.map_or(0, |home| home.epoch), volume, path, writer });
+        sources.push(Source { epoch: volume.primary.map_or(0, |primary| primary.epoch), volume, path, writer });
     }
-    let capturing = capture(context, &mut sources, progress);
-    let (captures, failed) = hooks.around((context, &volume), &progress.cancelled, capturing).await?;
-    let backups = store(context, &mut sources, captures, request.group, progress).await?;
+    let capturing = capture(manager, &mut sources, progress);
+    let (captures, failed) = hooks.around((manager, &volume), &progress.cancelled, capturing).await?;
+    let backups = store(manager, &mut sources, captures, request.group, progress).await?;
     progress.phase("removing old backups", 950);
     let mut prune_error = None;
     for (Source { volume, mut writer, .. }, backup) in sources.into_iter().zip(&backups) {
@@ -180,7 +185,7 @@ pub async fn create(
 
 /// Uploads the captured blocks, then records a backup of each volume.
 async fn store(
-    context: &Context,
+    manager: &VolumeManager,
     sources: &mut [Source],
     captures: Vec<VolumeCheckpoint>,
     is_group: bool,
@@ -188,14 +193,14 @@ async fn store(
 ) -> Result<Vec<Backup>, Refusal> {
     progress.phase("sending what has changed", 700);
     let group = is_group.then(|| BackupGroup {
-        id: VolumeId(random_bytes(&*context.seams.entropy)).to_string(),
+        id: VolumeId(random_bytes(&*manager.cluster.seams().entropy)).to_string(),
         folders: sources.iter().map(|source| source.volume.id.to_string()).collect(),
     });
-    let created_ms = context.cluster.ledger.time_of(captures[0].stamp.at_ms);
+    let created_ms = manager.cluster.ledger().time_of(captures[0].stamp.at_ms);
     let (meter, count, mut uploaded) = (progress.meter(), sources.len() as u64, Vec::new());
     for (source, captured) in sources.iter_mut().zip(captures) {
         let metadata = Backup {
-            cluster: context.cluster.id.to_string(),
+            cluster: manager.cluster.id().to_string(),
             tenant: source.volume.tenant.to_string(),
             volume: source.volume.name.to_string(),
             made_ms: created_ms,
@@ -216,11 +221,11 @@ async fn store(
 
 /// Opens the backups of a volume, and locks them for writing.
 async fn open_writer(
-    context: &Context,
+    manager: &VolumeManager,
     id: VolumeId,
     (request, first): (&BackUpVolume, bool),
 ) -> Result<Writer, Refusal> {
-    let (cluster, seams) = (&context.cluster, &context.seams);
+    let (cluster, seams) = (&manager.cluster, manager.cluster.seams());
     let (store, key) = (open(&request.place, seams.clock.clone())?, write_key(&request.place)?);
     let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
     let folder = id.to_string();
@@ -232,7 +237,7 @@ async fn open_writer(
             return Err(Refusal::new("backup", message).hint("to begin anew, run smartnode volume backup once by hand"));
         }
     };
-    let holder = LockHolder { id: cluster.me.to_string(), name: cluster.name.to_string() };
+    let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string() };
     Ok(Writer::begin(repository, &holder).await?)
 }
 
@@ -246,14 +251,14 @@ async fn pre_upload(writer: &mut Writer, path: &Path, progress: &Progress) -> Re
 
 /// Captures the volumes at one instant. If too much has changed since they were sent, they are sent again first.
 async fn capture(
-    context: &Context,
+    manager: &VolumeManager,
     sources: &mut [Source],
     progress: &Progress,
 ) -> Result<Vec<VolumeCheckpoint>, Refusal> {
     let mut tries = CAPTURE_ATTEMPTS;
     loop {
         progress.phase("taking a moment of the volume", 650);
-        let error = match try_capture(context, sources, progress).await {
+        let error = match try_capture(manager, sources, progress).await {
             Ok(captures) => return Ok(captures),
             Err(error) => error,
         };
@@ -273,7 +278,7 @@ async fn capture(
 }
 
 async fn try_capture(
-    context: &Context,
+    manager: &VolumeManager,
     sources: &[Source],
     progress: &Progress,
 ) -> Result<Vec<VolumeCheckpoint>, RepoError> {
@@ -282,9 +287,9 @@ async fn try_capture(
         let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
         senders.push(((source.volume.id, source.epoch), pipe(tx)));
         receivers.push(async move {
-            let mut claim = context.hosting.incoming_bytes.claim();
+            let mut claim = manager.agent.incoming_bytes().claim();
             let mut reserve =
-                |needed| context.hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+                |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
             read_checkpoint(&source.writer, pipe(rx), &source.path.with_file_name(SPOOL_FILE), &mut reserve).await
         });
     }
@@ -292,8 +297,9 @@ async fn try_capture(
     let is_unchanged = |state: &State| {
         sources.iter().all(|it| state.volumes.get(&it.volume.id).and_then(|now| now.primary) == it.volume.primary)
     };
-    let wanted = || !progress.cancelled.is_cancelled() && context.cluster.ledger.read(is_unchanged);
-    let sending = sets::export(context, senders, pseudo_node_id(random_bytes(&*context.seams.entropy)), &wanted);
+    let wanted = || !progress.cancelled.is_cancelled() && manager.cluster.ledger().read(is_unchanged);
+    let sending =
+        sets::export(manager, senders, pseudo_node_id(random_bytes(&*manager.cluster.seams().entropy)), &wanted);
     let (sent, received) = tokio::join!(sending, join_all(receivers));
     let mut captures = Vec::new();
     for result in received {
@@ -318,20 +324,21 @@ pub fn next_due_ms(plan: &BackupPlan, now_ms: u64) -> u64 {
 }
 
 /// Runs the scheduled backups of this node's volumes, one at a time, until shutdown.
-pub async fn run(context: &Context) {
-    let cluster = &context.cluster;
-    let mut ledger = cluster.ledger.changed();
+pub async fn run(manager: &VolumeManager) {
+    let cluster = &manager.cluster;
+    let mut ledger = cluster.ledger().changed();
     loop {
-        let now_ms = cluster.ledger.now_ms();
-        let next = cluster.ledger.read(|state| {
-            let is_here = |volume: &&VolumeRecord| local_primary(cluster, volume).is_some_and(|home| home.settled);
-            let planned = state.volumes_on(cluster.me).filter(is_here);
+        let now_ms = cluster.ledger().now_ms();
+        let next = cluster.ledger().read(|state| {
+            let is_here =
+                |volume: &&VolumeRecord| local_primary(cluster, volume).is_some_and(|primary| primary.settled);
+            let planned = state.volumes_on(cluster.me()).filter(is_here);
             planned.filter_map(|volume| Some((next_due_ms(volume.backup.as_deref()?, now_ms), volume.id))).min()
         });
         let wait =
             next.map_or(POLL_INTERVAL, |(at, _)| Duration::from_millis(at.saturating_sub(now_ms)).min(POLL_INTERVAL));
         if let Some((_, volume)) = next.filter(|_| wait.is_zero()) {
-            if let Err(refusal) = run_scheduled(context, volume).await {
+            if let Err(refusal) = run_scheduled(manager, volume).await {
                 tracing::info!(volume = %volume.short(), reason = %refusal, "the ledger has not heard of a backup");
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -346,17 +353,18 @@ pub async fn run(context: &Context) {
 }
 
 /// Runs a due backup and records the result in the ledger.
-async fn run_scheduled(context: &Context, id: VolumeId) -> Result<(), Refusal> {
-    let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
+async fn run_scheduled(manager: &VolumeManager, id: VolumeId) -> Result<(), Refusal> {
+    let volume = manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
     let parts = volume.as_ref().and_then(|volume| Some((volume, volume.primary?, volume.backup.as_deref()?)));
-    let Some((volume, home, plan)) = parts else { return Ok(()) };
+    let Some((volume, primary, plan)) = parts else { return Ok(()) };
     let backup = async {
         let secrets::ScheduleSecrets { target, hooks: Hooks { before, after }, .. } =
-            secrets::open(&context.cluster, volume).await?;
+            secrets::open(&manager.cluster, volume).await?;
         let request =
             BackUpVolume { place: target, keep: Some(plan.keep), before, after, group: volume.options.backup_group };
-        let progress = context.operations.begin("backup", Some(volume.tenant.clone()), volume.name.as_str())?;
-        let result = create(context, id, (&request, plan.last_ms.is_none()), &progress).await;
+        let progress =
+            manager.requests.operations().begin("backup", Some(volume.tenant.clone()), volume.name.as_str())?;
+        let result = create(manager, id, (&request, plan.last_ms.is_none()), &progress).await;
         match &result {
             Ok(_) => progress.done(),
             Err(refusal) => progress.failed(refusal.clone()),
@@ -371,11 +379,35 @@ async fn run_scheduled(context: &Context, id: VolumeId) -> Result<(), Refusal> {
         tracing::warn!(volume = %volume.name, reason = %problem, "a backup is not as it should be");
     }
     let problem = problem.map(|refusal| refusal.message);
-    let entry = VolumeCommand::BackedUp { volume: id, epoch: home.epoch, created_ms, problem };
-    let entry = context.cluster.propose(Command::Volume(Box::new(entry))).await?;
+    let entry = VolumeCommand::BackedUp { volume: id, epoch: primary.epoch, created_ms, problem };
+    let entry = manager.cluster.propose(Command::Volume(Box::new(entry))).await?;
     // Until the local replica shows the result, the same backup would still appear due.
-    context.cluster.wait_for_index(entry.index).await;
+    manager.cluster.wait_for_index(entry.index).await;
     Ok(())
+}
+
+/// Builds a schedule for the ledger. `owner_id` identifies the volume or cluster.
+pub fn build_backup_plan(
+    cluster: &Cluster,
+    owner_id: &str,
+    config: secrets::ScheduleSecrets,
+    (every_ms, keep): (u64, u32),
+) -> Result<Box<BackupPlan>, Refusal> {
+    // Keys that cannot be used are refused now, and not when the first backup is due.
+    write_key(&config.target)?;
+    let to = config.target.to.clone();
+    let sealed = secrets::seal(cluster, owner_id, config, &*cluster.seams().entropy)?;
+    let plan = BackupPlan {
+        target: to,
+        interval_ms: every_ms,
+        keep,
+        sealed,
+        last_ms: None,
+        last_attempt_ms: 0,
+        problem: None,
+    };
+    check_backup(&plan)?;
+    Ok(Box::new(plan))
 }
 
 #[cfg(test)]

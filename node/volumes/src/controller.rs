@@ -11,6 +11,7 @@ use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
 use fabric::rpc::Refusal;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
+use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::{LocalVolume, percent_used, pseudo_node_id};
@@ -18,11 +19,10 @@ use tokio::io::DuplexStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::fs_errors::Restarts;
-use super::group_snapshot;
-use super::{deletion, local_primary, retained};
-use crate::cleanup::driver::QUARANTINE;
-use crate::context::Context;
+use crate::fs_errors::Restarts;
+use crate::lookup::local_primary;
+use crate::manager::VolumeManager;
+use crate::{damage, deletion, group_snapshot, retained, sets};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -85,29 +85,29 @@ fn step(state: &State, me: NodeId, volume: &VolumeRecord, size: Option<u64>) -> 
 /// A newly placed machine activates its volumes, which settle with its confirmation. A machine that was confirmed
 /// before it got the volume is not confirmed again, and an unsettled volume counts as empty if its node dies, so the
 /// node settles it. An empty volume without a machine never settles, since it may be needed on another node.
-fn must_activate(begins: EpochOrigin, machines: impl Iterator<Item = bool>) -> bool {
+fn must_activate(origin: EpochOrigin, machines: impl Iterator<Item = bool>) -> bool {
     let confirmed: Vec<bool> = machines.collect();
-    confirmed.iter().all(|confirmed| *confirmed) && (!confirmed.is_empty() || begins != EpochOrigin::Empty)
+    confirmed.iter().all(|confirmed| *confirmed) && (!confirmed.is_empty() || origin != EpochOrigin::Empty)
 }
 
 /// Runs until shutdown.
-pub async fn run(context: Arc<Context>) {
-    let cluster = &context.cluster;
-    let (mut ledger, mut sizes) = (cluster.ledger.changed(), BTreeMap::new());
+pub async fn run(manager: Arc<VolumeManager>) {
+    let cluster = &manager.cluster;
+    let (mut ledger, mut sizes) = (cluster.ledger().changed(), BTreeMap::new());
     let (mut unneeded, mut due) = (BTreeMap::new(), Instant::now() + SWEEP_INTERVAL);
     let mut restarts = Restarts::default();
     // Filling a volume may take hours, so it runs in the background.
     let (mut filling, mut busy) = (JoinSet::new(), BTreeSet::new());
     loop {
         if due <= Instant::now() {
-            sweep(&context, &mut unneeded, &mut sizes).await;
-            restart_for_fsck(&context, &mut restarts).await;
+            sweep(&manager, &mut unneeded, &mut sizes).await;
+            restart_for_fsck(&manager, &mut restarts).await;
             due = Instant::now() + SWEEP_INTERVAL;
         }
-        let (steps, empty) = cluster.ledger.read(|state| {
-            let local = state.volumes_on(cluster.me).filter(|volume| !busy.contains(&volume.id));
-            let (empty, others): (Vec<_>, Vec<_>) = local.partition(|volume| source(cluster.me, volume).is_some());
-            let next = |volume: &VolumeRecord| step(state, cluster.me, volume, sizes.get(&volume.id).copied());
+        let (steps, empty) = cluster.ledger().read(|state| {
+            let local = state.volumes_on(cluster.me()).filter(|volume| !busy.contains(&volume.id));
+            let (empty, others): (Vec<_>, Vec<_>) = local.partition(|volume| source(cluster.me(), volume).is_some());
+            let next = |volume: &VolumeRecord| step(state, cluster.me(), volume, sizes.get(&volume.id).copied());
             let steps: Vec<Step> = others.into_iter().filter_map(next).collect();
             // One task fills all members of a group snapshot.
             let tasks = empty.into_iter().map(|volume| group_snapshot::pending_group(volume).unwrap_or(volume.id));
@@ -115,13 +115,13 @@ pub async fn run(context: Arc<Context>) {
         });
         for id in empty.into_iter().take(CONCURRENT_FILLS.saturating_sub(busy.len())) {
             busy.insert(id);
-            filling.spawn(fill(context.clone(), id));
+            filling.spawn(fill(manager.clone(), id));
         }
         // A deletion may be waiting for a primary whose death changes nothing in the ledger.
         let is_deleting = steps.iter().any(|step| matches!(step, Step::Remove(_)));
         let mut failed = false;
         for step in steps {
-            if let Err(refusal) = apply(&context, &step, &mut sizes).await {
+            if let Err(refusal) = apply(&manager, &step, &mut sizes).await {
                 tracing::info!(?step, reason = %refusal, "a volume waits");
                 failed = true;
             }
@@ -145,27 +145,27 @@ pub async fn run(context: Arc<Context>) {
 }
 
 /// Fills a volume from its source. Returns its ID when done or ready for a retry.
-async fn fill(context: Arc<Context>, id: VolumeId) -> VolumeId {
+async fn fill(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
     let filled = async {
-        if group_snapshot::fill(&context, id).await? {
+        if group_snapshot::fill(&manager, id).await? {
             return Ok(());
         }
-        let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
-        let parts =
-            volume.and_then(|volume| Some((volume.primary?, source(context.cluster.me, &volume)?, volume.size_bytes)));
+        let volume = manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
+        let parts = volume
+            .and_then(|volume| Some((volume.primary?, source(manager.cluster.me(), &volume)?, volume.size_bytes)));
         let Some((primary, source, size)) = parts else { return Ok(()) };
         // An earlier attempt may have filled it without recording that. It must not be refilled then, since a machine
         // may have written to it.
-        let begin = || context.hosting.volumes.begin_epoch(id, primary.epoch, primary.origin, size);
+        let begin = || manager.store.begin_epoch(id, primary.epoch, primary.origin, size);
         if begin().await.is_err() {
-            if context.cluster.ledger.read(|state| state.volumes.contains_key(&source)) {
-                copy(&context, id, source, primary.epoch).await?;
+            if manager.cluster.ledger().read(|state| state.volumes.contains_key(&source)) {
+                copy(&manager, id, source, primary.epoch).await?;
             } else {
-                retained::restore(&context, id, (source, primary.epoch)).await?;
+                retained::restore(&manager, id, (source, primary.epoch)).await?;
                 begin().await?;
             }
         }
-        settle(&context, id, primary.epoch).await
+        settle(&manager, id, primary.epoch).await
     };
     let filled: Result<(), Refusal> = filled.await;
     if let Err(refusal) = filled {
@@ -175,13 +175,13 @@ async fn fill(context: Arc<Context>, id: VolumeId) -> VolumeId {
     id
 }
 
-async fn apply(context: &Context, step: &Step, sizes: &mut BTreeMap<VolumeId, u64>) -> Result<(), Refusal> {
-    let volumes = &context.hosting.volumes;
+async fn apply(manager: &VolumeManager, step: &Step, sizes: &mut BTreeMap<VolumeId, u64>) -> Result<(), Refusal> {
+    let volumes = &manager.store;
     match step {
         Step::Activate(volume, primary) => {
-            super::damage::verify_group(context, volume).await?;
+            damage::verify_group(manager, volume).await?;
             volumes.begin_epoch(volume.id, primary.epoch, primary.origin, volume.size_bytes).await?;
-            settle(context, volume.id, primary.epoch).await
+            settle(manager, volume.id, primary.epoch).await
         }
         Step::Grow(volume) => {
             volumes.grow(volume.id, volume.size_bytes).await?;
@@ -191,14 +191,14 @@ async fn apply(context: &Context, step: &Step, sizes: &mut BTreeMap<VolumeId, u6
         }
         Step::Remove(volume) => {
             sizes.remove(&volume.id);
-            deletion::remove(context, volume).await
+            deletion::remove(manager, volume).await
         }
     }
 }
 
-async fn settle(context: &Context, volume: VolumeId, epoch: u64) -> Result<(), Refusal> {
+async fn settle(manager: &VolumeManager, volume: VolumeId, epoch: u64) -> Result<(), Refusal> {
     let settle = VolumeCommand::ReportCopies { volume, epoch, copies: Vec::new() };
-    context.cluster.submit(Command::Volume(Box::new(settle))).await.map(drop)
+    manager.cluster.submit(Command::Volume(Box::new(settle))).await.map(drop)
 }
 
 /// One end of the connection between a volume and a copy on this node.
@@ -212,29 +212,28 @@ pub fn pipe(end: DuplexStream) -> Pipe {
 /// # Errors
 /// Fails if the volume cannot be read now or the receiver does not keep up.
 pub async fn send_capture(
-    context: &Context,
+    manager: &VolumeManager,
     (from, epoch): (VolumeId, u64),
     (copy, to): (NodeId, Pipe),
     wanted: &(dyn Fn() -> bool + Sync),
 ) -> Result<(), Refusal> {
-    super::sets::export(context, vec![((from, epoch), to)], copy, wanted).await.map(drop)
+    sets::export(manager, vec![((from, epoch), to)], copy, wanted).await.map(drop)
 }
 
 /// Fills a volume from a point-in-time capture of another local volume, using the copy protocol.
-async fn copy(context: &Context, to: VolumeId, from: VolumeId, epoch: u64) -> Result<(), Refusal> {
-    let (volumes, source) =
-        (&context.hosting.volumes, context.cluster.ledger.read(|state| state.volumes.get(&from).cloned()));
-    let source = source.and_then(|source| local_primary(&context.cluster, &source));
+async fn copy(manager: &VolumeManager, to: VolumeId, from: VolumeId, epoch: u64) -> Result<(), Refusal> {
+    let (volumes, source) = (&manager.store, manager.cluster.ledger().read(|state| state.volumes.get(&from).cloned()));
+    let source = source.and_then(|source| local_primary(&manager.cluster, &source));
     let source = source.ok_or_else(|| Refusal::new("volume", "the volume that it is made of is not here any more"))?;
     let copy = pseudo_node_id(to.0);
     let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
     let is_wanted =
         |volume: &VolumeRecord| !volume.deleted && volume.primary.is_some_and(|primary| primary.epoch == epoch);
-    let wanted = || context.cluster.ledger.read(|state| state.volumes.get(&to).is_some_and(is_wanted));
-    let sending = send_capture(context, (from, source.epoch), (copy, pipe(tx)), &wanted);
-    let _incoming = context.hosting.replication.mark_incoming(to);
-    let mut claim = context.hosting.incoming_bytes.claim();
-    let mut reserve = |needed| context.hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+    let wanted = || manager.cluster.ledger().read(|state| state.volumes.get(&to).is_some_and(is_wanted));
+    let sending = send_capture(manager, (from, source.epoch), (copy, pipe(tx)), &wanted);
+    let _incoming = manager.replication.mark_incoming(to);
+    let mut claim = manager.agent.incoming_bytes().claim();
+    let mut reserve = |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
     let (sent, received) = tokio::join!(sending, volumes.receive(to, pipe(rx), &mut reserve));
     // The receiver's error comes first: it is the cause of the sender's.
     received?;
@@ -255,10 +254,10 @@ fn fullness(volume: &VolumeRecord, percent: u64, was_reported: bool) -> Option<S
 }
 
 /// The nearly full volumes, with a message for each.
-async fn nearly_full(context: &Context, volumes: &[VolumeRecord]) -> BTreeMap<VolumeId, String> {
-    let (reported, mut full) = (context.hosting.replication.problems(), BTreeMap::new());
+async fn nearly_full(manager: &VolumeManager, volumes: &[VolumeRecord]) -> BTreeMap<VolumeId, String> {
+    let (reported, mut full) = (manager.replication.problems(), BTreeMap::new());
     for volume in volumes {
-        let Some(file) = context.hosting.volumes.image_path(volume.id) else { continue };
+        let Some(file) = manager.store.image_path(volume.id) else { continue };
         let percent = percent_used(file).await.unwrap_or_default();
         full.extend(fullness(volume, percent, reported.contains_key(&volume.id)).map(|message| (volume.id, message)));
     }
@@ -267,13 +266,17 @@ async fn nearly_full(context: &Context, volumes: &[VolumeRecord]) -> BTreeMap<Vo
 
 /// Checks this node's primaries: reports errors and low space, and retries growth that failed while a volume was in
 /// use.
-async fn inspect(context: &Context, stored: &BTreeMap<VolumeId, LocalVolume>, sizes: &mut BTreeMap<VolumeId, u64>) {
-    let cluster = &context.cluster;
-    let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| {
-        let local = state.volumes_on(cluster.me).filter(|volume| local_primary(cluster, volume).is_some());
+async fn inspect(
+    manager: &VolumeManager,
+    stored: &BTreeMap<VolumeId, LocalVolume>,
+    sizes: &mut BTreeMap<VolumeId, u64>,
+) {
+    let cluster = &manager.cluster;
+    let volumes: Vec<VolumeRecord> = cluster.ledger().read(|state| {
+        let local = state.volumes_on(cluster.me()).filter(|volume| local_primary(cluster, volume).is_some());
         local.cloned().collect()
     });
-    let mut problems = nearly_full(context, &volumes).await;
+    let mut problems = nearly_full(manager, &volumes).await;
     let local = || volumes.iter().filter_map(|volume| Some((volume.id, volume, stored.get(&volume.id)?)));
     let is_small = |(_, volume, stored): &(VolumeId, &VolumeRecord, &LocalVolume)| {
         stored.size_bytes.is_some_and(|bytes| bytes < volume.size_bytes)
@@ -282,12 +285,12 @@ async fn inspect(context: &Context, stored: &BTreeMap<VolumeId, LocalVolume>, si
         sizes.remove(&id);
     }
     problems.extend(local().filter_map(|(id, _, stored)| Some((id, stored.problem.clone()?))));
-    let new_problems = context.hosting.replication.set_problems(problems.clone());
+    let new_problems = manager.replication.set_problems(problems.clone());
     for (id, volume, stored) in local().filter(|(id, ..)| new_problems.contains(id)) {
         let (problem, subject) = (&problems[&id], volume.name.to_string());
-        let message = format!("volume {} on {} is not well: {problem}", volume.name, cluster.name);
+        let message = format!("volume {} on {} is not well: {problem}", volume.name, cluster.name());
         tracing::warn!(volume = %id.short(), "{message}");
-        cluster.events.record(match stored.problem {
+        cluster.events().record(match stored.problem {
             Some(_) => NewEvent { kind: "volume-errors", subject, message, data: vec![] },
             None => NewEvent { kind: "volume-full", subject, message, data: vec![] },
         });
@@ -295,26 +298,34 @@ async fn inspect(context: &Context, stored: &BTreeMap<VolumeId, LocalVolume>, si
 }
 
 /// Restarts the machines of volumes with file system errors, which triggers a check.
-async fn restart_for_fsck(context: &Context, restarts: &mut Restarts) {
-    for id in context.hosting.replication.problems().into_keys() {
-        let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
-        if let (Some(volume), Some(_)) = (volume, context.hosting.volumes.fs_error(id).await) {
-            restarts.restart_users(context, &volume).await;
+async fn restart_for_fsck(manager: &VolumeManager, restarts: &mut Restarts) {
+    for id in manager.replication.problems().into_keys() {
+        let volume = manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
+        if let (Some(volume), Some(_)) = (volume, manager.store.fs_error(id).await) {
+            restarts.restart_users(manager, &volume).await;
         }
     }
 }
 
 /// Removes volume content that has been unused for long enough.
-async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, sizes: &mut BTreeMap<VolumeId, u64>) {
-    let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
-    retained::sweep(context).await;
+async fn sweep(
+    manager: &VolumeManager,
+    unneeded: &mut BTreeMap<VolumeId, Instant>,
+    sizes: &mut BTreeMap<VolumeId, u64>,
+) {
+    let (cluster, volumes) = (&manager.cluster, &manager.store);
+    retained::sweep(manager).await;
     let Ok(stored) = volumes.list_local().await else { return };
-    inspect(context, &stored, sizes).await;
-    volumes.prune_quarantined(cluster.ledger.time().min(cluster.clock.wall()).saturating_sub(QUARANTINE).as_millis() as u64).await;
-    if let Err(refusal) = retained::retain_orphans(context).await {
+    inspect(manager, &stored, sizes).await;
+    volumes
+        .prune_quarantined(
+            cluster.ledger().time().min(cluster.clock().wall()).saturating_sub(QUARANTINE).as_millis() as u64
+        )
+        .await;
+    if let Err(refusal) = retained::retain_orphans(manager).await {
         tracing::info!(reason = %refusal, "failed to retain orphaned volume content");
     }
-    let assigned = || retained::assigned(context);
+    let assigned = || retained::assigned(manager);
     let needed = assigned();
     unneeded.retain(|id, _| stored.contains_key(id) && !needed.contains(id));
     let now = Instant::now();
@@ -324,16 +335,16 @@ async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, si
         .map(|(id, _)| *id)
         .collect();
     // This node's ledger replica may be older than their arrival.
-    if old.is_empty() || cluster.ledger.linearizable().await.is_err() {
+    if old.is_empty() || cluster.ledger().linearizable().await.is_err() {
         return;
     }
     for id in old {
         // The previous removal may have been slow, so check again.
-        if assigned().contains(&id) || retained::is_lost(context, id) {
+        if assigned().contains(&id) || retained::is_lost(manager, id) {
             continue;
         }
         // The content may have changed since the check. If only this node has it, retain it.
-        if let Err(refusal) = retained::retain_unique(context, id).await {
+        if let Err(refusal) = retained::retain_unique(manager, id).await {
             tracing::warn!(volume = %id.short(), reason = %refusal, "what nobody needs of a volume stays");
             continue;
         }
@@ -348,12 +359,12 @@ async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, si
 mod tests {
     use smartnode_storage::volumes::Stamp;
 
-    use super::retained::is_unique;
     use super::*;
+    use crate::retained::is_unique;
 
     #[test]
     fn node_activates_volume_added_to_a_confirmed_machine() {
-        let activates = |begins, confirmed: &[bool]| must_activate(begins, confirmed.iter().copied());
+        let activates = |origin, confirmed: &[bool]| must_activate(origin, confirmed.iter().copied());
         assert!(activates(EpochOrigin::Empty, &[true]) && activates(EpochOrigin::Epoch(1), &[]));
         assert!(!activates(EpochOrigin::Empty, &[]), "it is nowhere yet");
         assert!(

@@ -18,15 +18,15 @@ use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::wait_for_ledger;
+use smartnode_cluster::wait_for_ledger;
 use smartnode_storage::volumes::{SyncResult, VolumeError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::copy_lag::ERRORS;
-use super::holders;
-use super::sets::{self, Member};
-use crate::context::Context;
+use crate::copy_lag::ERRORS;
+use crate::manager::VolumeManager;
+use crate::sets::{self, Member, RUN_TO_PAUSE_RATIO};
+use crate::{copy_placement, damage};
 
 mod listing;
 
@@ -34,8 +34,6 @@ mod listing;
 pub const COPY: Kind = 365;
 /// Minimum time between syncs.
 const SYNC_GAP_MIN: Duration = Duration::from_secs(1);
-/// Between syncs, writers run this many times as long as they were paused.
-pub const RUN_TO_PAUSE_RATIO: u32 = 20;
 /// From this feature level on, all nodes can compare their copies with the volume.
 const COMPARE_LEVEL: u32 = 4;
 /// A bulk transfer yields after this time, because a sync blocks moves, snapshots and the volume's other copies.
@@ -79,7 +77,7 @@ fn configs(state: &State, id: VolumeId, me: NodeId) -> Vec<Config> {
         every_ms: volume.interval_ms,
         is_copied: is_copied(volume),
         is_stranded: is_stranded(state, volume),
-        has_ineligible_copy: holders::has_ineligible_copy(state, volume),
+        has_ineligible_copy: copy_placement::has_ineligible_copy(state, volume),
     };
     sets::on_node(state, id, me).into_iter().map(config).collect()
 }
@@ -89,20 +87,20 @@ fn is_current(state: &State, set: &[Config], me: NodeId) -> bool {
 }
 
 /// Syncs copies until shutdown.
-pub async fn run(context: Arc<Context>) {
-    let cluster = &context.cluster;
-    let (mut ledger, mut tasks) = (cluster.ledger.changed(), JoinSet::new());
+pub async fn run(manager: Arc<VolumeManager>) {
+    let cluster = &manager.cluster;
+    let (mut ledger, mut tasks) = (cluster.ledger().changed(), JoinSet::new());
     let (mut busy, mut tracked) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        let copied: BTreeSet<VolumeId> = cluster.ledger.read(|state| {
-            let is_here = |volume: &&VolumeRecord| volume.primary.is_some_and(|primary| primary.node == cluster.me);
-            let here = state.volumes_on(cluster.me).filter(is_here);
+        let copied: BTreeSet<VolumeId> = cluster.ledger().read(|state| {
+            let is_here = |volume: &&VolumeRecord| volume.primary.is_some_and(|primary| primary.node == cluster.me());
+            let here = state.volumes_on(cluster.me()).filter(is_here);
             here.filter(|volume| is_copied(volume)).map(|volume| volume.id).collect()
         });
         for id in &tracked - &copied {
             if !busy.contains(&id) {
                 tracked.remove(&id);
-                context.hosting.replication.forget(id);
+                manager.replication.forget(id);
             }
         }
         for id in copied {
@@ -110,11 +108,11 @@ pub async fn run(context: Arc<Context>) {
                 continue;
             }
             // When sets merge, their old tasks have to exit first.
-            let set = cluster.ledger.read(|state| configs(state, id, cluster.me));
+            let set = cluster.ledger().read(|state| configs(state, id, cluster.me()));
             if !set.iter().any(|member| busy.contains(&member.volume)) {
                 busy.extend(set.iter().map(|member| member.volume));
                 tracked.extend(set.iter().map(|member| member.volume));
-                tasks.spawn(sync_set(context.clone(), set));
+                tasks.spawn(sync_set(manager.clone(), set));
             }
         }
         tokio::select! {
@@ -128,14 +126,14 @@ pub async fn run(context: Arc<Context>) {
 }
 
 /// Syncs one set until its configuration changes.
-async fn sync_set(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
-    let cluster = &context.cluster;
+async fn sync_set(manager: Arc<VolumeManager>, set: Vec<Config>) -> Vec<Config> {
+    let cluster = &manager.cluster;
     // A stranded machine can start on another node as soon as the copies there are complete.
     let interval_ms = |member: &Config| if member.is_stranded { 0 } else { member.every_ms };
     let every_ms = set.iter().filter(|member| member.is_copied).map(interval_ms).min().unwrap_or_default();
-    while cluster.ledger.read(|state| is_current(state, &set, cluster.me)) {
+    while cluster.ledger().read(|state| is_current(state, &set, cluster.me())) {
         let started = Instant::now();
-        let updated = update(&context, &set).await;
+        let updated = update(&manager, &set).await;
         let remaining = Duration::from_millis(every_ms).saturating_sub(started.elapsed());
         let delay = match updated {
             Ok(Update::Done { pause }) => remaining.max(pause * RUN_TO_PAUSE_RATIO),
@@ -148,7 +146,7 @@ async fn sync_set(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
         tokio::select! {
             biased;
             () = tokio::time::sleep(delay.max(SYNC_GAP_MIN)) => {}
-            () = wait_for_ledger(cluster, |state| !is_current(state, &set, cluster.me)) => {}
+            () = wait_for_ledger(cluster, |state| !is_current(state, &set, cluster.me())) => {}
         }
     }
     set
@@ -164,10 +162,10 @@ fn is_stranded(state: &State, volume: &VolumeRecord) -> bool {
 }
 
 /// The nodes to which members of a set are moving. The move updates the copies there.
-fn destinations(context: &Context, set: &[Config]) -> BTreeSet<NodeId> {
-    let targets = set.iter().filter_map(|member| context.hosting.replication.outgoing_to(member.volume));
+fn destinations(manager: &VolumeManager, set: &[Config]) -> BTreeSet<NodeId> {
+    let targets = set.iter().filter_map(|member| manager.replication.outgoing_to(member.volume));
     let mut nodes: BTreeSet<NodeId> = targets.collect();
-    context.cluster.ledger.read(|state| {
+    manager.cluster.ledger().read(|state| {
         let volumes = set.iter().filter_map(|member| state.volumes.get(&member.volume));
         let users = volumes.flat_map(|volume| state.users_of(volume));
         nodes.extend(users.filter_map(|user| Some(user.placement?.moving?.to)));
@@ -176,17 +174,16 @@ fn destinations(context: &Context, set: &[Config]) -> BTreeSet<NodeId> {
 }
 
 /// Adds a node's copy to the syncs of a local volume.
-pub async fn join(context: &Context, volume: VolumeId, epoch: u64, node: NodeId) -> Result<(), Refusal> {
+pub async fn join(manager: &VolumeManager, volume: VolumeId, epoch: u64, node: NodeId) -> Result<(), Refusal> {
     let header = wire::encode(&CopyRequestV1 { volume, epoch });
-    let stream = context.cluster.open(node, Class::Bulk, COPY, header, OPEN_TIMEOUT).await?;
-    Ok(context.hosting.volumes.join(volume, node, stream.into()).await?)
+    let stream = manager.cluster.open(node, Class::Bulk, COPY, header, OPEN_TIMEOUT).await?;
+    Ok(manager.store.join(volume, node, stream.into()).await?)
 }
 
 /// The nodes on which copies of a volume, or of volumes that are used with it, do not keep up.
-fn unfit(context: &Context, volume: &VolumeRecord, now_ms: u64) -> BTreeSet<NodeId> {
-    let group = context.cluster.ledger.read(|state| holders::volume_group(state, volume));
-    let unfit_for =
-        |volume: &VolumeRecord| context.hosting.replication.copies_of(volume.id).unfit(now_ms, volume.interval_ms);
+fn unfit(manager: &VolumeManager, volume: &VolumeRecord, now_ms: u64) -> BTreeSet<NodeId> {
+    let group = manager.cluster.ledger().read(|state| copy_placement::volume_group(state, volume));
+    let unfit_for = |volume: &VolumeRecord| manager.replication.copies_of(volume.id).unfit(now_ms, volume.interval_ms);
     group.iter().flat_map(unfit_for).collect()
 }
 
@@ -212,29 +209,32 @@ fn epoch(volume: &VolumeRecord) -> u64 {
 }
 
 /// Assigns nodes to volumes. Each volume takes a prefix of the same list, so that the first nodes have all of them.
-async fn plan(context: &Context, volumes: Vec<VolumeRecord>, excluded: &BTreeSet<NodeId>) -> Result<Plan, Refusal> {
+async fn plan(
+    manager: &VolumeManager,
+    volumes: Vec<VolumeRecord>,
+    excluded: &BTreeSet<NodeId>,
+) -> Result<Plan, Refusal> {
     let Some(widest) = volumes.iter().max_by_key(|volume| volume.copies_wanted) else {
         return Ok(Plan { volumes, members: Vec::new(), chosen: Vec::new() });
     };
-    let mut unfit = unfit(context, widest, context.cluster.ledger.stamp_ms());
-    let mut chosen = holders::select(&context.cluster, widest, unfit.clone()).await?;
-    let is_slow =
-        |node: &NodeId| volumes.iter().any(|volume| context.hosting.replication.copies_of(volume.id).is_slow(*node));
+    let mut unfit = unfit(manager, widest, manager.cluster.ledger().stamp_ms());
+    let mut chosen = copy_placement::select(&manager.cluster, widest, unfit.clone()).await?;
+    let is_slow = |node: &NodeId| volumes.iter().any(|volume| manager.replication.copies_of(volume.id).is_slow(*node));
     if chosen.len() < widest.copies_wanted as usize && unfit.iter().any(is_slow) {
         // A copy behind a slow link is better than none.
         unfit.retain(|node| !is_slow(node));
-        chosen = holders::select(&context.cluster, widest, unfit.clone()).await?;
+        chosen = copy_placement::select(&manager.cluster, widest, unfit.clone()).await?;
     }
     let nodes_for = |volume: &VolumeRecord| -> BTreeSet<NodeId> {
         let prefix = &chosen[..chosen.len().min(volume.copies_wanted as usize)];
-        holders::sync_targets(volume, prefix, &unfit).into_iter().collect()
+        copy_placement::sync_targets(volume, prefix, &unfit).into_iter().collect()
     };
     let all = &volumes.iter().flat_map(nodes_for).collect::<BTreeSet<NodeId>>() - excluded;
     // A node that receives any member also needs all others that are listed on it.
     let member = |volume: &VolumeRecord| Member {
         volume: volume.id,
         epoch: epoch(volume),
-        nodes: (&nodes_for(volume) | &sets::listed_copies(context, volume.id)).intersection(&all).copied().collect(),
+        nodes: (&nodes_for(volume) | &sets::listed_copies(manager, volume.id)).intersection(&all).copied().collect(),
     };
     let members = volumes.iter().map(member).collect();
     Ok(Plan { volumes, members, chosen })
@@ -242,39 +242,39 @@ async fn plan(context: &Context, volumes: Vec<VolumeRecord>, excluded: &BTreeSet
 
 /// Whether a failover would discard the content of an unsettled volume, by going back to an earlier epoch or to an empty
 /// file system. The copies of the other members must not get ahead of that.
-async fn would_roll_back(context: &Context, volume: &VolumeRecord) -> bool {
+async fn would_roll_back(manager: &VolumeManager, volume: &VolumeRecord) -> bool {
     let Some(primary) = volume.primary.filter(|primary| !primary.settled) else { return false };
     if primary.origin != EpochOrigin::Empty {
         return primary.from.is_some() || !volume.copies.is_empty();
     }
     let is_starting = |user: &&MachineRecord| user.desired == Desired::Running && user.placement.is_some();
-    context.cluster.ledger.read(|state| state.users_of(volume).iter().any(is_starting))
-        && context.hosting.volumes.list_local().await.is_ok_and(|stored| stored.contains_key(&volume.id))
+    manager.cluster.ledger().read(|state| state.users_of(volume).iter().any(is_starting))
+        && manager.store.list_local().await.is_ok_and(|stored| stored.contains_key(&volume.id))
 }
 
 /// Removes members with errors from the plan, so that their copies keep the content from before the errors.
 ///
 /// # Errors
 /// When the whole set has to wait, to stay at the same instant as a member that cannot be sent.
-async fn check(context: &Context, all: &[VolumeRecord], plan: &mut Plan) -> Result<(), Refusal> {
-    let now_ms = context.cluster.ledger.stamp_ms();
+async fn check(manager: &VolumeManager, all: &[VolumeRecord], plan: &mut Plan) -> Result<(), Refusal> {
+    let now_ms = manager.cluster.ledger().stamp_ms();
     let report = |member: &Member, refusal: &Refusal| {
-        let copying = &context.hosting.replication;
-        copying.update(member.volume, |copies| {
+        let replication = &manager.replication;
+        replication.update(member.volume, |copies| {
             member.nodes.iter().for_each(|node| copies.record_error(*node, refusal, now_ms))
         });
     };
     for volume in all {
         let mut problem = "not ready yet".to_owned();
         if let Some(index) = plan.members.iter().position(|member| member.volume == volume.id) {
-            let Some(errors) = super::damage::blocks_sync(context, volume.id).await else { continue };
+            let Some(errors) = damage::blocks_sync(manager, volume.id).await else { continue };
             plan.volumes.remove(index);
             report(&plan.members.remove(index), &Refusal::new(ERRORS, errors.clone()));
-            if sets::listed_copies(context, volume.id).is_empty() {
+            if sets::listed_copies(manager, volume.id).is_empty() {
                 continue;
             }
             problem = errors;
-        } else if !would_roll_back(context, volume).await {
+        } else if !would_roll_back(manager, volume).await {
             continue;
         }
         let refusal = Refusal::new(ERRORS, format!("waiting for volume {}: {problem}", volume.name));
@@ -285,26 +285,26 @@ async fn check(context: &Context, all: &[VolumeRecord], plan: &mut Plan) -> Resu
 }
 
 /// Adds a copy to the syncs, or records why that failed.
-async fn connect(context: &Context, member: &Member, node: NodeId) {
-    let joined = match holders::check_up(&context.cluster, node) {
-        Ok(()) => join(context, member.volume, member.epoch, node).await,
+async fn connect(manager: &VolumeManager, member: &Member, node: NodeId) {
+    let joined = match copy_placement::check_up(&manager.cluster, node) {
+        Ok(()) => join(manager, member.volume, member.epoch, node).await,
         down => down,
     };
     if let Err(refusal) = joined {
-        let (volume, now_ms) = (member.volume, context.cluster.ledger.stamp_ms());
+        let (volume, now_ms) = (member.volume, manager.cluster.ledger().stamp_ms());
         tracing::info!(volume = %volume.short(), node = %node.short(), reason = %refusal, "failed to open a volume copy");
-        context.hosting.replication.update(volume, |copies| copies.record_error(node, &refusal, now_ms));
-    } else if !sets::listed_copies(context, member.volume).contains(&node) {
-        context.hosting.replication.update(member.volume, |copies| copies.start(node));
+        manager.replication.update(volume, |copies| copies.record_error(node, &refusal, now_ms));
+    } else if !sets::listed_copies(manager, member.volume).contains(&node) {
+        manager.replication.update(member.volume, |copies| copies.start(node));
     }
 }
 
 /// Updates all copies of a set to one instant. Copies that are far behind take several syncs.
-async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
-    let (cluster, now_ms) = (&context.cluster, context.cluster.ledger.stamp_ms());
-    let is_unchanged = || cluster.ledger.read(|state| is_current(state, set, cluster.me));
+async fn update(manager: &VolumeManager, set: &[Config]) -> Result<Update, Refusal> {
+    let (cluster, now_ms) = (&manager.cluster, manager.cluster.ledger().stamp_ms());
+    let is_unchanged = || cluster.ledger().read(|state| is_current(state, set, cluster.me()));
     let all: Vec<VolumeRecord> = cluster
-        .ledger
+        .ledger()
         .read(|state| set.iter().filter_map(|member| state.volumes.get(&member.volume).cloned()).collect());
     let mut volumes = Vec::new();
     for volume in &all {
@@ -312,55 +312,56 @@ async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
             continue;
         }
         let wanted = volume.copies_wanted as usize;
-        context
-            .hosting
-            .replication
-            .update(volume.id, |copies| copies.record_count(volume.copies.len(), wanted, now_ms));
+        manager.replication.update(volume.id, |copies| copies.record_count(volume.copies.len(), wanted, now_ms));
         match wanted {
-            0 => publish(context, volume, BTreeSet::new(), false).await?,
+            0 => publish(manager, volume, BTreeSet::new(), false).await?,
             _ => volumes.push(volume.clone()),
         }
     }
-    let moving_to = destinations(context, set);
-    let mut plan = plan(context, volumes, &moving_to).await?;
+    let moving_to = destinations(manager, set);
+    let mut plan = plan(manager, volumes, &moving_to).await?;
     if plan.members.iter().all(|member| member.nodes.is_empty()) {
-        publish_all(context, &plan, &vec![SyncResult::default(); plan.members.len()]).await?;
+        publish_all(manager, &plan, &vec![SyncResult::default(); plan.members.len()]).await?;
         return Ok(Update::Done { pause: Duration::ZERO });
     }
-    check(context, &all, &mut plan).await?;
+    check(manager, &all, &mut plan).await?;
     let mut connecting = Vec::new();
     for member in &plan.members {
-        member.nodes.iter().for_each(|node| connecting.push(connect(context, member, *node)));
+        member.nodes.iter().for_each(|node| connecting.push(connect(manager, member, *node)));
     }
     join_all(connecting).await;
-    let done = catch_up(context, &plan, &|| is_unchanged() && destinations(context, set) == moving_to).await;
+    let done = catch_up(manager, &plan, &|| is_unchanged() && destinations(manager, set) == moving_to).await;
     // All at once: a move to one of these nodes has to reconnect each time that it loses a stream.
     let mut leaving = Vec::new();
     for member in &plan.members {
-        member.nodes.iter().for_each(|node| leaving.push(context.hosting.volumes.leave(member.volume, *node)));
+        member.nodes.iter().for_each(|node| leaving.push(manager.store.leave(member.volume, *node)));
     }
     join_all(leaving).await;
     done
 }
 
 /// Syncs until no copy is behind.
-async fn catch_up(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool + Sync)) -> Result<Update, Refusal> {
+async fn catch_up(
+    manager: &VolumeManager,
+    plan: &Plan,
+    is_current: &(dyn Fn() -> bool + Sync),
+) -> Result<Update, Refusal> {
     while is_current() {
-        let (at_ms, results) = match sets::sync(context, &plan.members, Some(PASS_TIME), is_current).await {
+        let (at_ms, results) = match sets::sync(manager, &plan.members, Some(PASS_TIME), is_current).await {
             Err(VolumeError::Preempted) => break,
             result => result?,
         };
         let mut is_unfit = false;
         for ((volume, member), sync) in plan.volumes.iter().zip(&plan.members).zip(&results) {
-            is_unfit |= context.hosting.replication.update(volume.id, |copies| {
+            is_unfit |= manager.replication.update(volume.id, |copies| {
                 copies.record_sync(&member.nodes, at_ms, sync);
                 copies.unfit(at_ms, volume.interval_ms).iter().any(|node| member.nodes.contains(node))
             });
         }
-        publish_all(context, plan, &results).await?;
+        publish_all(manager, plan, &results).await?;
         let pause = sets::max_pause(&results);
-        let is_replaced = is_unfit && has_alternative(context, plan).await;
-        if is_replaced || (results.iter().all(|sync| sync.lagging.is_empty()) && !needs_repair(context, plan).await) {
+        let is_replaced = is_unfit && has_alternative(manager, plan).await;
+        if is_replaced || (results.iter().all(|sync| sync.lagging.is_empty()) && !needs_repair(manager, plan).await) {
             return Ok(Update::Done { pause });
         }
         tokio::time::sleep(pause * RUN_TO_PAUSE_RATIO).await;
@@ -370,37 +371,37 @@ async fn catch_up(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool
 
 /// Whether a new plan would use other nodes. Otherwise a slow copy must continue: each update compares an incomplete copy
 /// from the start, so it would never finish.
-async fn has_alternative(context: &Context, current: &Plan) -> bool {
-    plan(context, current.volumes.clone(), &BTreeSet::new())
+async fn has_alternative(manager: &VolumeManager, current: &Plan) -> bool {
+    plan(manager, current.volumes.clone(), &BTreeSet::new())
         .await
         .is_ok_and(|next| next.members.iter().zip(&current.members).any(|(next, current)| next.nodes != current.nodes))
 }
 
 /// Compares some content of the members with their copies. The order is random, because the first member may use up the
 /// disk time that is available for this.
-async fn needs_repair(context: &Context, plan: &Plan) -> bool {
-    let first = usize::from(u16::from_le_bytes(random_bytes(&*context.seams.entropy)));
+async fn needs_repair(manager: &VolumeManager, plan: &Plan) -> bool {
+    let first = usize::from(u16::from_le_bytes(random_bytes(&*manager.cluster.seams().entropy)));
     let mut is_needed = false;
     for index in first..first + plan.volumes.len() {
-        is_needed |= compare(context, &plan.volumes[index % plan.volumes.len()]).await;
+        is_needed |= compare(manager, &plan.volumes[index % plan.volumes.len()]).await;
     }
     is_needed
 }
 
 /// Compares a sample of the copies' content with the volume. Returns whether a copy needs repair.
-async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
-    let cluster = &context.cluster;
-    if cluster.ledger.read(|state| state.settings.feature_level < COMPARE_LEVEL) {
+async fn compare(manager: &VolumeManager, volume: &VolumeRecord) -> bool {
+    let cluster = &manager.cluster;
+    if cluster.ledger().read(|state| state.settings.feature_level < COMPARE_LEVEL) {
         return false;
     }
-    let Ok(compared) = context.hosting.volumes.scrub(volume.id).await else { return false };
+    let Ok(compared) = manager.store.scrub(volume.id).await else { return false };
     let report = |kind: &'static str, message: String| {
         tracing::warn!("{message}");
         let subject = volume.name.to_string();
-        context.cluster.events.record(NewEvent { kind, subject, message, data: vec![] });
+        manager.cluster.events().record(NewEvent { kind, subject, message, data: vec![] });
     };
     for (node, bytes) in &compared.damaged {
-        context.hosting.replication.update(volume.id, |copies| copies.record_damage(*node, cluster.ledger.stamp_ms()));
+        manager.replication.update(volume.id, |copies| copies.record_damage(*node, cluster.ledger().stamp_ms()));
         let (name, node, bytes) = (&volume.name, cluster.node_name(*node), human::bytes(*bytes));
         let advice = "it is mended; the disk may be failing";
         report(
@@ -408,9 +409,9 @@ async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
             format!("the disk of {node} has changed {bytes} of the copy of {name}: {advice}"),
         );
     }
-    let is_recorded = cluster.ledger.read(|state| state.settings.feature_level >= fabric::model::VOLUME_DAMAGE_LEVEL);
+    let is_recorded = cluster.ledger().read(|state| state.settings.feature_level >= fabric::model::VOLUME_DAMAGE_LEVEL);
     if compared.primary_bytes > 0 && !is_recorded {
-        let (name, node, bytes) = (&volume.name, &cluster.name, human::bytes(compared.primary_bytes));
+        let (name, node, bytes) = (&volume.name, cluster.name(), human::bytes(compared.primary_bytes));
         let advice = "its disk may be failing: compare the data with a snapshot or a backup";
         report("volume-damaged", format!("{bytes} of {name} on {node} are not as in all of its copies: {advice}"));
     }
@@ -418,10 +419,10 @@ async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
 }
 
 /// Updates the ledger's lists of copies after a sync.
-async fn publish_all(context: &Context, plan: &Plan, results: &[SyncResult]) -> Result<(), Refusal> {
+async fn publish_all(manager: &VolumeManager, plan: &Plan, results: &[SyncResult]) -> Result<(), Refusal> {
     let members = |(volume, result): (&VolumeRecord, &SyncResult)| listing::MemberCopies {
         wanted: volume.copies_wanted as usize,
-        listed: sets::recorded_copies(context, volume.id)
+        listed: sets::recorded_copies(manager, volume.id)
             .into_iter()
             .filter(|node| !result.incomplete.contains(node))
             .collect(),
@@ -429,29 +430,29 @@ async fn publish_all(context: &Context, plan: &Plan, results: &[SyncResult]) -> 
     };
     let members: Vec<_> = plan.volumes.iter().zip(results).map(members).collect();
     for (index, copies) in listing::steps(&members, &plan.chosen) {
-        publish(context, &plan.volumes[index], copies, !results[index].copies.is_empty()).await?;
+        publish(manager, &plan.volumes[index], copies, !results[index].copies.is_empty()).await?;
     }
     Ok(())
 }
 
 /// Lists these copies in the ledger, unless it has the same list. `was_sent` means that a copy was just updated.
 async fn publish(
-    context: &Context,
+    manager: &VolumeManager,
     volume: &VolumeRecord,
     copies: BTreeSet<NodeId>,
     was_sent: bool,
 ) -> Result<(), Refusal> {
-    let (id, copying) = (volume.id, &context.hosting.replication);
-    let primary = context.cluster.ledger.read(|state| state.volumes.get(&id)?.primary);
+    let (id, replication) = (volume.id, &manager.replication);
+    let primary = manager.cluster.ledger().read(|state| state.volumes.get(&id)?.primary);
     // Content that was just copied is on this disk, even if this node had reported it lost.
     let is_back = was_sent && primary.is_some_and(|primary| primary.lost);
-    let is_listed = copying.proposed(id).is_empty() && sets::recorded_copies(context, id) == copies;
+    let is_listed = replication.proposed(id).is_empty() && sets::recorded_copies(manager, id) == copies;
     if primary != volume.primary || (is_listed && !is_back) {
         return Ok(());
     }
-    copying.propose(id, &copies);
+    replication.propose(id, &copies);
     let settle = VolumeCommand::ReportCopies { volume: id, epoch: epoch(volume), copies: copies.into_iter().collect() };
-    context.cluster.submit(Command::Volume(Box::new(settle))).await?;
-    copying.confirm(id);
+    manager.cluster.submit(Command::Volume(Box::new(settle))).await?;
+    replication.confirm(id);
     Ok(())
 }

@@ -35,7 +35,7 @@ pub const NODE_DOWN: &str = "node-down";
 const FULL: &str = "disk-full";
 
 /// How long a copy may lag before it is reported and replaced on another node.
-pub(super) fn lag_tolerance_ms(every_ms: u64) -> u64 {
+pub fn lag_tolerance_ms(every_ms: u64) -> u64 {
     every_ms.saturating_mul(MISSED_SYNCS_MAX).clamp(*LAG_TOLERANCE_MS.start(), *LAG_TOLERANCE_MS.end())
 }
 
@@ -205,7 +205,7 @@ pub fn shortfall(
 ) -> Option<Shortfall> {
     let tolerance_ms = lag_tolerance_ms(volume.interval_ms);
     let (wanted, complete) = (volume.copies_wanted, volume.copies.len() as u32);
-    if volume.deleted || wanted == 0 || volume.primary.is_none_or(|home| !home.settled || home.lost) {
+    if volume.deleted || wanted == 0 || volume.primary.is_none_or(|primary| !primary.settled || primary.lost) {
         return None;
     }
     let is_short = complete < wanted && short_since_ms.is_some_and(|since| now_ms.saturating_sub(since) > tolerance_ms);
@@ -267,9 +267,8 @@ mod tests {
     const FAR: NodeId = NodeId([3; 32]);
 
     fn volume(copies: &[NodeId], copies_wanted: u32) -> VolumeRecord {
-        let (begins, from) = (EpochOrigin::Empty, None);
-        let home =
-            VolumePrimary { node: PRIMARY, epoch: 1, origin: begins, from, settled: true, lost: false, since_ms: 0 };
+        let (origin, from) = (EpochOrigin::Empty, None);
+        let primary = VolumePrimary { node: PRIMARY, epoch: 1, origin, from, settled: true, lost: false, since_ms: 0 };
         VolumeRecord {
             id: VolumeId([1; 16]),
             tenant: "default".parse().unwrap(),
@@ -278,7 +277,7 @@ mod tests {
             copies_wanted,
             interval_ms: 1_000,
             snapshot_of: None,
-            primary: Some(home),
+            primary: Some(primary),
             copies: copies.iter().map(|node| VolumeCopy { node: *node, epoch: 1 }).collect(),
             backup: None,
             deleted: false,

@@ -7,41 +7,41 @@ use fabric::model::{EpochOrigin, MachineRecord, VOLUME_DAMAGE_LEVEL, VolumePrima
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
+use smartnode_agent::LOST;
 use smartnode_storage::volumes::{Damage, VolumeError};
 
-use super::{group_volumes, local_primary};
-use crate::context::Context;
+use crate::lookup::{group_volumes, local_primary};
+use crate::manager::VolumeManager;
 
-/// Failure code of a machine whose volume is lost here and has no former primary to return to.
-pub const LOST: &str = "volume-lost";
 /// Interval between two checks of this node's primaries.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Passes the feature level to the storage layer. Returns whether the ledger records damage.
-fn sync_level(context: &Context) -> bool {
-    let level = context.cluster.ledger.read(|state| state.settings.feature_level);
-    context.hosting.volumes.set_feature_level(level);
+fn sync_level(manager: &VolumeManager) -> bool {
+    let level = manager.cluster.ledger().read(|state| state.settings.feature_level);
+    manager.store.set_feature_level(level);
     level >= VOLUME_DAMAGE_LEVEL
 }
 
-async fn submit(context: &Context, command: VolumeCommand) -> Result<(), Refusal> {
-    context.cluster.submit(Command::Volume(Box::new(command))).await.map(drop)
+async fn submit(manager: &VolumeManager, command: VolumeCommand) -> Result<(), Refusal> {
+    manager.cluster.submit(Command::Volume(Box::new(command))).await.map(drop)
 }
 
 /// The epoch of the complete content on this node, or 0.
-async fn stored_epoch(context: &Context, id: VolumeId) -> Result<u64, VolumeError> {
-    Ok(context.hosting.volumes.list_local().await?.get(&id).map_or(0, |stored| stored.epoch))
+async fn stored_epoch(manager: &VolumeManager, id: VolumeId) -> Result<u64, VolumeError> {
+    Ok(manager.store.list_local().await?.get(&id).map_or(0, |stored| stored.epoch))
 }
 
 /// Keeps the ledger's damage reports current until the node stops.
-pub async fn run(context: &Context) {
-    let cluster = &context.cluster;
+pub async fn run(manager: &VolumeManager) {
+    let cluster = &manager.cluster;
     loop {
-        let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| state.volumes_on(cluster.me).cloned().collect());
+        let volumes: Vec<VolumeRecord> =
+            cluster.ledger().read(|state| state.volumes_on(cluster.me()).cloned().collect());
         for volume in &volumes {
             let is_due = |primary: &VolumePrimary| primary.settled || volume.damage().is_some();
             let Some(primary) = local_primary(cluster, volume).filter(is_due) else { continue };
-            if let Err(refusal) = refresh(context, volume, primary).await {
+            if let Err(refusal) = refresh(manager, volume, primary).await {
                 tracing::warn!(volume = %volume.name, reason = %refusal, "failed to report volume damage");
             }
         }
@@ -50,8 +50,12 @@ pub async fn run(context: &Context) {
 }
 
 /// Runs a requested repair, then reports and returns the remaining damage.
-async fn refresh(context: &Context, volume: &VolumeRecord, primary: VolumePrimary) -> Result<Option<Damage>, Refusal> {
-    let (ledger, volumes) = (&context.cluster.ledger, &context.hosting.volumes);
+async fn refresh(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    primary: VolumePrimary,
+) -> Result<Option<Damage>, Refusal> {
+    let (ledger, volumes) = (manager.cluster.ledger(), &manager.store);
     if volume.repair() == Some(VolumeRepair::AcceptDamage) {
         // A stale replica may show the acceptance of earlier damage.
         ledger.linearizable().await?;
@@ -60,38 +64,38 @@ async fn refresh(context: &Context, volume: &VolumeRecord, primary: VolumePrimar
         }
     }
     let damage = volumes.damage(volume.id).await;
-    let is_quarantined = damage.is_none() && volume.damage().is_some() && stored_epoch(context, volume.id).await? == 0;
+    let is_quarantined = damage.is_none() && volume.damage().is_some() && stored_epoch(manager, volume.id).await? == 0;
     if !is_quarantined {
-        report(context, volume, primary, damage.as_ref()).await?;
+        report(manager, volume, primary, damage.as_ref()).await?;
     }
     if damage.is_some() && volume.repair() == Some(VolumeRepair::FromCopy) && !primary.lost {
         // A report that was in flight during the request has cleared the flag.
-        submit(context, VolumeCommand::Lost { volume: volume.id, epoch: primary.epoch }).await?;
+        submit(manager, VolumeCommand::Lost { volume: volume.id, epoch: primary.epoch }).await?;
     }
     Ok(damage)
 }
 
 async fn report(
-    context: &Context,
+    manager: &VolumeManager,
     volume: &VolumeRecord,
     primary: VolumePrimary,
     damage: Option<&Damage>,
 ) -> Result<(), Refusal> {
-    let recorded = context.cluster.ledger.read(|state| Some(state.volumes.get(&volume.id)?.damage()?.is_mountable));
+    let recorded = manager.cluster.ledger().read(|state| Some(state.volumes.get(&volume.id)?.damage()?.is_mountable));
     let current = damage.map(|damage| damage.is_mountable);
-    if !sync_level(context) || recorded == current {
+    if !sync_level(manager) || recorded == current {
         return Ok(());
     }
     let (reason, is_mountable) = (damage.map(|damage| damage.reason.clone()), current.unwrap_or(true));
-    submit(context, VolumeCommand::Damaged { volume: volume.id, epoch: primary.epoch, reason, is_mountable }).await
+    submit(manager, VolumeCommand::Damaged { volume: volume.id, epoch: primary.epoch, reason, is_mountable }).await
 }
 
 /// Why the copies of a volume must not be updated.
-pub(super) async fn blocks_sync(context: &Context, id: VolumeId) -> Option<String> {
-    sync_level(context);
-    match context.hosting.volumes.damage(id).await {
+pub async fn blocks_sync(manager: &VolumeManager, id: VolumeId) -> Option<String> {
+    sync_level(manager);
+    match manager.store.damage(id).await {
         Some(damage) => Some(format!("the primary is damaged: {}", damage.reason)),
-        None => context.hosting.volumes.fs_error(id).await,
+        None => manager.store.fs_error(id).await,
     }
 }
 
@@ -100,62 +104,62 @@ pub(super) async fn blocks_sync(context: &Context, id: VolumeId) -> Option<Strin
 ///
 /// # Errors
 /// If a volume is damaged or missing.
-pub(super) async fn verify_all(
-    context: &Context,
+pub async fn verify_all(
+    manager: &VolumeManager,
     mut volumes: Vec<VolumeRecord>,
     is_failover: &(dyn Fn(VolumePrimary) -> bool + Sync),
 ) -> Result<(), Refusal> {
     volumes.sort_by_key(|volume| volume.id);
     volumes.dedup_by_key(|volume| volume.id);
-    join_all(volumes.iter().map(|volume| verify(context, volume, is_failover))).await.into_iter().collect()
+    join_all(volumes.iter().map(|volume| verify(manager, volume, is_failover))).await.into_iter().collect()
 }
 
 /// Like [`verify_all`], for the group of a volume that settles without a machine start.
-pub(super) async fn verify_group(context: &Context, volume: &VolumeRecord) -> Result<(), Refusal> {
-    let cluster = &context.cluster;
+pub async fn verify_group(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
+    let cluster = &manager.cluster;
     let group =
-        cluster.ledger.read(|state| state.sibling_volumes(volume).into_iter().chain([volume]).cloned().collect());
+        cluster.ledger().read(|state| state.sibling_volumes(volume).into_iter().chain([volume]).cloned().collect());
     let is_failover =
-        |primary: VolumePrimary| primary.from.is_none_or(|from| !cluster.membership.active().contains_key(&from));
-    verify_all(context, group, &is_failover).await
+        |primary: VolumePrimary| primary.from.is_none_or(|from| !cluster.membership().active().contains_key(&from));
+    verify_all(manager, group, &is_failover).await
 }
 
 async fn verify(
-    context: &Context,
+    manager: &VolumeManager,
     volume: &VolumeRecord,
     is_failover: &(dyn Fn(VolumePrimary) -> bool + Sync),
 ) -> Result<(), Refusal> {
-    sync_level(context);
+    sync_level(manager);
     let has_content = |primary: &VolumePrimary| primary.settled || matches!(primary.origin, EpochOrigin::Epoch(_));
-    let Some(primary) = local_primary(&context.cluster, volume).filter(has_content) else { return Ok(()) };
+    let Some(primary) = local_primary(&manager.cluster, volume).filter(has_content) else { return Ok(()) };
     let is_copy = !primary.settled && is_failover(primary);
     if is_copy {
-        match context.hosting.volumes.verify(volume.id, primary.epoch).await {
+        match manager.store.verify(volume.id, primary.epoch).await {
             Ok(()) | Err(VolumeError::Damaged(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    if let Some(damage) = refresh(context, volume, primary).await? {
-        return Err(reject(context, volume, primary, &damage).await);
+    if let Some(damage) = refresh(manager, volume, primary).await? {
+        return Err(reject(manager, volume, primary, &damage).await);
     }
-    if (is_copy || primary.lost) && stored_epoch(context, volume.id).await? == 0 {
-        return Err(report_lost(context, volume, primary, volume.damage().map(|damage| damage.reason.as_str())).await);
+    if (is_copy || primary.lost) && stored_epoch(manager, volume.id).await? == 0 {
+        return Err(report_lost(manager, volume, primary, volume.damage().map(|damage| damage.reason.as_str())).await);
     }
     Ok(())
 }
 
 /// Returns why no machine starts with damaged content. Abandons the content for a good copy unless that would discard
 /// writes that are still readable.
-pub(super) async fn reject(
-    context: &Context,
+pub async fn reject(
+    manager: &VolumeManager,
     volume: &VolumeRecord,
     primary: VolumePrimary,
     damage: &Damage,
 ) -> Refusal {
-    if let Err(refusal) = report(context, volume, primary, Some(damage)).await {
+    if let Err(refusal) = report(manager, volume, primary, Some(damage)).await {
         return refusal;
     }
-    let has_copy = context.cluster.ledger.read(|state| !state.standby_nodes(volume).is_empty());
+    let has_copy = manager.cluster.ledger().read(|state| !state.standby_nodes(volume).is_empty());
     let (name, reason) = (&volume.name, &damage.reason);
     let remedy = match (has_copy, damage.is_mountable) {
         (false, false) => "no other node has a copy, so restore a snapshot or a backup".to_owned(),
@@ -166,24 +170,24 @@ pub(super) async fn reject(
             format!("to resume from a copy, run smartnode volume repair {name}")
         }
         (true, is_mountable) => {
-            if !is_mountable && let Err(error) = context.hosting.volumes.quarantine(volume.id).await {
+            if !is_mountable && let Err(error) = manager.store.quarantine(volume.id).await {
                 tracing::warn!(volume = %name, %error, "failed to quarantine a damaged volume");
             }
-            return report_lost(context, volume, primary, Some(reason)).await;
+            return report_lost(manager, volume, primary, Some(reason)).await;
         }
     };
     Refusal::new("damaged", format!("volume {name} is damaged ({reason}); {remedy}"))
 }
 
 /// Reports that the content here is missing or damaged, so that a copy can replace it. Returns why no machine starts.
-pub(super) async fn report_lost(
-    context: &Context,
+pub async fn report_lost(
+    manager: &VolumeManager,
     volume: &VolumeRecord,
     primary: VolumePrimary,
     damage: Option<&str>,
 ) -> Refusal {
-    let (cluster, name) = (&context.cluster, &volume.name);
-    let (holder, is_reported, is_manual) = cluster.ledger.read(|state| {
+    let (cluster, name) = (&manager.cluster, &volume.name);
+    let (holder, is_reported, is_manual) = cluster.ledger().read(|state| {
         let plan = state.resume_plan(volume);
         let is_reported = state.settings.feature_level < VOLUME_DAMAGE_LEVEL
             || plan.rolled_back.iter().all(|other| other.primary.is_some_and(|primary| primary.lost));
@@ -194,12 +198,12 @@ pub(super) async fn report_lost(
         )
     });
     let lost = VolumeCommand::Lost { volume: volume.id, epoch: primary.epoch };
-    if !is_reported && let Err(refusal) = submit(context, lost).await {
+    if !is_reported && let Err(refusal) = submit(manager, lost).await {
         tracing::warn!(volume = %name, reason = %refusal, "failed to report a lost volume");
     }
     let problem = match damage {
-        Some(reason) => format!("volume {name} is damaged on {} ({reason})", cluster.name),
-        None => format!("the content of its volume {name} is gone from the disk of {}", cluster.name),
+        Some(reason) => format!("volume {name} is damaged on {} ({reason})", cluster.name()),
+        None => format!("the content of its volume {name} is gone from the disk of {}", cluster.name()),
     };
     let next = match holder {
         Some(_) if is_manual => format!("to resume from a copy, run smartnode volume repair {name}"),
@@ -211,21 +215,23 @@ pub(super) async fn report_lost(
 
 /// Removes the volumes that a move must not send. If one has to resume from its copy, so do all that have a copy on the
 /// destination, which keeps them at one instant.
-pub(super) async fn retain_sendable(context: &Context, volumes: &mut Vec<VolumeRecord>, to: NodeId) {
+pub async fn retain_sendable(manager: &VolumeManager, volumes: &mut Vec<VolumeRecord>, to: NodeId) {
     let lost = |volume: &VolumeRecord| volume.primary.filter(|primary| primary.lost);
     let mut resumes = false;
     for volume in volumes.iter() {
         let Some(primary) = lost(volume) else { continue };
         // The content may be back, if its disk was only not mounted.
-        resumes |= stored_epoch(context, volume.id).await.ok() != Some(primary.epoch)
-            || context.hosting.volumes.damage(volume.id).await.is_some();
+        resumes |= stored_epoch(manager, volume.id).await.ok() != Some(primary.epoch)
+            || manager.store.damage(volume.id).await.is_some();
     }
     if resumes {
         volumes.retain(|volume| lost(volume).is_none() && volume.copies.iter().all(|copy| copy.node != to));
     }
 }
 
-/// Whether a move may roll a machine's volumes back. A guest's memory would not match them.
-pub(crate) fn may_roll_back(context: &Context, record: &MachineRecord) -> bool {
-    group_volumes(&context.cluster, record).iter().any(|volume| volume.damage_or_loss().is_some())
+impl VolumeManager {
+    /// Whether a move may roll a machine's volumes back. A guest's memory would not match them.
+    pub fn may_roll_back(&self, record: &MachineRecord) -> bool {
+        group_volumes(&self.cluster, record).iter().any(|volume| volume.damage_or_loss().is_some())
+    }
 }

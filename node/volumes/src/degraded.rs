@@ -9,13 +9,12 @@ use fabric::rpc::{Kind, Rpc};
 use fabric::{records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_cluster::rpc;
 
-use super::copy_lag::{Copies, shortfall};
-use super::local_primary;
-use super::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
-use crate::hosting::Hosting;
+use crate::copy_lag::{Copies, shortfall};
+use crate::lookup::local_primary;
+use crate::manager::VolumeManager;
+use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
 
 /// Requests the degraded volumes for which a node is the primary.
 pub const LIST_DEGRADED: Kind = 374;
@@ -29,15 +28,16 @@ pub struct DegradedRequestV1 {
 records!(DegradedRequestV1 = (520, 1));
 
 /// Up to `limit` of this node's degraded volumes.
-pub fn local(cluster: &Cluster, hosting: &Hosting, limit: usize) -> Vec<VolumeStatus> {
-    let mut problems = hosting.replication.problems();
-    let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| {
-        let here = state.volumes_on(cluster.me).filter(|volume| local_primary(cluster, volume).is_some());
+pub fn local(manager: &VolumeManager, limit: usize) -> Vec<VolumeStatus> {
+    let cluster = &manager.cluster;
+    let mut problems = manager.replication.problems();
+    let volumes: Vec<VolumeRecord> = cluster.ledger().read(|state| {
+        let here = state.volumes_on(cluster.me()).filter(|volume| local_primary(cluster, volume).is_some());
         here.filter(|volume| volume.copies_wanted > 0 || problems.contains_key(&volume.id)).cloned().collect()
     });
-    let now_ms = cluster.ledger.stamp_ms();
+    let now_ms = cluster.ledger().stamp_ms();
     let reports = volumes.iter().filter_map(|volume| {
-        let (problem, tracked) = (problems.remove(&volume.id), hosting.replication.copies_of(volume.id));
+        let (problem, tracked) = (problems.remove(&volume.id), manager.replication.copies_of(volume.id));
         let is_short = shortfall(volume, (&tracked.all, tracked.short_since_ms), now_ms, |_| String::new()).is_some();
         let Copies { all: copies, short_since_ms, .. } = tracked;
         let epoch = volume.primary?.epoch;
@@ -55,30 +55,40 @@ pub fn local(cluster: &Cluster, hosting: &Hosting, limit: usize) -> Vec<VolumeSt
     reports.take(limit).collect()
 }
 
-/// The degraded volumes on the given primaries, each with a message. Nodes that are down or run an older version report
-/// nothing.
-pub async fn query(cluster: &Cluster, hosting: &Hosting, primaries: BTreeSet<NodeId>) -> BTreeMap<VolumeId, String> {
-    let own = if primaries.contains(&cluster.me) { local(cluster, hosting, VOLUMES_MAX) } else { Vec::new() };
-    let active = cluster.membership.active();
-    let request = wire::encode(&DegradedRequestV1 { limit: VOLUMES_MAX as u32 });
-    let request = &request;
-    let peers = primaries.into_iter().filter(|node| *node != cluster.me && active.contains_key(node));
-    let responses = peers.filter(|node| supports_v2(cluster, *node)).map(|node| async move {
-        let response = cluster.transport.call(node, LIST_DEGRADED, request.clone(), QUERY_TIMEOUT).await.ok()?;
-        Some(rpc::read::<VolumesResponseV2>(&response).ok()?.statuses)
-    });
-    let reports = join_all(responses).await.into_iter().flatten().flatten().chain(own);
-    let reports: BTreeMap<VolumeId, VolumeStatus> = reports.map(|report| (report.volume, report)).collect();
-    let volumes: Vec<VolumeRecord> =
-        cluster.ledger.read(|state| reports.keys().filter_map(|id| state.volumes.get(id).cloned()).collect());
-    let now_ms = cluster.ledger.stamp_ms();
-    let name_of = |node| cluster.node_name(node);
-    let degraded = volumes.into_iter().filter_map(|volume| {
-        let report = reports.get(&volume.id)?;
-        let short = shortfall(&volume, (&report.copies, report.short_since_ms), now_ms, name_of);
-        let message = [report.problem.clone(), short.map(|short| short.message(now_ms, name_of))];
-        let message = message.into_iter().flatten().collect::<Vec<_>>().join("; ");
-        (!message.is_empty()).then_some((volume.id, message))
-    });
-    degraded.collect()
+impl VolumeManager {
+    /// The degraded volumes whose primary is this node.
+    pub fn degraded_here(&self) -> Vec<VolumeId> {
+        /// Maximum volumes in the gossiped node condition.
+        const GOSSIPED_MAX: usize = 16;
+        local(self, GOSSIPED_MAX).into_iter().map(|report| report.volume).collect()
+    }
+
+    /// The degraded volumes on the given primaries, each with a message. Nodes that are down or run an older version report
+    /// nothing.
+    pub async fn degraded_on(&self, primaries: BTreeSet<NodeId>) -> BTreeMap<VolumeId, String> {
+        let cluster = &self.cluster;
+        let own = if primaries.contains(&cluster.me()) { local(self, VOLUMES_MAX) } else { Vec::new() };
+        let active = cluster.membership().active();
+        let request = wire::encode(&DegradedRequestV1 { limit: VOLUMES_MAX as u32 });
+        let request = &request;
+        let peers = primaries.into_iter().filter(|node| *node != cluster.me() && active.contains_key(node));
+        let responses = peers.filter(|node| supports_v2(cluster, *node)).map(|node| async move {
+            let response = cluster.transport().call(node, LIST_DEGRADED, request.clone(), QUERY_TIMEOUT).await.ok()?;
+            Some(rpc::read::<VolumesResponseV2>(&response).ok()?.statuses)
+        });
+        let reports = join_all(responses).await.into_iter().flatten().flatten().chain(own);
+        let reports: BTreeMap<VolumeId, VolumeStatus> = reports.map(|report| (report.volume, report)).collect();
+        let volumes: Vec<VolumeRecord> =
+            cluster.ledger().read(|state| reports.keys().filter_map(|id| state.volumes.get(id).cloned()).collect());
+        let now_ms = cluster.ledger().stamp_ms();
+        let name_of = |node| cluster.node_name(node);
+        let degraded = volumes.into_iter().filter_map(|volume| {
+            let report = reports.get(&volume.id)?;
+            let short = shortfall(&volume, (&report.copies, report.short_since_ms), now_ms, name_of);
+            let message = [report.problem.clone(), short.map(|short| short.message(now_ms, name_of))];
+            let message = message.into_iter().flatten().collect::<Vec<_>>().join("; ");
+            (!message.is_empty()).then_some((volume.id, message))
+        });
+        degraded.collect()
+    }
 }

@@ -6,8 +6,8 @@ use fabric::rpc::Refusal;
 use raft_store::command::{Command, UNDELETE_LEVEL, VolumeCommand};
 use smartnode_storage::space::usable_bytes;
 
-use super::retained;
-use crate::context::Context;
+use crate::manager::VolumeManager;
+use crate::retained;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -21,27 +21,28 @@ enum Action {
 fn decide(primary: Option<VolumePrimary>, me: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Action {
     match primary {
         None => Action::Discard,
-        Some(home) if home.node == me || home.from == Some(me) || !is_alive(home.node) => Action::Retain,
+        Some(primary) if primary.node == me || primary.from == Some(me) || !is_alive(primary.node) => Action::Retain,
         Some(_) => Action::Wait,
     }
 }
 
-fn action(context: &Context, volume: &VolumeRecord) -> Action {
-    let cluster = &context.cluster;
-    decide(volume.primary, cluster.me, |node| cluster.membership.active().contains_key(&node))
+fn action(manager: &VolumeManager, volume: &VolumeRecord) -> Action {
+    let cluster = &manager.cluster;
+    decide(volume.primary, cluster.me(), |node| cluster.membership().active().contains_key(&node))
 }
 
 /// Whether this node's content is undamaged and would not be evicted at once for lack of space.
-async fn can_retain(context: &Context, volume: &VolumeRecord) -> Result<bool, Refusal> {
+async fn can_retain(manager: &VolumeManager, volume: &VolumeRecord) -> Result<bool, Refusal> {
     // During a failover or after damage, any of the nodes may have the best content.
-    if volume.primary.is_some_and(|home| !home.settled) || volume.damage().is_some() {
+    if volume.primary.is_some_and(|primary| !primary.settled) || volume.damage().is_some() {
         return Ok(false);
     }
-    let (hosting, id) = (&context.hosting, volume.id);
-    let is_full = hosting.disk_space.borrow().full || hosting.host.disk().is_some_and(|disk| usable_bytes(disk) == 0);
+    let id = volume.id;
+    let is_full =
+        manager.agent.disk_space().full || manager.agent.host().disk().is_some_and(|disk| usable_bytes(disk) == 0);
     let is_complete =
-        hosting.volumes.list_local().await?.get(&id).is_some_and(|stored| stored.epoch > 0 && stored.problem.is_none());
-    Ok(!is_full && is_complete && hosting.volumes.fs_error(id).await.is_none())
+        manager.store.list_local().await?.get(&id).is_some_and(|stored| stored.epoch > 0 && stored.problem.is_none());
+    Ok(!is_full && is_complete && manager.store.fs_error(id).await.is_none())
 }
 
 /// Retains or discards this node's part of a deleted volume and reports that to the ledger. Does nothing while it has
@@ -49,30 +50,30 @@ async fn can_retain(context: &Context, volume: &VolumeRecord) -> Result<bool, Re
 ///
 /// # Errors
 /// If the ledger is unavailable, the disk fails, or the volume is still mounted.
-pub(super) async fn remove(context: &Context, volume: &VolumeRecord) -> Result<(), Refusal> {
-    let (cluster, volumes, id) = (&context.cluster, &context.hosting.volumes, volume.id);
-    if action(context, volume) == Action::Wait {
+pub async fn remove(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
+    let (cluster, volumes, id) = (&manager.cluster, &manager.store, volume.id);
+    if action(manager, volume) == Action::Wait {
         return Ok(());
     }
     // A stale replica may have missed an undelete.
-    cluster.ledger.linearizable().await?;
-    let (current, level) = cluster.ledger.read(|state| {
-        let current = state.volumes_on(cluster.me).find(|volume| volume.id == id && volume.deleted);
+    cluster.ledger().linearizable().await?;
+    let (current, level) = cluster.ledger().read(|state| {
+        let current = state.volumes_on(cluster.me()).find(|volume| volume.id == id && volume.deleted);
         (current.cloned(), state.settings.feature_level)
     });
     let Some(volume) = current else { return Ok(()) };
     let mut report = VolumeCommand::Forget { volume: id };
-    match action(context, &volume) {
+    match action(manager, &volume) {
         Action::Wait => return Ok(()),
         Action::Discard => volumes.remove(id).await?,
         Action::Retain => {
             // After a crash between retaining and reporting, a second node retains the content too, which is harmless.
-            if level >= UNDELETE_LEVEL && !can_retain(context, &volume).await? {
+            if level >= UNDELETE_LEVEL && !can_retain(manager, &volume).await? {
                 report = VolumeCommand::PassRetention { volume: id };
             }
             volumes.save_identity(id, retained::label(&volume)).await?;
             volumes.save_record(volume).await?;
-            volumes.retain(id, retained::new_retention(context, retained::DELETED), false).await?;
+            volumes.retain(id, retained::new_retention(manager, retained::DELETED), false).await?;
         }
     }
     cluster.submit(Command::Volume(Box::new(report))).await.map(drop)
@@ -87,9 +88,8 @@ mod tests {
     #[test]
     fn a_copy_stays_until_the_primary_has_retained_the_content() {
         let [node, former, copy] = [1, 2, 3].map(|number| NodeId([number; 32]));
-        let (begins, from) = (EpochOrigin::Epoch(1), Some(former));
-        let primary =
-            Some(VolumePrimary { node, epoch: 2, origin: begins, from, settled: false, lost: false, since_ms: 0 });
+        let (origin, from) = (EpochOrigin::Epoch(1), Some(former));
+        let primary = Some(VolumePrimary { node, epoch: 2, origin, from, settled: false, lost: false, since_ms: 0 });
         assert_eq!(decide(primary, node, |_| true), Action::Retain);
         assert_eq!(decide(primary, former, |_| true), Action::Retain);
         assert_eq!(decide(primary, copy, |_| true), Action::Wait);

@@ -11,19 +11,18 @@ use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::{membership, records, wire};
+use futures_util::future::BoxFuture;
 use raft_store::codes;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::types::VolumeMove;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
-use smartnode_member::schedule::{self, Inventory};
+use smartnode_api_types::types::VolumeMove;
+use smartnode_cluster::{Cluster, Progress, Starting, rpc, started};
+use smartnode_scheduler::Inventory;
 
-use super::holders::HoldersResponseV1;
-use super::locality;
-use super::volume_move::{move_volume, promote_copy, wait_settled};
-use crate::context::{Context, Starting, started};
-use crate::operations::Progress;
+use crate::copy_placement::HoldersResponseV1;
+use crate::locality;
+use crate::manager::VolumeManager;
+use crate::volume_move::{move_volume, promote_copy, wait_settled};
 
 /// Requests destinations for a volume from a voter, since workers have no records of other nodes.
 pub const VOLUME_TARGETS: Kind = 325;
@@ -74,12 +73,12 @@ fn to_evacuate<'a>(
 
 /// The nodes that are alive and not drained.
 fn available_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
-    let members = cluster.membership.members();
+    let members = cluster.membership().members();
     let members = members.borrow();
     let is_alive = |node: &NodeId| {
-        *node == cluster.me || members.get(node).is_some_and(|member| member.state == membership::State::Alive)
+        *node == cluster.me() || members.get(node).is_some_and(|member| member.state == membership::State::Alive)
     };
-    cluster.ledger.read(|state| {
+    cluster.ledger().read(|state| {
         let nodes = state.nodes.values().filter(|node| !node.draining && is_alive(&node.id));
         nodes.map(|node| node.id).collect()
     })
@@ -114,7 +113,7 @@ fn affinity_of(state: &State, volume: &VolumeRecord, from: NodeId) -> Affinity {
 
 /// Destinations for a volume, best first: nodes with a good copy, then nodes where its machine could run.
 fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
-    let (user, affinity, good, workers) = cluster.ledger.read(|state| {
+    let (user, affinity, good, workers) = cluster.ledger().read(|state| {
         let user = state.users_of(volume).first().copied().cloned();
         let workers = state.nodes.values().filter(|node| node.role == Role::Worker).map(|node| node.id);
         (user, affinity_of(state, volume, from), state.good_nodes(volume), workers.collect::<BTreeSet<_>>())
@@ -127,18 +126,18 @@ fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Resu
         );
     }
     let placeholder = placeholder_machine(volume);
-    let mut inventory: Inventory = cluster.inventory(user.as_ref().unwrap_or(&placeholder));
+    let mut inventory: Inventory = smartnode_scheduler::inventory(cluster, user.as_ref().unwrap_or(&placeholder));
     inventory.retain(|id, node| {
         node.has_copies |= good.contains(id);
         *id != from
             && node.declared.memory_bytes > 0
             && (affinity.required.is_empty() || affinity.required.contains(id))
     });
-    let fitting = user.and_then(|user| schedule::plan(user.id, &user.spec, &inventory).ok());
+    let fitting = user.and_then(|user| smartnode_scheduler::plan(user.id, &user.spec, &inventory).ok());
     // Save the volume even if no node has capacity for its machine.
     let mut ranked = match fitting {
         Some(ranked) => ranked,
-        None => schedule::plan(placeholder.id, &placeholder.spec, &inventory).map_err(|why| {
+        None => smartnode_scheduler::plan(placeholder.id, &placeholder.spec, &inventory).map_err(|why| {
             Refusal::new(codes::NO_NODE, format!("no other node can take it: {why}")).hint("smartnode node list")
         })?,
     };
@@ -147,19 +146,19 @@ fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Resu
 }
 
 /// Serves [`VOLUME_TARGETS`]. A worker may only query volumes whose primary it is.
-pub async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let context = started(&starting)?;
+pub async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let manager = started(&starting)?;
     let request: VolumeTargetsRequestV1 = rpc::read(&body)?;
-    let volume = context.cluster.ledger.read(|state| state.volumes.get(&request.volume).cloned());
+    let volume = manager.cluster.ledger().read(|state| state.volumes.get(&request.volume).cloned());
     let is_primary = |volume: &VolumeRecord| volume.primary.is_some_and(|primary| primary.node == peer.id);
     let volume = volume.filter(|volume| peer.role == Role::Voter || is_primary(volume));
     let volume = volume.ok_or_else(|| Refusal::new("not-ready", "this node does not know the volume yet"))?;
-    Ok(wire::encode(&HoldersResponseV1 { nodes: targets_local(&context.cluster, &volume, request.from)? }))
+    Ok(wire::encode(&HoldersResponseV1 { nodes: targets_local(&manager.cluster, &volume, request.from)? }))
 }
 
 /// Destinations for a volume, best first. Fails if there are none.
 pub async fn targets(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
-    if cluster.role == Role::Worker {
+    if cluster.role() == Role::Worker {
         let request = wire::encode(&VolumeTargetsRequestV1 { volume: volume.id, from });
         return Ok(cluster.call_voters::<HoldersResponseV1>(VOLUME_TARGETS, request).await?.nodes);
     }
@@ -167,19 +166,19 @@ pub async fn targets(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> 
 }
 
 /// Moves a volume to the first node that can take it.
-async fn evacuate_one(context: &Arc<Context>, volume: &VolumeRecord, node: NodeId) -> Result<NodeId, Refusal> {
-    let cluster = &context.cluster;
+async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node: NodeId) -> Result<NodeId, Refusal> {
+    let cluster = &manager.cluster;
     wait_settled(cluster, volume).await?;
     let candidates = targets(cluster, volume, node).await?;
     let mut volume = volume.clone();
     if volume.primary.is_some_and(|primary| primary.node != node) {
         // The primary is gone, and this node has the only reachable copy.
         promote_copy(cluster, &volume, node).await?;
-        volume = cluster.ledger.read(|state| state.volumes.get(&volume.id).cloned()).unwrap_or(volume);
+        volume = cluster.ledger().read(|state| state.volumes.get(&volume.id).cloned()).unwrap_or(volume);
     }
     let mut failed = None;
     for to in candidates.into_iter().take(ATTEMPTS_MAX) {
-        match move_volume(context, &volume, to).await {
+        match move_volume(manager, &volume, to).await {
             Ok(()) => return Ok(to),
             Err(refusal) => {
                 let message = format!("{}: {}", cluster.node_name(to), refusal.message);
@@ -191,23 +190,19 @@ async fn evacuate_one(context: &Arc<Context>, volume: &VolumeRecord, node: NodeI
     Err(failed.unwrap_or_else(|| Refusal::new(codes::NO_NODE, "no other node can take it")))
 }
 
-/// Moves the volumes that would be lost with a node, one at a time. Returns those that failed, with the errors.
-///
-/// # Errors
-/// Fails if the ledger cannot be read.
-pub async fn evacuate(
-    context: &Arc<Context>,
+async fn evacuate_all(
+    manager: &Arc<VolumeManager>,
     node: NodeId,
     selection: Selection,
     progress: &Progress,
 ) -> Result<Vec<(String, Refusal)>, Refusal> {
-    let cluster = &context.cluster;
+    let cluster = &manager.cluster;
     // Machines have just left with their volumes, which this node's ledger replica may not show yet.
-    cluster.ledger.linearizable().await?;
+    cluster.ledger().linearizable().await?;
     let (mut tried, mut failed) = (BTreeSet::new(), Vec::new());
     loop {
         let available = available_nodes(cluster);
-        let next = cluster.ledger.read(|state| {
+        let next = cluster.ledger().read(|state| {
             let mut remaining = to_evacuate(state, node, selection, |other| available.contains(&other))
                 .filter(|it| !tried.contains(&it.id));
             // Volumes leave before their snapshots, which follow them.
@@ -224,7 +219,7 @@ pub async fn evacuate(
             to: None,
             reason: None,
         };
-        match evacuate_one(context, &volume, node).await {
+        match evacuate_one(manager, &volume, node).await {
             Ok(to) => progress.report_volumes([VolumeMove { to: Some(cluster.node_name(to)), ..entry }]),
             Err(refusal) => {
                 progress.report_volumes([VolumeMove { reason: Some(refusal.message.clone()), ..entry }]);
@@ -232,25 +227,6 @@ pub async fn evacuate(
             }
         }
     }
-}
-
-/// Predicts where a drain would move the volumes that no machine takes along.
-pub fn dry_run(cluster: &Cluster, node: NodeId, selection: Selection) -> Vec<VolumeMove> {
-    let available = available_nodes(cluster);
-    let remaining: Vec<VolumeRecord> = cluster
-        .ledger
-        .read(|state| to_evacuate(state, node, selection, |other| available.contains(&other)).cloned().collect());
-    let moves = remaining.iter().map(|volume| {
-        let found = targets_local(cluster, volume, node);
-        VolumeMove {
-            tenant: volume.tenant.to_string(),
-            volume: volume.name.to_string(),
-            from: cluster.node_name(node),
-            to: found.as_ref().ok().map(|nodes| cluster.node_name(nodes[0])),
-            reason: found.err().map(|refusal| refusal.message),
-        }
-    });
-    moves.collect()
 }
 
 /// Volumes whose primary was removed from the cluster and that no running machine needs. Nothing else would notice that
@@ -265,21 +241,56 @@ fn orphans(state: &State) -> impl Iterator<Item = &VolumeRecord> + '_ {
 }
 
 /// Promotes the newest copy of each volume whose primary was removed. Runs until shutdown.
-pub async fn run(context: &Arc<Context>) {
-    let cluster = &context.cluster;
+pub async fn run(manager: &Arc<VolumeManager>) {
+    let cluster = &manager.cluster;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if cluster.ledger.status().role != RaftRole::Leader {
+        if cluster.ledger().status().role != RaftRole::Leader {
             continue;
         }
         let orphans: Vec<(VolumeRecord, BTreeSet<NodeId>)> = cluster
-            .ledger
+            .ledger()
             .read(|state| orphans(state).map(|volume| (volume.clone(), state.good_nodes(volume))).collect());
         for (volume, good) in orphans {
-            let Some(node) = locality::newest(cluster, &context.hosting, volume.id, good).await else { continue };
+            let Some(node) = locality::newest(manager, volume.id, good).await else { continue };
             if let Err(refusal) = promote_copy(cluster, &volume, node).await {
                 tracing::info!(volume = %volume.name, reason = %refusal, "a volume has no home yet");
             }
         }
+    }
+}
+
+impl VolumeManager {
+    /// Moves the volumes that would be lost with a node, one at a time. Returns those that failed, with the errors.
+    ///
+    /// # Errors
+    /// Fails if the ledger cannot be read.
+    pub fn evacuate<'a>(
+        self: &'a Arc<Self>,
+        node: NodeId,
+        selection: Selection,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<Vec<(String, Refusal)>, Refusal>> {
+        Box::pin(evacuate_all(self, node, selection, progress))
+    }
+
+    /// Predicts where a drain would move the volumes that no machine takes along.
+    pub fn plan_evacuation(&self, node: NodeId, selection: Selection) -> Vec<VolumeMove> {
+        let cluster = &self.cluster;
+        let available = available_nodes(cluster);
+        let remaining: Vec<VolumeRecord> = cluster
+            .ledger()
+            .read(|state| to_evacuate(state, node, selection, |other| available.contains(&other)).cloned().collect());
+        let moves = remaining.iter().map(|volume| {
+            let found = targets_local(cluster, volume, node);
+            VolumeMove {
+                tenant: volume.tenant.to_string(),
+                volume: volume.name.to_string(),
+                from: cluster.node_name(node),
+                to: found.as_ref().ok().map(|nodes| cluster.node_name(nodes[0])),
+                reason: found.err().map(|refusal| refusal.message),
+            }
+        });
+        moves.collect()
     }
 }

@@ -9,13 +9,11 @@ use fabric::model::{ExternalSource, MountSource, VolumeRecord, split_nfs_export}
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_cluster::{Starting, rpc, started};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::context::{Context, Starting, started};
-use crate::hosting::Hosting;
+use crate::manager::VolumeManager;
 
 /// Requests the canonical path of a directory on a node's host.
 const FOLDER: Kind = 375;
@@ -38,26 +36,46 @@ pub struct FolderResponseV1 {
 
 records!(FolderRequestV1 = (565, 1), FolderResponseV1 = (566, 1));
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("by a link, {path} now leads to {resolved}: if that is meant, delete the volume and create it anew")]
+struct FolderChanged {
+    path: String,
+    resolved: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum NfsError {
+    #[error(transparent)]
+    Resolve(std::io::Error),
+    #[error("it has no address")]
+    NoAddress,
+    #[error("{address}: {error}")]
+    Connect { address: SocketAddr, error: std::io::Error },
+    #[error("{address} does not answer")]
+    Timeout { address: SocketAddr },
+}
+
 /// Serves [`FOLDER`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(FOLDER, move |peer, body| serve(handle.clone(), peer, body));
 }
 
-async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
+    let manager = started(&starting)?;
     let request: FolderRequestV1 = rpc::read(&body)?;
-    Ok(wire::encode(&FolderResponseV1 { path: context.hosting.volumes.resolve_folder(&request.path).await? }))
+    Ok(wire::encode(&FolderResponseV1 { path: manager.store.resolve_folder(&request.path).await? }))
 }
 
 /// Resolves a host directory that is to become a volume.
 ///
 /// # Errors
 /// Fails if it does not exist or would expose the host to machines.
-pub async fn resolve_folder(cluster: &Cluster, hosting: &Hosting, node: NodeId, path: &str) -> Result<String, Refusal> {
-    if node == cluster.me {
-        return hosting.volumes.resolve_folder(path).await;
+pub async fn resolve_folder(manager: &VolumeManager, node: NodeId, path: &str) -> Result<String, Refusal> {
+    let cluster = &manager.cluster;
+    if node == cluster.me() {
+        return manager.store.resolve_folder(path).await;
     }
     let request = wire::encode(&FolderRequestV1 { path: path.to_owned() });
     let response = cluster.call(node, FOLDER, request, CALL_TIMEOUT).await?;
@@ -66,36 +84,35 @@ pub async fn resolve_folder(cluster: &Cluster, hosting: &Hosting, node: NodeId, 
 
 /// Rejects a directory that now resolves elsewhere: a machine with write access to its parent may have replaced it with
 /// a symlink to anywhere on the host.
-fn check_unchanged(path: &str, resolved: String) -> Result<String, String> {
+fn check_unchanged(path: &str, resolved: String) -> Result<String, FolderChanged> {
     if resolved == path {
         return Ok(resolved);
     }
-    Err(format!("by a link, {path} now leads to {resolved}: if that is meant, delete the volume and create it anew"))
+    Err(FolderChanged { path: path.to_owned(), resolved })
 }
 
 /// Finds an address at which an NFS server accepts connections.
-async fn reachable_address(server: &str) -> Result<SocketAddr, String> {
-    let resolved = lookup_host(format!("{server}:{NFS_PORT}")).await.map_err(|error| error.to_string())?;
-    let mut why = "it has no address".to_owned();
+async fn reachable_address(server: &str) -> Result<SocketAddr, NfsError> {
+    let resolved = lookup_host(format!("{server}:{NFS_PORT}")).await.map_err(NfsError::Resolve)?;
+    let mut last_error = NfsError::NoAddress;
     for address in resolved {
         match timeout(NFS_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(_)) => return Ok(address),
-            Ok(Err(error)) => why = format!("{address}: {error}"),
-            Err(_) => why = format!("{address} does not answer"),
+            Ok(Err(error)) => last_error = NfsError::Connect { address, error },
+            Err(_) => last_error = NfsError::Timeout { address },
         }
     }
-    Err(why)
+    Err(last_error)
 }
 
 /// The mount source of an external volume. `None` for other volumes.
-pub(super) async fn source(context: &Context, volume: &VolumeRecord) -> Result<Option<MountSource>, Refusal> {
+pub async fn source(manager: &VolumeManager, volume: &VolumeRecord) -> Result<Option<MountSource>, Refusal> {
     let refuse = |message: String| Refusal::new("volume", format!("its volume {}: {message}", volume.name));
     let source = match &volume.options.outside {
         None => return Ok(None),
         Some(ExternalSource::HostPath { path, .. }) => {
-            let resolved =
-                context.hosting.volumes.resolve_folder(path).await.map_err(|refusal| refuse(refusal.message))?;
-            MountSource::Folder(check_unchanged(path, resolved).map_err(refuse)?)
+            let resolved = manager.store.resolve_folder(path).await.map_err(|refusal| refuse(refusal.message))?;
+            MountSource::Folder(check_unchanged(path, resolved).map_err(|error| refuse(error.to_string()))?)
         }
         Some(ExternalSource::Nfs(export)) => {
             let (server, path) = split_nfs_export(export).unwrap_or_default();
@@ -119,7 +136,7 @@ mod tests {
     #[test]
     fn folder_replaced_by_a_symlink_is_rejected() {
         assert_eq!(check_unchanged("/srv/media", "/srv/media".to_owned()), Ok("/srv/media".to_owned()));
-        let error = check_unchanged("/srv/media", "/home/alice".to_owned()).unwrap_err();
+        let error = check_unchanged("/srv/media", "/home/alice".to_owned()).unwrap_err().to_string();
         assert!(error.contains("/srv/media now leads to /home/alice"), "{error}");
     }
 }

@@ -9,7 +9,7 @@ use fabric::model::{Restart, VolumeRecord};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::context::Context;
+use crate::manager::VolumeManager;
 
 /// Errors that recur sooner are not caused by a full disk, and are left to operators.
 const COOLDOWN: Duration = Duration::from_secs(600);
@@ -23,12 +23,12 @@ pub struct Restarts(BTreeMap<VolumeId, Instant>);
 impl Restarts {
     /// Stops all of the volume's machines, which the reconciler then restarts. Does nothing if the disk is full, or if
     /// any of them is locked or must not be restarted.
-    pub async fn restart_users(&mut self, context: &Context, volume: &VolumeRecord) {
+    pub async fn restart_users(&mut self, manager: &VolumeManager, volume: &VolumeRecord) {
         self.0.retain(|_, at| at.elapsed() < COOLDOWN);
-        if self.0.contains_key(&volume.id) || context.hosting.disk_space.borrow().full {
+        if self.0.contains_key(&volume.id) || manager.agent.disk_space().full {
             return;
         }
-        let (runtime, me) = (context.hosting.runtime.clone(), context.cluster.me);
+        let (runtime, me) = (manager.agent.runtime().clone(), manager.cluster.me());
         let up: Vec<MachineId> =
             runtime.list().await.into_iter().flatten().filter(|it| it.is_up()).map(|it| it.id).collect();
         let find_users = |view, state: &raft_store::state::State| {
@@ -36,10 +36,10 @@ impl Restarts {
             let users = users.filter(|user| user.placement.is_some_and(|placement| placement.node == me));
             users.map(|user| (user.id, view, user.spec.restart != Restart::Never)).collect::<Vec<_>>()
         };
-        let users = context.cluster.ledger.read_at(find_users);
+        let users = manager.cluster.ledger().read_at(find_users);
         let locks = users
             .iter()
-            .map(|(id, view, may_restart)| context.locks.lock_for_action(*id, *view).filter(|_| *may_restart));
+            .map(|(id, view, may_restart)| manager.agent.locks().lock_for_action(*id, *view).filter(|_| *may_restart));
         let Some(locks) = locks.collect::<Option<Vec<_>>>().filter(|locks| !locks.is_empty()) else { return };
         self.0.insert(volume.id, Instant::now());
         tracing::warn!(volume = %volume.name, "its machines are started anew, so that its file system is checked");

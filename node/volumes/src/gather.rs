@@ -10,10 +10,10 @@ use std::time::Duration;
 use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, RaftRole, VolumeRecord};
 use raft_store::state::{Purpose, State};
-use smartnode_member::owners::{OwnerState, owners};
+use smartnode_cluster::{OwnerState, owners};
 
-use super::volume_move::move_volume;
-use crate::context::Context;
+use crate::manager::VolumeManager;
+use crate::volume_move::move_volume;
 
 /// The first and the longest interval between two passes. It doubles while transfers fail.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -48,26 +48,26 @@ fn next_move(
 }
 
 /// Moves volumes while this node is the leader, until it stops.
-pub(super) async fn run(context: &Arc<Context>) {
-    let (cluster, mut interval) = (&context.cluster, INTERVAL);
+pub async fn run(manager: &Arc<VolumeManager>) {
+    let (cluster, mut interval) = (&manager.cluster, INTERVAL);
     let has_several = |machine: &MachineRecord| machine.spec.options.volumes.len() > 1;
     loop {
         tokio::time::sleep(interval).await;
-        let is_leader = cluster.ledger.status().role == RaftRole::Leader;
-        if !is_leader || !cluster.ledger.read(|state| state.unplaced().any(has_several)) {
+        let is_leader = cluster.ledger().status().role == RaftRole::Leader;
+        if !is_leader || !cluster.ledger().read(|state| state.unplaced().any(has_several)) {
             interval = INTERVAL;
             continue;
         }
         let nodes = owners(cluster);
         let is_alive = |node| nodes.get(&node) == Some(&OwnerState::Alive);
-        let moves: BTreeMap<_, _> = cluster.ledger.read(|state| {
+        let moves: BTreeMap<_, _> = cluster.ledger().read(|state| {
             let waiting = state.unplaced().filter(|machine| has_several(machine));
             let moves = waiting.filter_map(|machine| next_move(state, machine, is_alive));
             moves.map(|(volume, to)| (volume.id, (volume, to))).collect()
         });
         let backoff = INTERVAL_MAX.min(2 * std::mem::replace(&mut interval, INTERVAL));
         for (volume, to) in moves.into_values() {
-            if let Err(refusal) = move_volume(context, &volume, to).await {
+            if let Err(refusal) = move_volume(manager, &volume, to).await {
                 tracing::warn!(volume = %volume.name, reason = %refusal, "failed to move a volume to its placement group");
                 interval = backoff;
             }

@@ -11,9 +11,10 @@ use raft_store::command::{Command, VolumeCommand};
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::pseudo_node_id;
 
-use super::controller::{PIPE_BYTES, pipe};
-use super::{local_primary, sets};
-use crate::context::Context;
+use crate::controller::{PIPE_BYTES, pipe};
+use crate::lookup::local_primary;
+use crate::manager::VolumeManager;
+use crate::sets;
 
 /// The epoch of a new snapshot.
 const EPOCH: u64 = 1;
@@ -28,10 +29,10 @@ pub fn pending_group(snapshot: &VolumeRecord) -> Option<VolumeId> {
 }
 
 /// Fills and settles the pending members of a group. Returns false if there are none.
-pub async fn fill(context: &Context, group: VolumeId) -> Result<bool, Refusal> {
-    let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
-    let (mut pending, any_settled) = cluster.ledger.read(|state| {
-        let pending = state.volumes_on(cluster.me).filter(|volume| pending_group(volume) == Some(group));
+pub async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<bool, Refusal> {
+    let (cluster, volumes) = (&manager.cluster, &manager.store);
+    let (mut pending, any_settled) = cluster.ledger().read(|state| {
+        let pending = state.volumes_on(cluster.me()).filter(|volume| pending_group(volume) == Some(group));
         let pending: Vec<VolumeRecord> = pending.cloned().collect();
         let is_settled =
             |id: &VolumeId| state.volumes.get(id).and_then(|it| it.primary).is_some_and(|primary| primary.settled);
@@ -45,7 +46,7 @@ pub async fn fill(context: &Context, group: VolumeId) -> Result<bool, Refusal> {
     let is_owned =
         |it: &VolumeRecord| stored.get(&it.id).is_some_and(|stored| stored.epoch == EPOCH && stored.stamp.is_none());
     if !any_settled && !pending.iter().any(is_owned) {
-        capture(context, group, &pending).await?;
+        capture(manager, group, &pending).await?;
     } else if let Some(missing) = pending.iter().find(|it| stored.get(&it.id).is_none_or(|stored| stored.epoch == 0)) {
         return Err(Refusal::new("volume", format!("the data of snapshot {} is missing", missing.name)));
     }
@@ -61,13 +62,13 @@ pub async fn fill(context: &Context, group: VolumeId) -> Result<bool, Refusal> {
     Ok(true)
 }
 
-async fn capture(context: &Context, group: VolumeId, members: &[VolumeRecord]) -> Result<(), Refusal> {
-    let (cluster, hosting) = (&context.cluster, &context.hosting);
+async fn capture(manager: &VolumeManager, group: VolumeId, members: &[VolumeRecord]) -> Result<(), Refusal> {
+    let cluster = &manager.cluster;
     // A stale replica could show a finished snapshot as pending.
-    cluster.ledger.linearizable().await?;
+    cluster.ledger().linearizable().await?;
     let wanted = || {
         cluster
-            .ledger
+            .ledger()
             .read(|state| members.iter().all(|it| state.volumes.get(&it.id).and_then(pending_group).is_some()))
     };
     if !wanted() {
@@ -75,7 +76,7 @@ async fn capture(context: &Context, group: VolumeId, members: &[VolumeRecord]) -
     }
     let (mut sources, mut receivers) = (Vec::new(), Vec::new());
     for member in members {
-        let source = cluster.ledger.read(|state| {
+        let source = cluster.ledger().read(|state| {
             let source = state.volumes.get(&member.snapshot_of?)?;
             Some((source.id, local_primary(cluster, source).filter(|primary| primary.settled)?.epoch))
         });
@@ -83,14 +84,15 @@ async fn capture(context: &Context, group: VolumeId, members: &[VolumeRecord]) -
         let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
         sources.push((source.ok_or_else(unavailable)?, pipe(tx)));
         receivers.push(async move {
-            let _incoming = hosting.replication.mark_incoming(member.id);
-            let mut claim = hosting.incoming_bytes.claim();
-            let mut reserve = |needed| hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
-            hosting.volumes.receive(member.id, pipe(rx), &mut reserve).await
+            let _incoming = manager.replication.mark_incoming(member.id);
+            let mut claim = manager.agent.incoming_bytes().claim();
+            let mut reserve =
+                |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+            manager.store.receive(member.id, pipe(rx), &mut reserve).await
         });
     }
     let (sent, received) =
-        tokio::join!(sets::export(context, sources, pseudo_node_id(group.0), &wanted), join_all(receivers));
+        tokio::join!(sets::export(manager, sources, pseudo_node_id(group.0), &wanted), join_all(receivers));
     // A receiver's error is the cause of the sender's.
     for result in received {
         result?;

@@ -3,106 +3,78 @@
 //!
 //! | event | action | module |
 //! |---|---|---|
-//! | a machine is placed | pick a node with its volumes, or the newest copies if the primary is dead | [`locality`] |
-//! | it starts | start each volume's epoch and attach its device | [`prepare`] |
-//! | it uses a host directory or NFS export | mount that instead of a device | [`external`] |
-//! | it runs | sync all copies to one instant every few seconds | [`copier`], [`sets`], [`holders`], [`copy_lag`] |
-//! | it moves | move its volumes along | [`machine_move`] |
-//! | a volume is damaged | record that; send and start nothing until it is repaired | [`damage`] |
-//! | a node loses a machine's volume | move the machine to the newest copy | [`stranded`] |
-//! | a node is drained | move the volumes that no machine takes along | [`evacuation`], [`volume_move`] |
-//! | a volume is deleted or fails over | retain its old content for seven days | [`retained`] |
-//! | a volume is backed up | send a point-in-time capture to an external target | [`backup`] |
-//! | a client lists problems | report volumes with missing or stale copies | [`degraded`] |
-//! | always | create snapshots and clones, grow volumes, remove unused content | [`controller`] |
+//! | a machine is placed | pick a node with its volumes, or the newest copies if the primary is dead | `locality` |
+//! | it starts | start each volume's epoch and attach its device | `prepare` |
+//! | it uses a host directory or NFS export | mount that instead of a device | `external` |
+//! | it runs | sync all copies to one instant every few seconds | `copier`, `sets`, `copy_placement`, `copy_lag` |
+//! | it moves | move its volumes along | `machine_move` |
+//! | a volume is damaged | record that; send and start nothing until it is repaired | `damage` |
+//! | a node loses a machine's volume | move the machine to the newest copy | `stranded` |
+//! | a node is drained | move the volumes that no machine takes along | `evacuation`, `volume_move` |
+//! | a volume is deleted or fails over | retain its old content for seven days | `retained` |
+//! | a volume is backed up | send a point-in-time capture to an external target | `backup` |
+//! | a client lists problems | report volumes with missing or stale copies | `degraded` |
+//! | always | create snapshots and clones, grow volumes, remove unused content | `controller` |
 //!
 //! `smartnode_storage::volumes` manages the files on disk. Only the ledger decides which node is a volume's primary.
+//!
+//! The primary changes in the ledger entry that gives its machine a new owner, and the record names the origin of the
+//! new epoch, so no node mistakes old or missing content for the volume's. Copies replicate blocks rather than files,
+//! because a database changes single pages of large files and a copy must be consistent at one instant.
 
-use std::sync::Arc;
-
-use fabric::model::{EpochOrigin, MachineRecord, VolumeMount, VolumePrimary, VolumeRecord};
-use fabric::seams::random_bytes;
-use raft_store::state::State;
-use smartnode_member::cluster::Cluster;
-use smartnode_storage::volumes::Stamp;
-
-use crate::context::Context;
-
-pub mod backup;
-pub mod controller;
-pub mod copier;
-pub mod copy_lag;
-pub mod damage;
-pub mod degraded;
+mod agent_hooks;
+mod api;
+mod backup;
+mod controller;
+mod copier;
+mod copy_lag;
+mod copy_placement;
+mod damage;
+mod degraded;
 mod deletion;
-pub mod evacuation;
-pub mod external;
+mod evacuation;
+mod external;
 mod fs_errors;
 mod gather;
 mod group_snapshot;
-pub mod holders;
-pub mod locality;
-pub mod machine_move;
-pub mod prepare;
-pub mod replication;
-pub mod retained;
-pub mod serve;
-pub mod sets;
-pub mod sizes;
-pub mod status;
-pub mod stranded;
-pub mod volume_move;
+mod locality;
+mod lookup;
+mod machine_move;
+mod manager;
+mod prepare;
+mod replication;
+mod retained;
+mod serve;
+mod sets;
+mod sizes;
+mod status;
+mod stranded;
+mod tasks;
+mod volume_move;
 
-/// Runs all volume tasks until shutdown.
-pub async fn run(context: Arc<Context>) {
-    let work = async {
-        tokio::join!(
-            damage::run(&context),
-            copier::run(context.clone()),
-            controller::run(context.clone()),
-            backup::run(&context),
-            stranded::run(&context),
-            gather::run(&context),
-            evacuation::run(&context)
-        )
-    };
-    tokio::select! {
-        biased;
-        () = context.cluster.shutdown.cancelled() => {}
-        _ = work => {}
-    }
+pub use evacuation::Selection;
+pub use lookup::group_volumes;
+pub use manager::{MachineMover, VolumeManager};
+pub use serve::register;
+
+/// The parts of backup scheduling that cluster backups share with volume backups.
+pub mod backup_schedule {
+    pub use crate::backup::secrets::{ScheduleSecrets, open_cluster};
+    pub use crate::backup::{POLL_INTERVAL, build_backup_plan, next_due_ms, open, write_key};
 }
 
-/// The volumes that a machine names, each with its mount.
-pub fn used_by(cluster: &Cluster, record: &MachineRecord) -> Vec<(VolumeMount, VolumeRecord)> {
-    if record.spec.options.volumes.is_empty() {
-        return Vec::new();
-    }
-    cluster.ledger.read(|state| state.mounts_of(record).map(|(mount, volume)| (mount, volume.clone())).collect())
-}
-
-/// The volumes of a machine's placement group.
-pub fn group_volumes(cluster: &Cluster, record: &MachineRecord) -> Vec<VolumeRecord> {
-    cluster.ledger.read(|state| state.scheduling_group(record).volumes().cloned().collect())
-}
-
-/// Why a machine does not start yet: one of its volumes is being filled from another volume.
-pub fn filling_reason(state: &State, record: &MachineRecord) -> Option<String> {
-    let owner = record.placement?.node;
-    state.mounts_of(record).find_map(|(_, volume)| {
-        let primary = volume.primary.filter(|primary| !primary.settled && primary.node == owner)?;
-        let EpochOrigin::Volume(source) = primary.origin else { return None };
-        let source = state.volumes.get(&source).map_or_else(|| source.short(), |source| source.name.to_string());
-        Some(format!("its volume {} is being given the content of {source}, and it starts after that", volume.name))
-    })
-}
-
-/// The volume's primary, if it is this node.
-fn local_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumePrimary> {
-    volume.primary.filter(|primary| primary.node == cluster.me && !volume.deleted)
-}
-
-fn new_stamp(context: &Context, epoch: u64) -> Stamp {
-    let nonce = u64::from_le_bytes(random_bytes(&*context.seams.entropy));
-    Stamp { epoch, at_ms: context.cluster.ledger.stamp_ms(), nonce }
+/// Peer messages, for the test that decodes malformed input.
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::backup::remote::{BackupProgressV1, BackupRequestV1};
+    pub use crate::backup::secrets::{TargetRequestV1, TargetResponseV1};
+    pub use crate::copier::CopyRequestV1;
+    pub use crate::copy_placement::{HoldersRequestV1, HoldersRequestV2, HoldersResponseV1};
+    pub use crate::degraded::DegradedRequestV1;
+    pub use crate::evacuation::VolumeTargetsRequestV1;
+    pub use crate::external::{FolderRequestV1, FolderResponseV1};
+    pub use crate::retained::{ListRetainedResponseV1, RemoveRetainedRequestV1, RetainedRecordRequestV1};
+    pub use crate::sizes::{SizeRequestV1, SizeResponseV1};
+    pub use crate::status::{VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2};
+    pub use crate::volume_move::{VolumeMoveRequestV1, VolumeMoveResponseV1};
 }

@@ -3,27 +3,109 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use async_trait::async_trait;
 use fabric::human;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, MachineRecord, MachineSpec, VolumeRecord};
-use fabric::rpc::Refusal;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::cold_start::{GRACE, is_booting};
-use smartnode_member::owners::{OwnerState, owners};
-use smartnode_member::schedule::{Inventory, obstacle};
+use smartnode_cluster::{COLD_START_GRACE, Cluster, OwnerState, is_booting, owners};
+use smartnode_scheduler::{Inventory, VolumeLocality, obstacle};
 
-use super::group_volumes;
-use super::status::{self, VolumeStatus};
-use crate::hosting::Hosting;
+use crate::lookup::group_volumes;
+use crate::manager::VolumeManager;
+use crate::status::{self, VolumeStatus};
 
 /// Maximum number of nodes listed in a waiting reason.
 const LISTED_MAX: usize = 3;
 /// Attempts to query the age of copies. An unresponsive node may have by far the newest.
 const QUERY_ATTEMPTS: usize = 2;
 
-/// The nodes that have a machine's volumes, or copies of those whose primary is dead.
-pub fn nodes_with_volumes(cluster: &Cluster, record: &MachineRecord, inventory: &Inventory) -> Inventory {
-    filter_nodes(cluster, record, inventory, |_, _| false)
+#[async_trait]
+impl VolumeLocality for VolumeManager {
+    /// The nodes that have a machine's volumes, or copies of those whose primary is dead.
+    fn nodes_with_volumes(&self, record: &MachineRecord, inventory: &Inventory) -> Inventory {
+        let cluster = &self.cluster;
+        filter_nodes(cluster, record, inventory, |_, _| false)
+    }
+
+    /// Like `nodes_with_volumes`, plus nodes whose copies equal the primary because nothing was written since the last
+    /// sync. A machine that fails to start on the primary may start there.
+    async fn nodes_in_sync(&self, record: &MachineRecord, inventory: &Inventory) -> Inventory {
+        let cluster = &self.cluster;
+        let mut queries: BTreeMap<NodeId, Vec<VolumeId>> = BTreeMap::new();
+        let (volumes, mut primaries) = (group_volumes(cluster, record), BTreeMap::<NodeId, Vec<VolumeId>>::new());
+        for volume in &volumes {
+            let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
+            primaries.entry(primary.node).or_default().push(volume.id);
+            let holders = volume.copies.iter().map(|copy| copy.node).chain([primary.node]);
+            holders.for_each(|node| queries.entry(node).or_default().push(volume.id));
+        }
+        let status = status::query_all(self, queries).await;
+        filter_nodes(cluster, record, inventory, |primary, node| {
+            primaries
+                .get(&primary)
+                .is_some_and(|volumes| volumes.iter().all(|volume| is_equal(&status, *volume, (primary, node))))
+        })
+    }
+
+    /// Why a machine with volumes cannot be placed. `holders` are the nodes that have its volumes. `None` for a machine
+    /// without volumes.
+    fn waiting_reason(&self, record: &MachineRecord, holders: &Inventory) -> Option<String> {
+        let cluster = &self.cluster;
+        let owners = owners(cluster);
+        let booting = booting(cluster, &owners);
+        let is_up = |node: &NodeId| matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
+        cluster.ledger().read(|state| {
+            let group = state.scheduling_group(record);
+            // The ledger's message, which names a volume's primary.
+            let base = group.missing_volume(NodeId::default(), |_| true)?;
+            let is_delayed =
+                group.volumes().filter_map(|volume| volume.primary).any(|primary| booting.contains(&primary.node));
+            if is_delayed && state.copy_nodes(record).iter().any(|node| group.missing_volume(*node, |_| true).is_none())
+            {
+                return Some(format!(
+                    "{base}; failover is delayed for up to {} after a cluster restart",
+                    human::duration(COLD_START_GRACE)
+                ));
+            }
+            let names: Vec<String> = group.volumes().map(|volume| volume.name.to_string()).collect();
+            if let Some(message) = obstacles(&names, &group.spec(), holders) {
+                let holder = state.group_anchor(record).filter(|_| record.placement.is_none());
+                let hint = holder.map_or_else(String::new, |other| {
+                    format!("; smartnode machine move {} takes all that share it to another node", other.name)
+                });
+                return Some(message + &hint);
+            }
+            let volumes: Vec<&VolumeRecord> = group.volumes().collect();
+            let name_of = |node| state.name_of(node);
+            Some(split_reason(&volumes, is_up, name_of).unwrap_or(base))
+        })
+    }
+
+    /// Sorts nodes by the age of their copies, newest first. Only volumes whose primary is not a candidate count.
+    async fn newest_first(&self, record: &MachineRecord, mut candidates: Vec<NodeId>) -> Vec<NodeId> {
+        let cluster = &self.cluster;
+        let volumes = group_volumes(cluster, record);
+        let lost =
+            volumes.iter().filter(|volume| volume.primary.is_some_and(|primary| !candidates.contains(&primary.node)));
+        let lost: BTreeSet<VolumeId> = lost.map(|volume| volume.id).collect();
+        if lost.is_empty() || candidates.len() < 2 {
+            return candidates;
+        }
+        let mut queries: BTreeMap<NodeId, Vec<VolumeId>> =
+            candidates.iter().map(|node| (*node, lost.iter().copied().collect())).collect();
+        let mut status = BTreeMap::new();
+        for _ in 0..QUERY_ATTEMPTS {
+            status.append(&mut status::query_all(self, queries.clone()).await);
+            queries.retain(|node, _| !status.contains_key(node));
+            if queries.is_empty() {
+                break;
+            }
+        }
+        rank(&mut candidates, &status, lost.len());
+        // Nodes where the machine failed to start come last, so that another node gets tried.
+        candidates.sort_by_key(|node| record.spec.options.history.failure_recency(*node));
+        candidates
+    }
 }
 
 /// The nodes that may still be booting after a cold start.
@@ -31,7 +113,7 @@ fn booting(cluster: &Cluster, owners: &BTreeMap<NodeId, OwnerState>) -> BTreeSet
     owners.keys().copied().filter(|node| is_booting(cluster, *node)).collect()
 }
 
-/// Like [`nodes_with_volumes`]. `in_sync(primary, node)` is whether `node` may replace a live primary.
+/// Like `nodes_with_volumes`. `in_sync(primary, node)` is whether `node` may replace a live primary.
 fn filter_nodes(
     cluster: &Cluster,
     record: &MachineRecord,
@@ -44,35 +126,11 @@ fn filter_nodes(
     let owners = owners(cluster);
     let booting = booting(cluster, &owners);
     let is_gone = |node| owners.get(&node).is_none_or(|owner| *owner == OwnerState::Dead) && !booting.contains(&node);
-    cluster.ledger.read(|state| {
+    cluster.ledger().read(|state| {
         let group = state.scheduling_group(record);
         let has_all =
             |node: NodeId| group.missing_volume(node, |primary| is_gone(primary) || in_sync(primary, node)).is_none();
         inventory.iter().filter(|(node, _)| has_all(**node)).map(|(id, node)| (*id, node.clone())).collect()
-    })
-}
-
-/// Like [`nodes_with_volumes`], plus nodes whose copies equal the primary because nothing was written since the last
-/// sync. A machine that fails to start on the primary may start there.
-pub async fn nodes_in_sync(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    record: &MachineRecord,
-    inventory: &Inventory,
-) -> Inventory {
-    let mut queries: BTreeMap<NodeId, Vec<VolumeId>> = BTreeMap::new();
-    let (volumes, mut primaries) = (group_volumes(cluster, record), BTreeMap::<NodeId, Vec<VolumeId>>::new());
-    for volume in &volumes {
-        let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
-        primaries.entry(primary.node).or_default().push(volume.id);
-        let holders = volume.copies.iter().map(|copy| copy.node).chain([primary.node]);
-        holders.for_each(|node| queries.entry(node).or_default().push(volume.id));
-    }
-    let status = status::query_all(cluster, hosting, queries).await;
-    filter_nodes(cluster, record, inventory, |primary, node| {
-        primaries
-            .get(&primary)
-            .is_some_and(|volumes| volumes.iter().all(|volume| is_equal(&status, *volume, (primary, node))))
     })
 }
 
@@ -84,38 +142,6 @@ fn is_equal(status: &BTreeMap<NodeId, Vec<VolumeStatus>>, volume: VolumeId, (pri
         Some((status.epoch, status.at_ms?))
     };
     stamp(primary).is_some_and(|at| stamp(copy) == Some(at))
-}
-
-/// Why a machine with volumes cannot be placed. `holders` are the nodes that have its volumes. `None` for a machine
-/// without volumes.
-pub fn waiting_reason(cluster: &Cluster, record: &MachineRecord, holders: &Inventory) -> Option<String> {
-    let owners = owners(cluster);
-    let booting = booting(cluster, &owners);
-    let is_up = |node: &NodeId| matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
-    cluster.ledger.read(|state| {
-        let group = state.scheduling_group(record);
-        // The ledger's message, which names a volume's primary.
-        let base = group.missing_volume(NodeId::default(), |_| true)?;
-        let is_delayed =
-            group.volumes().filter_map(|volume| volume.primary).any(|primary| booting.contains(&primary.node));
-        if is_delayed && state.copy_nodes(record).iter().any(|node| group.missing_volume(*node, |_| true).is_none()) {
-            return Some(format!(
-                "{base}; failover is delayed for up to {} after a cluster restart",
-                human::duration(GRACE)
-            ));
-        }
-        let names: Vec<String> = group.volumes().map(|volume| volume.name.to_string()).collect();
-        if let Some(message) = obstacles(&names, &group.spec(), holders) {
-            let holder = state.group_anchor(record).filter(|_| record.placement.is_none());
-            let hint = holder.map_or_else(String::new, |other| {
-                format!("; smartnode machine move {} takes all that share it to another node", other.name)
-            });
-            return Some(message + &hint);
-        }
-        let volumes: Vec<&VolumeRecord> = group.volumes().collect();
-        let name_of = |node| state.name_of(node);
-        Some(split_reason(&volumes, is_up, name_of).unwrap_or(base))
-    })
 }
 
 /// The reason when volumes are split across live nodes, which only a command resolves.
@@ -138,13 +164,13 @@ fn split_reason(
 /// Why no live node with the machine's volumes can take it. `None` if there is no such node.
 fn obstacles(volumes: &[String], spec: &MachineSpec, holders: &Inventory) -> Option<String> {
     let up = holders.values().filter(|node| node.alive).take(LISTED_MAX);
-    let told: Vec<(String, String)> =
+    let blocked: Vec<(String, String)> =
         up.filter_map(|node| Some((node.name.to_string(), obstacle(node, spec)?))).collect();
     let subject = match volumes {
         [only] => format!("its volume {only}"),
         volumes => format!("its volumes {}", volumes.join(", ")),
     };
-    match &told[..] {
+    match &blocked[..] {
         [] => None,
         [(node, why)] => Some(format!("only {node} has {subject}, and cannot take it: {why}")),
         all => {
@@ -154,61 +180,9 @@ fn obstacles(volumes: &[String], spec: &MachineSpec, holders: &Inventory) -> Opt
     }
 }
 
-/// Keeps only the nodes that a machine's volumes can move to. Fails if there are none.
-pub(crate) fn retain_reachable(
-    cluster: &Cluster,
-    record: &MachineRecord,
-    inventory: &mut Inventory,
-) -> Result<(), Refusal> {
-    if record.spec.options.volumes.is_empty() {
-        return Ok(());
-    }
-    let mut refused = None;
-    cluster.ledger.read(|state| {
-        inventory.retain(|node, _| match state.check_volume_migration(record, *node) {
-            Ok(()) => true,
-            Err(refusal) => {
-                refused = Some(refusal);
-                false
-            }
-        });
-    });
-    refused.filter(|_| inventory.is_empty()).map_or(Ok(()), Err)
-}
-
-/// Sorts nodes by the age of their copies, newest first. Only volumes whose primary is not a candidate count.
-pub async fn newest_first(
-    cluster: &Cluster,
-    hosting: &Hosting,
-    record: &MachineRecord,
-    mut candidates: Vec<NodeId>,
-) -> Vec<NodeId> {
-    let volumes = group_volumes(cluster, record);
-    let lost =
-        volumes.iter().filter(|volume| volume.primary.is_some_and(|primary| !candidates.contains(&primary.node)));
-    let lost: BTreeSet<VolumeId> = lost.map(|volume| volume.id).collect();
-    if lost.is_empty() || candidates.len() < 2 {
-        return candidates;
-    }
-    let mut queries: BTreeMap<NodeId, Vec<VolumeId>> =
-        candidates.iter().map(|node| (*node, lost.iter().copied().collect())).collect();
-    let mut status = BTreeMap::new();
-    for _ in 0..QUERY_ATTEMPTS {
-        status.append(&mut status::query_all(cluster, hosting, queries.clone()).await);
-        queries.retain(|node, _| !status.contains_key(node));
-        if queries.is_empty() {
-            break;
-        }
-    }
-    rank(&mut candidates, &status, lost.len());
-    // Nodes where the machine failed to start come last, so that another node gets tried.
-    candidates.sort_by_key(|node| record.spec.options.history.failure_recency(*node));
-    candidates
-}
-
 /// The node with the newest copy of a volume. `None` if any node does not respond.
-pub async fn newest(cluster: &Cluster, hosting: &Hosting, volume: VolumeId, nodes: BTreeSet<NodeId>) -> Option<NodeId> {
-    let status = status::query_all(cluster, hosting, nodes.iter().map(|node| (*node, vec![volume])).collect()).await;
+pub async fn newest(manager: &VolumeManager, volume: VolumeId, nodes: BTreeSet<NodeId>) -> Option<NodeId> {
+    let status = status::query_all(manager, nodes.iter().map(|node| (*node, vec![volume])).collect()).await;
     if status.len() < nodes.len() {
         return None;
     }
@@ -233,9 +207,10 @@ mod tests {
     use fabric::model::VolumePrimary;
 
     use super::*;
-    use crate::volumes::status::VolumeStatusV1;
-    use smartnode_member::fixtures;
-    use smartnode_member::schedule::Candidate;
+    use crate::status::VolumeStatusV1;
+    use smartnode_cluster::fixtures;
+    use smartnode_scheduler::Candidate;
+    use smartnode_scheduler::fixtures::candidate;
 
     #[test]
     fn copy_equals_primary_only_without_later_writes() {
@@ -261,14 +236,14 @@ mod tests {
     #[test]
     fn waiting_reason_lists_each_holders_obstacle() {
         let spec = MachineSpec::new("shell".parse().unwrap());
-        let full = |number| Candidate { disk_full: true, ..fixtures::candidate(number) };
+        let full = |number| Candidate { disk_full: true, ..candidate(number) };
         let reason = |nodes: &[Candidate]| {
             obstacles(&["data".to_owned()], &spec, &nodes.iter().map(|node| (node.id, node.clone())).collect())
         };
         let one = "only n3 has its volume data, and cannot take it: the disk of n3 is nearly full";
         assert_eq!(reason(&[full(3)]).as_deref(), Some(one));
-        let closed = Some(smartnode_member::schedule::Unschedulable::NoInbound);
-        let both = reason(&[full(3), Candidate { unschedulable: closed, ..fixtures::candidate(4) }]).unwrap();
+        let closed = Some(smartnode_scheduler::Unschedulable::NoInbound);
+        let both = reason(&[full(3), Candidate { unschedulable: closed, ..candidate(4) }]).unwrap();
         assert!(both.contains("n3 (the disk of n3 is nearly full), n4 (it accepts no connections"), "{both}");
         assert_eq!(reason(&[Candidate { alive: false, ..full(3) }]), None, "it waits for that node");
     }
@@ -276,10 +251,9 @@ mod tests {
     #[test]
     fn split_volumes_suggest_a_move_command() {
         let volume = |name: &str, node: u8| {
-            let (begins, from) = (EpochOrigin::Empty, None);
+            let (origin, from) = (EpochOrigin::Empty, None);
             let node = NodeId([node; 32]);
-            let primary =
-                VolumePrimary { node, epoch: 1, origin: begins, from, settled: true, lost: false, since_ms: 0 };
+            let primary = VolumePrimary { node, epoch: 1, origin, from, settled: true, lost: false, since_ms: 0 };
             fixtures::volume(name, Some(primary))
         };
         let (a, b) = (volume("a", 1), volume("b", 2));

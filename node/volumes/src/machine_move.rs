@@ -8,14 +8,16 @@ use async_trait::async_trait;
 use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::model::{MachineRecord, VolumeRecord};
 use fabric::rpc::Refusal;
+use smartnode_agent::used_by;
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
 use smartnode_storage::volumes::{CopyCheck, SyncResult, VolumeError};
 use tokio::time::Instant;
 
-use super::sets::{self, Member};
-use super::{copier, local_primary, new_stamp, used_by};
-use crate::context::Context;
+use crate::lookup::local_primary;
+use crate::manager::VolumeManager;
+use crate::sets::{self, Member, new_stamp};
+use crate::{copier, damage};
 
 /// How many times a broken stream is reopened.
 const RETRIES_MAX: u32 = 5;
@@ -25,7 +27,7 @@ const STALLED_SYNCS_MAX: u32 = 3;
 /// Volumes of one set that are being sent to another node. They are committed together, because a failover may use the
 /// copies there if this node dies during the move.
 struct SetTransfer {
-    context: Arc<Context>,
+    manager: Arc<VolumeManager>,
     members: Vec<Member>,
     /// The first `moving` members move. The others only have their copies updated.
     moving: usize,
@@ -36,50 +38,15 @@ struct SetTransfer {
     sent_bytes: u64,
 }
 
-/// Creates the transfers for a group of moving machines, covering the volumes whose primary is this node. Volumes whose
-/// data this node has lost are skipped: the ledger only allows destinations that have a copy of them.
-pub async fn transfers(context: &Arc<Context>, machines: &[MachineRecord], to: NodeId) -> Vec<Box<dyn LayerSender>> {
-    let used = machines.iter().flat_map(|record| used_by(&context.cluster, record));
-    let mut volumes: Vec<VolumeRecord> = used.map(|(_, volume)| volume).collect();
-    super::damage::retain_sendable(context, &mut volumes, to).await;
-    volumes.sort_by_key(|volume| volume.id);
-    // A volume that is mounted twice is sent once.
-    volumes.dedup_by_key(|volume| volume.id);
-    let (cluster, mut by_set) = (&context.cluster, BTreeMap::<_, Vec<Member>>::new());
-    for volume in &volumes {
-        let Some(primary) = local_primary(cluster, volume) else { continue };
-        let set =
-            cluster.ledger.read(|state| sets::on_node(state, volume.id, cluster.me).first().map(|first| first.id));
-        by_set.entry(set).or_default().push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![to] });
-    }
-    by_set.into_values().map(|members| set_transfer(context, members, to)).collect()
-}
-
-/// A machine's volumes whose primary is this node, with their epochs.
-pub fn local_primaries(context: &Context, record: &MachineRecord) -> Vec<(VolumeId, u64)> {
-    let used = used_by(&context.cluster, record);
-    used.iter().filter_map(|(_, volume)| Some((volume.id, local_primary(&context.cluster, volume)?.epoch))).collect()
-}
-
-/// Marks the volumes that a frozen guest has mounted here as copies: the guest has resumed elsewhere with all their
-/// data.
-pub async fn demote_to_copies(context: &Context, volumes: &[(VolumeId, u64)]) {
-    for (volume, epoch) in volumes {
-        if let Err(error) = context.hosting.volumes.demote_to_copy(*volume, new_stamp(context, *epoch)).await {
-            tracing::warn!(volume = %volume.short(), %error, "what a guest has left of a volume will be kept aside");
-        }
-    }
-}
-
 /// Creates the transfer of one local volume to another node, with or without a machine.
-pub fn volume_transfer(context: &Arc<Context>, volume: VolumeId, epoch: u64, to: NodeId) -> Box<dyn LayerSender> {
-    set_transfer(context, vec![Member { volume, epoch, nodes: vec![to] }], to)
+pub fn volume_transfer(manager: &Arc<VolumeManager>, volume: VolumeId, epoch: u64, to: NodeId) -> Box<dyn LayerSender> {
+    set_transfer(manager, vec![Member { volume, epoch, nodes: vec![to] }], to)
 }
 
-fn set_transfer(context: &Arc<Context>, members: Vec<Member>, to: NodeId) -> Box<dyn LayerSender> {
-    let context = context.clone();
+fn set_transfer(manager: &Arc<VolumeManager>, members: Vec<Member>, to: NodeId) -> Box<dyn LayerSender> {
+    let manager = manager.clone();
     Box::new(SetTransfer {
-        context,
+        manager,
         moving: members.len(),
         members,
         to,
@@ -98,8 +65,8 @@ impl Drop for SetTransfer {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for volume in std::mem::take(&mut self.joined) {
-            let (context, to) = (self.context.clone(), self.to);
-            runtime.spawn(async move { context.hosting.volumes.leave(volume, to).await });
+            let (manager, to) = (self.manager.clone(), self.to);
+            runtime.spawn(async move { manager.store.leave(volume, to).await });
         }
     }
 }
@@ -107,15 +74,15 @@ impl Drop for SetTransfer {
 impl SetTransfer {
     /// Adds the members of the set that stay here but have a copy on the destination, to keep that at the same instant.
     async fn add_listed_members(&mut self) {
-        let (cluster, first) = (&self.context.cluster, self.members[0].volume);
+        let (cluster, first) = (&self.manager.cluster, self.members[0].volume);
         let set: Vec<VolumeRecord> =
-            cluster.ledger.read(|state| sets::on_node(state, first, cluster.me).into_iter().cloned().collect());
+            cluster.ledger().read(|state| sets::on_node(state, first, cluster.me()).into_iter().cloned().collect());
         for volume in set {
             let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
             let stays = !self.members.iter().any(|member| member.volume == volume.id);
             if stays
-                && sets::listed_copies(&self.context, volume.id).contains(&self.to)
-                && self.context.hosting.volumes.fs_error(volume.id).await.is_none()
+                && sets::listed_copies(&self.manager, volume.id).contains(&self.to)
+                && self.manager.store.fs_error(volume.id).await.is_none()
             {
                 self.members.push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![self.to] });
             }
@@ -128,27 +95,27 @@ impl SetTransfer {
         loop {
             for member in &self.members {
                 if !self.joined.contains(&member.volume) {
-                    copier::join(&self.context, member.volume, member.epoch, self.to).await.map_err(send_error)?;
+                    copier::join(&self.manager, member.volume, member.epoch, self.to).await.map_err(send_error)?;
                     self.joined.insert(member.volume);
                 }
             }
-            let syncs = match sets::sync(&self.context, &self.members, None, &|| true).await {
+            let syncs = match sets::sync(&self.manager, &self.members, None, &|| true).await {
                 // Another machine has started to read a volume, or it has grown: all copies join again.
                 Err(VolumeError::Preempted) => vec![SyncResult::default(); self.members.len()],
                 result => result.map_err(|error| send_error(error.into()))?.1,
             };
-            self.sent_bytes += syncs.iter().map(|round| round.bytes).sum::<u64>();
-            for (member, round) in self.members.iter().zip(&syncs) {
+            self.sent_bytes += syncs.iter().map(|result| result.bytes).sum::<u64>();
+            for (member, result) in self.members.iter().zip(&syncs) {
                 // The stream broke, or it belonged to an ordinary copy whose sync has just finished.
-                if round.copies.is_empty() && round.lagging.is_empty() {
+                if result.copies.is_empty() && result.lagging.is_empty() {
                     self.joined.remove(&member.volume);
                 }
             }
             if self.joined.len() == self.members.len() {
-                let behind = syncs.iter().flat_map(|round| round.lagging.values().copied());
+                let behind = syncs.iter().flat_map(|result| result.lagging.values().copied());
                 return Ok(behind.reduce(u64::saturating_add).map(|bytes| (bytes, sets::max_pause(&syncs))));
             }
-            let reason = syncs.iter().find_map(|round| round.failed.get(&self.to).cloned());
+            let reason = syncs.iter().find_map(|result| result.failed.get(&self.to).cloned());
             if let Some(reason) = reason.clone().filter(|reason| reason.code == "disk-full") {
                 return Err(send_error(reason));
             }
@@ -162,12 +129,12 @@ impl SetTransfer {
     /// Verifies and repairs an existing copy on the destination while the machine still runs. Only changes are sent to it,
     /// so a corrupt block there would otherwise replace the good one here.
     async fn verify_destination(&mut self, volume: VolumeId) -> Result<(), SendError> {
-        if !sets::listed_copies(&self.context, volume).contains(&self.to) {
+        if !sets::listed_copies(&self.manager, volume).contains(&self.to) {
             return Ok(());
         }
         let (mut chunk, mut failures) = (0, 0);
         loop {
-            let reason = match self.context.hosting.volumes.check_copy(volume, self.to, chunk).await {
+            let reason = match self.manager.store.check_copy(volume, self.to, chunk).await {
                 Ok(CopyCheck::Finished) => return Ok(()),
                 Ok(CopyCheck::Intact { next_chunk }) => {
                     (chunk, failures) = (next_chunk, 0);
@@ -176,7 +143,7 @@ impl SetTransfer {
                 Ok(CopyCheck::Corrupt) => "it has corrupt blocks".to_owned(),
                 Err(error) => error.to_string(),
             };
-            let node = self.context.cluster.node_name(self.to);
+            let node = self.manager.cluster.node_name(self.to);
             tracing::warn!(volume = %volume.short(), node, reason, "failed to verify a volume copy before a move");
             failures += 1;
             if failures == RETRIES_MAX {
@@ -199,7 +166,7 @@ impl SetTransfer {
             if stalled == STALLED_SYNCS_MAX {
                 return Ok(start.elapsed());
             }
-            tokio::time::sleep(pause * copier::RUN_TO_PAUSE_RATIO).await;
+            tokio::time::sleep(pause * sets::RUN_TO_PAUSE_RATIO).await;
         }
     }
 }
@@ -222,20 +189,14 @@ impl LayerSender for SetTransfer {
     async fn unsent_bytes(&mut self) -> Result<u64, SendError> {
         let mut bytes = 0;
         for member in &self.members {
-            bytes += self
-                .context
-                .hosting
-                .volumes
-                .unsent_bytes(member.volume)
-                .await
-                .map_err(|error| send_error(error.into()))?;
+            bytes += self.manager.store.unsent_bytes(member.volume).await.map_err(|error| send_error(error.into()))?;
         }
         Ok(bytes)
     }
 
     async fn finish(self: Box<Self>) -> Result<PreparedLayer, SendError> {
         for member in &self.members[..self.moving] {
-            self.context.hosting.volumes.wait_unmounted(member.volume).await;
+            self.manager.store.wait_unmounted(member.volume).await;
         }
         self.finish_paused().await
     }
@@ -244,5 +205,43 @@ impl LayerSender for SetTransfer {
         while self.sync_once().await?.is_some() {}
         // Dropping `self` detaches the copy in the background, so the stopped machine does not wait for that.
         Ok(PreparedLayer { digest: Digest::default(), sent_bytes: self.sent_bytes, passes: Vec::new() })
+    }
+}
+
+impl VolumeManager {
+    /// Creates the transfers for a group of moving machines, covering the volumes whose primary is this node. Volumes whose
+    /// data this node has lost are skipped: the ledger only allows destinations that have a copy of them.
+    pub async fn transfers(self: &Arc<Self>, machines: &[MachineRecord], to: NodeId) -> Vec<Box<dyn LayerSender>> {
+        let used = machines.iter().flat_map(|record| used_by(&self.cluster, record));
+        let mut volumes: Vec<VolumeRecord> = used.map(|(_, volume)| volume).collect();
+        damage::retain_sendable(self, &mut volumes, to).await;
+        volumes.sort_by_key(|volume| volume.id);
+        // A volume that is mounted twice is sent once.
+        volumes.dedup_by_key(|volume| volume.id);
+        let (cluster, mut by_set) = (&self.cluster, BTreeMap::<_, Vec<Member>>::new());
+        for volume in &volumes {
+            let Some(primary) = local_primary(cluster, volume) else { continue };
+            let set = cluster
+                .ledger()
+                .read(|state| sets::on_node(state, volume.id, cluster.me()).first().map(|first| first.id));
+            by_set.entry(set).or_default().push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![to] });
+        }
+        by_set.into_values().map(|members| set_transfer(self, members, to)).collect()
+    }
+
+    /// A machine's volumes whose primary is this node, with their epochs.
+    pub fn local_primaries(&self, record: &MachineRecord) -> Vec<(VolumeId, u64)> {
+        let used = used_by(&self.cluster, record);
+        used.iter().filter_map(|(_, volume)| Some((volume.id, local_primary(&self.cluster, volume)?.epoch))).collect()
+    }
+
+    /// Marks the volumes that a frozen guest has mounted here as copies: the guest has resumed elsewhere with all their
+    /// data.
+    pub async fn demote_to_copies(&self, volumes: &[(VolumeId, u64)]) {
+        for (volume, epoch) in volumes {
+            if let Err(error) = self.store.demote_to_copy(*volume, new_stamp(self, *epoch)).await {
+                tracing::warn!(volume = %volume.short(), %error, "what a guest has left of a volume will be kept aside");
+            }
+        }
     }
 }

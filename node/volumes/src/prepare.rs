@@ -7,14 +7,13 @@ use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::unsettled_move;
-use smartnode_member::cluster::Cluster;
+use smartnode_agent::{FILLING, used_by};
+use smartnode_cluster::Cluster;
 use smartnode_storage::volumes::{AttachedVolume, Damage, VolumeError};
 
-use super::{damage, external, local_primary, used_by};
-use crate::context::Context;
-
-/// Failure code when a volume of the machine is still being filled from another one: the machine is not at fault.
-pub const FILLING: &str = "filling";
+use crate::lookup::local_primary;
+use crate::manager::VolumeManager;
+use crate::{damage, external};
 
 /// All volumes of a machine.
 fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(VolumeMount, VolumeRecord)>, Refusal> {
@@ -30,18 +29,18 @@ fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(Vo
 ///
 /// # Errors
 /// Fails if the content is not here. A volume is never replaced by an empty one.
-pub async fn activate(context: &Context, record: &MachineRecord) -> Result<(), Refusal> {
-    let mut volumes = required_volumes(&context.cluster, record)?;
+pub async fn activate(manager: &VolumeManager, record: &MachineRecord) -> Result<(), Refusal> {
+    let mut volumes = required_volumes(&manager.cluster, record)?;
     volumes.retain(|(_, volume)| volume.options.outside.is_none());
     volumes.sort_by_key(|(_, volume)| volume.id);
     volumes.dedup_by_key(|(_, volume)| volume.id);
-    let group: Vec<VolumeRecord> = context.cluster.ledger.read(|state| {
+    let group: Vec<VolumeRecord> = manager.cluster.ledger().read(|state| {
         let mounts = state.group(record).into_iter().flat_map(|machine| state.mounts_of(machine));
         mounts.map(|(_, volume)| volume.clone()).collect()
     });
-    damage::verify_all(context, group, &|primary| !is_moved(record, primary)).await?;
+    damage::verify_all(manager, group, &|primary| !is_moved(record, primary)).await?;
     // Check all volumes even if one fails, since the failover target depends on all lost ones.
-    let results = join_all(volumes.iter().map(|(_, volume)| activate_one(context, record, volume))).await;
+    let results = join_all(volumes.iter().map(|(_, volume)| activate_one(manager, record, volume))).await;
     let mut failed: Vec<Refusal> = results.into_iter().filter_map(Result::err).collect();
     let first = failed.iter().position(|refusal| refusal.code == FILLING).unwrap_or_default();
     if failed.is_empty() { Ok(()) } else { Err(failed.swap_remove(first)) }
@@ -56,36 +55,36 @@ fn is_moved(record: &MachineRecord, primary: VolumePrimary) -> bool {
 fn is_rolled_back(cluster: &Cluster, record: &MachineRecord, primary: VolumePrimary) -> bool {
     let is_takeover = record.placement.is_some_and(|placement| placement.fresh);
     let is_gone =
-        primary.from.is_none_or(|from| from != cluster.me && !cluster.membership.active().contains_key(&from));
+        primary.from.is_none_or(|from| from != cluster.me() && !cluster.membership().active().contains_key(&from));
     !is_moved(record, primary) && (is_takeover || is_gone)
 }
 
-async fn activate_one(context: &Context, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
-    let Some(primary) = local_primary(&context.cluster, volume) else {
+async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
+    let Some(primary) = local_primary(&manager.cluster, volume) else {
         return Err(Refusal::new("volume", format!("its volume {} is not on this node", volume.name)));
     };
     // Settled content must exist here. Otherwise the volume would start empty, and so would its copies.
-    let begins = if primary.settled { EpochOrigin::Epoch(primary.epoch) } else { primary.origin };
-    if !primary.settled && is_rolled_back(&context.cluster, record, primary) && matches!(begins, EpochOrigin::Epoch(_))
+    let origin = if primary.settled { EpochOrigin::Epoch(primary.epoch) } else { primary.origin };
+    if !primary.settled && is_rolled_back(&manager.cluster, record, primary) && matches!(origin, EpochOrigin::Epoch(_))
     {
-        report_copy_age(context, volume, primary).await;
+        report_copy_age(manager, volume, primary).await;
     }
-    let (volumes, size) = (&context.hosting.volumes, volume.size_bytes);
+    let (volumes, size) = (&manager.store, volume.size_bytes);
     let result = match record.desired {
-        Desired::Running => volumes.begin_epoch_in_use(volume.id, primary.epoch, begins, size).await,
-        _ => volumes.begin_epoch(volume.id, primary.epoch, begins, size).await,
+        Desired::Running => volumes.begin_epoch_in_use(volume.id, primary.epoch, origin, size).await,
+        _ => volumes.begin_epoch(volume.id, primary.epoch, origin, size).await,
     };
     let Err(error) = result else { return Ok(()) };
     Err(match error {
         VolumeError::WrongEpoch { local: here, .. }
-            if here < primary.epoch && matches!(begins, EpochOrigin::Epoch(_)) =>
+            if here < primary.epoch && matches!(origin, EpochOrigin::Epoch(_)) =>
         {
-            damage::report_lost(context, volume, primary, None).await
+            damage::report_lost(manager, volume, primary, None).await
         }
         VolumeError::Damaged(reason) => {
-            damage::reject(context, volume, primary, &Damage { reason, is_mountable: false }).await
+            damage::reject(manager, volume, primary, &Damage { reason, is_mountable: false }).await
         }
-        VolumeError::WrongEpoch { .. } if matches!(begins, EpochOrigin::Volume(_)) => {
+        VolumeError::WrongEpoch { .. } if matches!(origin, EpochOrigin::Volume(_)) => {
             Refusal::new(FILLING, format!("its volume {} has not got its content yet", volume.name))
         }
         error => {
@@ -97,15 +96,15 @@ async fn activate_one(context: &Context, record: &MachineRecord, volume: &Volume
 }
 
 /// Records the age of a copy that a volume resumes from.
-async fn report_copy_age(context: &Context, volume: &VolumeRecord, primary: VolumePrimary) {
-    let stored = context.hosting.volumes.list_local().await.unwrap_or_default();
+async fn report_copy_age(manager: &VolumeManager, volume: &VolumeRecord, primary: VolumePrimary) {
+    let stored = manager.store.list_local().await.unwrap_or_default();
     let copy = stored.get(&volume.id).filter(|stored| stored.epoch != primary.epoch);
     let Some(stamp) = copy.and_then(|stored| stored.stamp) else { return };
-    let (cluster, name) = (context.cluster.clone(), volume.name.clone());
+    let (cluster, name) = (manager.cluster.clone(), volume.name.clone());
     let command = VolumeCommand::Resume {
         volume: volume.id,
         epoch: primary.epoch,
-        as_of_ms: context.cluster.ledger.time_of(stamp.at_ms),
+        as_of_ms: manager.cluster.ledger().time_of(stamp.at_ms),
     };
     // Do not delay the machine's start.
     tokio::spawn(async move {
@@ -116,13 +115,13 @@ async fn report_copy_age(context: &Context, volume: &VolumeRecord, primary: Volu
 }
 
 /// Attaches a volume for a machine, and reports a repair of its file system.
-async fn attach_one(context: &Context, volume: &VolumeRecord) -> Result<AttachedVolume, Refusal> {
-    let attached = match context.hosting.volumes.attach(volume.id, volume.copies_wanted > 0).await {
+async fn attach_one(manager: &VolumeManager, volume: &VolumeRecord) -> Result<AttachedVolume, Refusal> {
+    let attached = match manager.store.attach(volume.id, volume.copies_wanted > 0).await {
         Err(VolumeError::Damaged(reason)) => {
-            let primary = local_primary(&context.cluster, volume);
+            let primary = local_primary(&manager.cluster, volume);
             let primary =
                 primary.ok_or_else(|| Refusal::new("volume", format!("its volume {} has left", volume.name)))?;
-            return Err(damage::reject(context, volume, primary, &Damage { reason, is_mountable: false }).await);
+            return Err(damage::reject(manager, volume, primary, &Damage { reason, is_mountable: false }).await);
         }
         attached => attached?,
     };
@@ -130,7 +129,7 @@ async fn attach_one(context: &Context, volume: &VolumeRecord) -> Result<Attached
         let message = format!("the file system of volume {} was checked: {repair}", volume.name);
         tracing::warn!("{message}");
         let subject = volume.name.to_string();
-        context.cluster.events.record(NewEvent { kind: "volume-checked", subject, message, data: vec![] });
+        manager.cluster.events().record(NewEvent { kind: "volume-checked", subject, message, data: vec![] });
     }
     Ok(attached)
 }
@@ -138,24 +137,24 @@ async fn attach_one(context: &Context, volume: &VolumeRecord) -> Result<Attached
 /// Attaches a starting machine's volumes and replaces their names in `spec` with their devices or external sources. No
 /// other machine can mount them until the result is dropped.
 pub async fn attach(
-    context: &Context,
+    manager: &VolumeManager,
     record: &MachineRecord,
     spec: &mut MachineSpec,
 ) -> Result<Vec<AttachedVolume>, Refusal> {
-    let mut volumes = required_volumes(&context.cluster, record)?;
+    let mut volumes = required_volumes(&manager.cluster, record)?;
     // Attach in a fixed order, so that machines that share several volumes cannot deadlock.
     volumes.sort_by_key(|(_, volume)| volume.id);
     let (mut devices, mut guards) = (Vec::new(), Vec::<(VolumeId, AttachedVolume)>::new());
     for (mount, volume) in volumes {
-        if let Some(source) = external::source(context, &volume).await? {
+        if let Some(source) = external::source(manager, &volume).await? {
             devices.push(VolumeMount { source: source.to_string(), ..mount }.to_string());
             continue;
         }
-        if context.hosting.replication.outgoing_to(volume.id).is_some() {
+        if manager.replication.outgoing_to(volume.id).is_some() {
             return Err(Refusal::new("volume", format!("its volume {} is being carried to another node", volume.name)));
         }
         if guards.last().is_none_or(|(id, _)| *id != volume.id) {
-            guards.push((volume.id, attach_one(context, &volume).await?));
+            guards.push((volume.id, attach_one(manager, &volume).await?));
         }
         let device = guards.last().map(|(_, attached)| attached.device.display().to_string()).unwrap_or_default();
         devices.push(VolumeMount { source: device, ..mount }.to_string());

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fabric::ids::{NodeId, VolumeId};
 
-use super::copy_lag::Copies;
+use crate::copy_lag::Copies;
 
 /// Shared between clones.
 #[derive(Debug, Clone, Default)]
@@ -86,8 +86,8 @@ impl ReplicationState {
     }
 
     /// Updates the copy state of a volume.
-    pub fn update<T>(&self, volume: VolumeId, note: impl FnOnce(&mut Copies) -> T) -> T {
-        note(self.lock().copies.entry(volume).or_default())
+    pub fn update<T>(&self, volume: VolumeId, change: impl FnOnce(&mut Copies) -> T) -> T {
+        change(self.lock().copies.entry(volume).or_default())
     }
 
     /// Drops the state of a volume that has no more copies, or another primary.

@@ -17,16 +17,14 @@ use fabric::{extension, records, wire};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_agent::{QUARANTINE, quarantine_time};
+use smartnode_cluster::{Starting, rpc, started};
 use smartnode_runtime::DualTimestamp;
 use smartnode_storage::volumes::{
     LocalVolume, RetainedContent, RetainedContentV1, RetentionInfo, VolumeError, VolumeIdentity,
 };
 
-use crate::cleanup::driver::{QUARANTINE, quarantine_time};
-use crate::context::{Context, Starting, started};
-use crate::hosting::Hosting;
+use crate::manager::VolumeManager;
 
 /// Lists a node's retained contents.
 pub const LIST_RETAINED: Kind = 326;
@@ -70,7 +68,7 @@ pub struct RetainedRecordRequestV1 {
 records!(ListRetainedResponseV1 = (536, 1), RemoveRetainedRequestV1 = (537, 1), RetainedRecordRequestV1 = (611, 1));
 
 /// Registers the RPC handlers for retained content.
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(LIST_RETAINED, move |peer, _| serve_list(handle.clone(), peer));
     let handle = starting.clone();
@@ -79,33 +77,38 @@ pub fn register(router: &mut Router, starting: &Starting) {
     router.on(RETAINED_RECORD, move |peer, body| serve_record(handle.clone(), peer, body));
 }
 
-async fn serve_record(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_record(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     let request: RetainedRecordRequestV1 = rpc::read(&body)?;
-    let record = started(&starting)?.hosting.volumes.retained_record(request.retained).await;
+    let record = started(&starting)?.store.retained_record(request.retained).await;
     Ok(record.as_ref().map(extension::encode).unwrap_or_default())
 }
 
-async fn serve_list(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
+async fn serve_list(starting: Starting<VolumeManager>, peer: Peer) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
-    let retained = list(&context).await?;
+    let manager = started(&starting)?;
+    let retained = list(&manager).await?;
     Ok(wire::encode(&ListRetainedResponseV1 { retained }))
 }
 
-async fn serve_remove(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_remove(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     let request: RemoveRetainedRequestV1 = rpc::read(&body)?;
-    started(&starting)?.hosting.volumes.remove_retained(request.retained).await?;
+    started(&starting)?.store.remove_retained(request.retained).await?;
     tracing::info!(kept = %request.retained.short(), by = %peer.id.short(), "a content that was kept aside is deleted");
     Ok(Vec::new())
 }
 
 /// Creates the metadata for content that is retained from now on.
-pub fn new_retention(context: &Context, reason: &str) -> RetentionInfo {
-    let DualTimestamp { host, ledger } = quarantine_time(&context.cluster);
+pub fn new_retention(manager: &VolumeManager, reason: &str) -> RetentionInfo {
+    let DualTimestamp { host, ledger } = quarantine_time(&manager.cluster);
     let [host_ms, since_ms] = [host, ledger].map(|clock| clock.as_millis() as u64);
-    RetentionInfo { id: VolumeId(random_bytes(&*context.seams.entropy)), reason: reason.to_owned(), since_ms, host_ms }
+    RetentionInfo {
+        id: VolumeId(random_bytes(&*manager.cluster.seams().entropy)),
+        reason: reason.to_owned(),
+        since_ms,
+        host_ms,
+    }
 }
 
 /// A volume's tenant and name, stored next to its content.
@@ -117,30 +120,30 @@ pub fn label(volume: &VolumeRecord) -> VolumeIdentity {
 ///
 /// # Errors
 /// After an error the copy must not start.
-pub(crate) async fn retain_unique(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
-    if context.hosting.volumes.retain(volume, new_retention(context, LEFT_BEHIND), true).await? {
+pub async fn retain_unique(manager: &VolumeManager, volume: VolumeId) -> Result<(), Refusal> {
+    if manager.store.retain(volume, new_retention(manager, LEFT_BEHIND), true).await? {
         tracing::info!(volume = %volume.short(), "what was written here last is kept aside: a copy comes in its place");
     }
     Ok(())
 }
 
 /// The volumes that the ledger assigns to this node, and those being received.
-pub(crate) fn assigned(context: &Context) -> BTreeSet<VolumeId> {
-    let cluster = &context.cluster;
+pub fn assigned(manager: &VolumeManager) -> BTreeSet<VolumeId> {
+    let cluster = &manager.cluster;
     // Read first: an import leaves this set only after its ledger write.
-    let mut ids = context.hosting.replication.incoming();
-    cluster.ledger.read(|state| ids.extend(state.volumes_on(cluster.me).map(|volume| volume.id)));
+    let mut ids = manager.replication.incoming();
+    cluster.ledger().read(|state| ids.extend(state.volumes_on(cluster.me()).map(|volume| volume.id)));
     ids
 }
 
 /// Whether only this node has the content: a primary's last writes before it was declared dead.
-pub(crate) fn is_unique(stored: &LocalVolume) -> bool {
+pub fn is_unique(stored: &LocalVolume) -> bool {
     stored.epoch > 0 && stored.stamp.is_none()
 }
 
 /// Whether the ledger lists no good copy of the volume.
-pub(crate) fn is_lost(context: &Context, id: VolumeId) -> bool {
-    context.cluster.ledger.read(|state| state.volumes.get(&id).is_some_and(|volume| state.is_lost(volume)))
+pub fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
+    manager.cluster.ledger().read(|state| state.volumes.get(&id).is_some_and(|volume| state.is_lost(volume)))
 }
 
 /// Retains content that is no longer assigned to this node and exists nowhere else: the last writes of a former primary,
@@ -148,13 +151,13 @@ pub(crate) fn is_lost(context: &Context, id: VolumeId) -> bool {
 ///
 /// # Errors
 /// If the ledger is unavailable, the disk fails, or a machine still has the volume mounted.
-pub(crate) async fn retain_orphans(context: &Context) -> Result<(), Refusal> {
-    let (ledger, volumes) = (&context.cluster.ledger, &context.hosting.volumes);
+pub async fn retain_orphans(manager: &VolumeManager) -> Result<(), Refusal> {
+    let (ledger, volumes) = (manager.cluster.ledger(), &manager.store);
     let stored = volumes.list_local().await?;
     let orphans = || -> Vec<VolumeId> {
-        let assigned = assigned(context);
+        let assigned = assigned(manager);
         let unassigned = stored.iter().filter(|(id, stored)| stored.epoch > 0 && !assigned.contains(id));
-        unassigned.filter(|(id, stored)| is_unique(stored) || is_lost(context, **id)).map(|(id, _)| *id).collect()
+        unassigned.filter(|(id, stored)| is_unique(stored) || is_lost(manager, **id)).map(|(id, _)| *id).collect()
     };
     let is_current = ledger.state_age().is_some_and(|age| age < LEDGER_AGE_MAX);
     if stored.is_empty() || (is_current && orphans().is_empty()) {
@@ -163,10 +166,10 @@ pub(crate) async fn retain_orphans(context: &Context) -> Result<(), Refusal> {
     ledger.linearizable().await?;
     let mut result = Ok(());
     for id in orphans() {
-        if assigned(context).contains(&id) {
+        if assigned(manager).contains(&id) {
             continue;
         }
-        match volumes.retain(id, new_retention(context, LEFT_BEHIND), !is_lost(context, id)).await {
+        match volumes.retain(id, new_retention(manager, LEFT_BEHIND), !is_lost(manager, id)).await {
             Ok(true) => tracing::info!(volume = %id.short(), "retained volume content that no other node has"),
             Ok(false) => {}
             Err(error) => result = Err(error.into()),
@@ -179,10 +182,10 @@ pub(crate) async fn retain_orphans(context: &Context) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// If the disk cannot be read.
-pub async fn list(context: &Context) -> Result<Vec<RetainedContent>, Refusal> {
+pub async fn list(manager: &VolumeManager) -> Result<Vec<RetainedContent>, Refusal> {
     // Listing must also work without a quorum. The volume controller retries after a failure.
-    let _ = tokio::time::timeout(ORPHANS_TIMEOUT, retain_orphans(context)).await;
-    Ok(context.hosting.volumes.list_retained().await?)
+    let _ = tokio::time::timeout(ORPHANS_TIMEOUT, retain_orphans(manager)).await;
+    Ok(manager.store.list_retained().await?)
 }
 
 /// Fetches the record that a node saved with the content of a deleted volume. Needs feature level 5.
@@ -190,15 +193,15 @@ pub async fn list(context: &Context) -> Result<Vec<RetainedContent>, Refusal> {
 /// # Errors
 /// If the node does not respond.
 pub async fn saved_record(
-    context: &Context,
+    manager: &VolumeManager,
     node: NodeId,
     retained: VolumeId,
 ) -> Result<Option<VolumeRecord>, Refusal> {
-    if node == context.cluster.me {
-        return Ok(context.hosting.volumes.retained_record(retained).await);
+    if node == manager.cluster.me() {
+        return Ok(manager.store.retained_record(retained).await);
     }
     let request = wire::encode(&RetainedRecordRequestV1 { retained });
-    let response = context.cluster.call(node, RETAINED_RECORD, request, CALL_TIMEOUT).await?;
+    let response = manager.cluster.call(node, RETAINED_RECORD, request, CALL_TIMEOUT).await?;
     Ok(extension::decode(&response).ok())
 }
 
@@ -206,13 +209,13 @@ pub async fn saved_record(
 ///
 /// # Errors
 /// Fails on disk errors or if neither exists.
-pub(crate) async fn restore(
-    context: &Context,
+pub async fn restore(
+    manager: &VolumeManager,
     volume: VolumeId,
     (retained, epoch): (VolumeId, u64),
 ) -> Result<(), Refusal> {
-    let volumes = &context.hosting.volumes;
-    match volumes.restore(retained, (volume, epoch), new_retention(context, REPLACED)).await {
+    let volumes = &manager.store;
+    match volumes.restore(retained, (volume, epoch), new_retention(manager, REPLACED)).await {
         Err(VolumeError::NotRetained) => {}
         restored => return Ok(restored?),
     }
@@ -221,7 +224,7 @@ pub(crate) async fn restore(
         return Ok(volumes.promote_clone(volume, epoch).await?);
     }
     let lost = Command::Volume(Box::new(VolumeCommand::Lost { volume, epoch }));
-    context.cluster.submit(lost).await?;
+    manager.cluster.submit(lost).await?;
     Err(VolumeError::NotRetained.into())
 }
 
@@ -239,8 +242,8 @@ fn name_of(retained: &RetainedContent) -> String {
 }
 
 /// Removes expired contents.
-pub async fn sweep(context: &Context) {
-    let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
+pub async fn sweep(manager: &VolumeManager) {
+    let (cluster, volumes) = (&manager.cluster, &manager.store);
     let (now, Ok(retained)) = (quarantine_time(cluster), volumes.list_retained().await) else { return };
     for retained in retained {
         let since = DualTimestamp {
@@ -248,7 +251,7 @@ pub async fn sweep(context: &Context) {
             ledger: Duration::from_millis(retained.retention.since_ms),
         };
         let id = retained.retention.id;
-        if !now.has_elapsed(since, QUARANTINE) || cluster.ledger.read(|state| is_restore_source(state, id)) {
+        if !now.has_elapsed(since, QUARANTINE) || cluster.ledger().read(|state| is_restore_source(state, id)) {
             continue;
         }
         match volumes.remove_retained(id).await {
@@ -261,19 +264,20 @@ pub async fn sweep(context: &Context) {
 }
 
 /// Removes the oldest content to free disk space. Returns the event to record, if anything was removed.
-pub(crate) async fn evict_oldest(cluster: &Cluster, hosting: &Hosting) -> Option<NewEvent> {
-    let all = hosting.volumes.list_retained().await.ok()?;
+pub async fn evict_oldest(manager: &VolumeManager) -> Option<NewEvent> {
+    let cluster = &manager.cluster;
+    let all = manager.store.list_retained().await.ok()?;
     let is_evictable =
-        |retained: &RetainedContent| !cluster.ledger.read(|state| is_restore_source(state, retained.retention.id));
+        |retained: &RetainedContent| !cluster.ledger().read(|state| is_restore_source(state, retained.retention.id));
     let oldest = all.into_iter().find(is_evictable)?;
-    if let Err(error) = hosting.volumes.remove_retained(oldest.retention.id).await {
+    if let Err(error) = manager.store.remove_retained(oldest.retention.id).await {
         tracing::warn!(volume = name_of(&oldest), %error, "a content that is kept aside could not be removed");
         return None;
     }
     let subject = name_of(&oldest);
     let message = format!(
         "the old content of volume {subject} on {} was removed before its time: the disk is nearly full",
-        cluster.name
+        cluster.name()
     );
     Some(NewEvent { kind: "kept-volume-removed", subject, message, data: vec![] })
 }

@@ -9,27 +9,26 @@ use fabric::rpc::{Peer, Refusal, Router};
 use fabric::transport::{StreamRequest, StreamRouter};
 use fabric::wire;
 use raft_store::state::State;
-use smartnode_member::cluster::wait_for_ledger;
-use smartnode_member::rpc;
-use smartnode_member::streams::accept;
+use smartnode_cluster::streams::accept;
+use smartnode_cluster::{Starting, rpc, started, wait_for_ledger};
 use smartnode_storage::space::usable_bytes;
 
-use super::copier::{COPY, CopyRequestV1};
-use super::degraded::{self, DegradedRequestV1, LIST_DEGRADED};
-use super::evacuation::{self, VOLUME_TARGETS};
-use super::holders::{self, HOLDERS, HoldersRequestV1, HoldersRequestV2, HoldersResponseV1};
-use super::retained;
-use super::status::{
+use crate::copier::{COPY, CopyRequestV1};
+use crate::copy_placement::{self, HOLDERS, HoldersRequestV1, HoldersRequestV2, HoldersResponseV1};
+use crate::degraded::{self, DegradedRequestV1, LIST_DEGRADED};
+use crate::evacuation::{self, VOLUME_TARGETS};
+use crate::manager::VolumeManager;
+use crate::status::{
     self, VOLUMES, VOLUMES_MAX, VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2,
 };
-use super::volume_move::{self, MOVE_VOLUME};
-use crate::context::{Context, Starting, started};
+use crate::volume_move::{self, MOVE_VOLUME};
+use crate::{backup, external, retained, sizes};
 
 /// How long to wait for the local replica to show a volume's primary.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves requests and streams about volumes.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting) {
+pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(VOLUMES, move |peer, body| serve_status(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -38,19 +37,19 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
     router.on(HOLDERS, move |peer, body| serve_holders(handle.clone(), peer, body));
     let handle = starting.clone();
     streams.on(COPY, move |request| serve_copy(handle.clone(), request));
-    super::sizes::register(router, starting);
-    super::external::register(router, starting);
+    sizes::register(router, starting);
+    external::register(router, starting);
     let handle = starting.clone();
     router.on(VOLUME_TARGETS, move |peer, body| evacuation::serve(handle.clone(), peer, body));
     let handle = starting.clone();
     streams.on(MOVE_VOLUME, move |request| volume_move::serve(handle.clone(), request));
     retained::register(router, starting);
-    super::backup::register(router, streams, starting);
+    backup::register(router, streams, starting);
 }
 
-async fn serve_status(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_status(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
+    let manager = started(&starting)?;
     let (volumes, is_v2) = match rpc::read::<VolumesRequestV2>(&body) {
         Ok(params) => (params.volumes, true),
         Err(_) => (rpc::read::<VolumesRequestV1>(&body)?.volumes, false),
@@ -58,50 +57,50 @@ async fn serve_status(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<V
     if volumes.len() > VOLUMES_MAX {
         return Err(Refusal::new("limit", format!("{} volumes at once", volumes.len())));
     }
-    let statuses = status::local(&context.hosting, &volumes).await;
+    let statuses = status::local(&manager, &volumes).await;
     Ok(match is_v2 {
         true => wire::encode(&VolumesResponseV2 { statuses }),
         false => wire::encode(&VolumesResponseV1 { statuses: statuses.into_iter().map(Into::into).collect() }),
     })
 }
 
-async fn serve_degraded(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_degraded(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
+    let manager = started(&starting)?;
     let params: DegradedRequestV1 = rpc::read(&body)?;
     let limit = VOLUMES_MAX.min(params.limit as usize);
-    Ok(wire::encode(&VolumesResponseV2 { statuses: degraded::local(&context.cluster, &context.hosting, limit) }))
+    Ok(wire::encode(&VolumesResponseV2 { statuses: degraded::local(&manager, limit) }))
 }
 
-async fn serve_holders(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let context = started(&starting)?;
+async fn serve_holders(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let manager = started(&starting)?;
     let (id, unfit) = match rpc::read::<HoldersRequestV2>(&body) {
         Ok(params) => (params.volume, params.unfit.into_iter().collect()),
         Err(_) => (rpc::read::<HoldersRequestV1>(&body)?.volume, BTreeSet::new()),
     };
-    let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
+    let volume = manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
     // A worker may only query volumes whose primary it is.
     let is_primary = |primary: VolumePrimary| primary.node == peer.id;
     let volume = volume.filter(|volume| peer.role == Role::Voter || volume.primary.is_some_and(is_primary));
     let volume = volume.ok_or_else(|| Refusal::new("not-ready", "this node does not know the volume yet"))?;
-    Ok(wire::encode(&HoldersResponseV1 { nodes: holders::choose_locally(&context.cluster, &volume, &unfit) }))
+    Ok(wire::encode(&HoldersResponseV1 { nodes: copy_placement::choose_locally(&manager.cluster, &volume, &unfit) }))
 }
 
-async fn serve_copy(starting: Starting, request: StreamRequest) {
+async fn serve_copy(starting: Starting<VolumeManager>, request: StreamRequest) {
     let peer = request.peer.id;
     let prepared = async {
-        let context = started(&starting)?;
+        let manager = started(&starting)?;
         let params: CopyRequestV1 = rpc::read(&request.header)?;
-        check_primary(&context, peer, params).await?;
-        retained::retain_unique(&context, params.volume).await?;
-        Ok::<_, Refusal>((context, params.volume))
+        check_primary(&manager, peer, params).await?;
+        retained::retain_unique(&manager, params.volume).await?;
+        Ok::<_, Refusal>((manager, params.volume))
     };
     let prepared = prepared.await;
-    let Some((stream, (context, volume))) = accept(request, prepared).await else { return };
-    let _incoming = context.hosting.replication.mark_incoming(volume);
-    let mut claim = context.hosting.incoming_bytes.claim();
-    let mut reserve = |needed| context.hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
-    if let Err(error) = context.hosting.volumes.receive(volume, stream.into(), &mut reserve).await {
+    let Some((stream, (manager, volume))) = accept(request, prepared).await else { return };
+    let _incoming = manager.replication.mark_incoming(volume);
+    let mut claim = manager.agent.incoming_bytes().claim();
+    let mut reserve = |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+    if let Err(error) = manager.store.receive(volume, stream.into(), &mut reserve).await {
         let error = &error as &dyn std::error::Error;
         tracing::info!(volume = %volume.short(), error, "a copy of a volume does not follow");
     }
@@ -109,8 +108,8 @@ async fn serve_copy(starting: Starting, request: StreamRequest) {
 
 /// Checks that the peer is the volume's primary, the only node that may write here. If the volume has just left this
 /// node, the local content stays until the new primary has everything.
-async fn check_primary(context: &Context, peer: NodeId, params: CopyRequestV1) -> Result<(), Refusal> {
-    let me = context.cluster.me;
+async fn check_primary(manager: &VolumeManager, peer: NodeId, params: CopyRequestV1) -> Result<(), Refusal> {
+    let me = manager.cluster.me();
     let is_primary = move |state: &State| {
         let volume = state.volumes.get(&params.volume).filter(|volume| !volume.deleted);
         volume.and_then(|volume| volume.primary).is_some_and(|current| {
@@ -119,6 +118,6 @@ async fn check_primary(context: &Context, peer: NodeId, params: CopyRequestV1) -
                 && peer != me
         })
     };
-    let current = tokio::time::timeout(CATCH_UP_TIMEOUT, wait_for_ledger(&context.cluster, is_primary)).await;
+    let current = tokio::time::timeout(CATCH_UP_TIMEOUT, wait_for_ledger(&manager.cluster, is_primary)).await;
     current.map_err(|_| Refusal::new("not-home", "the ledger does not know this node as the home of the volume"))
 }

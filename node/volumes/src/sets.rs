@@ -10,16 +10,17 @@ use std::time::Duration;
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::VolumeRecord;
 use fabric::rpc::Refusal;
+use fabric::seams::random_bytes;
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::{SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
 
-use super::copier::RUN_TO_PAUSE_RATIO;
-use super::new_stamp;
-use crate::context::Context;
+use crate::manager::VolumeManager;
 
 /// From this feature level on, all nodes support the two-phase commit.
 const ATOMIC_LEVEL: u32 = 5;
+/// Between syncs, writers run this many times as long as they were paused.
+pub const RUN_TO_PAUSE_RATIO: u32 = 20;
 
 /// The volumes of the placement group that uses a volume, including that one, ordered by id. Host folders, NFS exports
 /// and read-only volumes that several groups share belong to no group.
@@ -36,28 +37,28 @@ pub fn members_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a Vol
 
 /// The members of a volume's set whose primary is `node`; empty if the volume is not among them. A group with more than
 /// [`SET_VOLUMES_MAX`] volumes has several sets.
-pub(super) fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
+pub fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
     let mut members = state.with_former_peers(id, |volume| members_of(state, volume));
-    members.retain(|member| !member.deleted && member.primary.is_some_and(|home| home.node == node));
+    members.retain(|member| !member.deleted && member.primary.is_some_and(|primary| primary.node == node));
     let set = members.chunks(SET_VOLUMES_MAX).find(|set| set.iter().any(|member| member.id == id));
     set.unwrap_or_default().to_vec()
 }
 
 /// The nodes on which the local ledger replica lists a copy of a volume.
-pub(super) fn recorded_copies(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
-    context.cluster.ledger.read(|state| {
+pub fn recorded_copies(manager: &VolumeManager, id: VolumeId) -> BTreeSet<NodeId> {
+    manager.cluster.ledger().read(|state| {
         state.volumes.get(&id).into_iter().flat_map(|volume| &volume.copies).map(|copy| copy.node).collect()
     })
 }
 
 /// The nodes on which the ledger lists a copy of a volume, or may be about to.
-pub(super) fn listed_copies(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
-    &context.hosting.replication.proposed(id) | &recorded_copies(context, id)
+pub fn listed_copies(manager: &VolumeManager, id: VolumeId) -> BTreeSet<NodeId> {
+    &manager.replication.proposed(id) | &recorded_copies(manager, id)
 }
 
 /// A volume and the copies that a sync updates.
 #[derive(Debug, Clone)]
-pub(super) struct Member {
+pub struct Member {
     pub volume: VolumeId,
     pub epoch: u64,
     pub nodes: Vec<NodeId>,
@@ -65,11 +66,11 @@ pub(super) struct Member {
 
 /// Stamps the members with the same time.
 fn stamp_members(
-    context: &Context,
+    manager: &VolumeManager,
     members: &[Member],
     required: &dyn Fn(VolumeId) -> Vec<NodeId>,
 ) -> (u64, Vec<SetMember>) {
-    let now = new_stamp(context, 0);
+    let now = new_stamp(manager, 0);
     let stamp = |member: &Member| SetMember {
         volume: member.volume,
         stamp: Stamp { epoch: member.epoch, ..now },
@@ -80,23 +81,23 @@ fn stamp_members(
 }
 
 /// Runs one sync to the copies on other nodes. Returns the checkpoint time and a result for each member.
-pub(super) async fn sync(
-    context: &Context,
+pub async fn sync(
+    manager: &VolumeManager,
     members: &[Member],
     pass_time: Option<Duration>,
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<(u64, Vec<SyncResult>), VolumeError> {
     let (at_ms, members) =
-        stamp_members(context, members, &|volume| listed_copies(context, volume).into_iter().collect());
+        stamp_members(manager, members, &|volume| listed_copies(manager, volume).into_iter().collect());
     let is_newly_listed = |member: &SetMember| {
-        listed_copies(context, member.volume)
+        listed_copies(manager, member.volume)
             .iter()
             .any(|node| member.copies.contains(node) && !member.required.contains(node))
     };
     let is_current = || is_current() && !members.iter().any(is_newly_listed);
-    let atomic = context.cluster.ledger.read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
+    let atomic = manager.cluster.ledger().read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
     let set = SetSync { members: members.clone(), atomic, pass_time, is_current: &is_current };
-    Ok((at_ms, context.hosting.volumes.sync_set(&set).await?))
+    Ok((at_ms, manager.store.sync_set(&set).await?))
 }
 
 /// Sends volumes, each given with its epoch, to receivers on this node, all as of one instant. Returns that instant in
@@ -106,7 +107,7 @@ pub(super) async fn sync(
 /// When a volume cannot be read, a receiver fails, or the result is no longer `wanted`. Some receivers may have committed
 /// by then.
 pub async fn export(
-    context: &Context,
+    manager: &VolumeManager,
     sources: Vec<((VolumeId, u64), Pipe)>,
     copy: NodeId,
     wanted: &(dyn Fn() -> bool + Sync),
@@ -114,32 +115,32 @@ pub async fn export(
     let mut members = Vec::new();
     let sending = async {
         for ((volume, epoch), receiver) in sources {
-            context.hosting.volumes.join(volume, copy, receiver).await?;
+            manager.store.join(volume, copy, receiver).await?;
             members.push(Member { volume, epoch, nodes: vec![copy] });
         }
-        send_locally(context, &members, copy, wanted).await
+        send_locally(manager, &members, copy, wanted).await
     };
     let sent = sending.await;
     for member in &members {
-        context.hosting.volumes.leave(member.volume, copy).await;
+        manager.store.leave(member.volume, copy).await;
     }
     sent
 }
 
 async fn send_locally(
-    context: &Context,
+    manager: &VolumeManager,
     members: &[Member],
     copy: NodeId,
     wanted: &(dyn Fn() -> bool + Sync),
 ) -> Result<u64, Refusal> {
     while wanted() {
-        let (at_ms, members) = stamp_members(context, members, &|_| vec![copy]);
+        let (at_ms, members) = stamp_members(manager, members, &|_| vec![copy]);
         let set = SetSync { members, atomic: false, pass_time: None, is_current: &|| true };
-        let syncs = context.hosting.volumes.sync_set(&set).await?;
-        if syncs.iter().all(|round| round.copies.contains(&copy)) {
+        let syncs = manager.store.sync_set(&set).await?;
+        if syncs.iter().all(|result| result.copies.contains(&copy)) {
             return Ok(at_ms);
         }
-        if !syncs.iter().all(|round| round.lagging.contains_key(&copy)) {
+        if !syncs.iter().all(|result| result.lagging.contains_key(&copy)) {
             return Err(Refusal::new("volume", "the copy was interrupted"));
         }
         tokio::time::sleep(max_pause(&syncs) * RUN_TO_PAUSE_RATIO).await;
@@ -148,6 +149,11 @@ async fn send_locally(
 }
 
 /// How long a sync paused the writers of its set.
-pub(super) fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
-    syncs.iter().map(|round| round.pause).max().unwrap_or_default()
+pub fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
+    syncs.iter().map(|result| result.pause).max().unwrap_or_default()
+}
+
+pub fn new_stamp(manager: &VolumeManager, epoch: u64) -> Stamp {
+    let nonce = u64::from_le_bytes(random_bytes(&*manager.cluster.seams().entropy));
+    Stamp { epoch, at_ms: manager.cluster.ledger().stamp_ms(), nonce }
 }

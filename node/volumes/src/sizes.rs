@@ -7,11 +7,9 @@ use fabric::model::VolumeRecord;
 use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_cluster::{Starting, rpc, started};
 
-use crate::context::{Starting, started};
-use crate::hosting::Hosting;
+use crate::manager::VolumeManager;
 
 /// Requests a volume's size from its primary.
 const SIZE: Kind = 329;
@@ -34,40 +32,41 @@ pub struct SizeResponseV1 {
 records!(SizeRequestV1 = (562, 1), SizeResponseV1 = (563, 1));
 
 /// Serves [`SIZE`].
-pub fn register(router: &mut Router, starting: &Starting) {
-    let here = starting.clone();
-    router.on(SIZE, move |peer, body| serve(here.clone(), peer, body));
+pub fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+    let handle = starting.clone();
+    router.on(SIZE, move |peer, body| serve(handle.clone(), peer, body));
 }
 
-async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
+    let manager = started(&starting)?;
     let request: SizeRequestV1 = rpc::read(&body)?;
-    Ok(wire::encode(&SizeResponseV1 { bytes: context.hosting.volumes.size(request.volume).await }))
+    Ok(wire::encode(&SizeResponseV1 { bytes: manager.store.size(request.volume).await }))
 }
 
 /// The size of a volume's file system in bytes, if it is smaller than it should be.
-async fn size_if_too_small(cluster: &Cluster, hosting: &Hosting, volume: &VolumeRecord) -> Option<u64> {
+async fn size_if_too_small(manager: &VolumeManager, volume: &VolumeRecord) -> Option<u64> {
+    let cluster = &manager.cluster;
     let primary = volume.primary.filter(|primary| primary.settled && !primary.lost)?;
-    let bytes = if primary.node == cluster.me {
-        hosting.volumes.size(volume.id).await
+    let bytes = if primary.node == cluster.me() {
+        manager.store.size(volume.id).await
     } else {
         let request = wire::encode(&SizeRequestV1 { volume: volume.id });
-        let response = cluster.transport.call(primary.node, SIZE, request, RPC_TIMEOUT).await.ok()?;
+        let response = cluster.transport().call(primary.node, SIZE, request, RPC_TIMEOUT).await.ok()?;
         rpc::read::<SizeResponseV1>(&response).ok()?.bytes
     };
     bytes.filter(|bytes| *bytes < volume.size_bytes)
 }
 
 /// Waits for a volume to grow. Returns its file system size in bytes if it is still too small after the timeout.
-pub async fn wait_for_growth(cluster: &Cluster, hosting: &Hosting, volume: &VolumeRecord) -> Option<u64> {
+pub async fn wait_for_growth(manager: &VolumeManager, volume: &VolumeRecord) -> Option<u64> {
     let grown = async {
-        while size_if_too_small(cluster, hosting, volume).await.is_some() {
+        while size_if_too_small(manager, volume).await.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     match tokio::time::timeout(GROW_TIMEOUT, grown).await {
         Ok(()) => None,
-        Err(_) => size_if_too_small(cluster, hosting, volume).await,
+        Err(_) => size_if_too_small(manager, volume).await,
     }
 }

@@ -9,12 +9,11 @@ use fabric::{records, wire};
 use futures_util::future::join_all;
 use raft_store::limits::feature_level_of;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_cluster::{Cluster, rpc};
 use smartnode_storage::volumes::LocalVolume;
 
-use super::copy_lag::{Copies, CopyStatus};
-use crate::hosting::Hosting;
+use crate::copy_lag::{Copies, CopyStatus};
+use crate::manager::VolumeManager;
 
 /// Requests the state of some volumes from a node.
 pub const VOLUMES: Kind = 347;
@@ -134,8 +133,8 @@ impl From<VolumeStatus> for VolumeStatusV1 {
 }
 
 /// The state of some volumes on this node.
-pub async fn local(hosting: &Hosting, ids: &[VolumeId]) -> Vec<VolumeStatus> {
-    let stored = match hosting.volumes.list_local().await {
+pub async fn local(manager: &VolumeManager, ids: &[VolumeId]) -> Vec<VolumeStatus> {
+    let stored = match manager.store.list_local().await {
         Ok(stored) => stored,
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot list this node's volumes");
@@ -145,7 +144,7 @@ pub async fn local(hosting: &Hosting, ids: &[VolumeId]) -> Vec<VolumeStatus> {
     let statuses = ids.iter().filter_map(|volume| {
         let LocalVolume { epoch, stamp, bytes, size_bytes, problem } = stored.get(volume)?.clone();
         let (at_ms, Copies { all: copies, short_since_ms, .. }) =
-            (stamp.map(|stamp| stamp.at_ms), hosting.replication.copies_of(*volume));
+            (stamp.map(|stamp| stamp.at_ms), manager.replication.copies_of(*volume));
         Some(VolumeStatus { volume: *volume, epoch, at_ms, bytes, size_bytes, problem, copies, short_since_ms })
     });
     statuses.collect()
@@ -162,23 +161,23 @@ pub fn supports_v2(cluster: &Cluster, node: NodeId) -> bool {
 async fn query(cluster: &Cluster, node: NodeId, volumes: Vec<VolumeId>) -> Result<Vec<VolumeStatus>, Refusal> {
     if supports_v2(cluster, node) {
         let response =
-            cluster.transport.call(node, VOLUMES, wire::encode(&VolumesRequestV2 { volumes }), QUERY_TIMEOUT).await?;
+            cluster.transport().call(node, VOLUMES, wire::encode(&VolumesRequestV2 { volumes }), QUERY_TIMEOUT).await?;
         return Ok(rpc::read::<VolumesResponseV2>(&response)?.statuses);
     }
     let response =
-        cluster.transport.call(node, VOLUMES, wire::encode(&VolumesRequestV1 { volumes }), QUERY_TIMEOUT).await?;
+        cluster.transport().call(node, VOLUMES, wire::encode(&VolumesRequestV1 { volumes }), QUERY_TIMEOUT).await?;
     Ok(rpc::read::<VolumesResponseV1>(&response)?.statuses.into_iter().map(Into::into).collect())
 }
 
 /// Queries several nodes, omitting those that time out.
 pub async fn query_all(
-    cluster: &Cluster,
-    hosting: &Hosting,
+    manager: &VolumeManager,
     queries: BTreeMap<NodeId, Vec<VolumeId>>,
 ) -> BTreeMap<NodeId, Vec<VolumeStatus>> {
+    let cluster = &manager.cluster;
     let calls = queries.into_iter().map(|(node, mut volumes)| async move {
-        if node == cluster.me {
-            return Some((node, local(hosting, &volumes).await));
+        if node == cluster.me() {
+            return Some((node, local(manager, &volumes).await));
         }
         volumes.truncate(VOLUMES_MAX);
         Some((node, query(cluster, node, volumes).await.ok()?))

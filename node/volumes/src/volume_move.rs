@@ -16,15 +16,15 @@ use raft_store::codes;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::{Cluster, wait_for_ledger};
-use smartnode_member::rpc;
-use smartnode_member::streams::{self, accept};
+use smartnode_cluster::streams::{self, accept};
+use smartnode_cluster::{Cluster, Starting, rpc, started, wait_for_ledger};
 use smartnode_storage::transfer::SendError;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
-use super::{local_primary, machine_move};
-use crate::context::{Context, Starting, started};
+use crate::lookup::local_primary;
+use crate::machine_move;
+use crate::manager::VolumeManager;
 
 /// Requests that a volume's primary move it to another node.
 pub const MOVE_VOLUME: Kind = 368;
@@ -66,20 +66,20 @@ pub async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<()
 }
 
 /// Moves a volume to another node. Dropping the future cancels the move. On error the volume stays in place.
-pub async fn move_volume(context: &Arc<Context>, volume: &VolumeRecord, to: NodeId) -> Result<(), Refusal> {
-    let cluster = &context.cluster;
+pub async fn move_volume(manager: &Arc<VolumeManager>, volume: &VolumeRecord, to: NodeId) -> Result<(), Refusal> {
+    let cluster = &manager.cluster;
     let Some(primary) = volume.primary else { return Ok(()) };
     if primary.node == to {
         return Ok(());
     }
     let params = VolumeMoveRequestV1 { volume: volume.id, epoch: primary.epoch, to };
     // Check before sending any data.
-    cluster.ledger.read(|state| state.check_level(&change_primary(params)))?;
-    if cluster.role == Role::Voter {
-        cluster.ledger.read(|state| state.check_volume_node(&volume.tenant, to))?;
+    cluster.ledger().read(|state| state.check_level(&change_primary(params)))?;
+    if cluster.role() == Role::Voter {
+        cluster.ledger().read(|state| state.check_volume_node(&volume.tenant, to))?;
     }
-    if primary.node == cluster.me {
-        move_local(context, params).await?;
+    if primary.node == cluster.me() {
+        move_local(manager, params).await?;
     } else {
         let stream = cluster.open(primary.node, Class::Bulk, MOVE_VOLUME, wire::encode(&params), OPEN_TIMEOUT);
         let response = streams::read_frame(&mut stream.await?).await;
@@ -100,17 +100,17 @@ pub async fn promote_copy(cluster: &Cluster, volume: &VolumeRecord, node: NodeId
 }
 
 /// Serves [`MOVE_VOLUME`] on the primary.
-pub async fn serve(starting: Starting, request: StreamRequest) {
+pub async fn serve(starting: Starting<VolumeManager>, request: StreamRequest) {
     let prepared = async {
         rpc::require_voter(request.peer)?;
         Ok::<_, Refusal>((started(&starting)?, rpc::read::<VolumeMoveRequestV1>(&request.header)?))
     };
     let prepared = prepared.await;
-    let Some((mut stream, (context, params))) = accept(request, prepared).await else { return };
+    let Some((mut stream, (manager, params))) = accept(request, prepared).await else { return };
     let abandoned = stream.writer.abandoned();
     let refusal = tokio::select! {
         biased;
-        moved = move_local(&context, params) => moved.err(),
+        moved = move_local(&manager, params) => moved.err(),
         // The requesting node has stopped waiting.
         () = abandoned => return,
     };
@@ -118,11 +118,11 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
     let _ = stream.shutdown().await;
 }
 
-async fn move_local(context: &Arc<Context>, params: VolumeMoveRequestV1) -> Result<(), Refusal> {
-    let cluster = &context.cluster;
+async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -> Result<(), Refusal> {
+    let cluster = &manager.cluster;
     // The requesting node may have a newer ledger replica than this one.
-    cluster.ledger.linearizable().await?;
-    let found = cluster.ledger.read(|state| {
+    cluster.ledger().linearizable().await?;
+    let found = cluster.ledger().read(|state| {
         let volume = state.volumes.get(&params.volume)?;
         Some((volume.clone(), state.held_by(volume).map(|user| user.name.clone())))
     });
@@ -139,12 +139,12 @@ async fn move_local(context: &Arc<Context>, params: VolumeMoveRequestV1) -> Resu
             .hint(format!("smartnode machine move {user}")));
     }
     // No machine may get the volume meanwhile, or its writes would be left behind.
-    let _guard = context.hosting.replication.mark_outgoing(params.volume, params.to);
+    let _guard = manager.replication.mark_outgoing(params.volume, params.to);
     let to_refusal = |error: SendError| match error {
         SendError::Stream(smartnode_storage::stream::StreamError::Refused(refusal)) => refusal,
         error => Refusal::new("volume", fabric::human::with_causes(&error)),
     };
-    let mut part = machine_move::volume_transfer(context, params.volume, params.epoch, params.to);
+    let mut part = machine_move::volume_transfer(manager, params.volume, params.epoch, params.to);
     part.sync().await.map_err(to_refusal)?;
     part.finish().await.map_err(to_refusal)?;
     cluster.submit(change_primary(params)).await.map(drop)

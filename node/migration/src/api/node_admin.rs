@@ -5,19 +5,19 @@ use fabric::ids::NodeId;
 use raft_store::codes;
 use raft_store::command::{Command, LabelPatch, NodePatch};
 use raft_store::state::NODE_LOCKS_LEVEL;
-use smartnode_api::backend::{NodeAdminBackend, NodeView, One, OperationState, OperationView, Result, Write};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::UpdateNode;
-use smartnode_machines::migration::batch;
-use smartnode_machines::operations::IdempotentRequest;
-use smartnode_machines::volumes::evacuation::{self, Selection};
+use smartnode_api_types::backend::{NodeAdminBackend, NodeView, One, OperationState, OperationView, Result, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::UpdateNode;
+use smartnode_cluster::{IdempotentRequest, find_node, node_view};
+use smartnode_volumes::Selection;
 
-use super::{NodeBackend, views};
+use crate::batch;
+use crate::migrator::Migrator;
 
 #[async_trait]
-impl NodeAdminBackend for NodeBackend {
+impl NodeAdminBackend for Migrator {
     async fn update_node(&self, write: &Write, node: &str, update: UpdateNode) -> Result<One<NodeView>> {
-        let ledger = &self.cluster.ledger;
+        let ledger = self.cluster.ledger();
         ledger.linearizable().await?;
         // An earlier level would apply the change without locking it.
         if ledger.read(|state| state.settings.feature_level) < NODE_LOCKS_LEVEL {
@@ -27,31 +27,33 @@ impl NodeAdminBackend for NodeBackend {
             )
             .hint("upgrade them first: `smartnode node list` shows versions"));
         }
-        let node = views::find_node(&self.cluster, node)?.id;
+        let node = find_node(&self.cluster, node)?.id;
         let labels = LabelPatch { set: update.labels, remove: update.remove_labels };
         let patch = Box::new(NodePatch { zone: update.zone.clone(), labels: labels.clone(), ..NodePatch::default() });
-        let outcome =
-            self.write(write, Command::UpdateNode { node, patch, expected_revision: write.if_revision }).await?;
-        let mut record = ledger.as_written(&outcome, views::find_node(&self.cluster, &node.to_string())?);
+        let outcome = self
+            .requests
+            .write(write, Command::UpdateNode { node, patch, expected_revision: write.if_revision })
+            .await?;
+        let mut record = ledger.as_written(&outcome, find_node(&self.cluster, &node.to_string())?);
         if write.dry_run {
             record.zone = update.zone.unwrap_or(record.zone);
             labels.remove.iter().for_each(|key| _ = record.labels.remove(key));
             record.labels.extend(labels.set);
         }
-        Ok(self.one(views::node(&self.cluster, &ledger.status(), record)))
+        Ok(self.requests.one(node_view(&self.cluster, &ledger.status(), record)))
     }
 
     async fn relocate(&self, write: &Write, node: Option<&str>) -> Result<OperationView> {
         let arguments = ["relocate", node.unwrap_or_default()];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &arguments));
         if let Some(view) =
-            self.context.operations.repeated(request)?.filter(|view| view.state != OperationState::Failed)
+            self.requests.operations().repeated(request)?.filter(|view| view.state != OperationState::Failed)
         {
             return Ok(view);
         }
-        self.cluster.ledger.linearizable().await?;
-        let only = node.map(|node| views::find_node(&self.cluster, node)).transpose()?;
-        let nodes: Vec<NodeId> = self.cluster.ledger.read(|state| {
+        self.cluster.ledger().linearizable().await?;
+        let only = node.map(|node| find_node(&self.cluster, node)).transpose()?;
+        let nodes: Vec<NodeId> = self.cluster.ledger().read(|state| {
             let selected = state.nodes.keys().copied().filter(|node| only.as_ref().is_none_or(|only| only.id == *node));
             selected.filter(|node| state.describe_misplaced(*node).is_some()).collect()
         });
@@ -60,16 +62,20 @@ impl NodeAdminBackend for NodeBackend {
             let (mut taken, mut moves, mut volumes) = (Default::default(), Vec::new(), Vec::new());
             for node in nodes {
                 let groups =
-                    self.cluster.ledger.read(|state| batch::move_groups(state, state.misplaced_machines(node)));
+                    self.cluster.ledger().read(|state| batch::move_groups(state, state.misplaced_machines(node)));
                 moves.extend(self.plan_moves(node, &groups, &mut taken));
-                volumes.extend(evacuation::dry_run(&self.cluster, node, Selection::Misplaced));
+                volumes.extend(self.volumes.plan_evacuation(node, Selection::Misplaced));
             }
-            return self.dry_run_operation("relocate", (None, &subject), (moves, volumes));
+            return self.requests.dry_run_operation("relocate", (None, &subject), (moves, volumes));
         }
-        let context = self.context.clone();
-        self.spawn_operation((write, request), ("relocate", None, subject.as_str()), move |progress| async move {
-            let result = batch::relocate(&context, &nodes, &progress).await;
-            progress.finish(result);
-        })
+        let migrator = self.shared();
+        self.requests.spawn_operation(
+            (write, request),
+            ("relocate", None, subject.as_str()),
+            move |progress| async move {
+                let result = batch::relocate(&migrator, &nodes, &progress).await;
+                progress.finish(result);
+            },
+        )
     }
 }

@@ -4,59 +4,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{IdempotencyKey, NodeId, OperationId};
+use fabric::ids::{IdempotencyKey, NodeId};
 use fabric::model::{Desired, MachineRecord, Name, Role};
 use fabric::rpc::Refusal;
 use raft_store::codes;
 use raft_store::command::{Command, NodePatch};
 use raft_store::state::KeyedMove;
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{LeaveCluster, MachineMove, MoveMachine, VolumeMove};
-use smartnode_machines::context::Context;
-use smartnode_machines::migration::batch::{self, Eviction, PlacementLock};
-use smartnode_machines::migration::destination::{self, PlannedUsage};
-use smartnode_machines::migration::driver::{self, MoveParams};
-use smartnode_machines::migration::{balancing, idempotency, outage};
-use smartnode_machines::operations::{IdempotentRequest, Progress, remote};
-use smartnode_machines::volumes::evacuation;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{LeaveCluster, MachineMove, MoveMachine};
+use smartnode_cluster::{IdempotentRequest, LAST_VOTER_HINT, Progress, find_node, local_root_only};
+use smartnode_volumes::Selection;
 
-use super::cluster::local_root_only;
-use super::{NodeBackend, views};
+use crate::batch::{self, Eviction};
+use crate::destination::{self, PlannedUsage};
+use crate::driver::{self, MoveParams};
+use crate::migrator::Migrator;
+use crate::{balancing, idempotency, outage};
 
 /// The result of background work, whose errors need no API error class.
 type TaskResult<T> = std::result::Result<T, Refusal>;
 
-/// The hint shown when removal of the last voter is refused.
-pub(super) const LAST_VOTER_HINT: &str = "admit another first: smartnode token create --role voter; or end the cluster: \
-     smartnode leave on each node, on this one last";
 /// Delay before the daemon exits, so that the response can be sent.
 const SHUTDOWN_DELAY: Duration = Duration::from_millis(100);
 
-impl NodeBackend {
+impl Migrator {
     fn schedule_shutdown(&self) {
-        let shutdown = self.cluster.shutdown.clone();
+        let shutdown = self.cluster.shutdown().clone();
         tokio::spawn(async move {
             tokio::time::sleep(SHUTDOWN_DELAY).await;
             shutdown.cancel();
         });
-    }
-
-    /// Creates a completed operation that lists the moves a dry run would make.
-    pub(super) fn dry_run_operation(
-        &self,
-        kind: &str,
-        (tenant, subject): (Option<&Name>, &Name),
-        (moves, volumes): (Vec<MachineMove>, Vec<VolumeMove>),
-    ) -> Result<OperationView> {
-        let progress = self.context.operations.begin(kind, tenant.cloned(), subject.as_str())?;
-        let predicted = moves.iter().find_map(|planned| planned.predicted_outage_ms);
-        predicted.into_iter().for_each(|outage_ms| progress.set_predicted_outage(outage_ms));
-        progress.report_moves(moves);
-        progress.report_volumes(volumes);
-        let (id, view) = (progress.id(), progress.view());
-        progress.done();
-        Ok(self.context.operations.get(id).unwrap_or(view))
     }
 
     /// Runs a move as an operation that clients can follow.
@@ -66,24 +44,24 @@ impl NodeBackend {
         record: MachineRecord,
         action: Move,
     ) -> Result<OperationView> {
-        let (context, tenant, name) = (self.context.clone(), record.tenant.clone(), record.name.clone());
-        self.spawn_operation(params, ("move", Some(&tenant), name.as_str()), move |progress| async move {
-            let moved = action.run(&context, &record, &progress).await;
+        let (migrator, tenant, name) = (self.shared(), record.tenant.clone(), record.name.clone());
+        self.requests.spawn_operation(params, ("move", Some(&tenant), name.as_str()), move |progress| async move {
+            let moved = action.run(&migrator, &record, &progress).await;
             progress.finish(moved);
         })
     }
 
     /// Destinations for the machines of a node if it were drained now. Empty on a worker, which does not know the other nodes.
     fn plan_drain(&self, node: NodeId) -> Vec<MachineMove> {
-        if self.cluster.role == Role::Worker {
+        if self.cluster.role() == Role::Worker {
             return Vec::new();
         }
-        let groups = self.cluster.ledger.read(|state| batch::move_groups(state, state.machines_on(node)));
+        let groups = self.cluster.ledger().read(|state| batch::move_groups(state, state.machines_on(node)));
         self.plan_moves(node, &groups, &mut PlannedUsage::default())
     }
 
     /// Selects a destination for each placement group that leaves a node, and adds its resources to `taken`.
-    pub(super) fn plan_moves(
+    pub fn plan_moves(
         &self,
         node: NodeId,
         groups: &[Vec<MachineRecord>],
@@ -112,13 +90,13 @@ impl NodeBackend {
     /// # Errors
     /// When other nodes would remain, none of which may vote.
     async fn is_last_node(&self) -> Result<bool> {
-        let me = self.cluster.me;
-        let check = || self.cluster.ledger.read(|state| (state.nodes.len() == 1, state.check_not_last_voter(me)));
+        let me = self.cluster.me();
+        let check = || self.cluster.ledger().read(|state| (state.nodes.len() == 1, state.check_not_last_voter(me)));
         if check().1.is_ok() {
             return Ok(false);
         }
         // This replica may be older than the admission of another node.
-        self.cluster.ledger.linearizable().await?;
+        self.cluster.ledger().linearizable().await?;
         match check() {
             (_, Ok(())) => Ok(false),
             (true, Err(_)) => Ok(true),
@@ -129,36 +107,36 @@ impl NodeBackend {
     /// Dissolves the cluster when its last node leaves: no other node can take over its machines or remove it. The
     /// daemon stops the machines after shutting down.
     fn dissolve_cluster(&self, write: &Write, LeaveCluster { purge, force }: LeaveCluster) -> Result<OperationView> {
-        let last = self.cluster.ledger.read(|state| state.describe_last_copies(self.cluster.me));
+        let last = self.cluster.ledger().read(|state| state.describe_last_copies(self.cluster.me()));
         if let Some(volumes) = last.filter(|_| !force) {
             let message = format!("this is the last node, and has the only copy of {volumes}");
             return Err(Failure::new(codes::LAST_COPY, message).hint(
                 "back them up first: smartnode volume backup NAME --to PLACE; or end them with the cluster: smartnode leave --force",
             ));
         }
-        let progress = self.context.operations.begin("leave", None, self.cluster.name.as_str())?;
+        let progress = self.requests.operations().begin("leave", None, self.cluster.name().as_str())?;
         let (id, view) = (progress.id(), progress.view());
         progress.done();
         if !write.dry_run {
-            let _ = self.context.purge_on_exit.set(purge);
+            let _ = self.purge_on_exit.set(purge);
             self.schedule_shutdown();
         }
-        Ok(self.context.operations.get(id).unwrap_or(view))
+        Ok(self.requests.operations().get(id).unwrap_or(view))
     }
 
     /// Refuses to leave if a machine cannot leave this node. Otherwise that would be known only after all others had moved.
     async fn check_may_leave(&self) -> Result<()> {
-        self.cluster.ledger.linearizable().await?;
-        let me = self.cluster.me;
+        self.cluster.ledger().linearizable().await?;
+        let me = self.cluster.me();
         // Machines of services do not count: a service that runs on every node removes its machine from a drained one.
         let is_pinned = |record: &&MachineRecord| {
             record.spec.pinned == Some(me) && record.spec.service().is_none() && record.desired != Desired::Deleted
         };
         let pinned: Vec<MachineRecord> =
-            self.cluster.ledger.read(|state| state.machines_on(me).filter(is_pinned).cloned().collect());
+            self.cluster.ledger().read(|state| state.machines_on(me).filter(is_pinned).cloned().collect());
         match &pinned[..] {
             [] => Ok(()),
-            [first, rest @ ..] => Err(pinned_refusal(first, rest.len(), &self.cluster.name).into()),
+            [first, rest @ ..] => Err(pinned_refusal(first, rest.len(), self.cluster.name()).into()),
         }
     }
 
@@ -169,7 +147,7 @@ impl NodeBackend {
         drain_index: u64,
         progress: &Progress,
     ) -> Result<()> {
-        match batch::drain(&self.context, self.cluster.me, drain_index, progress).await {
+        match batch::drain(&self.shared(), self.cluster.me(), drain_index, progress).await {
             Err(refusal) if params.force && refusal.code != "cancelled" => {
                 tracing::warn!(reason = %refusal, "this node leaves all the same, as it was told to");
             }
@@ -182,29 +160,18 @@ impl NodeBackend {
         // Being expelled therefore means that the removal succeeded.
         tokio::select! {
             biased;
-            () = self.cluster.transport.wait_removed() => {}
-            removed = self.remove(&write, self.cluster.me, params.force) => removed?,
+            () = self.cluster.transport().wait_removed() => {}
+            removed = self.requests.remove(&write, self.cluster.me(), params.force) => removed?,
         }
-        let _ = self.context.purge_on_exit.set(params.purge);
-        self.cluster.membership.leave().await;
+        let _ = self.purge_on_exit.set(params.purge);
+        self.cluster.membership().leave().await;
         Ok(())
-    }
-
-    /// Moves a local machine and its disk to the best other node. Cancelling `parent` cancels the move.
-    pub async fn move_away(&self, record: &MachineRecord, parent: &Progress) -> TaskResult<()> {
-        let machine = Eviction { record: record.clone(), from: self.cluster.me, to: None };
-        batch::move_one(&self.context, &machine, &PlacementLock::default(), parent).await
-    }
-
-    /// Whether another node has capacity for a local machine.
-    pub async fn fits_elsewhere(&self, record: &MachineRecord) -> bool {
-        destination::find_node(&self.context, record, self.cluster.me).await.is_ok()
     }
 
     /// Adds a hint to a failed drain or leave that the node is still cordoned. The cordon stays because the operator
     /// wants the node empty, and a failure is rarely a reason to fill it again.
     fn add_cordon_hint(&self, node: NodeId, refusal: Refusal) -> Refusal {
-        let cordoned = self.cluster.ledger.read(|state| {
+        let cordoned = self.cluster.ledger().read(|state| {
             let node = state.nodes.get(&node).filter(|node| node.cordoned);
             node.map(|node| node.name.clone())
         });
@@ -216,15 +183,15 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl OperationBackend for NodeBackend {
+impl MigrationBackend for Migrator {
     async fn stop(&self, caller: &Caller, absence_ms: u64) -> Result<()> {
         match &caller.rights {
             Rights::Operator => {}
-            Rights::Node(node) if *node == self.cluster.me => {}
+            Rights::Node(node) if *node == self.cluster.me() => {}
             _ => return Err(local_root_only("stopping the daemon").into()),
         }
         if absence_ms > 0
-            && let Err(failure) = self.context.lease.begin_absence(Duration::from_millis(absence_ms)).await
+            && let Err(failure) = self.agent.lease().begin_absence(Duration::from_millis(absence_ms)).await
         {
             // Without a leader, no node can take machines over either, so stopping is still safe.
             tracing::warn!(reason = %failure, "the absence was not announced");
@@ -234,7 +201,7 @@ impl OperationBackend for NodeBackend {
     }
 
     async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView> {
-        let is_local = matches!(&write.caller.rights, Rights::Node(node) if *node == self.cluster.me);
+        let is_local = matches!(&write.caller.rights, Rights::Node(node) if *node == self.cluster.me());
         if !is_local && write.caller.rights != Rights::Operator {
             return Err(local_root_only("leaving the cluster").into());
         }
@@ -246,10 +213,10 @@ impl OperationBackend for NodeBackend {
             self.check_may_leave().await?;
         }
         let patch = NodePatch { cordoned: Some(true), draining: Some(true), ..NodePatch::default() };
-        let node = self.cluster.me;
+        let node = self.cluster.me();
         let command = Command::UpdateNode { node, patch: Box::new(patch), expected_revision: None };
-        let progress = self.context.operations.begin("leave", None, self.cluster.name.as_str())?;
-        let drain_index = match self.write_at(write, command).await {
+        let progress = self.requests.operations().begin("leave", None, self.cluster.name().as_str())?;
+        let drain_index = match self.requests.write_at(write, command).await {
             Ok(applied) => applied.index,
             Err(failure) => {
                 progress.failed((*failure.refusal).clone());
@@ -261,77 +228,81 @@ impl OperationBackend for NodeBackend {
             progress.done();
             return Ok(view);
         }
-        let (backend, write) = (self.clone(), write.clone());
+        let (migrator, write) = (self.shared(), write.clone());
         tokio::spawn(async move {
-            match backend.leave_now(&write, &params, drain_index, &progress).await {
+            match migrator.leave_now(&write, &params, drain_index, &progress).await {
                 Ok(()) => {
                     progress.done();
-                    backend.schedule_shutdown();
+                    migrator.schedule_shutdown();
                 }
-                Err(failure) => progress.failed(backend.add_cordon_hint(node, *failure.refusal)),
+                Err(failure) => progress.failed(migrator.add_cordon_hint(node, *failure.refusal)),
             }
         });
         Ok(view)
     }
 
     async fn drain(&self, write: &Write, node: &str) -> Result<OperationView> {
-        let node = views::find_node(&self.cluster, node)?;
+        let node = find_node(&self.cluster, node)?;
         let patch = NodePatch { cordoned: Some(true), draining: Some(true), ..NodePatch::default() };
         let command =
             Command::UpdateNode { node: node.id, patch: Box::new(patch), expected_revision: write.if_revision };
         if write.dry_run {
-            self.write(write, command).await?;
-            let volumes = match self.cluster.role {
-                Role::Voter => evacuation::dry_run(&self.cluster, node.id, evacuation::Selection::All),
+            self.requests.write(write, command).await?;
+            let volumes = match self.cluster.role() {
+                Role::Voter => self.volumes.plan_evacuation(node.id, Selection::All),
                 Role::Worker | Role::Witness => Vec::new(),
             };
-            return self.dry_run_operation("drain", (None, &node.name), (self.plan_drain(node.id), volumes));
+            return self.requests.dry_run_operation("drain", (None, &node.name), (self.plan_drain(node.id), volumes));
         }
         // The operation is registered first: if the registry is full, the node must not stay cordoned without a drain.
-        let progress = self.context.operations.begin("drain", None, node.name.as_str())?;
-        let drain_index = match self.write_at(write, command).await {
+        let progress = self.requests.operations().begin("drain", None, node.name.as_str())?;
+        let drain_index = match self.requests.write_at(write, command).await {
             Ok(applied) => applied.index,
             Err(failure) => {
                 progress.failed((*failure.refusal).clone());
                 return Err(failure);
             }
         };
-        let (view, backend) = (progress.view(), self.clone());
+        let (view, migrator) = (progress.view(), self.shared());
         tokio::spawn(async move {
-            let drained = batch::drain(&backend.context, node.id, drain_index, &progress).await;
-            progress.finish(drained.map_err(|refusal| backend.add_cordon_hint(node.id, refusal)));
+            let drained = batch::drain(&migrator, node.id, drain_index, &progress).await;
+            progress.finish(drained.map_err(|refusal| migrator.add_cordon_hint(node.id, refusal)));
         });
         Ok(view)
     }
 
     async fn balance(&self, write: &Write) -> Result<OperationView> {
-        if self.cluster.role == Role::Worker {
+        if self.cluster.role() == Role::Worker {
             let message = "a worker is not told of the other nodes, and cannot even them out";
             return Err(Refusal::new("denied", message)
                 .hint("run the command on a node that was admitted as voter")
                 .into());
         }
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["balance"]));
-        let previous = self.context.operations.repeated(request)?;
+        let previous = self.requests.operations().repeated(request)?;
         if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
             return Ok(view);
         }
-        self.cluster.ledger.linearizable().await?;
-        let (moves, _) = balancing::plan(&self.context, |_, _| false).await;
+        self.cluster.ledger().linearizable().await?;
+        let (moves, _) = balancing::plan(self, |_, _| false).await;
         let name = |node: &NodeId| self.cluster.node_name(*node);
         if write.dry_run {
             let planned = moves.iter().map(|Eviction { record, from, to }| MachineMove {
                 to: to.as_ref().map(name),
                 ..destination::describe(record, name(from))
             });
-            return self.dry_run_operation("balance", (None, &self.cluster.name), (planned.collect(), Vec::new()));
+            return self.requests.dry_run_operation(
+                "balance",
+                (None, self.cluster.name()),
+                (planned.collect(), Vec::new()),
+            );
         }
-        let context = self.context.clone();
-        self.spawn_operation(
+        let migrator = self.shared();
+        self.requests.spawn_operation(
             (write, request),
-            ("balance", None, self.cluster.name.as_str()),
+            ("balance", None, self.cluster.name().as_str()),
             move |progress| async move {
-                let moved = batch::move_all(&context, moves, &progress).await;
+                let moved = batch::move_all(&migrator, moves, &progress).await;
                 progress.finish(moved);
             },
         )
@@ -348,17 +319,17 @@ impl OperationBackend for NodeBackend {
         let args = [tenant.as_str(), name.as_str(), to.unwrap_or_default()];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
         // A replayed request must not start another move: the machine may have arrived by now.
-        let previous = self.context.operations.repeated(request)?;
+        let previous = self.requests.operations().repeated(request)?;
         if let Some(view) = previous.as_ref().filter(|view| view.state != OperationState::Failed) {
             return Ok(view.clone());
         }
-        self.throttle_write(&write.caller).await?;
+        self.requests.throttle_write(&write.caller).await?;
         if request.is_some() || write.if_revision.is_some() {
-            self.cluster.ledger.linearizable().await?;
+            self.cluster.ledger().linearizable().await?;
         }
-        let record = self.record(tenant, name)?;
-        let actor = self.actor(&write.caller)?;
-        let ledger = &self.cluster.ledger;
+        let record = self.requests.record(tenant, name)?;
+        let actor = self.requests.actor(&write.caller)?;
+        let ledger = self.cluster.ledger();
         let key = write.idempotency.map(|key| ledger.read(|state| state.client_key(&actor, key)));
         if let Some(key) = key
             && let Some(recorded) = ledger.read(|state| state.keyed_move(record.id, key))
@@ -369,14 +340,14 @@ impl OperationBackend for NodeBackend {
                 _ => self.start_move_operation((write, request), record, Move::Existing(key)),
             };
         }
-        let (record, owner) = self.record_and_owner(tenant, name)?;
+        let (record, owner) = self.requests.record_and_owner(tenant, name)?;
         check_revision(write.if_revision, record.revision)?;
-        let to = to.map(|to| views::find_node(&self.cluster, to)).transpose()?.map(|node| node.id);
+        let to = to.map(|to| find_node(&self.cluster, to)).transpose()?.map(|node| node.id);
         let to = destination::choose(&self.cluster, &record, owner, to, &PlannedUsage::default())?;
         outage::check_limit(max_outage, &record.spec.options.history.moves)?;
         if write.dry_run {
-            let moves = destination::dry_run(&self.context, &record, (owner, to)).await?;
-            return self.dry_run_operation("move", (Some(tenant), name), (moves, Vec::new()));
+            let moves = destination::dry_run(self, &record, (owner, to)).await?;
+            return self.requests.dry_run_operation("move", (Some(tenant), name), (moves, Vec::new()));
         }
         let planned = destination::describe(&record, self.cluster.node_name(owner));
         let mut view =
@@ -392,14 +363,14 @@ impl OperationBackend for NodeBackend {
     /// the driver's SWITCH, whichever comes first.
     async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
         // The move may have just been started through another node.
-        self.cluster.ledger.linearizable().await?;
-        let (record, owner) = self.record_and_owner(tenant, name)?;
+        self.cluster.ledger().linearizable().await?;
+        let (record, owner) = self.requests.record_and_owner(tenant, name)?;
         let moving = record.placement.and_then(|placement| Some((placement.moving?.id, placement.epoch)));
         let (id, from_epoch) = moving.unwrap_or_default();
         let command = Command::MoveAbort { machine: record.id, id, from_epoch };
         // A repeated request finds no move any more, since the first one has aborted it.
-        if self.replayed_outcome(write, &command)?.is_some() {
-            return Ok(self.view(record).await);
+        if self.requests.replayed_outcome(write, &command)?.is_some() {
+            return Ok(self.agent.view(record).await);
         }
         check_revision(write.if_revision, record.revision)?;
         if moving.is_none() {
@@ -407,38 +378,8 @@ impl OperationBackend for NodeBackend {
             let message = format!("machine {name} is not being moved: it is on {on}");
             return Err(Refusal::new(codes::NO_MOVE, message).hint(format!("smartnode machine inspect {name}")).into());
         }
-        let outcome = self.write(write, command).await?;
-        Ok(self.written_view(&outcome, record).await)
-    }
-
-    async fn operation(&self, id: OperationId) -> Result<OperationView> {
-        if let Some(deployment) = self.deployment_operation(id).await {
-            return Ok(deployment);
-        }
-        Ok(remote::find(&self.cluster, &self.context.operations, id, false).await?)
-    }
-
-    async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>> {
-        let mut all = self.context.operations.list();
-        // This node may have executed only part of a deployment.
-        self.cluster.ledger.read(|state| {
-            for view in all.iter_mut().filter(|view| view.state != OperationState::Running) {
-                state
-                    .deployment_request(view.id)
-                    .into_iter()
-                    .for_each(|(record, request)| *view = super::executor::view(record, request));
-            }
-        });
-        let page = self.page(query, all.into_iter().map(|operation| (operation.id.to_string(), operation)));
-        // The registry of operations belongs to this node, so the list is complete on a worker, too.
-        Ok(Page { partial: false, ..page })
-    }
-
-    async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView> {
-        if let Some(deployment) = self.cancel_deployment(write, id).await? {
-            return Ok(deployment);
-        }
-        Ok(remote::find(&self.cluster, &self.context.operations, id, !write.dry_run).await?)
+        let outcome = self.requests.write(write, command).await?;
+        Ok(self.agent.written_view(&outcome, record).await)
     }
 }
 
@@ -449,10 +390,10 @@ enum Move {
 }
 
 impl Move {
-    async fn run(self, context: &Arc<Context>, record: &MachineRecord, progress: &Progress) -> TaskResult<()> {
+    async fn run(self, migrator: &Arc<Migrator>, record: &MachineRecord, progress: &Progress) -> TaskResult<()> {
         match self {
-            Move::New(request) => driver::execute(context, record, request, progress).await,
-            Move::Existing(key) => match idempotency::await_outcome(&context.cluster, record, key, progress).await {
+            Move::New(request) => driver::execute(migrator, record, request, progress).await,
+            Move::Existing(key) => match idempotency::await_outcome(&migrator.cluster, record, key, progress).await {
                 Some(result) => result,
                 None => Err(Refusal::new("unreachable", "how the move has ended cannot be asked now")),
             },

@@ -116,10 +116,19 @@ pub enum Host {
     V2(PathBuf),
 }
 
+/// Why the host's control groups are unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum DetectError {
+    #[error("no /proc: {0}")]
+    MountInfo(io::Error),
+    #[error("no control group for {}", .controllers.join(", "))]
+    Missing { controllers: Vec<&'static str> },
+}
+
 impl Host {
     /// Detects the cgroup version from this process's mounts. The error lists the missing controllers.
-    pub fn detect() -> Result<Self, String> {
-        let mounts = std::fs::read_to_string("/proc/self/mountinfo").map_err(|error| format!("no /proc: {error}"))?;
+    pub fn detect() -> Result<Self, DetectError> {
+        let mounts = std::fs::read_to_string("/proc/self/mountinfo").map_err(DetectError::MountInfo)?;
         if let Some(mount) = v2::mount(&mounts) {
             return Ok(Host::V2(mount));
         }

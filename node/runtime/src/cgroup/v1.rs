@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use fabric::model::Resources;
 
 use super::pool::{Weights, cap_processes, raise_cap};
-use super::{Group, Usage, create_group, parents, read_field, read_number, read_pids, remove_group, write};
+use super::{
+    DetectError, Group, Usage, create_group, parents, read_field, read_number, read_pids, remove_group, write,
+};
 
 /// Where the controllers are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +24,7 @@ pub struct Mounts {
 
 impl Mounts {
     /// Parses `/proc/self/mountinfo`.
-    pub(super) fn find(mountinfo: &str) -> Result<Self, String> {
+    pub(super) fn find(mountinfo: &str) -> Result<Self, DetectError> {
         let mut missing = vec![];
         let mut find = |controller: &'static str| {
             let found = mountinfo.lines().find_map(|line| {
@@ -44,7 +46,7 @@ impl Mounts {
             pids: find("pids"),
             freezer: find("freezer"),
         };
-        if missing.is_empty() { Ok(mounts) } else { Err(format!("no control group for {}", missing.join(", "))) }
+        if missing.is_empty() { Ok(mounts) } else { Err(DetectError::Missing { controllers: missing }) }
     }
 
     /// Every mount once: controllers may share one.
@@ -188,7 +190,7 @@ mod tests {
         text += &line("/cg/cpu,cpuacct", "cpu,cpuacct");
         text += &line("/cg/memory", "memory");
         text += &line("/cg/pids", "pids");
-        assert_eq!(Mounts::find(&text), Err("no control group for freezer".to_owned()));
+        assert_eq!(Mounts::find(&text).unwrap_err().to_string(), "no control group for freezer");
         text += &line("/cg/freezer", "freezer");
         let mounts = Mounts::find(&text).unwrap();
         assert_eq!(mounts.cpuacct, Path::new("/cg/cpu,cpuacct"));

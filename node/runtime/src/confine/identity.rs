@@ -47,7 +47,7 @@ impl<'a> Group<'a> {
 impl Identity {
     /// Resolves `spec`: `USER` or `USER:GROUP`, by name or number; empty means root. As in Docker, an explicit group is
     /// the only group, and a number needs no entry.
-    pub fn find(spec: &str, passwd: &str, group: &str) -> Result<Self, String> {
+    pub fn find(spec: &str, passwd: &str, group: &str) -> Result<Self, IdentityError> {
         let (user, explicit_group) = spec.split_once(':').map_or((spec, None), |(user, group)| (user, Some(group)));
         let user = if user.is_empty() { "0" } else { user };
         let number = user.parse::<u32>().ok();
@@ -55,7 +55,7 @@ impl Identity {
         let account = match (passwd.lines().filter_map(Account::read).find(is_match), number) {
             (Some(account), _) => account,
             (None, Some(uid)) => Account { name: "", uid, gid: 0, home: "/" },
-            (None, None) => return Err(not_found("user", user, "/etc/passwd")),
+            (None, None) => return Err(IdentityError::UnknownUser { name: user.to_owned() }),
         };
         let groups = || group.lines().filter_map(Group::read);
         let (gid, extra): (u32, Vec<u32>) = match explicit_group {
@@ -67,7 +67,11 @@ impl Identity {
             }
             Some(name) => {
                 let by_name = groups().find(|group| group.name == name).map(|group| group.gid);
-                let gid = name.parse().ok().or(by_name).ok_or_else(|| not_found("group", name, "/etc/group"))?;
+                let gid = name
+                    .parse()
+                    .ok()
+                    .or(by_name)
+                    .ok_or_else(|| IdentityError::UnknownGroup { name: name.to_owned() })?;
                 (gid, vec![])
             }
         };
@@ -77,16 +81,20 @@ impl Identity {
         let identity = Identity { uid: account.uid, gid, groups: all, home: home.to_owned() };
         let ids = identity.groups.iter().copied().chain([identity.uid]);
         match ids.into_iter().find(|id| *id >= UIDS_PER_MACHINE) {
-            Some(id) => {
-                Err(format!("user {spec}: the id {id} is too large: a machine has 0 to {}", UIDS_PER_MACHINE - 1))
-            }
+            Some(id) => Err(IdentityError::IdTooLarge { spec: spec.to_owned(), id }),
             None => Ok(identity),
         }
     }
 }
 
-fn not_found(kind: &str, name: &str, file: &str) -> String {
-    format!("the machine has no {kind} {name:?} in its {file}: name one that it has, or a number")
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    #[error("the machine has no user {name:?} in its /etc/passwd: name one that it has, or a number")]
+    UnknownUser { name: String },
+    #[error("the machine has no group {name:?} in its /etc/group: name one that it has, or a number")]
+    UnknownGroup { name: String },
+    #[error("user {spec}: the id {id} is too large: a machine has 0 to {}", UIDS_PER_MACHINE - 1)]
+    IdTooLarge { spec: String, id: u32 },
 }
 
 #[cfg(test)]
@@ -96,7 +104,7 @@ mod tests {
     const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nbroken\nweb:x:33:34:Web:/srv/web:/bin/false\n";
     const GROUP: &str = "root:x:0:\nweb:x:34:\nssl:x:40:mail,web\nlog:x:41:web\n";
 
-    fn find(spec: &str) -> Result<Identity, String> {
+    fn find(spec: &str) -> Result<Identity, IdentityError> {
         Identity::find(spec, PASSWD, GROUP)
     }
 
@@ -117,9 +125,9 @@ mod tests {
 
     #[test]
     fn errors_name_the_unknown_user_or_group() {
-        assert!(find("nobody").unwrap_err().contains("no user \"nobody\" in its /etc/passwd"));
-        assert!(find("web:none").unwrap_err().contains("no group \"none\" in its /etc/group"));
-        assert!(find("70000").unwrap_err().contains("0 to 65535"));
+        assert!(find("nobody").unwrap_err().to_string().contains("no user \"nobody\" in its /etc/passwd"));
+        assert!(find("web:none").unwrap_err().to_string().contains("no group \"none\" in its /etc/group"));
+        assert!(find("70000").unwrap_err().to_string().contains("0 to 65535"));
         assert!(Identity::find("", "", "").is_ok(), "an image without any file");
     }
 }

@@ -51,10 +51,7 @@ pub async fn send_request(dir: &Path, request: Request, limit: Duration) -> Resu
         match line.split_once(' ') {
             _ if line == "ok" => Ok(fd),
             Some(("unknown", _)) => Err(ClientError::Unsupported),
-            // Supervisors up to version 0.3 have no code for this.
-            Some(("err", reason)) if reason.ends_with(" is unknown to this supervisor") => {
-                Err(ClientError::Unsupported)
-            }
+            Some(("err", reason)) if is_legacy_unknown_request(reason) => Err(ClientError::Unsupported),
             Some(("err", reason)) => Err(ClientError::Refused(reason.to_owned())),
             _ => Err(ClientError::Refused(format!("{line:?}"))),
         }
@@ -113,4 +110,9 @@ impl StatusFeed {
             }
         }
     }
+}
+
+/// Supervisors up to version 0.3 report an unknown request only by this text.
+fn is_legacy_unknown_request(reason: &str) -> bool {
+    reason.ends_with(" is unknown to this supervisor")
 }

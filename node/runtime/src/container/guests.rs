@@ -110,7 +110,7 @@ impl ContainerRuntime {
         let namespace = self.namespace(id).await?;
         // Connect the network first: a daemon that finds the new launch record assumes that the guest is running.
         let plugged = self.plugs.attach(id, launch.epoch, namespace).await;
-        plugged.map_err(|reason| RuntimeError::Start { id, reason })?;
+        plugged.map_err(|error| RuntimeError::Start { id, reason: error.to_string() })?;
         let record = self.write_launch(&dir, launch)?;
         let written = std::fs::write(dir.join(START), fabric::extension::encode(&record));
         written.map_err(io_error(format!("prepare {}", dir.display())))?;

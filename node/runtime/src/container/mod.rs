@@ -41,7 +41,6 @@ use tokio::time::timeout;
 use self::client::{ClientError, send_request};
 use self::entry::Shared;
 use self::fork_server::ForkServer;
-pub(crate) use self::quarantine::shift_owners;
 use self::replies::{PlainPorts, UdpReplyRules};
 use super::cgroup::Host;
 use super::limits::{CONTROL_TIMEOUT, GRACE_MAX, KILL_TIMEOUT, START_TIMEOUT};
@@ -100,7 +99,7 @@ impl ContainerRuntime {
         if let Some(missing) = super::preflight::preflight_in(&data, &exe).missing() {
             return Err(RuntimeError::Unsupported(missing));
         }
-        let host = Host::detect().map_err(RuntimeError::Unsupported)?;
+        let host = Host::detect().map_err(|error| RuntimeError::Unsupported(error.to_string()))?;
         let shared = Shared::new(data, format!("smartnode-{}", config.node.short()), host);
         create(&shared.machines())?;
         create(&shared.quarantine())?;
@@ -204,7 +203,7 @@ impl ContainerRuntime {
         let Some(namespace) = passed else {
             return Err(RuntimeError::Supervisor { id, reason: "it passed no network".into() });
         };
-        let failed = |reason| RuntimeError::Start { id, reason };
+        let failed = |error: crate::AttachError| RuntimeError::Start { id, reason: error.to_string() };
         if launch.spec.options.is_vm() {
             let namespace = namespace.try_clone().map_err(io_error("open the network of a machine"))?;
             self.plugs

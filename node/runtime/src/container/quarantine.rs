@@ -6,7 +6,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -16,7 +15,7 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use super::entry::{Shared, read_launch};
 use super::sweep::{list_matching, quarantined_since, rename};
 use super::{io_error, usage};
-use crate::limits::UIDS_PER_MACHINE;
+use crate::owners::shift_owners;
 use crate::record::UPPER;
 use crate::{DualTimestamp, QuarantinedDisk, RuntimeError};
 
@@ -51,47 +50,6 @@ fn read(dir: &Path) -> Option<QuarantinedDisk> {
     let earliest = created.into_iter().chain(launched).min().unwrap_or(UNIX_EPOCH);
     let created_host_ms = earliest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     Some(QuarantinedDisk { id: id_of(name), machine, epoch, launch, since_ms: since, bytes, created_host_ms })
-}
-
-/// Shifts a layer's file owners to another machine's user ids, which start at `base`. Starts over after an
-/// interruption.
-pub fn shift_owners(upper: &Path, base: u32) -> io::Result<()> {
-    if fs::symlink_metadata(upper)?.uid() == base {
-        return Ok(());
-    }
-    // The layer itself changes its owner last, so that an interruption is noticed.
-    lchown(upper, Some(0), Some(0))?;
-    let (mut pending, mut pending_bytes) = (vec![upper.to_owned()], 0);
-    while let Some(dir) = pending.pop() {
-        pending_bytes -= dir.as_os_str().len().min(pending_bytes);
-        for entry in fs::read_dir(&dir)? {
-            let path = entry?.path();
-            if shift_owner(&path, base)? {
-                pending_bytes += path.as_os_str().len();
-                pending.push(path);
-            }
-            if pending_bytes > usage::NAMES_BYTES_MAX {
-                return Err(io::Error::other("it has too many directories"));
-            }
-        }
-    }
-    lchown(upper, Some(base), Some(base))
-}
-
-/// Shifts one file's owner. Returns true for a directory.
-fn shift_owner(path: &Path, base: u32) -> io::Result<bool> {
-    let meta = fs::symlink_metadata(path)?;
-    // The ranges of all machines begin at multiples of their length.
-    let shifted = |id: u32| base + id % UIDS_PER_MACHINE;
-    let (uid, gid) = (shifted(meta.uid()), shifted(meta.gid()));
-    if (uid, gid) != (meta.uid(), meta.gid()) {
-        lchown(path, Some(uid), Some(gid))?;
-        // The kernel clears the set-id bits when the owner changes.
-        if !meta.is_symlink() && meta.mode() & 0o6000 != 0 {
-            fs::set_permissions(path, meta.permissions())?;
-        }
-    }
-    Ok(meta.is_dir())
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

@@ -16,11 +16,10 @@ use rustix::io::Errno;
 
 use crate::limits::LAYER_ENTRIES_MAX;
 
+use crate::limits::NAMES_BYTES_MAX;
+
 /// Unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
-
-/// Maximum bytes of the paths of directories that wait to be counted.
-pub const NAMES_BYTES_MAX: usize = 64 << 20;
 
 /// Disk usage of a tree. A hard-linked file counts once, files that vanish meanwhile are skipped, and no link is
 /// followed.

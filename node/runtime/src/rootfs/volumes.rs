@@ -19,7 +19,7 @@ use nix::unistd::{getegid, geteuid};
 use rustix::fs::{Mode, OFlags};
 
 use super::{attr, external, io_context, subpath, sys};
-use crate::container::shift_owners;
+use crate::owners::shift_owners;
 use crate::record::{DISK, UPPER, VOLUMES};
 
 /// Staging directory for the image's files. Older versions used a marker file of this name and copied in place.

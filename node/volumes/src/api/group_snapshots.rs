@@ -5,27 +5,28 @@ use fabric::model::{Name, VolumeRecord};
 use fabric::seams::random_bytes;
 use raft_store::codes;
 use raft_store::command::{GroupAction, GroupCommand, VolumeCommand};
-use smartnode_api::backend::{Result, Write};
-use smartnode_api::failure::Failure;
-use smartnode_machines::volumes::backup;
+use smartnode_api_types::backend::{Result, Write};
+use smartnode_api_types::failure::Failure;
 
-use super::NodeBackend;
+use crate::backup;
+use crate::manager::VolumeManager;
 
-pub(super) fn group_command(tenant: &Name, name: &Name, action: GroupAction) -> VolumeCommand {
+pub fn group_command(tenant: &Name, name: &Name, action: GroupAction) -> VolumeCommand {
     VolumeCommand::Group(Box::new(GroupCommand { tenant: tenant.clone(), name: name.clone(), action }))
 }
 
-impl NodeBackend {
+impl VolumeManager {
     /// The command that snapshots the group of volume `source`. `first` is the snapshot of that volume.
-    pub(super) async fn snapshot_group(&self, first: &VolumeRecord, source: &Name) -> Result<VolumeCommand> {
+    pub async fn snapshot_group(&self, first: &VolumeRecord, source: &Name) -> Result<VolumeCommand> {
         // A stale replica could miss a member.
-        self.cluster.ledger.linearizable().await?;
+        self.cluster.ledger().linearizable().await?;
         let mut sources = vec![(source.clone(), first.id)];
-        self.cluster.ledger.read(|state| {
+        self.cluster.ledger().read(|state| {
             let group = state.volume_by_name(&first.tenant, source).map(|volume| backup::group_of(state, volume));
             let others = group.into_iter().flatten().skip(1);
-            sources
-                .extend(others.map(|other| (other.name.clone(), VolumeId(random_bytes(&*self.context.seams.entropy)))));
+            sources.extend(
+                others.map(|other| (other.name.clone(), VolumeId(random_bytes(&*self.cluster.seams().entropy)))),
+            );
         });
         let action =
             GroupAction::Snapshot { sources, copies: first.copies_wanted, sync_interval_ms: first.interval_ms };
@@ -34,7 +35,7 @@ impl NodeBackend {
 
     /// The command that restores a snapshot. For a member of a group snapshot the client must choose: restoring only one
     /// volume leaves the group inconsistent, and restoring all replaces volumes that the request does not name.
-    pub(super) async fn restore_command(
+    pub async fn restore_command(
         &self,
         write: &Write,
         tenant: &Name,
@@ -42,7 +43,7 @@ impl NodeBackend {
         from: Name,
         group: Option<bool>,
     ) -> Result<VolumeCommand> {
-        let (ledger, expected_revision) = (&self.cluster.ledger, write.if_revision);
+        let (ledger, expected_revision) = (self.cluster.ledger(), write.if_revision);
         ledger.linearizable().await?;
         let members = ledger.read(|state| Some(state.volume_by_name(tenant, &from)?.options.snapshot_group.len()));
         match (group, members) {
@@ -56,12 +57,12 @@ impl NodeBackend {
     }
 
     /// Prepares each member if the request is a group restore. Returns whether a snapshot was on another node.
-    pub(super) async fn prepare_group_restore(&self, write: &Write, request: &GroupCommand) -> Result<bool> {
+    pub async fn prepare_group_restore(&self, write: &Write, request: &GroupCommand) -> Result<bool> {
         let GroupCommand { tenant, name, action: GroupAction::Restore { from, .. } } = request else {
             return Ok(false);
         };
         let mut needs_transfer = false;
-        for (volume, snapshot) in self.cluster.ledger.read(|state| state.group_restores(tenant, name, from))? {
+        for (volume, snapshot) in self.cluster.ledger().read(|state| state.group_restores(tenant, name, from))? {
             let write = Write { if_revision: write.if_revision.filter(|_| volume == *name), ..write.clone() };
             needs_transfer |= self.prepare_restore(&write, tenant, &volume, &snapshot).await?;
         }
@@ -69,8 +70,8 @@ impl NodeBackend {
     }
 
     /// The names of the remaining members of a snapshot's group.
-    pub(super) fn snapshot_group_names(&self, snapshot: &VolumeRecord) -> Vec<String> {
-        self.cluster.ledger.read(|state| {
+    pub fn snapshot_group_names(&self, snapshot: &VolumeRecord) -> Vec<String> {
+        self.cluster.ledger().read(|state| {
             let members = snapshot.options.snapshot_group.iter().filter_map(|id| state.volumes.get(id));
             members.filter(|member| !member.deleted).map(|member| member.name.to_string()).collect()
         })

@@ -3,15 +3,15 @@
 use fabric::ids::NodeId;
 use fabric::model::VolumeRecord;
 use raft_store::state::State;
-use smartnode_api::backend::Liveness;
-use smartnode_api::types::VolumeDamage;
-use smartnode_machines::hosting::Hosting;
-use smartnode_machines::volumes::locality;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::liveness::liveness;
+use smartnode_api_types::backend::Liveness;
+use smartnode_api_types::types::VolumeDamage;
+use smartnode_cluster::liveness;
+
+use crate::locality;
+use crate::manager::VolumeManager;
 
 /// Describes a volume's damage and the cost of resuming from a copy.
-pub(super) fn describe(state: &State, volume: &VolumeRecord) -> Option<VolumeDamage> {
+pub fn describe(state: &State, volume: &VolumeRecord) -> Option<VolumeDamage> {
     let (damage, plan) = (volume.damage_or_loss()?, state.resume_plan(volume));
     let names = |volumes: Vec<&VolumeRecord>| volumes.iter().map(|volume| volume.name.to_string()).collect();
     Some(VolumeDamage {
@@ -23,9 +23,10 @@ pub(super) fn describe(state: &State, volume: &VolumeRecord) -> Option<VolumeDam
 }
 
 /// The live node with the newest copy from which the volume's group can resume.
-pub(super) async fn source(cluster: &Cluster, hosting: &Hosting, volume: Option<&VolumeRecord>) -> Option<NodeId> {
+pub async fn source(manager: &VolumeManager, volume: Option<&VolumeRecord>) -> Option<NodeId> {
+    let cluster = &manager.cluster;
     let volume = volume?;
-    let mut nodes = cluster.ledger.read(|state| state.resume_plan(volume).nodes);
-    nodes.retain(|node| *node == cluster.me || liveness(cluster, *node).0 != Liveness::Down);
-    locality::newest(cluster, hosting, volume.id, nodes).await
+    let mut nodes = cluster.ledger().read(|state| state.resume_plan(volume).nodes);
+    nodes.retain(|node| *node == cluster.me() || liveness(cluster, *node).0 != Liveness::Down);
+    locality::newest(manager, volume.id, nodes).await
 }

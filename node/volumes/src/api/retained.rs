@@ -16,23 +16,19 @@ use futures_util::future::join_all;
 use raft_store::codes;
 use raft_store::command::{Command, RestoreRetained, UNDELETE_LEVEL, Undelete, VolumeCommand};
 use raft_store::state::State;
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::RetainedVolume;
-use smartnode_machines::cleanup::driver::QUARANTINE;
-use smartnode_machines::context::Context;
-use smartnode_machines::migration::driver::move_machine;
-use smartnode_machines::operations::{IdempotentRequest, Progress};
-use smartnode_machines::volumes::evacuation;
-use smartnode_machines::volumes::retained::{
-    self, ADOPTED, DELETED, LIST_RETAINED, ListRetainedResponseV1, REMOVE_RETAINED, RemoveRetainedRequestV1,
-};
-use smartnode_machines::volumes::volume_move::{self, move_volume};
-use smartnode_member::liveness::liveness;
+use smartnode_agent::{Orphan, QUARANTINE};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::RetainedVolume;
+use smartnode_cluster::{BeginOutcome, IdempotentRequest, Progress, find_node, liveness};
 use smartnode_storage::volumes::RetainedContent;
 
-use super::orphans::Orphan;
-use super::{NodeBackend, views};
+use crate::evacuation;
+use crate::manager::VolumeManager;
+use crate::retained::{
+    self, ADOPTED, DELETED, LIST_RETAINED, ListRetainedResponseV1, REMOVE_RETAINED, RemoveRetainedRequestV1,
+};
+use crate::volume_move::{self, move_volume};
 
 /// Timeout for listing a node's retained data.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,11 +47,11 @@ impl RetainedOnNode {
     }
 }
 
-impl NodeBackend {
+impl VolumeManager {
     /// The retained data on live nodes that the caller may see, and the names of nodes that did not respond.
     async fn collect_retained(&self, caller: &Caller) -> (Vec<RetainedOnNode>, Vec<Name>) {
         let nodes: Vec<(NodeId, Name)> =
-            self.cluster.ledger.read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
+            self.cluster.ledger().read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
         let calls = nodes.into_iter().map(|(node, name)| async move { (node, name, self.query_retained(node).await) });
         let (mut found, mut unreachable) = (Vec::new(), Vec::new());
         for (node, name, response) in join_all(calls).await {
@@ -66,44 +62,44 @@ impl NodeBackend {
         }
         // A tenant created after the data was retained merely shares its name with the volume's owner.
         let existed_at = |tenant: &Name, at_ms: u64| {
-            self.cluster.ledger.read(|state| state.tenants.get(tenant).is_some_and(|known| known.created_ms <= at_ms))
+            self.cluster.ledger().read(|state| state.tenants.get(tenant).is_some_and(|known| known.created_ms <= at_ms))
         };
         found.retain(|found| match (&caller.rights, self.retained_owner(&found.retained)) {
             (Rights::Operator, _) => true,
             (Rights::Tenant(root), Some((tenant, _))) => {
-                self.is_below(&tenant, root) && existed_at(&tenant, found.retained.retention.since_ms)
+                self.requests.is_below(&tenant, root) && existed_at(&tenant, found.retained.retention.since_ms)
             }
             _ => false,
         });
         if caller.rights != Rights::Operator {
             let orphans = found.iter().filter_map(|found| {
                 let is_live = |state: &State| state.volumes.get(&found.retained.volume).is_some_and(|it| !it.deleted);
-                let exists = self.cluster.ledger.read(is_live);
+                let exists = self.cluster.ledger().read(is_live);
                 let (tenant, _) = self.retained_owner(&found.retained).filter(|_| !exists)?;
                 Some(Orphan { node: found.node, id: found.id(), tenant })
             });
             let orphans = orphans.collect();
-            let foreign = self.foreign_orphans(orphans).await;
+            let foreign = self.agent.foreign_orphans(orphans).await;
             found.retain(|found| !foreign.contains(&found.id()));
         }
         (found, unreachable)
     }
 
     async fn query_retained(&self, node: NodeId) -> Option<Vec<RetainedContent>> {
-        if node == self.cluster.me {
-            return retained::list(&self.context).await.ok();
+        if node == self.cluster.me() {
+            return retained::list(self).await.ok();
         }
         // Querying a dead node would only wait for the timeout.
         if liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
-        let response = self.cluster.transport.call(node, LIST_RETAINED, Vec::new(), RPC_TIMEOUT).await.ok()?;
+        let response = self.cluster.transport().call(node, LIST_RETAINED, Vec::new(), RPC_TIMEOUT).await.ok()?;
         Some(wire::decode::<ListRetainedResponseV1>(&response).ok()?.retained)
     }
 
     /// Tenant and name of the data's original volume, from the ledger or from the metadata stored with the data.
     fn retained_owner(&self, retained: &RetainedContent) -> Option<(Name, Name)> {
-        let recorded = self.cluster.ledger.read(|state| {
+        let recorded = self.cluster.ledger().read(|state| {
             state.volumes.get(&retained.volume).map(|volume| (volume.tenant.clone(), volume.name.clone()))
         });
         recorded.or_else(|| retained.identity.as_ref().map(|meta| (meta.tenant.clone(), meta.name.clone())))
@@ -113,21 +109,21 @@ impl NodeBackend {
         let RetainedOnNode { node, retained } = found;
         let (owner, until_ms) = (
             self.retained_owner(retained),
-            self.cluster.ledger.time_of(retained.retention.since_ms) + QUARANTINE.as_millis() as u64,
+            self.cluster.ledger().time_of(retained.retention.since_ms) + QUARANTINE.as_millis() as u64,
         );
         let exists = |state: &State| state.volumes.get(&retained.volume).is_some_and(|it| !it.deleted);
         RetainedVolume {
             id: found.id(),
             volume: owner.as_ref().map_or_else(|| retained.volume.to_string(), |(_, name)| name.to_string()),
             volume_id: retained.volume.to_string(),
-            exists: self.cluster.ledger.read(exists),
+            exists: self.cluster.ledger().read(exists),
             tenant: owner.map(|(tenant, _)| tenant.to_string()),
             node: self.cluster.node_name(*node),
             reason: retained.retention.reason.clone(),
-            as_of_ms: self.cluster.ledger.time_of(retained.as_of_ms),
+            as_of_ms: self.cluster.ledger().time_of(retained.as_of_ms),
             size_bytes: retained.size_bytes,
             used_bytes: retained.bytes,
-            since_ms: self.cluster.ledger.time_of(retained.retention.since_ms),
+            since_ms: self.cluster.ledger().time_of(retained.retention.since_ms),
             until_ms,
         }
     }
@@ -155,7 +151,7 @@ impl NodeBackend {
     async fn deleted_record(&self, caller: &Caller, found: &RetainedOnNode) -> Result<Option<VolumeRecord>> {
         let id = found.retained.volume;
         let (record, level) =
-            self.cluster.ledger.read(|state| (state.volumes.get(&id).cloned(), state.settings.feature_level));
+            self.cluster.ledger().read(|state| (state.volumes.get(&id).cloned(), state.settings.feature_level));
         if level < UNDELETE_LEVEL {
             return Ok(None);
         }
@@ -171,7 +167,7 @@ impl NodeBackend {
                 .filter(|other| other.retained.volume == id && other.retained.retention.reason == DELETED);
             source = deleted.max_by_key(|other| other.retained.retention.since_ms).unwrap_or(source);
         }
-        let saved = retained::saved_record(&self.context, source.node, source.retained.retention.id).await?;
+        let saved = retained::saved_record(self, source.node, source.retained.retention.id).await?;
         Ok(saved.filter(|record| record.id == id))
     }
 
@@ -180,7 +176,7 @@ impl NodeBackend {
         let RetainedOnNode { retained, .. } = found;
         let owner = self.retained_owner(retained);
         let tenant = owner.as_ref().map_or_else(
-            || smartnode_member::bootstrap::DEFAULT_TENANT.parse().ok(),
+            || smartnode_cluster::bootstrap::DEFAULT_TENANT.parse().ok(),
             |(tenant, _)| Some(tenant.clone()),
         );
         let (Some(tenant), Some(name)) = (tenant, to.cloned().or_else(|| owner.map(|(_, name)| name))) else {
@@ -188,7 +184,7 @@ impl NodeBackend {
             return Err(Failure::new(codes::NOT_FOUND, message)
                 .hint(format!("smartnode volume kept restore {} --to NAME", found.id())));
         };
-        let existing = self.cluster.ledger.read(|state| state.volume_by_name(&tenant, &name).map(|volume| volume.id));
+        let existing = self.cluster.ledger().read(|state| state.volume_by_name(&tenant, &name).map(|volume| volume.id));
         match existing {
             // An existing volume is overwritten only if the data came from it and no name was given.
             Some(id) if to.is_some() || id != retained.volume => {
@@ -203,13 +199,13 @@ impl NodeBackend {
 
 /// Moves a volume, and any stopped machine that uses it, to the node that has its retained data.
 async fn move_to_node(
-    context: &Arc<Context>,
+    manager: &Arc<VolumeManager>,
     volume: &VolumeRecord,
     to: NodeId,
     progress: &Progress,
 ) -> std::result::Result<(), Refusal> {
-    let cluster = &context.cluster;
-    let (user, is_in_place) = cluster.ledger.read(|state| {
+    let cluster = &manager.cluster;
+    let (user, is_in_place) = cluster.ledger().read(|state| {
         let user = state.held_by(volume).cloned();
         (user, state.good_nodes(volume).is_empty() || volume.primary.is_none_or(|primary| primary.node == to))
     });
@@ -217,13 +213,14 @@ async fn move_to_node(
         return Ok(());
     }
     progress.phase(&format!("moving {} to {}", volume.name, cluster.node_name(to)), 100);
-    let Some(user) = user else { return move_volume(context, volume, to).await };
+    let Some(user) = user else { return move_volume(manager, volume, to).await };
     if user.desired == fabric::model::Desired::Running {
         // While the machine runs, the ledger refuses the restore with a suitable hint.
         return Ok(());
     }
-    let step = context.operations.begin("move", Some(user.tenant.clone()), user.name.as_str())?;
-    let moved = move_machine(context, &user, to, None, &step).await;
+    let mover = manager.mover()?;
+    let step = manager.requests.operations().begin("move", Some(user.tenant.clone()), user.name.as_str())?;
+    let moved = mover.move_machine_to(&user, to, &step).await;
     step.finish(moved.clone());
     moved
 }
@@ -279,21 +276,21 @@ impl Origin {
 
 /// Restores retained data into a volume. Returns once the volume has it.
 async fn restore(
-    context: Arc<Context>,
+    manager: Arc<VolumeManager>,
     actor: raft_store::command::Actor,
     request: RestoreRetained,
     origin: Origin,
     progress: &Progress,
 ) -> std::result::Result<(), Refusal> {
-    let cluster = &context.cluster;
-    let lookup = || cluster.ledger.read(|state| state.volume_by_name(&request.tenant, &request.name).cloned());
+    let cluster = &manager.cluster;
+    let lookup = || cluster.ledger().read(|state| state.volume_by_name(&request.tenant, &request.name).cloned());
     let command = Command::Volume(Box::new(origin.command(request.clone())));
-    cluster.ledger.read(|state| state.check_level(&command))?;
+    cluster.ledger().read(|state| state.check_level(&command))?;
     if let Some(volume) = lookup() {
-        move_to_node(&context, &volume, request.node, progress).await?;
+        move_to_node(&manager, &volume, request.node, progress).await?;
     }
     progress.phase("exchanging the contents", 800);
-    let applied = cluster.ledger.write(actor, None, command).await?;
+    let applied = cluster.ledger().write(actor, None, command).await?;
     cluster.catch_up(applied.index).await;
     let Some(volume) = lookup() else { return Ok(()) };
     volume_move::wait_settled(cluster, &volume).await?;
@@ -301,36 +298,36 @@ async fn restore(
         let message = format!("volume {} moved during the restore and may have its previous content", request.name);
         return Err(Refusal::new(codes::STALE_EPOCH, message).hint("smartnode volume kept list"));
     }
-    for note in cluster.ledger.read(|state| origin.notes(state, &volume)) {
+    for note in cluster.ledger().read(|state| origin.notes(state, &volume)) {
         progress.note(note);
     }
     Ok(())
 }
 
 #[async_trait]
-impl RetainedBackend for NodeBackend {
+impl RetainedBackend for VolumeManager {
     async fn list_retained(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<RetainedVolume>> {
-        self.prepare_read(read).await?;
+        self.requests.prepare_read(read).await?;
         let (found, unreachable) = self.collect_retained(&read.caller).await;
         let of_tenant =
             |retained: &RetainedVolume| tenant.is_none_or(|tenant| retained.tenant.as_deref() == Some(tenant.as_str()));
         let items = found.iter().map(|found| self.retained_view(found)).filter(of_tenant);
         let sorted: BTreeMap<String, RetainedVolume> = items.map(|retained| (retained.key(), retained)).collect();
-        Ok(Page { unreachable, ..self.page(query, sorted.into_iter()) })
+        Ok(Page { unreachable, ..self.requests.page(query, sorted.into_iter()) })
     }
 
     async fn restore_retained(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
         let args = ["kept", id, to.map_or("", Name::as_str)];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
         // After a restore the data is no longer retained, so a replayed request gets the original operation.
-        let previous = self.context.operations.repeated(request)?;
+        let previous = self.requests.operations().repeated(request)?;
         if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
             return Ok(view);
         }
         let found = self.find_retained(&write.caller, id).await?;
         let (tenant, name) = self.target_volume(&found, to)?;
-        self.throttle_write(&write.caller).await?;
-        let actor = self.actor(&write.caller)?;
+        self.requests.throttle_write(&write.caller).await?;
+        let actor = self.requests.actor(&write.caller)?;
         let deleted = if to.is_none() { self.deleted_record(&write.caller, &found).await? } else { None };
         let origin = Origin { id: found.retained.volume, deleted };
         let params = RestoreRetained {
@@ -339,17 +336,17 @@ impl RetainedBackend for NodeBackend {
             node: found.node,
             retained_id: found.retained.retention.id,
             size_bytes: volume_size(found.retained.size_bytes),
-            id: VolumeId(random_bytes(&*self.context.seams.entropy)),
+            id: VolumeId(random_bytes(&*self.cluster.seams().entropy)),
             copies: 0,
             sync_interval_ms: VOLUME_SYNC_INTERVAL_MS,
             expected_revision: write.if_revision,
         };
-        let context = self.context.clone();
-        self.spawn_operation(
+        let manager = self.shared();
+        self.requests.spawn_operation(
             (write, request),
             ("restore-volume", Some(&tenant), name.as_str()),
             move |progress| async move {
-                let restored = restore(context, actor, params, origin, &progress).await;
+                let restored = restore(manager, actor, params, origin, &progress).await;
                 progress.finish(restored);
             },
         )
@@ -358,15 +355,15 @@ impl RetainedBackend for NodeBackend {
     async fn delete_retained(&self, write: &Write, id: &str) -> Result<()> {
         let request = write.idempotency.filter(|_| !write.dry_run);
         let request = request.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["delete kept", id]));
-        if self.context.operations.repeated(request)?.is_some() {
+        if self.requests.operations().repeated(request)?.is_some() {
             return Ok(());
         }
         let RetainedOnNode { node, retained } = self.find_retained(&write.caller, id).await?;
         if write.dry_run {
             return Ok(());
         }
-        if node == self.cluster.me {
-            self.hosting.volumes.remove_retained(retained.retention.id).await.map_err(Refusal::from)?;
+        if node == self.cluster.me() {
+            self.store.remove_retained(retained.retention.id).await.map_err(Refusal::from)?;
         } else {
             let body = wire::encode(&RemoveRetainedRequestV1 { retained: retained.retention.id });
             self.cluster.call(node, REMOVE_RETAINED, body, CALL_TIMEOUT).await?;
@@ -375,8 +372,8 @@ impl RetainedBackend for NodeBackend {
         // full, the data is deleted anyway.
         let tenant = self.retained_owner(&retained).map(|(tenant, _)| tenant);
         if request.is_some()
-            && let Ok(smartnode_machines::operations::BeginOutcome::New(progress)) =
-                self.context.operations.begin_once(request, "delete", tenant, id)
+            && let Ok(BeginOutcome::New(progress)) =
+                self.requests.operations().begin_once(request, "delete", tenant, id)
         {
             progress.done();
         }
@@ -391,23 +388,23 @@ impl RetainedBackend for NodeBackend {
         if write.dry_run {
             return Ok(0);
         }
-        let adopted = self.hosting.volumes.adopt(directory, retained::new_retention(&self.context, ADOPTED)).await;
+        let adopted = self.store.adopt(directory, retained::new_retention(self, ADOPTED)).await;
         Ok(adopted.map_err(Refusal::from)? as u32)
     }
 
     async fn move_volume(&self, write: &Write, tenant: &Name, name: &Name, to: Option<&str>) -> Result<OperationView> {
         let text = ["move volume", tenant.as_str(), name.as_str(), to.unwrap_or_default()];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &text));
-        let previous = self.context.operations.repeated(request)?;
+        let previous = self.requests.operations().repeated(request)?;
         if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
             return Ok(view);
         }
-        let found = self.cluster.ledger.read(|state| {
+        let found = self.cluster.ledger().read(|state| {
             let volume = state.volume_by_name(tenant, name)?;
             Some((volume.clone(), state.held_by(volume).map(|user| user.name.clone())))
         });
         let (volume, user) = found.ok_or_else(|| Failure::not_found("volume", name))?;
-        self.cluster.ledger.read(|state| state.check_not_external(&volume))?;
+        self.cluster.ledger().read(|state| state.check_not_external(&volume))?;
         if let Some(user) = user {
             let text = format!("machine {user} uses the volume {name}, which moves with it");
             return Err(Failure::new(codes::IN_USE, text).hint(format!("smartnode machine move {user}")));
@@ -417,19 +414,19 @@ impl RetainedBackend for NodeBackend {
                 .hint("it begins where the first machine runs that uses it"));
         };
         let to = match to {
-            Some(to) => views::find_node(&self.cluster, to)?.id,
+            Some(to) => find_node(&self.cluster, to)?.id,
             None => evacuation::targets(&self.cluster, &volume, primary.node).await?[0],
         };
-        if to != primary.node && self.cluster.role == fabric::model::Role::Voter {
-            self.cluster.ledger.read(|state| state.check_volume_node(tenant, to))?;
+        if to != primary.node && self.cluster.role() == fabric::model::Role::Voter {
+            self.cluster.ledger().read(|state| state.check_volume_node(tenant, to))?;
         }
-        let context = self.context.clone();
-        self.spawn_operation(
+        let manager = self.shared();
+        self.requests.spawn_operation(
             (write, request),
             ("move-volume", Some(tenant), name.as_str()),
             move |progress| async move {
                 progress.phase("sync", 100);
-                let result = move_volume(&context, &volume, to).await;
+                let result = move_volume(&manager, &volume, to).await;
                 progress.finish(result);
             },
         )

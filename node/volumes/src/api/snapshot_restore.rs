@@ -4,26 +4,25 @@ use std::time::Duration;
 
 use fabric::ids::{IdempotencyKey, NodeId};
 use fabric::model::{Name, VolumeRecord};
-use smartnode_api::backend::{Liveness, OperationState, Result, Write};
-use smartnode_api::failure::Failure;
-use smartnode_api::limits::API_WAIT_MAX;
-use smartnode_api::types::SNAPSHOT_IN_TRANSIT;
-use smartnode_machines::operations::IdempotentRequest;
-use smartnode_machines::volumes::status::{self, VolumeStatus};
-use smartnode_machines::volumes::volume_move::{move_volume, wait_settled};
-use smartnode_member::liveness::liveness;
+use smartnode_api_types::backend::{Liveness, OperationState, Result, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::limits::API_WAIT_MAX;
+use smartnode_api_types::types::SNAPSHOT_IN_TRANSIT;
+use smartnode_cluster::{IdempotentRequest, liveness};
 
-use super::NodeBackend;
+use crate::manager::VolumeManager;
+use crate::status::{self, VolumeStatus};
+use crate::volume_move::{move_volume, wait_settled};
 
 /// A busy node may miss a probe's one-second deadline.
 const PROBE_ATTEMPTS: usize = 5;
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-impl NodeBackend {
+impl VolumeManager {
     /// Checks that a restore can finish, and moves the snapshot to the volume's node. Returns whether the snapshot was on
     /// another node. A dry run leaves it there.
-    pub(super) async fn prepare_restore(&self, write: &Write, tenant: &Name, name: &Name, from: &Name) -> Result<bool> {
-        let ledger = &self.cluster.ledger;
+    pub async fn prepare_restore(&self, write: &Write, tenant: &Name, name: &Name, from: &Name) -> Result<bool> {
+        let ledger = self.cluster.ledger();
         ledger.linearizable().await?;
         let (target, source) = ledger.read(|state| state.check_restore((tenant, name), from, write.if_revision))?;
         let snapshot = ledger.read(|state| state.volume_by_name(tenant, from).cloned());
@@ -46,10 +45,10 @@ impl NodeBackend {
     /// Requests a node's report on the snapshot. Membership alone would miss a node that has only just died.
     async fn probe_for_restore(&self, node: NodeId, snapshot: &VolumeRecord) -> Result<Option<VolumeStatus>> {
         for _ in 0..PROBE_ATTEMPTS {
-            if node != self.cluster.me && liveness(&self.cluster, node).0 == Liveness::Down {
+            if node != self.cluster.me() && liveness(&self.cluster, node).0 == Liveness::Down {
                 break;
             }
-            let mut reports = status::query_all(&self.cluster, &self.hosting, [(node, vec![snapshot.id])].into()).await;
+            let mut reports = status::query_all(self, [(node, vec![snapshot.id])].into()).await;
             if let Some(mut report) = reports.remove(&node) {
                 return Ok(report.pop());
             }
@@ -65,14 +64,14 @@ impl NodeBackend {
     async fn transfer_snapshot(&self, write: &Write, snapshot: &VolumeRecord, to: NodeId) -> Result<()> {
         let scope = format!("snapshot transfer from epoch {} to {to}", snapshot.primary.map_or(0, |it| it.epoch));
         let request = IdempotentRequest::new(&scope, IdempotencyKey(snapshot.id.0), &[]);
-        let (context, record) = (self.context.clone(), snapshot.clone());
+        let (manager, record) = (self.shared(), snapshot.clone());
         let subject = ("move-volume", Some(&snapshot.tenant), snapshot.name.as_str());
-        let started = self.spawn_operation((write, Some(request)), subject, move |progress| async move {
+        let started = self.requests.spawn_operation((write, Some(request)), subject, move |progress| async move {
             progress.phase("sync", 100);
-            let result = move_volume(&context, &record, to).await;
+            let result = move_volume(&manager, &record, to).await;
             progress.finish(result);
         })?;
-        let operations = &self.context.operations;
+        let operations = self.requests.operations();
         let finished = || operations.get(started.id).filter(|view| view.state != OperationState::Running);
         let mut changes = operations.watch();
         let wait = async { while finished().is_none() && changes.changed().await.is_ok() {} };
@@ -85,7 +84,7 @@ impl NodeBackend {
             return Err(error.into());
         }
         // The transfer may have finished before this replica saw the snapshot's new primary.
-        self.cluster.ledger.linearizable().await?;
+        self.cluster.ledger().linearizable().await?;
         Ok(wait_settled(&self.cluster, snapshot).await?)
     }
 }

@@ -7,16 +7,16 @@ use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{ExternalSource, Name, VolumeRecord, volume_size};
 use fabric::seams::random_bytes;
 use raft_store::command::{Command, MountVolume, Outcome, VolumeCommand};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy};
-use smartnode_machines::volumes::copy_lag::{self, shortfall};
-use smartnode_machines::volumes::external;
-use smartnode_machines::volumes::sizes;
-use smartnode_machines::volumes::status::{self, VolumeStatus};
-use smartnode_member::liveness::liveness;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy};
+use smartnode_cluster::{find_node, liveness};
 
-use super::{NodeBackend, repair, retention, views};
+use super::{deletion_forecast, repair};
+use crate::copy_lag::{self, shortfall};
+use crate::manager::VolumeManager;
+use crate::status::{self, VolumeStatus};
+use crate::{external, sizes};
 
 /// The nodes that have a volume or a copy of it.
 fn nodes_of(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
@@ -51,7 +51,7 @@ fn copies(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(NodeId)
     nodes.into_iter().map(copy).collect()
 }
 
-impl NodeBackend {
+impl VolumeManager {
     /// Queries the nodes that store these volumes or their copies. Also returns the names of nodes that did not
     /// respond.
     async fn volume_reports(&self, volumes: &[VolumeRecord]) -> (NodeReports, Vec<Name>) {
@@ -63,25 +63,25 @@ impl NodeBackend {
         }
         let nodes: Vec<NodeId> = queries.keys().copied().collect();
         // Querying a dead node would only wait for the timeout.
-        queries.retain(|node, _| *node == self.cluster.me || liveness(&self.cluster, *node).0 != Liveness::Down);
-        let reports = status::query_all(&self.cluster, &self.hosting, queries).await;
+        queries.retain(|node, _| *node == self.cluster.me() || liveness(&self.cluster, *node).0 != Liveness::Down);
+        let reports = status::query_all(self, queries).await;
         let unreachable = nodes.into_iter().filter(|node| !reports.contains_key(node));
         let unreachable = unreachable.filter_map(|node| self.cluster.node_name(node).parse().ok()).collect();
         (reports, unreachable)
     }
 
-    pub(super) fn show_volume(&self, volume: &VolumeRecord, reports: &NodeReports) -> Volume {
+    pub fn show_volume(&self, volume: &VolumeRecord, reports: &NodeReports) -> Volume {
         let primary = volume
             .primary
             .and_then(|primary| reports.get(&primary.node)?.iter().find(|report| report.volume == volume.id));
-        let (machines, source) = self.cluster.ledger.read(|state| {
+        let (machines, source) = self.cluster.ledger().read(|state| {
             let machines = state.users_of(volume).iter().map(|user| user.name.to_string()).collect();
             let source = volume
                 .snapshot_of
                 .map(|id| state.volumes.get(&id).map_or_else(|| id.to_string(), |source| source.name.to_string()));
             (machines, source)
         });
-        let (now_ms, name_of) = (self.cluster.ledger.stamp_ms(), |node| self.cluster.node_name(node));
+        let (now_ms, name_of) = (self.cluster.ledger().stamp_ms(), |node| self.cluster.node_name(node));
         let short =
             primary.and_then(|report| shortfall(volume, (&report.copies, report.short_since_ms), now_ms, name_of));
         let problems =
@@ -92,8 +92,10 @@ impl NodeBackend {
             Some(ExternalSource::Nfs(export)) => (None, Some(export)),
             None => (None, None),
         };
-        let with_time =
-            |copy: VolumeCopy| VolumeCopy { as_of_ms: copy.as_of_ms.map(|ms| self.cluster.ledger.time_of(ms)), ..copy };
+        let with_time = |copy: VolumeCopy| VolumeCopy {
+            as_of_ms: copy.as_of_ms.map(|ms| self.cluster.ledger().time_of(ms)),
+            ..copy
+        };
         let host_node = host.as_ref().map(|(node, _)| *node);
         Volume {
             tenant: volume.tenant.to_string(),
@@ -107,8 +109,8 @@ impl NodeBackend {
             nfs,
             node: volume.primary.map(|primary| primary.node).or(host_node).map(|node| self.cluster.node_name(node)),
             ready: volume.primary.is_none_or(|primary| primary.settled),
-            lost: self.cluster.ledger.read(|state| state.is_lost(volume)),
-            damage: self.cluster.ledger.read(|state| repair::describe(state, volume)),
+            lost: self.cluster.ledger().read(|state| state.is_lost(volume)),
+            damage: self.cluster.ledger().read(|state| repair::describe(state, volume)),
             copies_wanted: volume.copies_wanted,
             every_ms: volume.interval_ms,
             copies: copies(volume, reports, |node| self.cluster.node_name(node)).into_iter().map(with_time).collect(),
@@ -128,7 +130,7 @@ impl NodeBackend {
     async fn write_volume(&self, write: &Write, request: VolumeCommand) -> Result<Option<Outcome>> {
         let command = Command::Volume(Box::new(request.clone()));
         if matches!(request, VolumeCommand::Restore { .. } | VolumeCommand::Group(_))
-            && self.replayed_outcome(write, &command)?.is_none()
+            && self.requests.replayed_outcome(write, &command)?.is_none()
         {
             let needs_transfer = match &request {
                 VolumeCommand::Restore { tenant, name, from, .. } => {
@@ -141,12 +143,12 @@ impl NodeBackend {
                 return Ok(None);
             }
         }
-        self.write(write, command).await.map(Some)
+        self.requests.write(write, command).await.map(Some)
     }
 
     /// Builds the record for a volume that is not in the ledger.
-    pub(super) fn new_volume_record(&self, tenant: &Name, name: &Name, new: &CreateVolume) -> VolumeRecord {
-        let key = (VolumeId(random_bytes(&*self.context.seams.entropy)), tenant.clone(), name.clone());
+    pub fn new_volume_record(&self, tenant: &Name, name: &Name, new: &CreateVolume) -> VolumeRecord {
+        let key = (VolumeId(random_bytes(&*self.cluster.seams().entropy)), tenant.clone(), name.clone());
         VolumeRecord::new(key, new.size_bytes, (new.copies, new.every_ms), self.cluster.now_ms())
     }
 
@@ -154,7 +156,7 @@ impl NodeBackend {
     async fn external_volume(&self, record: &mut VolumeRecord, new: &CreateVolume) -> Result<VolumeCommand> {
         let outside = match (&new.host_path, &new.node) {
             (Some(path), Some(node)) => {
-                ExternalSource::HostPath { node: views::find_node(&self.cluster, node)?.id, path: path.clone() }
+                ExternalSource::HostPath { node: find_node(&self.cluster, node)?.id, path: path.clone() }
             }
             _ => ExternalSource::Nfs(new.nfs.clone().unwrap_or_default()),
         };
@@ -162,9 +164,9 @@ impl NodeBackend {
         let mut request = MountVolume { id, tenant, name, external: outside };
         // Older nodes would not understand the RPC that checks the folder.
         let command = Command::Volume(Box::new(VolumeCommand::Mount(Box::new(request.clone()))));
-        self.cluster.ledger.read(|state| state.check_level(&command))?;
+        self.cluster.ledger().read(|state| state.check_level(&command))?;
         if let ExternalSource::HostPath { node, path } = &mut request.external {
-            *path = external::resolve_folder(&self.cluster, &self.hosting, *node, path).await?;
+            *path = external::resolve_folder(self, *node, path).await?;
         }
         (record.size_bytes, record.options.outside) = (0, Some(request.external.clone()));
         Ok(VolumeCommand::Mount(Box::new(request)))
@@ -172,27 +174,27 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl VolumeBackend for NodeBackend {
+impl VolumeBackend for VolumeManager {
     async fn list_volumes(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Volume>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let all = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let all = self.cluster.ledger().read(|state| {
             let all = state.volumes_of(tenant).map(|volume| (volume.name.to_string(), volume.clone()));
             all.collect::<Vec<_>>()
         });
-        let Page { items, more, staleness_ms, partial, .. } = self.page(query, all.into_iter());
+        let Page { items, more, staleness_ms, partial, .. } = self.requests.page(query, all.into_iter());
         let (reports, unreachable) = self.volume_reports(&items).await;
         let items = items.iter().map(|volume| self.show_volume(volume, &reports)).collect();
         Ok(Page { items, more, staleness_ms, unreachable, partial })
     }
 
     async fn volume(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Volume>> {
-        self.prepare_read(read).await?;
-        let found = self.cluster.ledger.read(|state| state.volume_by_name(tenant, name).cloned());
+        self.requests.prepare_read(read).await?;
+        let found = self.cluster.ledger().read(|state| state.volume_by_name(tenant, name).cloned());
         let volume = found.ok_or_else(|| Failure::not_found("volume", name))?;
-        let age = self.read_age();
+        let age = self.requests.read_age();
         let (reports, unreachable) = self.volume_reports(std::slice::from_ref(&volume)).await;
-        let on_delete = Some(retention::forecast(&self.cluster, &volume, &reports));
+        let on_delete = Some(deletion_forecast::forecast(&self.cluster, &volume, &reports));
         Ok(One {
             item: Volume { on_delete, ..self.show_volume(&volume, &reports) },
             staleness_ms: age.ms(),
@@ -202,7 +204,7 @@ impl VolumeBackend for NodeBackend {
 
     /// Changes a volume. Returns it as it is afterwards or, if it was deleted, as it was before.
     async fn change_volume(&self, write: &Write, tenant: &Name, name: &Name, change: VolumeChange) -> Result<Volume> {
-        let lookup = || self.cluster.ledger.read(|state| state.volume_by_name(tenant, name).cloned());
+        let lookup = || self.cluster.ledger().read(|state| state.volume_by_name(tenant, name).cloned());
         let (mut volume, revision) = (lookup(), write.if_revision);
         let grows = matches!(&change, VolumeChange::Update(update) if update.size_bytes.is_some()) && !write.dry_run;
         let command = match change {
@@ -225,20 +227,19 @@ impl VolumeBackend for NodeBackend {
                 tenant: tenant.clone(),
                 name: name.clone(),
                 accept_damage: request.accept_damage,
-                to: repair::source(&self.cluster, &self.hosting, volume.as_ref()).await,
+                to: repair::source(self, volume.as_ref()).await,
                 expected_revision: revision,
             },
             change => change_command(tenant.clone(), name.clone(), change, revision),
         };
         let outcome = self.write_volume(write, command).await?;
         if let Some(outcome) = outcome.filter(|_| !write.dry_run) {
-            volume = lookup().or(volume).map(|volume| self.cluster.ledger.as_written(&outcome, volume));
+            volume = lookup().or(volume).map(|volume| self.cluster.ledger().as_written(&outcome, volume));
         }
         // A repeated deletion finds no volume. It must not fail, since the first one has succeeded.
         let volume =
             volume.unwrap_or_else(|| self.new_volume_record(tenant, name, &CreateVolume::named(name.as_str())));
-        let present_bytes =
-            if grows { sizes::wait_for_growth(&self.cluster, &self.hosting, &volume).await } else { None };
+        let present_bytes = if grows { sizes::wait_for_growth(self, &volume).await } else { None };
         Ok(Volume { present_bytes, ..self.show_volume(&volume, &NodeReports::new()) })
     }
 }
@@ -275,15 +276,14 @@ mod tests {
     use fabric::model::{EpochOrigin, VolumeOptions, VolumePrimary};
 
     use super::*;
-    use smartnode_machines::volumes::copy_lag::{CopyStatus, Lag};
-    use smartnode_machines::volumes::status::VolumeStatusV1;
+    use crate::copy_lag::{CopyStatus, Lag};
+    use crate::status::VolumeStatusV1;
 
     #[test]
     fn copies_report_their_age_without_the_primary() {
         let node = |number: u8| NodeId([number; 32]);
-        let (begins, from) = (EpochOrigin::Empty, None);
-        let primary =
-            VolumePrimary { node: node(1), epoch: 2, origin: begins, from, settled: true, lost: false, since_ms: 0 };
+        let (origin, from) = (EpochOrigin::Empty, None);
+        let primary = VolumePrimary { node: node(1), epoch: 2, origin, from, settled: true, lost: false, since_ms: 0 };
         let volume = VolumeRecord {
             id: VolumeId([1; 16]),
             tenant: "default".parse().unwrap(),

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::Context;
+use crate::manager::VolumeManager;
 
 const HOOK_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How long a command's output is read after it exits.
@@ -68,18 +68,18 @@ impl Hooks {
     /// Fails if `before` or `work` fails.
     pub async fn around<T>(
         &self,
-        (context, volume): (&Context, &VolumeRecord),
+        (manager, volume): (&VolumeManager, &VolumeRecord),
         cancelled: &CancellationToken,
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<(T, Option<Refusal>), Refusal> {
         // If no machine writes to the volume, its content does not change, and the commands are not needed.
-        let machine = if self.is_empty() { None } else { writer_of(context, volume) };
+        let machine = if self.is_empty() { None } else { writer_of(manager, volume) };
         let Some(machine) = machine else { return Ok((work.await?, None)) };
         let prepared = tokio::select! {
             biased;
             () = cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was called off")),
-            hook_result = run(context, machine, &self.before) => {
-                hook_result.map_err(|why| hook_error("there is no backup: the command before it", &why))
+            hook_result = run(manager, machine, &self.before) => {
+                hook_result.map_err(|error| hook_error("there is no backup: the command before it", &error))
             }
         };
         let result = match prepared {
@@ -87,7 +87,7 @@ impl Hooks {
             Err(refusal) => Err(refusal),
         };
         let hook_result =
-            run(context, machine, &self.after).await.err().map(|why| hook_error("the command after it", &why));
+            run(manager, machine, &self.after).await.err().map(|error| hook_error("the command after it", &error));
         match (result, hook_result) {
             (Ok(result), hook_result) => Ok((result, hook_result)),
             (Err(refusal), None) => Err(refusal),
@@ -99,19 +99,32 @@ impl Hooks {
     }
 }
 
-fn hook_error(what: &str, why: &str) -> Refusal {
-    Refusal::new("command-failed", format!("{what} {why}"))
+/// `output` is empty, or a colon and the command's last output.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum HookError {
+    #[error("cannot run: {}", .0.message)]
+    Spawn(Refusal),
+    #[error("failed with exit code {code}{output}")]
+    Failed { code: i32, output: String },
+    #[error("did not tell how it ended: its machine ended under it")]
+    MachineExited,
+    #[error("took longer than {}, and was ended{output}", fabric::human::duration(*.limit))]
+    TimedOut { limit: Duration, output: String },
+}
+
+fn hook_error(prefix: &str, error: &HookError) -> Refusal {
+    Refusal::new("command-failed", format!("{prefix} {error}"))
 }
 
 /// The local machine that writes to a volume and is meant to run; the first by name if there are several.
-fn writer_of(context: &Context, volume: &VolumeRecord) -> Option<MachineId> {
+fn writer_of(manager: &VolumeManager, volume: &VolumeRecord) -> Option<MachineId> {
     let writes = |machine: &&MachineRecord| {
         machine.tenant == volume.tenant
             && machine.desired == Desired::Running
             && machine.spec.options.writes_to(Some(&volume.name))
     };
-    context.cluster.ledger.read(|state| {
-        let writers = state.machines_on(context.cluster.me).filter(writes);
+    manager.cluster.ledger().read(|state| {
+        let writers = state.machines_on(manager.cluster.me()).filter(writes);
         writers.min_by(|one, other| one.name.cmp(&other.name)).map(|machine| machine.id)
     })
 }
@@ -126,18 +139,18 @@ async fn read_tail(mut reader: impl AsyncRead + Unpin, output: &mut Vec<u8>) {
 }
 
 /// Runs a command to completion.
-async fn run(context: &Context, machine: MachineId, command: &[String]) -> Result<(), String> {
+async fn run(manager: &VolumeManager, machine: MachineId, command: &[String]) -> Result<(), HookError> {
     if command.is_empty() {
         return Ok(());
     }
     let process = ExecSpec { argv: command.to_vec(), ..ExecSpec::default() };
-    let session = context.hosting.runtime.open_session(machine, &Request::Exec(process)).await;
-    let session = session.map_err(|error| format!("cannot run: {}", Refusal::from(error).message))?;
+    let session = manager.agent.runtime().open_session(machine, &Request::Exec(process)).await;
+    let session = session.map_err(|error| HookError::Spawn(Refusal::from(error)))?;
     wait_for_exit(session.process, HOOK_TIMEOUT).await
 }
 
 /// Waits for a process, and kills it after `limit`.
-async fn wait_for_exit(process: ExecStream, limit: Duration) -> Result<(), String> {
+async fn wait_for_exit(process: ExecStream, limit: Duration) -> Result<(), HookError> {
     let ExecStream { stdin, stdout, stderr, mut exit } = process;
     drop(stdin);
     let (mut out, mut err, mut at_eof) = (Vec::new(), Vec::new(), false);
@@ -165,9 +178,9 @@ async fn wait_for_exit(process: ExecStream, limit: Duration) -> Result<(), Strin
     let output = if output.is_empty() { output } else { format!(": {output}") };
     match code {
         Ok(Ok(0)) => Ok(()),
-        Ok(Ok(code)) => Err(format!("failed with exit code {code}{output}")),
-        Ok(Err(_)) => Err("did not tell how it ended: its machine ended under it".to_owned()),
-        Err(_) => Err(format!("took longer than {}, and was ended{output}", fabric::human::duration(limit))),
+        Ok(Ok(code)) => Err(HookError::Failed { code, output }),
+        Ok(Err(_)) => Err(HookError::MachineExited),
+        Err(_) => Err(HookError::TimedOut { limit, output }),
     }
 }
 
@@ -180,7 +193,7 @@ mod tests {
     use super::*;
 
     /// Simulates a process with this output and exit code. Without a code, it never exits or closes its output.
-    async fn run_mock(stdout: &str, stderr: &str, code: Option<i32>) -> Result<(), String> {
+    async fn run_mock(stdout: &str, stderr: &str, code: Option<i32>) -> Result<(), HookError> {
         let (exit_tx, exit) = oneshot::channel();
         let (near, _far) = tokio::io::duplex(64);
         let text = |text: &str| Box::new(Cursor::new(text.as_bytes().to_vec()));
@@ -201,13 +214,16 @@ mod tests {
     async fn hook_failure_includes_the_last_output() {
         assert_eq!(run_mock("done", "", Some(0)).await, Ok(()));
         assert_eq!(
-            run_mock("", "psql: no\n server\n", Some(2)).await.unwrap_err(),
+            run_mock("", "psql: no\n server\n", Some(2)).await.unwrap_err().to_string(),
             "failed with exit code 2: psql: no; server"
         );
-        assert_eq!(run_mock("all is full", "", Some(1)).await.unwrap_err(), "failed with exit code 1: all is full");
-        let long = run_mock("", &"x".repeat(9_000), Some(1)).await.unwrap_err();
+        assert_eq!(
+            run_mock("all is full", "", Some(1)).await.unwrap_err().to_string(),
+            "failed with exit code 1: all is full"
+        );
+        let long = run_mock("", &"x".repeat(9_000), Some(1)).await.unwrap_err().to_string();
         assert!(long.len() < 400, "{long}");
-        let stuck = run_mock("", "waits", None).await.unwrap_err();
+        let stuck = run_mock("", "waits", None).await.unwrap_err().to_string();
         assert_eq!(stuck, "took longer than 30m 0s, and was ended: waits");
     }
 
@@ -221,7 +237,10 @@ mod tests {
             stderr: Box::new(Cursor::new(b"it is full".to_vec())),
             exit,
         };
-        assert_eq!(wait_for_exit(process, HOOK_TIMEOUT).await.unwrap_err(), "failed with exit code 3: it is full");
+        assert_eq!(
+            wait_for_exit(process, HOOK_TIMEOUT).await.unwrap_err().to_string(),
+            "failed with exit code 3: it is full"
+        );
     }
 
     #[test]

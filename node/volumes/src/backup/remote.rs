@@ -8,15 +8,14 @@ use fabric::rpc::{Kind, Refusal};
 use fabric::transport::{Class, Stream, StreamRequest};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::types::BackUpVolume;
+use smartnode_api_types::types::BackUpVolume;
 use smartnode_backup::places::StoredBackup;
-use smartnode_member::rpc;
-use smartnode_member::streams::{self, accept};
+use smartnode_cluster::streams::{self, accept};
+use smartnode_cluster::{Progress, Starting, rpc, started};
 use tokio::io::AsyncWriteExt;
 
 use super::create;
-use crate::context::{Context, Starting, started};
-use crate::operations::Progress;
+use crate::manager::VolumeManager;
 
 /// Requests a backup from a volume's primary and streams its progress.
 pub const BACKUP: Kind = 366;
@@ -58,23 +57,23 @@ fn to_result(created: Result<StoredBackup, Refusal>) -> Result<(), Refusal> {
 /// # Errors
 /// Fails if no backup was created or any requested step failed.
 pub async fn execute(
-    context: &Context,
+    manager: &VolumeManager,
     volume: &VolumeRecord,
     params: &BackUpVolume,
     progress: &Progress,
 ) -> Result<(), Refusal> {
     let primary = volume.primary.map(|primary| primary.node).unwrap_or_default();
-    if primary == context.cluster.me {
-        return to_result(create(context, volume.id, (params, true), progress).await);
+    if primary == manager.cluster.me() {
+        return to_result(create(manager, volume.id, (params, true), progress).await);
     }
     let json = serde_json::to_vec(params).map_err(|error| Refusal::internal(error.to_string()))?;
     let header = wire::encode(&BackupRequestV1 { volume: volume.id, json });
-    let mut stream = context.cluster.open(primary, Class::Bulk, BACKUP, header, OPEN_TIMEOUT).await?;
+    let mut stream = manager.cluster.open(primary, Class::Bulk, BACKUP, header, OPEN_TIMEOUT).await?;
     tokio::select! {
         biased;
         // The stream is dropped, and the other end stops the backup.
         () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was called off")),
-        followed = follow(&mut stream, progress) => followed.map_err(|refusal| context.cluster.with_node_names(refusal)),
+        followed = follow(&mut stream, progress) => followed.map_err(|refusal| manager.cluster.with_node_names(refusal)),
     }
 }
 
@@ -93,25 +92,25 @@ async fn follow(stream: &mut Stream, progress: &Progress) -> Result<(), Refusal>
 }
 
 /// Serves [`BACKUP`]: the volume is here.
-pub async fn serve(starting: Starting, request: StreamRequest) {
+pub async fn serve(starting: Starting<VolumeManager>, request: StreamRequest) {
     let prepared = async {
         rpc::require_voter(request.peer)?;
-        let context = started(&starting)?;
+        let manager = started(&starting)?;
         let BackupRequestV1 { volume, json } = rpc::read(&request.header)?;
         let unknown = |error: serde_json::Error| Refusal::new("garbled", error.to_string());
         let params: BackUpVolume = serde_json::from_slice(&json)
             .map_err(unknown)
             .map_err(|refusal| refusal.hint("do all nodes run one version?"))?;
-        let found = context.cluster.ledger.read(|state| state.volumes.get(&volume).cloned());
+        let found = manager.cluster.ledger().read(|state| state.volumes.get(&volume).cloned());
         let found = found.ok_or_else(|| Refusal::new("not-ready", "this node does not know the volume yet"))?;
-        let progress = context.operations.begin("backup", Some(found.tenant), found.name.as_str())?;
-        Ok::<_, Refusal>((context, volume, params, progress))
+        let progress = manager.requests.operations().begin("backup", Some(found.tenant), found.name.as_str())?;
+        Ok::<_, Refusal>((manager, volume, params, progress))
     };
     let prepared = prepared.await;
-    let Some((mut stream, (context, volume, params, progress))) = accept(request, prepared).await else { return };
-    let mut steps = context.operations.watch();
+    let Some((mut stream, (manager, volume, params, progress))) = accept(request, prepared).await else { return };
+    let mut steps = manager.requests.operations().watch();
     let result = {
-        let (backup, abandoned) = (create(&context, volume, (&params, true), &progress), stream.writer.abandoned());
+        let (backup, abandoned) = (create(&manager, volume, (&params, true), &progress), stream.writer.abandoned());
         tokio::pin!(backup, abandoned);
         loop {
             tokio::select! {

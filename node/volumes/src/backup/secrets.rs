@@ -10,14 +10,13 @@ use fabric::seams::Entropy;
 use fabric::{records, wire};
 use raft_store::state::encryption::BACKUPS_CONTEXT;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::types::BackupTarget;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_api_types::types::BackupTarget;
+use smartnode_cluster::{Cluster, Starting, rpc, started};
+use smartnode_secrets::derive_keys;
 use smartnode_storage::repository::seal;
 
 use super::hooks::Hooks;
-use crate::context::{Starting, started};
-use crate::secrets::keys::derive_keys;
+use crate::manager::VolumeManager;
 
 /// Requests a volume's backup secrets from a node with the CA key.
 pub const OPEN: Kind = 349;
@@ -62,7 +61,7 @@ enum Sealed {
 }
 
 fn keys(cluster: &Cluster) -> Vec<[u8; 32]> {
-    cluster.ledger.read(|state| derive_keys(state, BACKUPS_CONTEXT, &[]))
+    cluster.ledger().read(|state| derive_keys(state, BACKUPS_CONTEXT, &[]))
 }
 
 /// Encrypts a schedule's secrets for the ledger. `label` is the ID of its volume or cluster. Fails without the CA key.
@@ -129,20 +128,20 @@ pub async fn open(cluster: &Cluster, volume: &VolumeRecord) -> Result<ScheduleSe
 /// # Errors
 /// On any other node.
 pub fn open_cluster(cluster: &Cluster, plan: &BackupPlan) -> Result<ScheduleSecrets, Refusal> {
-    let json = open_local(cluster, &cluster.id.to_string(), plan)?;
+    let json = open_local(cluster, &cluster.id().to_string(), plan)?;
     parse(&json.ok_or_else(|| Refusal::new("not-ready", "this node has no key of the CA"))?)
 }
 
 /// Serves [`OPEN`], only to the volume's primary.
-pub async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let context = started(&starting)?;
+pub async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let manager = started(&starting)?;
     let TargetRequestV1 { volume } = rpc::read(&body)?;
     let not_ready = |message: &str| Refusal::new("not-ready", message);
-    let volume = context.cluster.ledger.read(|state| state.volumes.get(&volume).cloned());
+    let volume = manager.cluster.ledger().read(|state| state.volumes.get(&volume).cloned());
     let volume = volume.ok_or_else(|| not_ready("this node does not know the volume yet"))?;
-    if volume.primary.is_none_or(|home| home.node != peer.id) {
+    if volume.primary.is_none_or(|primary| primary.node != peer.id) {
         return Err(Refusal::new("denied", "only the node that has a volume is told where its backups go"));
     }
-    let json = open_local(&context.cluster, &volume.id.to_string(), plan_of(&volume)?)?;
+    let json = open_local(&manager.cluster, &volume.id.to_string(), plan_of(&volume)?)?;
     Ok(wire::encode(&TargetResponseV1 { json: json.ok_or_else(|| not_ready("this node has no key of the CA"))? }))
 }

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use fabric::ids::NodeId;
 use fabric::model::VolumeRecord;
 use raft_store::command::UNDELETE_LEVEL;
-use smartnode_api::types::DeletionForecast;
-use smartnode_machines::volumes::status::VolumeStatus;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::disk_space::reports_full;
+use smartnode_api_types::types::DeletionForecast;
+use smartnode_cluster::Cluster;
+use smartnode_cluster::disk_space::reports_full;
+
+use crate::status::VolumeStatus;
 
 /// Why a node may not retain its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub fn forecast(
     volume: &VolumeRecord,
     reports: &BTreeMap<NodeId, Vec<VolumeStatus>>,
 ) -> DeletionForecast {
-    let (holders, level) = cluster.ledger.read(|state| (state.good_nodes(volume), state.settings.feature_level));
+    let (holders, level) = cluster.ledger().read(|state| (state.good_nodes(volume), state.settings.feature_level));
     let Some(primary) = volume.primary.filter(|_| !holders.is_empty()).map(|it| it.node) else {
         let message = match volume.options.outside {
             Some(_) => "The files are not deleted",

@@ -15,13 +15,10 @@ use fabric::{records, wire};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Purpose, State};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::address::reports_unreachable;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::disk_space;
-use smartnode_member::owners::is_absent;
-use smartnode_member::schedule::inventory::image_fit;
+use smartnode_cluster::{Cluster, disk_space, is_absent, reports_unreachable};
+use smartnode_scheduler::image_fit;
 
-use super::copy_lag::{NODE_DOWN, lag_tolerance_ms};
+use crate::copy_lag::{NODE_DOWN, lag_tolerance_ms};
 
 /// Requests the nodes for a volume's copies from a voter, since workers have no records of other nodes.
 pub const HOLDERS: Kind = 348;
@@ -132,7 +129,7 @@ pub fn choose(volumes: &[VolumeRecord], mut candidates: Vec<CopyCandidate>) -> V
 }
 
 /// The nodes to sync: the chosen ones and, until all of those have a copy, other nodes whose copies keep up.
-pub(crate) fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
+pub fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let has_copy = |node: &NodeId| volume.copies.iter().any(|copy| copy.node == *node);
     let are_complete = chosen.iter().all(has_copy);
     let others = volume.copies.iter().map(|copy| copy.node);
@@ -167,8 +164,8 @@ pub async fn select(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<No
         return Ok(Vec::new());
     }
     // A spare's replica may lack recent cordons and dedications.
-    if cluster.role == Role::Worker || cluster.ledger.status().role == RaftRole::Spare {
-        let request = match cluster.ledger.read(|state| state.settings.feature_level >= UNFIT_LEVEL) {
+    if cluster.role() == Role::Worker || cluster.ledger().status().role == RaftRole::Spare {
+        let request = match cluster.ledger().read(|state| state.settings.feature_level >= UNFIT_LEVEL) {
             true => wire::encode(&HoldersRequestV2 { volume: volume.id, unfit: unfit.into_iter().collect() }),
             false => wire::encode(&HoldersRequestV1 { volume: volume.id }),
         };
@@ -179,28 +176,28 @@ pub async fn select(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<No
 
 /// Like [`select`], but always decides from this node's ledger replica.
 pub fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    let volumes = cluster.ledger.read(|state| volume_group(state, volume));
+    let volumes = cluster.ledger().read(|state| volume_group(state, volume));
     choose(&volumes, candidates(cluster, &volumes, unfit))
 }
 
 /// Whether a copy should move now, rather than at the next interval, which may be a day away.
-pub(super) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {
+pub fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {
     let mut on_members = volume.copies.iter().filter(|copy| state.nodes.contains_key(&copy.node));
     on_members.any(|copy| state.eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err())
 }
 
 /// Milliseconds since a node became suspect or down; `None` while it is alive.
 fn downtime_ms(cluster: &Cluster, node: NodeId) -> Option<u64> {
-    match cluster.membership.members().borrow().get(&node) {
-        _ if node == cluster.me => None,
+    match cluster.membership().members().borrow().get(&node) {
+        _ if node == cluster.me() => None,
         Some(member) => (member.state != Alive).then(|| cluster.now_ms().abs_diff(member.since_ms)),
-        None => Some(cluster.started.elapsed().as_millis() as u64),
+        None => Some(cluster.started().elapsed().as_millis() as u64),
     }
 }
 
 /// Fails at once for a node that is down, so that its copy does not delay updates of the other copies.
-pub(super) fn check_up(cluster: &Cluster, node: NodeId) -> Result<(), Refusal> {
-    match cluster.membership.active().contains_key(&node) {
+pub fn check_up(cluster: &Cluster, node: NodeId) -> Result<(), Refusal> {
+    match cluster.membership().active().contains_key(&node) {
         true => Ok(()),
         false => Err(Refusal::new(NODE_DOWN, "the node is down")),
     }
@@ -216,12 +213,12 @@ fn keeps_copies(volumes: &[VolumeRecord], node: NodeId, downtime_ms: u64, is_ann
 /// excluded, since they do not see volumes of other nodes.
 fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<NodeId>) -> Vec<CopyCandidate> {
     let Some(first) = volumes.iter().min_by_key(|volume| volume.id) else { return Vec::new() };
-    let (gossiped, supplements) = (cluster.gossip_states(), cluster.gossip.supplements());
-    let now_ms = cluster.ledger.time().as_millis() as u64;
-    let nodes: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
+    let (gossiped, supplements) = (cluster.gossip_states(), cluster.gossip().supplements());
+    let now_ms = cluster.ledger().time().as_millis() as u64;
+    let nodes: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
     let down: BTreeMap<NodeId, u64> =
         nodes.into_iter().filter_map(|node| Some((node, downtime_ms(cluster, node)?))).collect();
-    cluster.ledger.read(|state| {
+    cluster.ledger().read(|state| {
         let needed = state.settings.feature_level;
         let users: Vec<&MachineRecord> = volumes.iter().flat_map(|volume| state.users_of(volume)).collect();
         let former: BTreeSet<&str> =
@@ -268,7 +265,7 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
 mod tests {
     use fabric::model::{EpochOrigin, ExternalSource, VolumeCopy, VolumeOptions, VolumePrimary};
     use raft_store::snapshot::{CaKeys, from_records, to_records};
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     use super::*;
 
@@ -286,8 +283,8 @@ mod tests {
 
     fn volume(copies_wanted: u32, copies: &[u8]) -> VolumeRecord {
         let node = NodeId([1; 32]);
-        let (begins, from) = (EpochOrigin::Empty, None);
-        let primary = VolumePrimary { node, epoch: 1, origin: begins, from, settled: true, lost: false, since_ms: 0 };
+        let (origin, from) = (EpochOrigin::Empty, None);
+        let primary = VolumePrimary { node, epoch: 1, origin, from, settled: true, lost: false, since_ms: 0 };
         VolumeRecord {
             id: VolumeId([1; 16]),
             tenant: "default".parse().unwrap(),

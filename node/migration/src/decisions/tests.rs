@@ -1,6 +1,6 @@
 use fabric::ids::MachineId;
 use fabric::model::{MachineState, MoveV1, Placement};
-use smartnode_member::fixtures;
+use smartnode_cluster::fixtures;
 use smartnode_runtime::Observed;
 
 use super::*;
@@ -44,7 +44,7 @@ fn only_a_switch_of_the_source_moves_a_machine_away() {
 
 #[test]
 fn disk_is_located_at_each_stage_of_a_move() {
-    let marker = marker::MarkerV1 { machine: fabric::ids::MachineId([9; 16]), id: MOVE, epoch: 4 };
+    let marker = MarkerV1 { machine: fabric::ids::MachineId([9; 16]), id: MOVE, epoch: 4 };
     assert_eq!(locate_disk(Some(&marker), true, None, 5), DiskLocation::Staged);
     assert_eq!(locate_disk(Some(&marker), true, Some(2), 5), DiskLocation::Staged, "beside an old copy");
     assert_eq!(locate_disk(Some(&marker), true, Some(5), 5), DiskLocation::Staged, "cut short while it was adopted");
@@ -58,7 +58,7 @@ fn disk_is_located_at_each_stage_of_a_move() {
     assert_eq!(locate_disk(None, false, None, 5), DiskLocation::Lost);
     assert_eq!(locate_disk(None, false, Some(4), 6), DiskLocation::InPlace, "back at the source");
     assert_eq!(
-        locate_disk(Some(&marker::MarkerV1 { epoch: 1, ..marker }), true, Some(4), 6),
+        locate_disk(Some(&MarkerV1 { epoch: 1, ..marker }), true, Some(4), 6),
         DiskLocation::InPlace,
         "a note of long ago"
     );
@@ -72,18 +72,18 @@ fn disk_from_an_earlier_epoch_is_stale() {
     let stopped = fixtures::observed(fixtures::status(id, MachineState::Stopped));
     let copy = |epoch| Observed { image: Some(fabric::ids::Digest([7; 32])), epoch, ..stopped.clone() };
     let now = fixtures::placed(ME, 4);
-    assert!(driver::has_stale_disk(&[copy(3)], id, &now));
-    assert!(!driver::has_stale_disk(&[copy(4)], id, &now) && !driver::has_stale_disk(&[], id, &now));
-    assert!(!driver::has_stale_disk(&[copy(3)], MachineId([8; 16]), &now), "another machine's");
+    assert!(has_stale_disk(&[copy(3)], id, &now));
+    assert!(!has_stale_disk(&[copy(4)], id, &now) && !has_stale_disk(&[], id, &now));
+    assert!(!has_stale_disk(&[copy(3)], MachineId([8; 16]), &now), "another machine's");
     // Without a launch record the epoch is unknown, so the placement's confirmation decides.
     let damaged = Observed { image: None, ..copy(0) };
-    assert!(!driver::has_stale_disk(std::slice::from_ref(&damaged), id, &now));
-    assert!(driver::has_stale_disk(&[damaged], id, &Placement { confirmed: false, ..now }));
+    assert!(!has_stale_disk(std::slice::from_ref(&damaged), id, &now));
+    assert!(has_stale_disk(&[damaged], id, &Placement { confirmed: false, ..now }));
 }
 
 #[test]
 fn reservation_with_a_marker_is_not_stale() {
-    let marker = |number| marker::MarkerV1 { machine: fabric::ids::MachineId([number; 16]), id: MOVE, epoch: 4 };
+    let marker = |number| MarkerV1 { machine: fabric::ids::MachineId([number; 16]), id: MOVE, epoch: 4 };
     assert_eq!(stale_reservations(vec![marker(1), marker(2)], &[marker(2)]), [marker(1)]);
     assert_eq!(stale_reservations(vec![marker(1)], &[]), [marker(1)]);
 }

@@ -1,0 +1,4 @@
+//! Implements the admin API for moves, drains and node changes.
+
+mod node_admin;
+mod operations;

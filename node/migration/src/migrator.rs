@@ -1,0 +1,50 @@
+//! The handle of this package. Its methods are in the modules of their subjects.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use smartnode_agent::Agent;
+use smartnode_cluster::{Cluster, Requests};
+use smartnode_images::ImageService;
+use smartnode_volumes::VolumeManager;
+
+/// Moves machines between nodes, and drains and balances nodes.
+pub struct Migrator {
+    pub(crate) cluster: Cluster,
+    pub(crate) requests: Requests,
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) volumes: Arc<VolumeManager>,
+    pub(crate) images: Arc<ImageService>,
+    pub(crate) purge_on_exit: OnceLock<bool>,
+    this: Weak<Self>,
+}
+
+fabric::declare_send_sync!(Migrator);
+
+impl Migrator {
+    pub fn new(
+        requests: Requests,
+        agent: Arc<Agent>,
+        volumes: Arc<VolumeManager>,
+        images: Arc<ImageService>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Migrator {
+            cluster: requests.cluster().clone(),
+            requests,
+            agent,
+            volumes,
+            images,
+            purge_on_exit: OnceLock::new(),
+            this: this.clone(),
+        })
+    }
+
+    /// Whether the daemon deletes its data when it exits. `None` until this node has left its cluster.
+    pub fn purge_on_exit(&self) -> Option<bool> {
+        self.purge_on_exit.get().copied()
+    }
+
+    /// A strong reference, for work that outlives a request.
+    pub(crate) fn shared(&self) -> Arc<Self> {
+        self.this.upgrade().expect("only created inside an Arc")
+    }
+}

@@ -1,0 +1,27 @@
+//! The migrator's background tasks and peer request handlers.
+
+use std::sync::Arc;
+
+use fabric::rpc::{BoxFuture, Router};
+use fabric::transport::StreamRouter;
+use smartnode_cluster::Starting;
+use smartnode_cluster::rpc::{LAYER, MEMORY, MOVE};
+
+use crate::migrator::Migrator;
+use crate::{balancing, destination, driver, incoming, live_incoming};
+
+impl Migrator {
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        vec![Box::pin(balancing::run(self.clone())), Box::pin(driver::clear_reservations(self.clone()))]
+    }
+}
+
+pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<Migrator>) {
+    destination::register(router, starting);
+    let handle = starting.clone();
+    streams.on(LAYER, move |request| incoming::serve(handle.clone(), request));
+    let handle = starting.clone();
+    streams.on(MEMORY, move |request| live_incoming::serve(handle.clone(), request));
+    let handle = starting.clone();
+    streams.on(MOVE, move |request| driver::serve(handle.clone(), request));
+}

@@ -1,0 +1,26 @@
+//! The volume steps that the agent runs when it starts a machine or runs out of disk space.
+
+use async_trait::async_trait;
+use fabric::events::NewEvent;
+use fabric::model::{MachineRecord, MachineSpec};
+use fabric::rpc::Refusal;
+use smartnode_agent::VolumeHooks;
+use smartnode_storage::volumes::AttachedVolume;
+
+use crate::manager::VolumeManager;
+use crate::{prepare, retained};
+
+#[async_trait]
+impl VolumeHooks for VolumeManager {
+    async fn activate(&self, record: &MachineRecord) -> Result<(), Refusal> {
+        prepare::activate(self, record).await
+    }
+
+    async fn attach(&self, record: &MachineRecord, spec: &mut MachineSpec) -> Result<Vec<AttachedVolume>, Refusal> {
+        prepare::attach(self, record, spec).await
+    }
+
+    async fn evict_oldest(&self) -> Option<NewEvent> {
+        retained::evict_oldest(self).await
+    }
+}

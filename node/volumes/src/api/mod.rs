@@ -1,0 +1,9 @@
+//! Implements the admin API for volumes, backups and retained data.
+
+mod backups;
+mod deletion_forecast;
+mod group_snapshots;
+mod repair;
+mod retained;
+mod snapshot_restore;
+mod volumes;
