@@ -22,7 +22,8 @@ use crate::types::{
 
 /// List a tenant's members by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/members", tag = "access",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::TenantMember>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::TenantMember>))))]
 pub async fn list_members(
     State(shared): State<Shared>,
     read: Read,
@@ -131,7 +132,8 @@ pub async fn revoke_token(
 }
 
 /// Show the caller's role, tenant and token.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access", responses((status = 200, body = schema::WhoAmI))))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access",
+    responses((status = 200, body = schema::WhoAmI))))]
 pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> ApiResult<Json<WhoAmI>> {
     let token = match read.caller.token {
         Some(id) => Some(shared.backends.access.api_token(&read, id).await?.item),

@@ -16,7 +16,8 @@ use crate::types::*;
 
 /// List a tenant's apps by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps", tag = "apps",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::App>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::App>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -55,9 +56,11 @@ async fn change(
 /// Deploy a new version of an app.
 ///
 /// If it does not start, the operation fails with its last output and the previous version keeps running.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = schema::PutApp,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
+    request_body = schema::PutApp,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
@@ -72,7 +75,8 @@ pub async fn put(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/apps/{name}/rollback", tag = "apps",
     request_body = schema::RollBackApp,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
@@ -87,7 +91,8 @@ pub async fn roll_back(
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/traffic", tag = "apps",
     request_body = schema::AppTraffic,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn traffic(
     State(shared): State<Shared>,
     write: Write,
@@ -102,7 +107,8 @@ pub async fn traffic(
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/schedules", tag = "apps",
     request_body = schema::AppSchedules,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn schedules(
     State(shared): State<Shared>,
     write: Write,
@@ -117,7 +123,8 @@ pub async fn schedules(
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
     request_body = schema::SetSecret,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn set_secret(
     State(shared): State<Shared>,
     write: Write,
@@ -131,7 +138,8 @@ pub async fn set_secret(
 /// Delete an app secret. The app's instances are replaced.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn delete_secret(
     State(shared): State<Shared>,
     write: Write,
@@ -144,7 +152,8 @@ pub async fn delete_secret(
 /// Delete an app with all its versions. Its key-value store and database are not deleted.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
@@ -161,7 +170,8 @@ pub async fn delete(
         ("since" = Option<String>, Query, description = "No lines from before, as for the log of a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine,
+        content_type = "application/x-ndjson"))))]
 pub async fn logs(
     State(shared): State<Shared>,
     read: Read,

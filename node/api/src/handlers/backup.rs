@@ -25,7 +25,8 @@ use crate::types::{BackUpCluster, CreateBackup, RecoverLedger, Recovery, VolumeB
 /// Recover from this node's copy of the ledger after a majority of voters is permanently lost. Machines keep running.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = schema::RecoverLedger,
     params(WriteParams),
-    responses((status = 200, body = schema::Recovery), (status = 403, body = schema::Problem), (status = 404, body = schema::Problem),
+    responses((status = 200, body = schema::Recovery), (status = 403, body = schema::Problem),
+        (status = 404, body = schema::Problem),
         (status = 409, description = "A majority may be there, or another node has to do it", body = schema::Problem))))]
 pub async fn recover(
     State(shared): State<Shared>,
@@ -62,7 +63,8 @@ pub async fn backup(
 /// Set or remove the cluster backup schedule. Operators only.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/backup", tag = "cluster", request_body = schema::BackUpCluster,
     params(WriteParams),
-    responses((status = 200, body = schema::VolumeBackups), (status = 204, description = "There is no schedule any more"),
+    responses((status = 200, body = schema::VolumeBackups),
+        (status = 204, description = "There is no schedule any more"),
         (status = 403, body = schema::Problem))))]
 pub async fn schedule(
     State(shared): State<Shared>,

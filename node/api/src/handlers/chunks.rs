@@ -59,7 +59,8 @@ pub async fn put(
 /// Create an image from an archive that was uploaded as chunks.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/import", tag = "images",
     request_body = schema::Chunks,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 201, body = schema::Image))))]
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 201, body = schema::Image))))]
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,

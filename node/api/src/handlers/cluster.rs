@@ -46,7 +46,8 @@ pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> ApiResult
 }
 
 /// Get the version of the running binary.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster", responses((status = 200, body = schema::Version))))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster",
+    responses((status = 200, body = schema::Version))))]
 pub async fn version(_: Params) -> Json<Version> {
     Json(Version::current())
 }

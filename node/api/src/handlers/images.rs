@@ -62,7 +62,8 @@ pub async fn list(
 }
 
 /// Pack files from this node's host into an image. Operators only, since it reads host files.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images", request_body = schema::CreateImage,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images",
+    request_body = schema::CreateImage,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = schema::Image))))]
 pub async fn create(

@@ -16,7 +16,8 @@ use crate::types::{Certificate, Domain, List, PutCertificate};
 
 /// List the domains that route to a tenant's machines, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Domain>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Domain>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -30,7 +31,8 @@ pub async fn list(
 
 /// List a tenant's certificates by domain, without their keys.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Certificate>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Certificate>))))]
 pub async fn list_certificates(
     State(shared): State<Shared>,
     read: Read,

@@ -25,7 +25,8 @@ fn tagged(view: MachineView) -> Tagged<Machine> {
 
 /// List a tenant's machines by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines", tag = "machines",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Machine>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Machine>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -64,7 +65,8 @@ pub async fn create(
 /// Get a machine. With `wait`, wait until it reaches that state (204 for `gone`).
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::Machine>), (status = 204, description = "Gone, as wanted"),
+    responses((status = 200, body = schema::ItemResponse<schema::Machine>),
+        (status = 204, description = "Gone, as wanted"),
         (status = 409, description = "It will not get there", body = schema::Problem),
         (status = 504, description = "Not yet", body = schema::Problem))))]
 pub async fn inspect(

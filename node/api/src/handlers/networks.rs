@@ -18,7 +18,8 @@ use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network
 
 /// List a tenant's networks by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Network>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Network>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,

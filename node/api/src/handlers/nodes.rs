@@ -42,7 +42,8 @@ pub async fn inspect(
 
 /// Set a node's zone or labels. The node cannot override them afterwards.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/nodes/{node}", tag = "nodes", request_body = schema::UpdateNode,
-    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
+    params(WriteParams, ("node" = String, Path)),
+    responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,

@@ -16,7 +16,8 @@ use crate::types::*;
 
 /// List a tenant's projects by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects", tag = "projects",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Project>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Project>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -60,7 +61,8 @@ async fn change(
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     request_body = schema::PutProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
@@ -75,7 +77,8 @@ pub async fn put(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/rollback", tag = "projects",
     request_body = schema::RollBackProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
@@ -90,7 +93,8 @@ pub async fn roll_back(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/down", tag = "projects",
     request_body = schema::DownProject,
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn down(
     State(shared): State<Shared>,
     write: Write,
@@ -104,7 +108,8 @@ pub async fn down(
 /// Take a project down and keep its volumes.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation), (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
+    responses((status = 202, body = schema::Operation),
+        (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
@@ -121,7 +126,8 @@ pub async fn delete(
         ("since" = Option<String>, Query, description = "No lines from before, as for the log of a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine,
+        content_type = "application/x-ndjson"))))]
 pub async fn logs(
     State(shared): State<Shared>,
     read: Read,

@@ -19,7 +19,8 @@ use crate::types::{
 
 /// List a tenant's VPN clients by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::VpnClient>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::VpnClient>))))]
 pub async fn list_clients(
     State(shared): State<Shared>,
     read: Read,

@@ -17,7 +17,8 @@ use crate::types::{ItemResponse, List, RotatedSecrets, Secret, SetSecret};
 
 /// List a tenant's secrets by name, without their values.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Secret>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Secret>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,

@@ -22,7 +22,8 @@ use crate::waiting::Waiter;
 
 /// List a tenant's services by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Service>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Service>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,

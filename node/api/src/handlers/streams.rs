@@ -65,7 +65,8 @@ struct UpgradeParams {
         ("tenant" = Option<String>, Query, description = "Only events of this tenant and those below it"),
         ("Last-Event-ID" = Option<String>, Header, description = "The same as `since`, as browsers send it")),
     responses(
-        (status = 200, description = "Each has an `Event` as data", body = schema::Event, content_type = "text/event-stream"),
+        (status = 200, description = "Each has an `Event` as data", body = schema::Event,
+        content_type = "text/event-stream"),
         (status = 410, description = "The cursor is too old", body = schema::Problem))))]
 pub async fn events(
     State(shared): State<Shared>,
@@ -147,7 +148,8 @@ fn with_node_name(cluster: &dyn ClusterBackend, mut event: Event) -> Event {
         ("until" = Option<String>, Query, description = "No lines from this moment on, written like `since`"),
         ("follow" = Option<bool>, Query,
             description = "Go on with new lines, also after restarts and moves, until the machine is to be down")),
-    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine,
+        content_type = "application/x-ndjson"))))]
 pub async fn logs(
     State(shared): State<Shared>,
     read: Read,
@@ -167,7 +169,8 @@ pub async fn logs(
         ("since" = Option<String>, Query, description = "No lines from before, as for a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = schema::LogLine, content_type = "application/x-ndjson"))))]
+    responses((status = 200, description = "One a line", body = schema::LogLine,
+        content_type = "application/x-ndjson"))))]
 pub async fn service_logs(
     State(shared): State<Shared>,
     read: Read,

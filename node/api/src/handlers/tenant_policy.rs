@@ -32,7 +32,8 @@ fn parse_host(text: &str) -> Result<String> {
 /// List the domains that a tenant owns, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/owned-domains", tag = "domains",
     operation_id = "owned",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::OwnedDomain>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::OwnedDomain>))))]
 pub async fn list_domains(
     State(shared): State<Shared>,
     read: Read,

@@ -87,7 +87,8 @@ pub async fn create(
 }
 
 /// Change a tenant's limits, ports or reach. Existing resources that exceed them keep running.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = schema::UpdateTenant,
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants",
+    request_body = schema::UpdateTenant,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::Tenant))))]
 pub async fn update(
     State(shared): State<Shared>,

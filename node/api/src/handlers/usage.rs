@@ -52,7 +52,8 @@ pub async fn set_prices(
 }
 
 /// Set a tenant's budget. A tenant cannot change a budget set by a parent tenant or an operator.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage", request_body = schema::SetBudget,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage",
+    request_body = schema::SetBudget,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::SetBudget))))]
 pub async fn set_budget(
     State(shared): State<Shared>,

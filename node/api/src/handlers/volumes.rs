@@ -29,7 +29,8 @@ const CONTENT_BYTES_MAX: u64 = 16 << 40;
 
 /// List a tenant's volumes and snapshots by name, with the age of their copies.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes", tag = "volumes",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::List<schema::Volume>))))]
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::Volume>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -42,7 +43,8 @@ pub async fn list(
 }
 
 /// Create a volume, snapshot or clone. Only operators may create host directory and NFS volumes.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes", tag = "volumes", request_body = schema::CreateVolume,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes", tag = "volumes",
+    request_body = schema::CreateVolume,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = schema::Volume))))]
 pub async fn create(
