@@ -10,42 +10,43 @@ use fabric::model::{
 };
 use raft_store::command::{Command, ServiceCommand};
 use raft_store::state::State;
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{MachineState, ServiceMachine, ServiceMetric, ServiceView, decimal};
-use smartnode_machines::observed::observe;
+use smartnode_agent::check_new_image;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{MachineState, ServiceMachine, ServiceMetric, ServiceView, decimal};
+use smartnode_images::image_reference;
 use smartnode_settings::cron;
-use smartnode_tend::services::driver::blocked_replacements;
-use smartnode_tend::services::metric::MetricTotal;
-use smartnode_tend::services::{Condition, condition_of, every_node_count};
 
-use super::{NodeBackend, views};
+use crate::decide::{Condition, condition_of, every_node_count};
+use crate::driver::blocked_replacements;
+use crate::handle::ServiceController;
+use crate::metric::MetricTotal;
 
 /// Maximum machines whose status is polled for one response.
 const POLLED_MAX: usize = 10_000;
 
-impl NodeBackend {
+impl ServiceController {
     fn service_record(&self, tenant: &Name, name: &Name) -> Result<ServiceRecord> {
-        let found = self.cluster.ledger.read(|state| state.service(tenant, name).cloned());
+        let found = self.cluster.ledger().read(|state| state.service(tenant, name).cloned());
         found.ok_or_else(|| Failure::not_found("service", name))
     }
 
     /// The statuses of the services' machines, and the names of owners that did not respond.
     async fn statuses_of(&self, services: &[ServiceRecord]) -> (BTreeMap<MachineId, MachineStatus>, Vec<Name>) {
-        let machines: Vec<MachineRecord> = self.cluster.ledger.read(|state| {
+        let machines: Vec<MachineRecord> = self.cluster.ledger().read(|state| {
             let members = services.iter().flat_map(|service| service.members.keys());
             members.filter_map(|id| state.machines.get(id)).take(POLLED_MAX).cloned().collect()
         });
-        let found = observe(&self.cluster, &self.hosting, &machines).await;
+        let found = self.agent.observe(&machines).await;
         (found.statuses, found.unreachable)
     }
 
     /// The quota or limit that will keep a service from getting all its replicas.
     fn exceeded_limit(&self, write: &Write, service: &ServiceRecord) -> Option<String> {
-        let token = self.actor(&write.caller).ok().filter(|_| service.spec.job.is_none())?.tenant;
+        let token = self.requests.actor(&write.caller).ok().filter(|_| service.spec.job.is_none())?.tenant;
         let wanted = [(service.name.clone(), ServiceSpec { replicas: service.replicas(), ..service.spec.clone() })];
         let checked =
-            self.cluster.ledger.read(|state| state.check_demand(&service.tenant, token.as_ref(), &wanted, &[]));
+            self.cluster.ledger().read(|state| state.check_demand(&service.tenant, token.as_ref(), &wanted, &[]));
         checked.err().map(|refusal| refusal.message)
     }
 
@@ -53,8 +54,8 @@ impl NodeBackend {
         if let Some(refusal) = blocked_replacements(&self.cluster, &record).into_values().next() {
             record.wait_reason.get_or_insert(refusal.message);
         }
-        let now_ms = self.cluster.ledger.time().as_millis() as u64;
-        self.cluster.ledger.read(|state| {
+        let now_ms = self.cluster.ledger().time().as_millis() as u64;
+        self.cluster.ledger().read(|state| {
             let nodes: BTreeMap<_, _> = state.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
             let machine = |id: &MachineId| {
                 let (machine, member) = (state.machines.get(id)?, record.members.get(id)?);
@@ -86,7 +87,7 @@ impl NodeBackend {
                 (None, true) => every_node_count(state, &record, now_ms) as u32,
                 (None, false) => record.replicas(),
             };
-            let image_reference = views::image_reference(state, &record.tenant, &record.spec.machine.image);
+            let image_reference = image_reference(state, &record.tenant, &record.spec.machine.image);
             // Without statuses the owners were not polled, so the metric is unknown.
             let metric = record.spec.options.metric.as_ref().filter(|_| !statuses.is_empty()).map(|metric| {
                 let members = record.members.keys().filter_map(|id| state.machines.get(id));
@@ -101,7 +102,7 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl ServiceBackend for NodeBackend {
+impl ServiceBackend for ServiceController {
     async fn create_service(
         &self,
         write: &Write,
@@ -110,27 +111,29 @@ impl ServiceBackend for NodeBackend {
         spec: ServiceSpec,
     ) -> Result<ServiceView> {
         check_schedule(&spec)?;
-        self.check_protections(tenant, None, &spec.machine)?;
-        let machine = self.with_default_network(write, tenant, &spec.machine).await?;
+        self.tenancy.check_protections(tenant, None, &spec.machine)?;
+        let machine = self.tenancy.with_default_network(write, tenant, &spec.machine).await?;
         let request = ServiceSpecUpdate { spec: ServiceSpec { machine, ..spec }, pull: false };
         let action = Box::new(ServiceCommand::Create(Box::new(request.clone())));
-        let outcome =
-            self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), command: action }).await?;
+        let outcome = self
+            .requests
+            .write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), command: action })
+            .await?;
         let record = self.service_record(tenant, name).unwrap_or_else(|_| {
             // After a dry run the ledger has no record of the service.
-            let image = self.digest_of(tenant, &request.spec.machine.image);
+            let image = self.requests.digest_of(tenant, &request.spec.machine.image);
             ServiceRecord::new((tenant.clone(), name.clone()), request.spec, image, self.cluster.now_ms())
         });
-        let mut record = self.cluster.ledger.as_written(&outcome, record);
+        let mut record = self.cluster.ledger().as_written(&outcome, record);
         record.wait_reason = self.exceeded_limit(write, &record);
         Ok(self.service_view(record, &BTreeMap::new()))
     }
 
     async fn list_services(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<ServiceView>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let age = self.read_age();
-        let records: Vec<ServiceRecord> = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let age = self.requests.read_age();
+        let records: Vec<ServiceRecord> = self.cluster.ledger().read(|state| {
             let wanted = |service: &&ServiceRecord| {
                 query.is_after_cursor(service.name.as_str()) && query.matches_labels(&service.spec.machine.labels)
             };
@@ -138,15 +141,15 @@ impl ServiceBackend for NodeBackend {
         });
         let (statuses, unreachable) = self.statuses_of(&records).await;
         let views = records.into_iter().map(|record| (record.name.to_string(), self.service_view(record, &statuses)));
-        Ok(Page { unreachable, staleness_ms: age.ms(), ..self.page(query, views) })
+        Ok(Page { unreachable, staleness_ms: age.ms(), ..self.requests.page(query, views) })
     }
 
     async fn service(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<ServiceView>> {
-        self.prepare_read(read).await?;
+        self.requests.prepare_read(read).await?;
         let record = self.service_record(tenant, name)?;
-        let age = self.read_age();
+        let age = self.requests.read_age();
         let (statuses, unreachable) = self.statuses_of(std::slice::from_ref(&record)).await;
-        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(self.service_view(record, &statuses)) })
+        Ok(One { unreachable, staleness_ms: age.ms(), ..self.requests.one(self.service_view(record, &statuses)) })
     }
 
     async fn change_service(
@@ -159,26 +162,30 @@ impl ServiceBackend for NodeBackend {
         let mut record = self.service_record(tenant, name)?;
         if let ServiceChange::Spec(request) = &mut change {
             let (before, after) = (&record.spec.machine, &request.spec.machine);
-            if (request.pull || after.image != before.image) && self.digest_of(tenant, &after.image) != record.image {
-                super::guest_image::check_new_image("service", name.as_str(), before, after)?;
+            if (request.pull || after.image != before.image)
+                && self.requests.digest_of(tenant, &after.image) != record.image
+            {
+                check_new_image("service", name.as_str(), before, after)?;
             }
-            self.check_protections(tenant, Some(before), after)?;
+            self.tenancy.check_protections(tenant, Some(before), after)?;
             check_schedule(&request.spec)?;
-            request.spec.machine = self.with_default_network(write, tenant, &request.spec.machine).await?;
+            request.spec.machine = self.tenancy.with_default_network(write, tenant, &request.spec.machine).await?;
         }
         let action = ServiceCommand::Change { change: change.clone(), expected_revision: write.if_revision };
         let command = Command::Service { tenant: tenant.clone(), name: name.clone(), command: Box::new(action) };
-        let outcome = self.write(write, command).await?;
+        let outcome = self.requests.write(write, command).await?;
         let is_new_spec = matches!(change, ServiceChange::Spec(_));
         match change {
             // After a dry run the ledger still has the old spec.
             ServiceChange::Spec(request) if write.dry_run => {
                 if request.pull || request.spec.machine.image != record.spec.machine.image {
-                    record.image = self.digest_of(tenant, &request.spec.machine.image);
+                    record.image = self.requests.digest_of(tenant, &request.spec.machine.image);
                 }
                 record.spec = request.spec;
             }
-            _ => record = self.cluster.ledger.as_written(&outcome, self.service_record(tenant, name).unwrap_or(record)),
+            _ => {
+                record = self.cluster.ledger().as_written(&outcome, self.service_record(tenant, name).unwrap_or(record))
+            }
         }
         if is_new_spec {
             record.wait_reason = self.exceeded_limit(write, &record);
@@ -188,7 +195,8 @@ impl ServiceBackend for NodeBackend {
 
     async fn delete_service(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let action = Box::new(ServiceCommand::Delete { expected_revision: write.if_revision });
-        self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), command: action })
+        self.requests
+            .write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), command: action })
             .await
             .map(drop)
     }

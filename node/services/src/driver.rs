@@ -15,19 +15,17 @@ use raft_store::codes;
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::limits::BACKGROUND_DRAIN_LEVEL;
 use raft_store::state::{Purpose, State};
-use smartnode_machines::hosting::Hosting;
-use smartnode_machines::observed::observe;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::schedule::{Candidate, ImageFit, obstacle};
+use smartnode_agent::Agent;
+use smartnode_cluster::Cluster;
+use smartnode_ingress::Rates;
+use smartnode_scheduler::{Candidate, ImageFit, inventory, obstacle, rescheduler_of, reschedulers};
 use smartnode_settings::cron;
-use smartnode_traffic::context::Context;
-use smartnode_traffic::ingress::rates::Rates;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::metric::MetricTotal;
-use super::scaling::{Autoscaler, LoadSample};
-use super::{Condition, Facts, MachineFacts, NodeFacts, condition_of, decide, every_node_count, node_facts};
-use crate::rescheduler::{self, driver::reschedulers};
+use crate::decide::{Condition, Facts, MachineFacts, NodeFacts, condition_of, decide, every_node_count, node_facts};
+use crate::handle::ServiceController;
+use crate::metric::MetricTotal;
+use crate::scaling::{Autoscaler, LoadSample};
 
 /// Interval between passes while machines are being added, removed or replaced.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,22 +38,22 @@ type Key = (Name, Name);
 type Run = (MachineId, u64, Option<u64>);
 
 /// Reconciles services while this node is a voter or standby. Returns when the node stops.
-pub async fn run(context: Arc<Context>) {
-    let cluster = &context.cluster;
-    let mut changes = cluster.ledger.changed();
+pub async fn run(controller: Arc<ServiceController>) {
+    let cluster = &controller.cluster;
+    let mut changes = cluster.ledger().changed();
     let (mut history, mut next) = (History::default(), Instant::now() + SWEEP_INTERVAL);
     loop {
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             changed = changes.changed() => if changed.is_err() { return },
             () = sleep_until(next) => {}
         }
-        let is_busy = reconcile(&context, &mut history).await;
+        let is_busy = reconcile(&controller, &mut history).await;
         next = Instant::now() + if is_busy { POLL_INTERVAL } else { SWEEP_INTERVAL };
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             () = sleep(MIN_INTERVAL) => {}
         }
     }
@@ -93,24 +91,24 @@ struct Work {
 }
 
 /// Runs one pass over the services assigned to this node. Returns true if another pass is needed soon.
-async fn reconcile(context: &Context, history: &mut History) -> bool {
-    let Context { cluster, hosting, ingress, .. } = context;
+async fn reconcile(controller: &ServiceController, history: &mut History) -> bool {
+    let ServiceController { cluster, agent, .. } = controller;
     let controllers = reschedulers(cluster);
-    if !controllers.contains(&cluster.me) {
+    if !controllers.contains(&cluster.me()) {
         *history = History::default();
         return false;
     }
-    let (now_ms, now) = (cluster.ledger.time().as_millis() as u64, cluster.clock.boottime());
-    let (work, overlaps_drain) = cluster.ledger.read(|state| {
+    let (now_ms, now) = (cluster.ledger().time().as_millis() as u64, cluster.clock().boottime());
+    let (work, overlaps_drain) = cluster.ledger().read(|state| {
         history.due.retain(|(tenant, name), _| state.service(tenant, name).is_some());
         history.loads.retain(|(tenant, name), _| state.service(tenant, name).is_some());
-        let assigned = state.services.values().filter(|service| is_assigned(service, cluster.me, &controllers));
+        let assigned = state.services.values().filter(|service| is_assigned(service, cluster.me(), &controllers));
         let work: Vec<Work> = assigned.filter_map(|service| work(state, service, history, (now_ms, now))).collect();
         (work, state.settings.feature_level >= BACKGROUND_DRAIN_LEVEL)
     });
     let polled = work.iter().filter(|work| work.needs_status || work.needs_load);
     let polled: Vec<MachineRecord> = polled.flat_map(|work| work.records.values().cloned()).collect();
-    let statuses = if polled.is_empty() { BTreeMap::new() } else { observe(cluster, hosting, &polled).await.statuses };
+    let statuses = if polled.is_empty() { BTreeMap::new() } else { agent.observe(&polled).await.statuses };
     let (mut ready, mut up) = (BTreeMap::new(), BTreeMap::new());
     let mut is_busy = false;
     for work in work {
@@ -129,7 +127,7 @@ async fn reconcile(context: &Context, history: &mut History) -> bool {
             let elapsed = |since: &BTreeMap<Run, Duration>| now.saturating_sub(*since.get(&run).unwrap_or(&now));
             let (ready_for, up_for) = (elapsed(&ready), elapsed(&up));
             let in_use = status.and_then(|status| status.details.in_use);
-            let last_lines = last_lines(cluster, hosting, &work.service, (record, &condition)).await;
+            let last_lines = last_lines(agent, &work.service, (record, &condition)).await;
             let record = record.clone();
             machines.insert(*id, MachineFacts { record, condition, ready_for, up_for, in_use, last_lines });
         }
@@ -141,7 +139,7 @@ async fn reconcile(context: &Context, history: &mut History) -> bool {
         let mut steps = decide(&facts);
         if needs_load {
             let usage = history.loads.entry((service.tenant.clone(), service.name.clone())).or_default();
-            let rates = ingress.rates.total().unwrap_or_default();
+            let rates = controller.rates.total();
             steps.extend(scale(usage, &service, machines, (&statuses, &rates), (now_ms, now)));
         }
         propose(cluster, service, steps).await;
@@ -157,14 +155,14 @@ pub fn blocked_replacements(cluster: &Cluster, service: &ServiceRecord) -> BTree
     }
     let key = (MachineId::default(), service.tenant.clone(), service.name.clone());
     let replacement = MachineRecord::new(key, service.spec.machine.clone(), service.image, 0);
-    let inventory = cluster.inventory(&replacement);
+    let inventory = inventory(cluster, &replacement);
     let check = |node| {
         let node = inventory.get(&node)?;
         // The ledger accounts for capacity, and the image size is only an estimate.
         let node = Candidate { free: node.declared, image_fit: ImageFit::Enough, ..node.clone() };
         obstacle(&node, &replacement.spec).map(|reason| format!("is unavailable ({reason})"))
     };
-    cluster.ledger.read(|state| state.blocked_replacements(service, &check))
+    cluster.ledger().read(|state| state.blocked_replacements(service, &check))
 }
 
 /// Whether this node is responsible for a service.
@@ -172,7 +170,7 @@ fn is_assigned(service: &ServiceRecord, me: NodeId, controllers: &BTreeSet<NodeI
     let Digest(hash) = Digest::of(format!("{}/{}", service.tenant, service.name).as_bytes());
     let mut key = MachineId::default();
     key.0.copy_from_slice(&hash[..16]);
-    rescheduler::rescheduler_of(key, controllers) == Some(me)
+    rescheduler_of(key, controllers) == Some(me)
 }
 
 /// Gathers the inputs for a decision about a service, or `None` if there is nothing to decide.
@@ -228,8 +226,7 @@ fn next_run(service: &ServiceRecord, cache: &mut ((u64, u64), Option<u64>)) -> O
 
 /// A machine's last output. It is read only if the machine exited during an open job run or is failing an update.
 async fn last_lines(
-    cluster: &Cluster,
-    hosting: &Hosting,
+    agent: &Agent,
     service: &ServiceRecord,
     (record, condition): (&MachineRecord, &Condition),
 ) -> Vec<String> {
@@ -241,7 +238,7 @@ async fn last_lines(
     if !fails && (!is_open || record.exit_code.is_none()) {
         return Vec::new();
     }
-    let mut statuses = observe(cluster, hosting, std::slice::from_ref(record)).await.statuses;
+    let mut statuses = agent.observe(std::slice::from_ref(record)).await.statuses;
     let past = statuses.remove(&record.id).and_then(|status| status.details.past_runs.into_iter().next_back());
     past.map(|run| run.last_lines).unwrap_or_default()
 }

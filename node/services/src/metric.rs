@@ -55,7 +55,7 @@ impl MetricTotal {
 mod tests {
     use fabric::ids::NodeId;
     use fabric::model::{MachineState, ServiceMember, ServiceSpec};
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     use super::*;
 

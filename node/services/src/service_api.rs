@@ -2,25 +2,22 @@
 //!
 //! Service tokens are derived from the CA key. A node without that key forwards the connection to one that has it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::rpc::Kind;
 use fabric::transport::{Class, Stream, StreamRequest};
 use netvirt::proxy::{self, ProxyTimeouts};
-use smartnode_api::backend::Backend;
-use smartnode_api::failure::Failure;
-use smartnode_api::service_api::{self, TokenResolver};
-use smartnode_machines::secrets;
-use smartnode_machines::tokens::service_of;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::starting::{Starting, started};
-use smartnode_member::streams::accept;
-use smartnode_traffic::overlay::guests::GuestConnection;
+use smartnode_api_types::backend::TokenResolver;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::streams::accept;
+use smartnode_cluster::{CACHE_AGE_MAX, Cluster, Starting, started};
+use smartnode_network::GuestConnection;
+use smartnode_secrets::{check_key, service_of};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use crate::NodeBackend;
+use crate::handle::ServiceController;
 
 /// An API connection from a machine, forwarded to another node. The header is the tenant that owns the network.
 pub const GUEST: Kind = 367;
@@ -28,31 +25,31 @@ pub const GUEST: Kind = 367;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection from a network of `tenant` on this node. Nodes of version 0.3 name no tenant.
-async fn serve<S>(backend: &NodeBackend, tenant: Vec<u8>, stream: S)
+async fn serve<S>(controller: &Arc<ServiceController>, tenant: Vec<u8>, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let node = backend.clone();
-    let backend: Arc<dyn Backend> = Arc::new(backend.clone());
+    let node = controller.clone();
+    let Some(api) = controller.api.get().and_then(Weak::upgrade) else { return };
     let authenticate: TokenResolver = Box::new(move |token| {
-        if !node.can_verify_tokens() {
+        if !node.tenancy.can_verify_tokens() {
             return Err(Failure::new("no-leader", "cannot verify the token: this node has no contact with the leader"));
         }
         let is_own_network =
             tenant.is_empty() || token.split('.').next().is_some_and(|prefix| prefix.as_bytes() == tenant);
-        Ok(node.cluster.ledger.read(|state| service_of(state, if is_own_network { token } else { "" }))?)
+        Ok(node.cluster.ledger().read(|state| service_of(state, if is_own_network { token } else { "" }))?)
     });
-    service_api::serve(backend, authenticate, stream).await;
+    api.serve_machine(authenticate, Box::new(stream)).await;
 }
 
 /// A stream to a voter, since voters have the CA's key. None if no voter can be reached.
 async fn open_to_voter(cluster: &Cluster, tenant: &str) -> Option<Stream> {
-    let alive = cluster.membership.active();
-    let mut voters = cluster.ledger.status().voters;
-    voters.retain(|voter| *voter != cluster.me);
+    let alive = cluster.membership().active();
+    let mut voters = cluster.ledger().status().voters;
+    voters.retain(|voter| *voter != cluster.me());
     voters.sort_by_key(|voter| !alive.contains_key(voter));
     for voter in voters {
-        let opened = cluster.transport.open(voter, Class::Session, GUEST, tenant.into(), OPEN_TIMEOUT).await;
+        let opened = cluster.transport().open(voter, Class::Session, GUEST, tenant.into(), OPEN_TIMEOUT).await;
         if let Ok(stream) = opened {
             return Some(stream);
         }
@@ -60,31 +57,31 @@ async fn open_to_voter(cluster: &Cluster, tenant: &str) -> Option<Stream> {
     None
 }
 
-async fn handle_connection(backend: NodeBackend, guest: GuestConnection) {
+async fn handle_connection(controller: Arc<ServiceController>, guest: GuestConnection) {
     // The connection counts against the limit of its network until it is served.
     let (stream, _permit) = (guest.stream, guest.permit);
     // A node outside Raft may have a copy of the ledger from before a revocation.
-    let is_current = backend.cluster.ledger.state_age().is_some_and(|age| age <= crate::CACHE_AGE_MAX);
-    let serves_here = is_current && secrets::check_key(&backend.cluster).is_ok();
-    let forwarded = if serves_here { None } else { open_to_voter(&backend.cluster, &guest.tenant).await };
+    let is_current = controller.cluster.ledger().state_age().is_some_and(|age| age <= CACHE_AGE_MAX);
+    let serves_here = is_current && check_key(&controller.cluster).is_ok();
+    let forwarded = if serves_here { None } else { open_to_voter(&controller.cluster, &guest.tenant).await };
     match forwarded {
         // Errors are expected: either end may close the connection at any time.
         Some(remote) => drop(proxy::join(stream, remote, ProxyTimeouts::DEFAULT).await),
-        None => serve(&backend, guest.tenant.into(), stream).await,
+        None => serve(&controller, guest.tenant.into(), stream).await,
     }
 }
 
 /// Serves API connections from local machines. Returns when the node stops.
-pub async fn run(backend: NodeBackend) {
-    let Some(mut incoming) = backend.traffic.overlay.guests().take_receiver() else { return };
+pub async fn run(controller: Arc<ServiceController>) {
+    let Some(mut incoming) = controller.network.take_guest_connections() else { return };
     let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
             biased;
-            () = backend.cluster.shutdown.cancelled() => return,
+            () = controller.cluster.shutdown().cancelled() => return,
             Some(_) = tasks.join_next() => {}
             next = incoming.recv() => match next {
-                Some(guest) => drop(tasks.spawn(handle_connection(backend.clone(), guest))),
+                Some(guest) => drop(tasks.spawn(handle_connection(controller.clone(), guest))),
                 None => return,
             },
         }
@@ -92,10 +89,10 @@ pub async fn run(backend: NodeBackend) {
 }
 
 /// Serves [`GUEST`].
-pub async fn serve_forwarded(starting: Starting<NodeBackend>, request: StreamRequest) {
-    let checked = started(&starting).and_then(|backend| secrets::check_key(&backend.cluster).map(|()| backend));
+pub async fn serve_forwarded(starting: Starting<ServiceController>, request: StreamRequest) {
+    let checked = started(&starting).and_then(|controller| check_key(&controller.cluster).map(|()| controller));
     let tenant = request.header.to_vec();
-    if let Some((stream, backend)) = accept(request, checked).await {
-        serve(&backend, tenant, stream).await;
+    if let Some((stream, controller)) = accept(request, checked).await {
+        serve(&controller, tenant, stream).await;
     }
 }

@@ -7,19 +7,20 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::model::Role;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use smartnode_api::backend::Result;
-use smartnode_api::failure::Failure;
+use smartnode_api_types::backend::{self, AuditBackend, Result};
+use smartnode_api_types::failure::Failure;
 use smartnode_backup::audit::{index_of, to_line};
-use smartnode_member::cluster::pause;
+use smartnode_cluster::{Cluster, pause};
 use smartnode_storage::stream::blocking;
 
-use super::NodeBackend;
+use crate::handle::Telemetry;
 
 /// Relative to the data directory.
 pub const DIRECTORY: &str = "audit";
@@ -74,40 +75,42 @@ async fn read_chunk(mut file: io::Take<File>) -> io::Result<Option<(Bytes, io::T
     blocking(read).await.map_err(io::Error::other)?
 }
 
-impl NodeBackend {
-    fn audit_directory(&self) -> Option<PathBuf> {
-        self.context.seams.disk.path().map(|path| path.join(DIRECTORY)).filter(|_| self.cluster.role == Role::Voter)
-    }
+fn audit_directory(cluster: &Cluster) -> Option<PathBuf> {
+    cluster.seams().disk.path().map(|path| path.join(DIRECTORY)).filter(|_| cluster.role() == Role::Voter)
+}
 
-    /// The entries of the ledger after an index, as lines.
-    fn audit_after(&self, index: u64) -> String {
-        let audit = self.cluster.ledger.read(|state| state.audit.clone());
-        let new = audit.iter().rev().take_while(|entry| entry.index > index).count();
-        audit.iter().skip(audit.len() - new).map(|entry| to_line(entry)).collect()
-    }
+/// The entries of the ledger after an index, as lines.
+fn audit_after(cluster: &Cluster, index: u64) -> String {
+    let audit = cluster.ledger().read(|state| state.audit.clone());
+    let new = audit.iter().rev().take_while(|entry| entry.index > index).count();
+    audit.iter().skip(audit.len() - new).map(|entry| to_line(entry)).collect()
+}
 
-    fn append_audit(&self, directory: &Path) -> io::Result<()> {
-        let _guard = FILE_LOCK.lock();
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        let ([older, newer], last) = (FILES.map(|name| directory.join(name)), open_files(directory)?.1);
-        let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&newer)?;
-        let length = scan_tail(&mut file)?.0;
-        file.set_len(length)?;
-        file.write_all(self.audit_after(last).as_bytes())?;
-        if length > FILE_BYTES_MAX {
-            file.sync_all()?;
-            fs::rename(newer, older)?;
-        }
-        Ok(())
+fn append_audit(cluster: &Cluster, directory: &Path) -> io::Result<()> {
+    let _guard = FILE_LOCK.lock();
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let ([older, newer], last) = (FILES.map(|name| directory.join(name)), open_files(directory)?.1);
+    let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&newer)?;
+    let length = scan_tail(&mut file)?.0;
+    file.set_len(length)?;
+    file.write_all(audit_after(cluster, last).as_bytes())?;
+    if length > FILE_BYTES_MAX {
+        file.sync_all()?;
+        fs::rename(newer, older)?;
     }
+    Ok(())
+}
 
+#[async_trait]
+impl AuditBackend for Telemetry {
     /// Streams the whole audit log: the archived files, then newer entries from the ledger.
-    pub(super) async fn stream_audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>> {
-        let (backend, directory) = (self.clone(), self.audit_directory());
+    async fn audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>> {
+        self.requests.prepare_read(&backend::Read { caller: self.requests.root(), linearizable: false }).await?;
+        let (cluster, directory) = (self.cluster.clone(), audit_directory(&self.cluster));
         let read = move || {
             let _guard = FILE_LOCK.lock();
             let (files, last) = directory.as_deref().map(open_files).transpose()?.unwrap_or_default();
-            Ok((files, backend.audit_after(last)))
+            Ok((files, audit_after(&cluster, last)))
         };
         let read = blocking(read).await.map_err(io::Error::other).and_then(|read| read);
         let (files, rest) = read.map_err(|error| Failure::internal(format!("the audit cannot be read: {error}")))?;
@@ -117,13 +120,13 @@ impl NodeBackend {
 }
 
 /// Adds new entries to the files until the node stops.
-pub async fn run_archiver(backend: NodeBackend) {
-    let (Some(directory), mut archived) = (backend.audit_directory(), 0) else { return };
-    while pause(&backend.cluster, POLL_INTERVAL).await {
-        let count = backend.cluster.ledger.read(|state| state.settings.audit_count);
-        if count != archived && !backend.hosting.disk_space.borrow().full {
-            let (backend, directory) = (backend.clone(), directory.clone());
-            match blocking(move || backend.append_audit(&directory)).await {
+pub async fn run_archiver(telemetry: Arc<Telemetry>) {
+    let (Some(directory), mut archived) = (audit_directory(&telemetry.cluster), 0) else { return };
+    while pause(&telemetry.cluster, POLL_INTERVAL).await {
+        let count = telemetry.cluster.ledger().read(|state| state.settings.audit_count);
+        if count != archived && !telemetry.agent.disk_space().full {
+            let (telemetry, directory) = (telemetry.clone(), directory.clone());
+            match blocking(move || append_audit(&telemetry.cluster, &directory)).await {
                 Ok(Ok(())) => archived = count,
                 failed => tracing::debug!(?failed, "the audit is not kept on the disk now"),
             }

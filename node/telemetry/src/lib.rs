@@ -1,0 +1,98 @@
+//! Reports on the cluster: status, metrics, alerts, events, the audit log, machine logs and usage.
+//!
+//! Each subject has a module with its tasks and its part of the admin API; start at [`Telemetry::tasks`]. `sinks`
+//! decides which messages go to external systems, and `transport` implements their protocols.
+
+mod agent_hooks;
+mod alerts;
+mod audit;
+mod denials;
+mod events;
+mod handle;
+mod history;
+mod logs;
+mod sinks;
+mod state;
+mod status;
+mod transport;
+mod usage;
+
+use std::sync::{Arc, Mutex, OnceLock};
+
+use fabric::rpc::{BoxFuture, Router};
+use fabric::transport::StreamRouter;
+use smartnode_cluster::Starting;
+use smartnode_storage::logs::LogStore;
+use tokio::sync::watch;
+
+pub use self::alerts::local::{ALERTS_LEVEL, DowntimeTracker};
+pub use self::audit::{DIRECTORY as AUDIT_DIRECTORY, FILES as AUDIT_FILES};
+pub use self::denials::FILE as DENIALS_FILE;
+pub use self::handle::{Telemetry, TelemetryParts};
+pub use self::state::usage::FILE as USAGE_FILE;
+pub use self::transport::formats::Message;
+pub use self::transport::target::{CommandHandler, Target};
+pub use self::transport::{Delivery, HostSinkTransport, SinkTransport};
+
+/// The messages between nodes, for tests of their decoders.
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::denials::{DenialsRequestV1, DenialsResponseV1};
+    pub use crate::history::{HistoryRequestV1, HistoryResponseV1};
+    pub use crate::logs::retention::RetainLogsRequestV1;
+    pub use crate::usage::UnsentUsageV1;
+}
+
+/// Registers the handlers for requests of other nodes.
+pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Telemetry>) {
+    denials::register(router, starting);
+    history::register(router, starting);
+    usage::register(router, starting);
+    logs::retention::register(router, starting);
+}
+
+impl Telemetry {
+    pub fn new(parts: TelemetryParts) -> Arc<Self> {
+        Arc::new(Telemetry {
+            denials: denials::load(&*parts.cluster.seams().disk),
+            cluster: parts.cluster,
+            requests: parts.requests,
+            host: parts.host,
+            runtime: parts.runtime,
+            agent: parts.agent,
+            volumes: parts.volumes,
+            migrator: parts.migrator,
+            tenancy: parts.tenancy,
+            images: parts.images,
+            ingress: parts.ingress,
+            sink_transport: parts.sink_transport,
+            api: OnceLock::new(),
+            conditions: watch::Sender::default(),
+            history: Default::default(),
+            logs: Default::default(),
+            usage: Mutex::default(),
+        })
+    }
+
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        let (sender, readings) = watch::channel(Default::default());
+        let mut tasks: Vec<BoxFuture<()>> = vec![
+            Box::pin(alerts::local::watch_host(self.clone())),
+            Box::pin(alerts::notifier::run(self.clone())),
+            Box::pin(history::sample(self.clone(), sender)),
+            Box::pin(usage::counting::run(self.clone(), readings)),
+            Box::pin(usage::watch_budgets(self.clone())),
+            Box::pin(sinks::sending::run(self.clone())),
+            Box::pin(sinks::sending::watch_leader(self.clone())),
+        ];
+        // Simulated hosts have no data directory.
+        if let Some(data) = self.cluster.seams().disk.path() {
+            let _ = self.logs.store.set(Arc::new(LogStore::new(data)));
+            tasks.push(Box::pin(denials::persist(self.clone())));
+            tasks.push(Box::pin(logs::ship::run(self.clone())));
+            tasks.push(Box::pin(logs::retention::prune(self.clone())));
+        }
+        tasks.push(Box::pin(audit::run_archiver(self.clone())));
+        tasks
+    }
+}

@@ -1,22 +1,19 @@
 //! `status`, readiness and metrics.
 
+use async_trait::async_trait;
 use fabric::model::{MachineState, Name};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use smartnode_api::backend::{Liveness, Rights, StatusView, VoterView};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{AlertKind, AlertSummary};
-use smartnode_door::metrics::IngressMetrics;
-use smartnode_machines::hosting::Hosting;
-use smartnode_machines::migration::balancing;
-use smartnode_member::clock;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::liveness::liveness;
-use smartnode_runtime::Runtime;
-use smartnode_tend::alerts::collector;
+use smartnode_api_types::backend::{Liveness, Read, StatusBackend, StatusView, VoterView};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{AlertKind, AlertSummary};
+use smartnode_cluster::{Cluster, clock_ahead_ms, liveness, staleness_ms};
+
+use crate::alerts::collector;
+use crate::handle::Telemetry;
 
 /// The label of metrics that are counted by kind.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -24,27 +21,45 @@ struct KindLabel {
     kind: &'static str,
 }
 
+#[async_trait]
+impl StatusBackend for Telemetry {
+    async fn ready(&self) -> Result<(), Failure> {
+        ready(&self.cluster)
+    }
+
+    async fn status(&self, read: &Read) -> Result<StatusView, Failure> {
+        self.requests.prepare_read(read).await?;
+        let alerts = collector::visible_to(&self.cluster, collector::collect(self).await, &read.caller.rights);
+        Ok(StatusView { alerts, ..view(self) })
+    }
+
+    async fn metrics(&self) -> Result<String, Failure> {
+        Ok(metrics(self).await)
+    }
+}
+
 /// Whether this node is ready: it is not stopping, its ledger has not halted, and the ledger's records have arrived.
-pub fn ready(cluster: &Cluster) -> Result<(), Failure> {
-    if cluster.shutdown.is_cancelled() {
+fn ready(cluster: &Cluster) -> Result<(), Failure> {
+    if cluster.shutdown().is_cancelled() {
         return Err(Failure::new("not-ready", "this node is stopping"));
     }
-    let status = cluster.ledger.status();
+    let status = cluster.ledger().status();
     if let Some(reason) = status.halted {
         return Err(Failure::new("not-ready", format!("the ledger has halted on this node: {reason}")));
     }
-    if !cluster.ledger.read(|state| state.nodes.contains_key(&cluster.me)) {
+    if !cluster.ledger().read(|state| state.nodes.contains_key(&cluster.me())) {
         return Err(Failure::new("not-ready", "the ledger has not reached this node yet"));
     }
     Ok(())
 }
 
 /// This node and the cluster as it sees it.
-pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
-    let ledger = cluster.ledger.status();
-    let name = |node| -> Name { cluster.node_name(node).parse().unwrap_or_else(|_| cluster.name.clone()) };
+fn view(telemetry: &Telemetry) -> StatusView {
+    let Telemetry { cluster, runtime, migrator, .. } = telemetry;
+    let ledger = cluster.ledger().status();
+    let name = |node| -> Name { cluster.node_name(node).parse().unwrap_or_else(|_| cluster.name().clone()) };
     let alive = |node| matches!(liveness(cluster, node).0, Liveness::Alive | Liveness::Suspect);
-    let (ids, machines, unplaced, feature_level, epoch) = cluster.ledger.read(|state| {
+    let (ids, machines, unplaced, feature_level, epoch) = cluster.ledger().read(|state| {
         let ids: Vec<_> = state.nodes.keys().copied().collect();
         let unplaced = state.unplaced().count() as u32;
         (ids, state.machines.len() as u32, unplaced, state.settings.feature_level, state.settings.epoch)
@@ -65,22 +80,22 @@ pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
         .map(|voter| VoterView { name: name(*voter), alive: alive(*voter) })
         .collect();
     voters.sort_by(|a, b| a.name.cmp(&b.name));
-    let nat_view = |(node, hidden): (_, &fabric::model::NatInfo)| smartnode_api::types::BehindNat {
+    let nat_view = |(node, hidden): (_, &fabric::model::NatInfo)| smartnode_api_types::types::BehindNat {
         node: cluster.node_name(node),
         public_address: hidden.address.to_string(),
         anchors: hidden.anchors.iter().map(|anchor| cluster.node_name(*anchor)).collect(),
         relayed: hidden.relayed.iter().map(|(to, via)| (cluster.node_name(*to), cluster.node_name(*via))).collect(),
     };
     let mut behind_nat: Vec<_> =
-        cluster.gossip.supplements().behind_nat().filter(|(node, _)| alive(*node)).map(nat_view).collect();
+        cluster.gossip().supplements().behind_nat().filter(|(node, _)| alive(*node)).map(nat_view).collect();
     behind_nat.sort_by(|a, b| a.node.cmp(&b.node));
     StatusView {
         behind_nat,
-        cluster: cluster.id,
-        node: cluster.me,
-        name: cluster.name.clone(),
-        address: cluster.advertise.to_string(),
-        role: cluster.role,
+        cluster: cluster.id(),
+        node: cluster.me(),
+        name: cluster.name().clone(),
+        address: cluster.advertise().to_string(),
+        role: cluster.role(),
         raft: ledger.role,
         leader: ledger.leader.map(name),
         term: ledger.term,
@@ -94,39 +109,34 @@ pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
         machines: [machines, unplaced],
         alerts: AlertSummary::default(),
         no_machines: runtime.unsupported().map(str::to_owned),
-        balancing: balancing::status(cluster),
+        balancing: migrator.balancing_status(),
         feature_level,
-        started_ms: cluster.started_ms,
-        staleness_ms: super::staleness_ms(cluster),
+        started_ms: cluster.started_ms(),
+        staleness_ms: staleness_ms(cluster),
     }
 }
 
-/// The alerts that a caller with these rights may see.
-pub async fn alerts(cluster: &Cluster, hosting: &Hosting, rights: &Rights) -> AlertSummary {
-    collector::visible_to(cluster, collector::collect(cluster, hosting).await, rights)
-}
-
 /// Renders the metrics as OpenMetrics text. Families are rebuilt on every scrape, so nothing is counted twice.
-pub async fn metrics(cluster: &Cluster, hosting: &Hosting, ingress: &IngressMetrics) -> String {
-    let runtime = &*hosting.runtime;
+async fn metrics(telemetry: &Telemetry) -> String {
+    let (cluster, runtime) = (&telemetry.cluster, &*telemetry.runtime);
     let mut registry = Registry::with_prefix("smartnode");
     let mut gauge = |name: &str, help: &str, value: i64| {
         let gauge: Gauge = Gauge::default();
         gauge.set(value);
         registry.register(name, help, gauge);
     };
-    let status = view(cluster, runtime);
+    let status = view(telemetry);
     gauge("raft_term", "Raft's term", status.term as i64);
     gauge("raft_applied_index", "Ledger index that this node has applied", status.applied as i64);
     gauge("raft_tolerance", "Live voters that may be lost before writes stop", i64::from(status.tolerance));
     gauge("ledger_staleness_ms", "Age of this node's copy of the ledger", status.staleness_ms as i64);
-    gauge("ledger_syncs", "Syncs of the ledger's database since this daemon started", cluster.ledger.syncs() as i64);
+    gauge("ledger_syncs", "Syncs of the ledger's database since this daemon started", cluster.ledger().syncs() as i64);
     for (state, count) in [("alive", 0), ("suspect", 1), ("down", 2)].map(|(state, at)| (state, status.nodes[at])) {
         gauge(&format!("nodes_{state}"), "Admitted nodes by liveness", i64::from(count));
     }
     gauge("machines", "Machines in the ledger", i64::from(status.machines[0]));
     gauge("machines_unplaced", "Machines that wait for a place", i64::from(status.machines[1]));
-    if let Some(pressure) = cluster.gossip.supplements().pressure(cluster.me) {
+    if let Some(pressure) = cluster.gossip().supplements().pressure(cluster.me()) {
         let (cpu, memory, io) = (pressure.cpu_percent, pressure.memory_percent, pressure.io_percent);
         for (name, percent) in [("cpu", cpu), ("memory", memory), ("io", io)] {
             let help = format!("Percent of the last ten seconds in which tasks of this host waited for {name}");
@@ -136,24 +146,24 @@ pub async fn metrics(cluster: &Cluster, hosting: &Hosting, ingress: &IngressMetr
     let observed = runtime.list().await.unwrap_or_default();
     let running = observed.iter().filter(|machine| machine.status.state == MachineState::Running).count();
     gauge("machines_running", "Machines that run on this node", running as i64);
-    gauge("peers_connected", "Open connections to peers", cluster.transport.peers().len() as i64);
-    if let Some(ahead) = clock::ahead_ms(cluster).await {
+    gauge("peers_connected", "Open connections to peers", cluster.transport().peers().len() as i64);
+    if let Some(ahead) = clock_ahead_ms(cluster).await {
         gauge("clock_ahead_ms", "How far this host's wall clock is ahead of other nodes'", ahead);
     }
-    let swim = cluster.membership.counters();
+    let swim = cluster.membership().counters();
     gauge("membership_datagrams_in", "Membership datagrams received", swim.datagrams_in as i64);
     gauge("membership_datagrams_out", "Membership datagrams sent", swim.datagrams_out as i64);
     gauge("membership_refused", "Membership datagrams refused", swim.refused as i64);
     gauge("membership_health", "Local health: 0 is good", i64::from(swim.health));
     let by_kind = Family::<KindLabel, Gauge>::default();
-    let alerts = collector::collect(cluster, hosting).await.report.alerts;
+    let alerts = collector::collect(telemetry).await.report.alerts;
     for kind in AlertKind::ALL {
         let count = alerts.iter().filter(|alert| alert.kind == kind).count();
         by_kind.get_or_create(&KindLabel { kind: kind.as_str() }).set(count as i64);
     }
     registry.register("unwell", "What is not well in the cluster, as smartnode status lists it", by_kind);
-    super::machines::add_metrics(&mut registry, cluster, &observed);
-    ingress.register(&mut registry);
+    smartnode_agent::add_metrics(&mut registry, cluster, &observed);
+    telemetry.ingress.metrics().register(&mut registry);
     let mut text = String::new();
     if encode(&mut text, &registry).is_err() {
         tracing::warn!("metrics were not encoded");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use fabric::human;
 use fabric::model::{Domain, Name};
 use raft_store::state::{CertificateRecord, State};
-use smartnode_api::types::AlertKind;
+use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, command};
 

@@ -5,11 +5,9 @@ use std::time::Duration;
 use fabric::human;
 use fabric::model::{NodeRecord, NodeState, backup_warning};
 use raft_store::state::State;
-use smartnode_api::backend::Liveness;
-use smartnode_api::types::AlertKind;
-use smartnode_member::address::reports_unreachable;
-use smartnode_member::disk_space;
-use smartnode_member::owners::is_absent;
+use smartnode_api_types::backend::Liveness;
+use smartnode_api_types::types::AlertKind;
+use smartnode_cluster::{disk_space, is_absent, reports_unreachable};
 
 use super::{Alert, NodeView, Observed, Quorum};
 

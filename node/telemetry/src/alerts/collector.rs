@@ -8,17 +8,15 @@ use fabric::model::{MachineRecord, Name, NodeCondition, RaftRole, Role};
 use raft_store::command::AlertKey;
 use raft_store::state::State;
 use raft_store::voters;
-use smartnode_api::backend::{Liveness, Rights};
-use smartnode_api::types::AlertSummary;
-use smartnode_machines::hosting::Hosting;
-use smartnode_machines::observed::{Observations, observe};
-use smartnode_machines::volumes::degraded;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::liveness::liveness;
+use smartnode_agent::Observations;
+use smartnode_api_types::backend::{Liveness, Rights};
+use smartnode_api_types::types::AlertSummary;
+use smartnode_cluster::{Cluster, liveness};
 
 use super::local::ALERTS_LEVEL;
 use super::machines::should_run;
 use super::{Alert, AlertReport, NodeView, Observed, Quorum, evaluate};
+use crate::handle::Telemetry;
 
 /// Maximum machines whose status is requested at once.
 const POLLED_MAX: usize = 1_024;
@@ -36,16 +34,17 @@ pub struct AlertSnapshot {
 }
 
 /// A node's state according to membership and gossip. Sends no RPC.
-fn node_view(cluster: &Cluster, hosting: &Hosting, node: NodeId) -> NodeView {
+fn node_view(telemetry: &Telemetry, node: NodeId) -> NodeView {
+    let cluster = &telemetry.cluster;
     let (mut liveness, since_ms) = liveness(cluster, node);
     if liveness == Liveness::Unknown && !cluster.has_settled() {
         // This daemon has just started and has not contacted every node yet.
         liveness = Liveness::Suspect;
     }
     let gossiped = cluster.gossip_states().get(&node).cloned();
-    let condition = match node == cluster.me {
-        true => hosting.conditions.borrow().clone(),
-        false => cluster.gossip.supplements().condition(node).cloned().unwrap_or_default(),
+    let condition = match node == cluster.me() {
+        true => telemetry.conditions.borrow().clone(),
+        false => cluster.gossip().supplements().condition(node).cloned().unwrap_or_default(),
     };
     NodeView { liveness, since_ms, gossiped, condition }
 }
@@ -62,15 +61,15 @@ fn needs_status(record: &MachineRecord, nodes: &BTreeMap<NodeId, NodeView>, feat
 }
 
 fn quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Option<Quorum> {
-    if cluster.role == Role::Worker {
+    if cluster.role() == Role::Worker {
         return None;
     }
-    let status = cluster.ledger.status();
-    let eligible = cluster.ledger.read(|state| state.nodes.values().filter(|node| node.role == Role::Voter).count());
+    let status = cluster.ledger().status();
+    let eligible = cluster.ledger().read(|state| state.nodes.values().filter(|node| node.role == Role::Voter).count());
     let is_alive = |node: &&NodeId| {
         nodes.get(node).is_some_and(|view| matches!(view.liveness, Liveness::Alive | Liveness::Suspect))
     };
-    let staleness = cluster.ledger.staleness().unwrap_or_else(|| cluster.started.elapsed());
+    let staleness = cluster.ledger().staleness().unwrap_or_else(|| cluster.started().elapsed());
     Some(Quorum {
         tolerance: status.tolerance,
         message: status.tolerance_message,
@@ -82,11 +81,11 @@ fn quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Option<Quoru
 }
 
 /// Evaluates all alerts. Only nodes that gossip a problem are queried for details, with a timeout.
-pub async fn collect(cluster: &Cluster, hosting: &Hosting) -> AlertSnapshot {
-    let ids: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
-    let nodes: BTreeMap<NodeId, NodeView> =
-        ids.into_iter().map(|node| (node, node_view(cluster, hosting, node))).collect();
-    let polled: Vec<MachineRecord> = cluster.ledger.read(|state| {
+pub async fn collect(telemetry: &Telemetry) -> AlertSnapshot {
+    let cluster = &telemetry.cluster;
+    let ids: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
+    let nodes: BTreeMap<NodeId, NodeView> = ids.into_iter().map(|node| (node, node_view(telemetry, node))).collect();
+    let polled: Vec<MachineRecord> = cluster.ledger().read(|state| {
         let level = state.settings.feature_level;
         let suspects =
             state.machines.values().filter(|record| should_run(record) && needs_status(record, &nodes, level));
@@ -95,11 +94,11 @@ pub async fn collect(cluster: &Cluster, hosting: &Hosting) -> AlertSnapshot {
     let with_degraded = |(node, view): (&NodeId, &NodeView)| (!view.condition.volumes.is_empty()).then_some(*node);
     let primaries: BTreeSet<NodeId> = nodes.iter().filter_map(with_degraded).collect();
     let (Observations { statuses, unreachable }, volumes) =
-        tokio::join!(observe(cluster, hosting, &polled), degraded::query(cluster, hosting, primaries));
+        tokio::join!(telemetry.agent.observe(&polled), telemetry.volumes.degraded_on(primaries));
     let quorum = quorum(cluster, &nodes);
     let observed = Observed { nodes, machines: statuses, volumes, quorum };
-    let now_ms = cluster.ledger.now_ms();
-    let report = cluster.ledger.read(|state| {
+    let now_ms = cluster.ledger().now_ms();
+    let report = cluster.ledger().read(|state| {
         let mut found = evaluate(state, &observed, now_ms);
         found.alerts.iter_mut().for_each(|alert| fill_since(state, alert));
         found
@@ -122,7 +121,7 @@ pub fn visible_to(
     rights: &Rights,
 ) -> AlertSummary {
     if let Rights::Tenant(root) = rights {
-        cluster.ledger.read(|state| {
+        cluster.ledger().read(|state| {
             let is_within = |tenant: &Name| state.is_within(tenant, root);
             report.alerts.retain(|alert| alert.tenant.as_ref().is_some_and(is_within));
             report.machines.retain(|tenant, _| is_within(tenant));

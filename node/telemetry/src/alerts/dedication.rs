@@ -2,7 +2,7 @@
 
 use fabric::model::{Name, NodeRecord};
 use raft_store::state::State;
-use smartnode_api::types::AlertKind;
+use smartnode_api_types::types::AlertKind;
 
 use super::Alert;
 

@@ -1,6 +1,7 @@
 //! Checks this node's machines, volumes and host. Problems are gossiped, so that other nodes query only those.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::identity::{Credentials, NodeKey};
@@ -8,14 +9,11 @@ use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, MachineState, MachineStatus, NodeCondition};
 use fabric::seams::Disk;
 use raft_store::state::unsettled_move;
-use smartnode_machines::hosting::Hosting;
-use smartnode_machines::observed::explained;
-use smartnode_machines::volumes::degraded;
-use smartnode_member::clock;
-use smartnode_member::cluster::Cluster;
+use smartnode_cluster::clock_ahead_ms;
 use smartnode_runtime::Observed;
 
 use super::machines::{check_status, should_run};
+use crate::handle::Telemetry;
 
 /// How long a machine may be down before it is reported: it may be starting or moving.
 const START_GRACE: Duration = Duration::from_secs(30);
@@ -23,8 +21,6 @@ const START_GRACE: Duration = Duration::from_secs(30);
 const PREPARE_GRACE: Duration = Duration::from_secs(300);
 /// A larger clock offset confuses people and logs.
 const CLOCK_AHEAD_MS: i64 = 1_000;
-/// Maximum volumes that a node reports.
-const VOLUMES_MAX: usize = 16;
 /// Interval between clock and certificate checks.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which the host's clock is compared with cluster time, which needs no RPC.
@@ -64,49 +60,54 @@ impl DowntimeTracker {
     }
 }
 
-/// Checks machines and volumes and records their problems in `hosting`.
-pub fn check(cluster: &Cluster, hosting: &Hosting, observed: &[Observed], downtime: &mut DowntimeTracker) {
-    let is_settled = |record: &&MachineRecord| {
-        should_run(record) && record.placement.is_some_and(|at| at.moving.is_none() && unsettled_move(&at).is_none())
-    };
-    let wanted: BTreeMap<MachineId, u64> = cluster.ledger.read(|state| {
-        state.machines_on(cluster.me).filter(is_settled).map(|record| (record.id, record.epoch)).collect()
-    });
-    let volumes = degraded::local(cluster, hosting, VOLUMES_MAX).into_iter().map(|report| report.volume).collect();
-    let statuses = explained(cluster, hosting, observed.iter().filter(|machine| wanted.contains_key(&machine.id)));
-    let statuses = statuses.into_iter().map(|status| (status.id, status)).collect();
-    let machines = downtime.update((cluster.clock.boottime(), cluster.now_ms()), &wanted, &statuses);
-    hosting.conditions.send_if_modified(|current| {
-        let updated = NodeCondition { machines, volumes, ..current.clone() };
-        std::mem::replace(current, updated) != *current
-    });
-}
+impl Telemetry {
+    /// Checks machines and volumes and records their problems in this node's condition.
+    pub fn check_local(&self, observed: &[Observed], downtime: &mut DowntimeTracker) {
+        let cluster = &self.cluster;
+        let is_settled = |record: &&MachineRecord| {
+            should_run(record)
+                && record.placement.is_some_and(|at| at.moving.is_none() && unsettled_move(&at).is_none())
+        };
+        let wanted: BTreeMap<MachineId, u64> = cluster.ledger().read(|state| {
+            state.machines_on(cluster.me()).filter(is_settled).map(|record| (record.id, record.epoch)).collect()
+        });
+        let volumes = self.volumes.degraded_here().into_iter().collect();
+        let statuses = self.agent.explained(observed.iter().filter(|machine| wanted.contains_key(&machine.id)));
+        let statuses = statuses.into_iter().map(|status| (status.id, status)).collect();
+        let machines = downtime.update((cluster.clock().boottime(), cluster.now_ms()), &wanted, &statuses);
+        self.conditions.send_if_modified(|current| {
+            let updated = NodeCondition { machines, volumes, ..current.clone() };
+            std::mem::replace(current, updated) != *current
+        });
+    }
 
-/// The node condition to gossip.
-pub fn gossiped_condition(cluster: &Cluster, hosting: &Hosting) -> NodeCondition {
-    let can_read = cluster.ledger.read(|state| state.settings.feature_level >= ALERTS_LEVEL);
-    if can_read { hosting.conditions.borrow().clone() } else { NodeCondition::default() }
+    /// The node condition to gossip.
+    pub fn gossiped_condition(&self) -> NodeCondition {
+        let can_read = self.cluster.ledger().read(|state| state.settings.feature_level >= ALERTS_LEVEL);
+        if can_read { self.conditions.borrow().clone() } else { NodeCondition::default() }
+    }
 }
 
 /// Checks the clock and the certificate until the node stops.
-pub async fn watch_host(cluster: Cluster, hosting: Hosting, disk: std::sync::Arc<dyn Disk>) {
-    let (mut checked, mut was_skewed) = (cluster.clock.boottime(), false);
+pub async fn watch_host(telemetry: Arc<Telemetry>) {
+    let cluster = &telemetry.cluster;
+    let (mut checked, mut was_skewed) = (cluster.clock().boottime(), false);
     loop {
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             () = tokio::time::sleep(SKEW_INTERVAL) => {}
         }
-        let skew = Some(cluster.ledger.clock_skew_ms()).filter(|ms| ms.abs() > SKEW_MS);
-        if skew.is_some() == was_skewed && cluster.clock.boottime() < checked + HOST_CHECK_INTERVAL {
+        let skew = Some(cluster.ledger().clock_skew_ms()).filter(|ms| ms.abs() > SKEW_MS);
+        if skew.is_some() == was_skewed && cluster.clock().boottime() < checked + HOST_CHECK_INTERVAL {
             continue;
         }
-        (checked, was_skewed) = (cluster.clock.boottime(), skew.is_some());
-        let ahead = skew.or(clock::ahead_ms(&cluster).await.filter(|ahead| ahead.abs() > CLOCK_AHEAD_MS));
+        (checked, was_skewed) = (cluster.clock().boottime(), skew.is_some());
+        let ahead = skew.or(clock_ahead_ms(cluster).await.filter(|ahead| ahead.abs() > CLOCK_AHEAD_MS));
         // Whole seconds: each change is a message to all nodes.
         let clock_ahead_ms = ahead.map(|ahead| ahead / 1_000 * 1_000);
-        let certificate_ends_ms = overdue_expiry(&*disk, cluster.clock.wall());
-        hosting.conditions.send_if_modified(|current| {
+        let certificate_ends_ms = overdue_expiry(&*cluster.seams().disk, cluster.clock().wall());
+        telemetry.conditions.send_if_modified(|current| {
             let updated = NodeCondition { clock_ahead_ms, certificate_ends_ms, ..current.clone() };
             std::mem::replace(current, updated) != *current
         });

@@ -7,9 +7,9 @@ use fabric::human;
 use fabric::ids::MachineId;
 use fabric::model::{Desired, Health, MachineRecord, MachineState, MachineStatus};
 use raft_store::state::State;
-use smartnode_api::types::AlertKind;
-use smartnode_machines::crashes::{STABLE_AFTER, exit_reason};
-use smartnode_member::owners::is_absent;
+use smartnode_agent::{STABLE_AFTER, exit_reason};
+use smartnode_api_types::types::AlertKind;
+use smartnode_cluster::is_absent;
 
 use super::{Alert, Observed, command};
 

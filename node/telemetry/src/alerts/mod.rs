@@ -8,6 +8,9 @@
 //!
 //! A mute suppresses the leader's event but does not hide the alert from lists. Host problems that no other node could
 //! detect are left to `doctor`.
+//!
+//! Alerts are computed on request rather than stored, so the list needs no leader and is never stale. A muted alert is
+//! not recorded in the ledger: it fires normally when the mute expires, and sink delivery needs no mute logic.
 
 mod certificates;
 mod cluster;
@@ -29,8 +32,8 @@ use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{MachineStatus, Name, NodeCondition, NodeState};
 use raft_store::command::AlertKey;
 use raft_store::state::State;
-use smartnode_api::backend::Liveness;
-use smartnode_api::types::{self, AlertKind};
+use smartnode_api_types::backend::Liveness;
+use smartnode_api_types::types::{self, AlertKind};
 
 /// A problem of a resource or of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,12 +11,12 @@ use std::time::Duration;
 use fabric::model::{Name, RaftRole};
 use raft_store::command::{AlertCommand, AlertKey, AlertUpdate, Command};
 use raft_store::state::{ALERTS_MAX, ALERTS_PER_ENTRY_MAX, AlertRecord};
-use smartnode_machines::context::Context;
 
 use super::Alert;
 use super::collector::collect;
 use super::local::ALERTS_LEVEL;
 use super::policies::muted_until;
+use crate::handle::Telemetry;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// An alert is reported once it has lasted this long.
@@ -81,23 +81,23 @@ impl Pending {
 }
 
 /// Reports changes while this node leads. Returns when the node stops.
-pub async fn run(context: Arc<Context>) {
-    let (cluster, mut pending) = (&context.cluster, Pending::default());
+pub async fn run(telemetry: Arc<Telemetry>) {
+    let (cluster, mut pending) = (&telemetry.cluster, Pending::default());
     loop {
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        let is_supported = cluster.ledger.read(|state| state.settings.feature_level >= ALERTS_LEVEL);
+        let is_supported = cluster.ledger().read(|state| state.settings.feature_level >= ALERTS_LEVEL);
         // A leader that has just started would report nodes that it has not contacted yet.
-        if cluster.ledger.status().role != RaftRole::Leader || !is_supported || !cluster.has_settled() {
+        if cluster.ledger().status().role != RaftRole::Leader || !is_supported || !cluster.has_settled() {
             pending = Pending::default();
             continue;
         }
-        let mut alerts = collect(cluster, &context.hosting).await.report.alerts;
-        let now = (cluster.clock.boottime(), cluster.ledger.now_ms());
-        let reported = cluster.ledger.read(|state| {
+        let mut alerts = collect(&telemetry).await.report.alerts;
+        let now = (cluster.clock().boottime(), cluster.ledger().now_ms());
+        let reported = cluster.ledger().read(|state| {
             // A muted alert fires when its mute expires. One that has already fired resolves normally.
             alerts.retain(|it| state.alerts.contains_key(&it.key()) || muted_until(state, it, now.1).is_none());
             let mut fits = state.alert_filter();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Desired, ServiceRecord, VolumeRecord};
 use raft_store::state::{Purpose, State};
-use smartnode_api::types::AlertKind;
+use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, command};
 

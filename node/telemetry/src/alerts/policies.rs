@@ -2,7 +2,7 @@
 
 use raft_store::command::{Policy, PolicyKind};
 use raft_store::state::State;
-use smartnode_api::types::AlertKind;
+use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, command};
 

@@ -6,7 +6,7 @@ use fabric::human;
 use fabric::ids::MachineId;
 use fabric::model::{Job, JobRun, RolloutState, ServiceRecord};
 use raft_store::state::State;
-use smartnode_api::types::AlertKind;
+use smartnode_api_types::types::AlertKind;
 use smartnode_settings::cron;
 
 use super::machines::Fault;

@@ -8,7 +8,7 @@ use fabric::model::{
 };
 use raft_store::command::Certificate;
 use raft_store::state::{CertificateRecord, FormerNodeRecord};
-use smartnode_member::fixtures;
+use smartnode_cluster::fixtures;
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn cluster() -> (State, Observed) {
     for number in 1..=3 {
         let name = format!("n{number}").parse().unwrap();
         let mut record = NodeRecord::new((node(number), [number; 32]), name, Role::Voter);
-        record.capacity = fixtures::candidate(number).declared;
+        record.capacity = smartnode_scheduler::fixtures::candidate(number).declared;
         ledger.nodes.insert(record.id, record);
         let view =
             NodeView { liveness: Liveness::Alive, since_ms: 0, gossiped: None, condition: NodeCondition::default() };

@@ -2,7 +2,7 @@
 
 use fabric::model::{VolumePrimary, VolumeRecord, backup_warning};
 use raft_store::state::State;
-use smartnode_api::types::AlertKind;
+use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, Observed, command};
 

@@ -8,15 +8,14 @@ use fabric::model::{Name, Role};
 use fabric::wire;
 use futures_util::future::join_all;
 use raft_store::command::{Policy, PolicyKey, PolicyKind};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{LogMatch, LogMatches, LogRetention};
-use smartnode_machines::logs::retention::{SEARCH_LOGS, TOTAL_BYTES_MAX, retention, search};
-use smartnode_member::liveness::liveness;
-use smartnode_member::rpc;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{LogMatch, LogMatches, LogRetention};
+use smartnode_cluster::{liveness, rpc};
 use smartnode_storage::logs::{LogMatchesV1, LogQueryV1, NewestLines, owner};
 
-use super::NodeBackend;
+use super::retention::{SEARCH_LOGS, TOTAL_BYTES_MAX, retention, search};
+use crate::handle::Telemetry;
 
 /// How long a search waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -25,10 +24,10 @@ const SIZE_RANGE: [u64; 2] = [4 << 20, 1 << 30];
 /// Minimum and maximum retention time.
 const AGE_RANGE_MS: [u64; 2] = [60_000, 366 * 24 * 3_600_000];
 
-impl NodeBackend {
+impl Telemetry {
     async fn lines_of(&self, node: NodeId, query: &LogQueryV1) -> Option<LogMatchesV1> {
         match node {
-            _ if node == self.cluster.me => search(&self.context, query.clone()).await.ok(),
+            _ if node == self.cluster.me() => search(self, query.clone()).await.ok(),
             _ if liveness(&self.cluster, node).0 == Liveness::Down => None,
             _ => rpc::read(&self.cluster.call(node, SEARCH_LOGS, wire::encode(query), RPC_TIMEOUT).await.ok()?).ok(),
         }
@@ -36,13 +35,13 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl LogBackend for NodeBackend {
+impl LogBackend for Telemetry {
     async fn search_logs(&self, read: &Read, tenant: &Name, params: LogSearch) -> Result<LogMatches> {
         let (policy, now_ms) = (self.log_retention(read, tenant).await?, self.cluster.now_ms());
         let since_ms = params.since.map_or(0, |since| since.at_ms(now_ms)).max(now_ms.saturating_sub(policy.for_ms));
         let span_ms = (since_ms, params.until.map_or(u64::MAX, |until| until.at_ms(now_ms)));
         let query = LogQueryV1 {
-            owner: owner(tenant, self.tenant_created_ms(tenant)),
+            owner: owner(tenant, self.tenancy.tenant_created_ms(tenant)),
             text: params.text,
             name: params.name,
             span_ms,
@@ -51,7 +50,7 @@ impl LogBackend for NodeBackend {
         // Any node of this role may have been a voter when the lines were printed.
         let nodes: Vec<NodeId> = self
             .cluster
-            .ledger
+            .ledger()
             .read(|state| state.nodes.values().filter(|node| node.role == Role::Voter).map(|node| node.id).collect());
         let responses = join_all(nodes.iter().map(|node| self.lines_of(*node, &query))).await;
         let (unreachable, mut newest) =
@@ -71,9 +70,9 @@ impl LogBackend for NodeBackend {
     }
 
     async fn log_retention(&self, read: &Read, tenant: &Name) -> Result<LogRetention> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let (size_bytes, for_ms) = self.cluster.ledger.read(|state| retention(state, tenant));
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let (size_bytes, for_ms) = self.cluster.ledger().read(|state| retention(state, tenant));
         Ok(LogRetention { size_bytes, for_ms })
     }
 
@@ -94,11 +93,12 @@ impl LogBackend for NodeBackend {
         if !(AGE_RANGE_MS[0]..=AGE_RANGE_MS[1]).contains(&for_ms) {
             return Err(Failure::invalid("for_ms", for_ms, "a minute to 366 days"));
         }
-        self.set_policy(
-            write,
-            PolicyKey::new(PolicyKind::Logs, Some(tenant), ""),
-            Some(Policy::Logs { bytes: size_bytes, for_ms }),
-        )
-        .await
+        self.requests
+            .set_policy(
+                write,
+                PolicyKey::new(PolicyKind::Logs, Some(tenant), ""),
+                Some(Policy::Logs { bytes: size_bytes, for_ms }),
+            )
+            .await
     }
 }

@@ -2,6 +2,6 @@
 //!
 //! Workers retain no logs, since their root could then read those of all tenants.
 
+mod api;
 pub mod retention;
 pub mod ship;
-pub(crate) mod state;

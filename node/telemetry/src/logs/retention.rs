@@ -11,12 +11,11 @@ use fabric::{records, wire};
 use raft_store::command::{Policy, PolicyKind};
 use raft_store::state::{Ineligible, Purpose, State};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::pause;
-use smartnode_member::rpc;
+use smartnode_cluster::{Starting, pause, rpc, started};
 use smartnode_storage::logs::{LogChunkV1, LogMatchesV1, LogQueryV1, LogStore, Retention, owner, tenant_of};
 use smartnode_storage::stream::blocking;
 
-use crate::context::{Context, Starting, started};
+use crate::handle::Telemetry;
 
 /// Ships log lines to a voter for retention.
 pub const RETAIN_LOGS: Kind = 378;
@@ -56,49 +55,49 @@ fn root_tenant(state: &State, owner: &str) -> Option<Name> {
 }
 
 /// Serves [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub fn register(router: &mut Router, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(RETAIN_LOGS, move |peer, body| serve_retain(handle.clone(), peer, body));
     let handle = starting.clone();
     router.on(SEARCH_LOGS, move |peer, body| serve_search(handle.clone(), peer, body));
 }
 
-async fn serve_retain(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_retain(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let worker = rpc::require_voter(peer).is_err().then_some(peer.id);
-    let (context, request) = (started(&starting)?, rpc::read::<RetainLogsRequestV1>(&body)?);
-    check_eligible(&context, context.cluster.me, &request.tenant)?;
-    store_lines(&context, worker, request).await.map(|()| Vec::new())
+    let (telemetry, request) = (started(&starting)?, rpc::read::<RetainLogsRequestV1>(&body)?);
+    check_eligible(&telemetry, telemetry.cluster.me(), &request.tenant)?;
+    store_lines(&telemetry, worker, request).await.map(|()| Vec::new())
 }
 
 /// Refuses to retain a tenant's logs on a node that is dedicated to another tenant.
-pub(super) fn check_eligible(context: &Context, node: NodeId, tenant: &Name) -> Result<(), Refusal> {
-    match context.cluster.ledger.read(|state| state.eligibility(node, tenant, Purpose::Storage)) {
+pub(super) fn check_eligible(telemetry: &Telemetry, node: NodeId, tenant: &Name) -> Result<(), Refusal> {
+    match telemetry.cluster.ledger().read(|state| state.eligibility(node, tenant, Purpose::Storage)) {
         Err(why @ Ineligible::OtherTenant) => Err(Refusal::new(fabric::codes::NO_NODE, format!("the node {why}"))),
         _ => Ok(()),
     }
 }
 
-async fn serve_search(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_search(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     Ok(wire::encode(&search(&*started(&starting)?, rpc::read(&body)?).await?))
 }
 
-fn store(context: &Context) -> Result<Arc<LogStore>, Refusal> {
-    let store = context.hosting.logs.store.get().filter(|_| context.cluster.role == Role::Voter);
+fn store(telemetry: &Telemetry) -> Result<Arc<LogStore>, Refusal> {
+    let store = telemetry.logs.store.get().filter(|_| telemetry.cluster.role() == Role::Voter);
     store.cloned().ok_or_else(|| Refusal::new("not-ready", "this node keeps no logs"))
 }
 
 /// Stores lines. A worker may only send those of its own machines.
 pub(super) async fn store_lines(
-    context: &Context,
+    telemetry: &Telemetry,
     worker: Option<NodeId>,
     mut request: RetainLogsRequestV1,
 ) -> Result<(), Refusal> {
-    let store = store(context)?;
-    if context.hosting.disk_space.borrow().full {
+    let store = store(telemetry)?;
+    if telemetry.agent.disk_space().full {
         return Err(Refusal::new("not-ready", "the disk of this node is full"));
     }
-    let directory = context.cluster.ledger.read(|state| {
+    let directory = telemetry.cluster.ledger().read(|state| {
         let is_owned_by = |chunk: &LogChunkV1, node: NodeId| {
             let record =
                 state.machines.get(&chunk.machine).filter(|it| it.tenant == request.tenant && it.name == chunk.name);
@@ -110,7 +109,8 @@ pub(super) async fn store_lines(
         let tenant = state.tenants.get(&request.tenant).filter(|_| retention(state, &request.tenant).0 > 0)?;
         Some(owner(&tenant.name, tenant.created_ms))
     });
-    let (Some(directory), now_ms) = (directory.filter(|_| !request.chunks.is_empty()), context.cluster.ledger.now_ms())
+    let (Some(directory), now_ms) =
+        (directory.filter(|_| !request.chunks.is_empty()), telemetry.cluster.ledger().now_ms())
     else {
         return Ok(());
     };
@@ -119,26 +119,26 @@ pub(super) async fn store_lines(
 }
 
 /// Searches this node's retained logs. Fails on a node without a log store.
-pub async fn search(context: &Context, query: LogQueryV1) -> Result<LogMatchesV1, Refusal> {
-    let (store, top) = (store(context)?, context.cluster.ledger.read(|state| root_tenant(state, &query.owner)));
-    let permit = context.hosting.logs.searches.wait(&top).await;
+pub async fn search(telemetry: &Telemetry, query: LogQueryV1) -> Result<LogMatchesV1, Refusal> {
+    let (store, top) = (store(telemetry)?, telemetry.cluster.ledger().read(|state| root_tenant(state, &query.owner)));
+    let permit = telemetry.logs.searches.wait(&top).await;
     // Hold the permit until the thread finishes, even if the client disconnects.
     let found = blocking(move || (store.search(&query), permit).0).await;
     found.map_err(|error| Refusal::internal(error.to_string()))
 }
 
 /// Removes old lines until the node stops.
-pub async fn prune(context: Arc<Context>) {
-    let Context { cluster, hosting, .. } = &*context;
+pub async fn prune(telemetry: Arc<Telemetry>) {
+    let Telemetry { cluster, host, .. } = &*telemetry;
     while pause(cluster, PRUNE_INTERVAL).await {
-        let Ok(store) = store(&context) else { return };
+        let Ok(store) = store(&telemetry) else { return };
         let listed = store.clone();
         let owners = blocking(move || listed.owners()).await.unwrap_or_default();
         // Never delete based on a stale replica.
-        if owners.is_empty() || cluster.ledger.linearizable().await.is_err() {
+        if owners.is_empty() || cluster.ledger().linearizable().await.is_err() {
             continue;
         }
-        let now_ms = cluster.now_ms().min(cluster.ledger.time().as_millis() as u64);
+        let now_ms = cluster.now_ms().min(cluster.ledger().time().as_millis() as u64);
         let limits = |state: &State, owner: &str| {
             let exists = |(name, created_ms): &(Name, u64)| {
                 state.tenants.get(name).is_some_and(|it| it.created_ms == *created_ms)
@@ -147,10 +147,9 @@ pub async fn prune(context: Arc<Context>) {
             Retention { bytes, oldest_ms: now_ms.saturating_sub(for_ms), root_tenant: root_tenant(state, owner) }
         };
         let limits: BTreeMap<String, Retention> = cluster
-            .ledger
+            .ledger()
             .read(|state| owners.into_iter().map(|owner| (owner.clone(), limits(state, &owner))).collect());
-        let total_bytes =
-            hosting.host.disk().map_or(TOTAL_BYTES_MAX, |disk| TOTAL_BYTES_MAX.min(disk.total_bytes / 20));
+        let total_bytes = host.disk().map_or(TOTAL_BYTES_MAX, |disk| TOTAL_BYTES_MAX.min(disk.total_bytes / 20));
         let _ = blocking(move || store.prune(&limits, total_bytes)).await;
     }
 }

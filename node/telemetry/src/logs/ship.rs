@@ -8,24 +8,24 @@ use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role, SERVICE_LABEL};
 use fabric::{codes, wire};
-use smartnode_member::cluster::pause;
+use smartnode_cluster::pause;
 use smartnode_runtime::log::{Line, Selection};
 use smartnode_storage::logs::{LogChunkV1, RetainedLineV1};
 use smartnode_storage::stream::blocking;
 use tokio::time::timeout;
 
 use super::retention::{RETAIN_LOGS, RetainLogsRequestV1, check_eligible, retention, store_lines};
-use super::state::LogCursor;
-use crate::context::Context;
+use crate::handle::Telemetry;
+use crate::state::logs::LogCursor;
 
 /// The feature level from which voters retain logs.
 const RETENTION_LEVEL: u32 = 4;
 const SHIP_INTERVAL: Duration = Duration::from_secs(2);
 /// A machine that has been silent for N passes is only read on every Nth.
 const IDLE_PASSES: u32 = 5;
-/// Bytes read per machine and pass, and total outbox size. A machine that keeps printing more loses lines when its log
-/// rotates.
-const BYTES_MAX: [usize; 2] = [512 << 10, 8 << 20];
+/// Bytes read per machine and pass. A machine that keeps printing more loses lines when its log rotates.
+const PASS_BYTES_MAX: usize = 512 << 10;
+const OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Target size of a request.
 const REQUEST_BYTES: usize = 512 << 10;
 /// Timeout for shipping a machine's last lines before its disk is removed.
@@ -39,9 +39,9 @@ fn bytes(chunk: &LogChunkV1) -> usize {
     chunk.lines.iter().map(|line| line.text.len() + 32).sum()
 }
 
-fn new_cursor(context: &Context, machine: MachineId) -> Option<LogCursor> {
-    let since_ms = context.hosting.logs.outbox().sent.get(&machine.to_string()).map_or(0, |sent| sent.0);
-    context.cluster.ledger.read(|state| {
+fn new_cursor(telemetry: &Telemetry, machine: MachineId) -> Option<LogCursor> {
+    let since_ms = telemetry.logs.outbox().sent.get(&machine.to_string()).map_or(0, |sent| sent.0);
+    telemetry.cluster.ledger().read(|state| {
         let record = state.machines.get(&machine).filter(|_| state.settings.feature_level >= RETENTION_LEVEL)?;
         let service = record.spec.labels.get(SERVICE_LABEL).and_then(|name| name.parse().ok());
         let template = LogChunkV1 { machine, name: record.name.clone(), service, forwards: false, lines: Vec::new() };
@@ -50,24 +50,24 @@ fn new_cursor(context: &Context, machine: MachineId) -> Option<LogCursor> {
 }
 
 /// Puts new lines of a machine into the outbox.
-async fn collect(context: &Context, machine: MachineId, is_last: bool) {
-    let logs = &context.hosting.logs;
+async fn collect(telemetry: &Telemetry, machine: MachineId, is_last: bool) {
+    let logs = &telemetry.logs;
     let mut cursors = logs.cursors.lock().await;
     if !cursors.contains_key(&machine) {
-        cursors.extend(new_cursor(context, machine).map(|cursor| (machine, cursor)));
+        cursors.extend(new_cursor(telemetry, machine).map(|cursor| (machine, cursor)));
     }
     let Some(cursor) = cursors.get_mut(&machine) else { return };
     cursor.idle = cursor.idle.wrapping_add(1);
     let skip = !is_last && cursor.idle > IDLE_PASSES && !cursor.idle.is_multiple_of(IDLE_PASSES);
-    if skip || context.cluster.ledger.read(|state| retention(state, &cursor.tenant).0 == 0) {
+    if skip || telemetry.cluster.ledger().read(|state| retention(state, &cursor.tenant).0 == 0) {
         return;
     }
     let since_ms = cursor.after.is_none().then_some(cursor.last.0);
     let selection = Selection { since_ms, after: cursor.after, local_only: true, ..Selection::default() };
-    let (Ok(mut parts), mut read) = (context.hosting.runtime.read_log(machine, selection).await, 0) else {
+    let (Ok(mut parts), mut read) = (telemetry.runtime.read_log(machine, selection).await, 0) else {
         return;
     };
-    while (is_last || read < BYTES_MAX[0]) && logs.outbox().bytes < BYTES_MAX[1] * (1 + usize::from(is_last)) {
+    while (is_last || read < PASS_BYTES_MAX) && logs.outbox().bytes < OUTBOX_BYTES_MAX * (1 + usize::from(is_last)) {
         let Some(part) = parts.recv().await else { break };
         let mut chunk = cursor.template.clone();
         for Line { at_ms, stderr, text, .. } in part.lines {
@@ -83,8 +83,8 @@ async fn collect(context: &Context, machine: MachineId, is_last: bool) {
 }
 
 /// Voters, then standbys. Each tenant has its own order, so that tenants spread over them.
-fn targets(context: &Context, tenant: &Name) -> Vec<NodeId> {
-    let status = context.cluster.ledger.status();
+fn targets(telemetry: &Telemetry, tenant: &Name) -> Vec<NodeId> {
+    let status = telemetry.cluster.ledger().status();
     let mut nodes = [&status.voters[..], &status.standbys].concat();
     nodes.sort_by_cached_key(|node| {
         (!status.voters.contains(node), Digest::of(&[&node.0, tenant.as_str().as_bytes()].concat()))
@@ -93,15 +93,15 @@ fn targets(context: &Context, tenant: &Name) -> Vec<NodeId> {
 }
 
 /// Sends lines to eligible nodes. Returns false if the delivery must be retried.
-async fn deliver(context: &Context, mut request: RetainLogsRequestV1) -> bool {
-    let (cluster, alive) = (&context.cluster, context.cluster.membership.active());
-    let nodes = targets(context, &request.tenant);
+async fn deliver(telemetry: &Telemetry, mut request: RetainLogsRequestV1) -> bool {
+    let (cluster, alive) = (&telemetry.cluster, telemetry.cluster.membership().active());
+    let nodes = targets(telemetry, &request.tenant);
     let (mut copies, mut ineligible) = (0, 0);
     for &node in &nodes {
         request.chunks.iter_mut().for_each(|chunk| chunk.forwards = copies == 0);
         // The receiver checks again, since workers have no records of dedicated nodes.
-        let result = match check_eligible(context, node, &request.tenant) {
-            Ok(()) if node == cluster.me => store_lines(context, None, request.clone()).await,
+        let result = match check_eligible(telemetry, node, &request.tenant) {
+            Ok(()) if node == cluster.me() => store_lines(telemetry, None, request.clone()).await,
             Ok(()) if !alive.contains_key(&node) => continue,
             Ok(()) => cluster.call(node, RETAIN_LOGS, wire::encode(&request), CALL_TIMEOUT).await.map(drop),
             refused => refused,
@@ -116,15 +116,15 @@ async fn deliver(context: &Context, mut request: RetainLogsRequestV1) -> bool {
         return copies > 0;
     }
     // Retrying would block other tenants' lines. This node already has the machine's log, so it may retain them.
-    if let Err(refusal) = store_lines(context, None, request).await {
+    if let Err(refusal) = store_lines(telemetry, None, request).await {
         tracing::debug!(reason = %refusal, "failed to retain logs: all voters are dedicated to other tenants");
     }
     true
 }
 
 /// Sends the outbox until it is empty or a delivery fails. Chunks are removed only after delivery.
-async fn send(context: &Context) {
-    let logs = &context.hosting.logs;
+async fn send(telemetry: &Telemetry) {
+    let logs = &telemetry.logs;
     let _sending = logs.sending.lock().await;
     loop {
         let request = {
@@ -139,7 +139,7 @@ async fn send(context: &Context) {
             RetainLogsRequestV1 { tenant: tenant.clone(), chunks: chunks.collect() }
         };
         let count = request.chunks.len();
-        if !deliver(context, request).await {
+        if !deliver(telemetry, request).await {
             return;
         }
         let outbox = &mut *logs.outbox();
@@ -151,38 +151,38 @@ async fn send(context: &Context) {
 }
 
 /// Ships a machine's last lines before its disk is removed.
-pub(crate) async fn flush_machine(context: &Context, machine: MachineId) {
-    let logs = &context.hosting.logs;
+pub async fn flush_machine(telemetry: &Telemetry, machine: MachineId) {
+    let logs = &telemetry.logs;
     let saving = async {
         if logs.store.get().is_some() {
-            collect(context, machine, true).await;
+            collect(telemetry, machine, true).await;
         }
         // Voters accept a worker's lines only while it owns the machine.
-        if context.cluster.role == Role::Worker
+        if telemetry.cluster.role() == Role::Worker
             && logs.outbox().chunks.iter().any(|(_, chunk)| chunk.machine == machine)
         {
-            send(context).await;
+            send(telemetry).await;
         }
     };
     let _ = timeout(FLUSH_TIMEOUT, saving).await;
 }
 
 /// Sends lines until the node stops.
-pub async fn run(context: Arc<Context>) {
-    let logs = &context.hosting.logs;
+pub async fn run(telemetry: Arc<Telemetry>) {
+    let logs = &telemetry.logs;
     let Some(store) = logs.store.get().cloned() else { return };
     let (mut saved, mut offset) = (store.load_cursors(CHECKPOINT), 0_usize);
     logs.outbox().sent = saved.clone();
-    while pause(&context.cluster, SHIP_INTERVAL).await {
-        let Ok(listed) = context.hosting.runtime.list().await else { continue };
+    while pause(&telemetry.cluster, SHIP_INTERVAL).await {
+        let Ok(listed) = telemetry.runtime.list().await else { continue };
         let mut machines: Vec<MachineId> = listed.iter().map(|machine| machine.id).collect();
         // Rotate the order, so that noisy machines do not starve the others.
         offset = (offset + 1) % machines.len().max(1);
         machines.rotate_left(offset);
         for machine in &machines {
-            collect(&context, *machine, false).await;
+            collect(&telemetry, *machine, false).await;
         }
-        send(&context).await;
+        send(&telemetry).await;
         let local: BTreeSet<MachineId> = machines.into_iter().collect();
         logs.cursors.lock().await.retain(|machine, _| local.contains(machine));
         logs.outbox().sent.retain(|machine, _| machine.parse().is_ok_and(|machine| local.contains(&machine)));

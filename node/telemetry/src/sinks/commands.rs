@@ -1,19 +1,18 @@
 //! API requests that arrive through a broker. Each carries its own token: the broker itself has no rights in the
 //! cluster.
 
-use std::sync::Arc;
+use std::sync::Weak;
 
 use async_trait::async_trait;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use smartnode_api::backend::{Backend, Result};
-use smartnode_api::direct::{DirectClient, Method};
-use smartnode_api::failure::Failure;
-use smartnode_api::limits::{API_BODY_BYTES_MAX, API_JSON_ALLOWANCE_BYTES, API_REQUEST_TIMEOUT};
-use smartnode_api::types::Problem;
-use smartnode_outward::target::CommandHandler;
+use smartnode_api_types::backend::{AuthBackend, Method, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::limits::{API_BODY_BYTES_MAX, API_JSON_ALLOWANCE_BYTES, API_REQUEST_TIMEOUT};
+use smartnode_api_types::types::Problem;
 
-use crate::NodeBackend;
+use crate::handle::Telemetry;
+use crate::transport::target::CommandHandler;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,7 +23,7 @@ struct Request {
     body: Option<Value>,
 }
 
-impl NodeBackend {
+impl Telemetry {
     async fn execute_command(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Result<Value> {
         let request = request.map_err(|bytes| {
             Failure::invalid("command", bytes, format!("{bytes} bytes exceed the limit of {API_BODY_BYTES_MAX} bytes"))
@@ -36,16 +35,19 @@ impl NodeBackend {
             .ok_or_else(|| Failure::invalid("command", "...", "JSON with token, method, path, and perhaps body"))?;
         let method: Method =
             method.to_uppercase().parse().map_err(|_| Failure::invalid("method", &method, "a method of HTTP"))?;
-        let direct = DirectClient::new(Arc::new(self.clone()), self.authenticate(&token, None).await?);
+        let caller = self.tenancy.authenticate(&token, None).await?;
+        let api = self.api.get().and_then(Weak::upgrade);
+        let api = api.ok_or_else(|| Failure::new("not-ready", "this node is stopping"))?;
         let body = body.map(|body| body.to_string()).unwrap_or_default();
-        let response = tokio::time::timeout(API_REQUEST_TIMEOUT, direct.request(method, &path, body.into(), id)).await;
+        let response =
+            tokio::time::timeout(API_REQUEST_TIMEOUT, api.request(&caller, method, &path, body.into(), id)).await;
         let response = response.map_err(|_| Failure::timeout("this command", API_REQUEST_TIMEOUT))??;
         Ok(serde_json::from_slice(&response).unwrap_or_else(|_| json!(String::from_utf8_lossy(&response))))
     }
 }
 
 #[async_trait]
-impl CommandHandler for NodeBackend {
+impl CommandHandler for Telemetry {
     fn request_bytes_max(&self) -> usize {
         API_BODY_BYTES_MAX
     }

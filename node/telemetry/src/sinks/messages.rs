@@ -4,12 +4,12 @@ use fabric::model::{HOUR_MS, Meter, Name, UsageRecord};
 use raft_store::command::{Sink, Topic};
 use raft_store::state::{AuditEntry, PolicyRecord, State};
 use serde_json::{Value, json};
-use smartnode_api::redact::Redaction;
-use smartnode_api::types::Event;
-use smartnode_outward::formats::{Message, Severity};
+use smartnode_api_types::redact::Redaction;
+use smartnode_api_types::types::Event;
 use smartnode_storage::logs::LogChunkV1;
 
 use crate::events::from_audit;
+use crate::transport::formats::{Message, Severity};
 
 /// Maximum audit entries, and maximum usage entries, read at once.
 const READ_MAX: [usize; 2] = [512, 4];

@@ -1,4 +1,6 @@
 //! Admin API for sinks and alarms. [`sending`] delivers the messages.
+//!
+//! Sink cursors and usage records have no audit entries, since each delivery would create another entry to deliver.
 
 mod commands;
 mod messages;
@@ -12,15 +14,15 @@ use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use raft_store::command::{self, Policy, PolicyCommand, PolicyKey, PolicyKind};
 use raft_store::state::{PolicyRecord, SINK_HEALTH_LEVEL, State};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{Alarm, Alarms, Mute, MuteAlarms, PutSink, Sink, SinkDrops, Topic};
-use smartnode_outward::address::{Address, Format};
-use smartnode_outward::formats::secret_text;
-use smartnode_tend::alerts::collector::collect;
-use smartnode_tend::alerts::policies::muted_until;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{Alarm, Alarms, Mute, MuteAlarms, PutSink, Sink, SinkDrops, Topic};
 
-use super::NodeBackend;
+use crate::alerts::collector::collect;
+use crate::alerts::policies::muted_until;
+use crate::handle::Telemetry;
+use crate::transport::address::{Address, Format};
+use crate::transport::formats::secret_text;
 
 /// Maximum number of kinds in a filter, and maximum length of each.
 const KINDS_MAX: [usize; 2] = [32, 64];
@@ -116,12 +118,12 @@ fn is_in_scope(state: &State, tenant: Option<&Name>, scope: Option<&Name>) -> bo
     scope.is_none_or(|scope| tenant.is_some_and(|tenant| state.is_within(tenant, scope)))
 }
 
-impl NodeBackend {
+impl Telemetry {
     fn check_tls_options(&self, address: &Address) -> Result<()> {
         let invalid = |rule| Refusal::new("invalid", format!("invalid sink address: {rule}")).field("address", "...");
         // An older leader would ignore the options.
         if address.check_tls_options().map_err(invalid)?
-            && self.cluster.ledger.read(|state| state.settings.feature_level) < SINK_HEALTH_LEVEL
+            && self.cluster.ledger().read(|state| state.settings.feature_level) < SINK_HEALTH_LEVEL
         {
             let message = "tls= and fingerprint= require version 0.5 on all nodes";
             return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
@@ -130,28 +132,28 @@ impl NodeBackend {
     }
 
     fn find_sink(&self, key: &PolicyKey) -> Option<Sink> {
-        self.cluster.ledger.read(|state| status_view(state, state.policies.get(key)?))
+        self.cluster.ledger().read(|state| status_view(state, state.policies.get(key)?))
     }
 }
 
 #[async_trait]
-impl SinkBackend for NodeBackend {
+impl SinkBackend for Telemetry {
     async fn list_sinks(&self, read: &Read, tenant: Option<&Name>, query: &Query) -> Result<Page<Sink>> {
-        self.prepare_read(read).await?;
-        tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
-        let mut all: Vec<(String, Sink)> = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
+        let mut all: Vec<(String, Sink)> = self.cluster.ledger().read(|state| {
             let own =
                 state.policies_of(PolicyKind::Sink).filter(|it| tenant.is_none() || it.key.tenant.as_ref() == tenant);
             let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
             own.filter_map(|record| status_view(state, record)).map(|sink| (key(&sink), sink)).collect()
         });
         all.sort_by(|a, b| a.0.cmp(&b.0));
-        Ok(self.page(query, all.into_iter()))
+        Ok(self.requests.page(query, all.into_iter()))
     }
 
     async fn put_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name, params: PutSink) -> Result<Sink> {
         let address = Address::parse(&params.address, params.format.as_deref());
-        let address = address.map_err(|rule| Failure::invalid("address", "...", rule))?;
+        let address = address.map_err(|rule| Failure::invalid("address", "...", rule.to_string()))?;
         self.check_tls_options(&address)?;
         let is_by_tenant = matches!(write.caller.rights, Rights::Tenant(_));
         check(&params, address.format, tenant.is_some(), is_by_tenant)?;
@@ -159,8 +161,10 @@ impl SinkBackend for NodeBackend {
             let refused = Failure::denied(format!("{} is not open to this tenant", address.host()));
             return Err(refused.hint("name a public server, or ask an operator to open its network"));
         }
-        let (key, secret) =
-            (PolicyKey::new(PolicyKind::Sink, tenant, name.as_str()), random_bytes::<32>(&*self.context.seams.entropy));
+        let (key, secret) = (
+            PolicyKey::new(PolicyKind::Sink, tenant, name.as_str()),
+            random_bytes::<32>(&*self.cluster.seams().entropy),
+        );
         let topics = if params.topics.is_empty() { vec![Topic::Alarms] } else { params.topics };
         let sink = command::Sink {
             display_url: address.redacted(),
@@ -174,6 +178,7 @@ impl SinkBackend for NodeBackend {
         // is in effect.
         let unkeyed = Write { idempotency: None, ..write.clone() };
         let revision = self
+            .requests
             .write_policy(&unkeyed, PolicyCommand::Put { key: key.clone(), policy: Policy::Sink(sink.clone()) })
             .await?;
         let secret = (address.format == Format::CloudEvents && !write.dry_run).then(|| secret_text(&secret));
@@ -183,7 +188,7 @@ impl SinkBackend for NodeBackend {
 
     async fn test_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<Sink> {
         let key = PolicyKey::new(PolicyKind::Sink, tenant, name.as_str());
-        let revision = self.write_policy(write, PolicyCommand::Test(key.clone())).await?;
+        let revision = self.requests.write_policy(write, PolicyCommand::Test(key.clone())).await?;
         Ok(Sink {
             revision,
             error: None,
@@ -193,15 +198,14 @@ impl SinkBackend for NodeBackend {
     }
 
     async fn delete_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<()> {
-        self.set_policy(write, PolicyKey::new(PolicyKind::Sink, tenant, name.as_str()), None).await
+        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Sink, tenant, name.as_str()), None).await
     }
 
     async fn alarms(&self, read: &Read, tenant: Option<&Name>) -> Result<Alarms> {
-        self.prepare_read(read).await?;
-        tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
-        let (mut alerts, now_ms) =
-            (collect(&self.cluster, &self.hosting).await.report.alerts, self.cluster.ledger.now_ms());
-        Ok(self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
+        let (mut alerts, now_ms) = (collect(self).await.report.alerts, self.cluster.ledger().now_ms());
+        Ok(self.cluster.ledger().read(|state| {
             alerts.retain(|alert| is_in_scope(state, alert.tenant.as_ref(), tenant));
             let count = alerts.len() as u32;
             let items = alerts.into_iter().take(SHOWN_MAX);
@@ -234,7 +238,7 @@ impl SinkBackend for NodeBackend {
         if for_ms > MUTE_MS_MAX {
             return Err(Failure::invalid("for_ms", for_ms, "30 days at most"));
         }
-        let mute = (for_ms > 0).then(|| Policy::Mute { until_ms: self.cluster.ledger.now_ms() + for_ms, reason });
-        self.set_policy(write, PolicyKey::new(PolicyKind::Mute, tenant, &target), mute).await
+        let mute = (for_ms > 0).then(|| Policy::Mute { until_ms: self.cluster.ledger().now_ms() + for_ms, reason });
+        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Mute, tenant, &target), mute).await
     }
 }

@@ -2,9 +2,10 @@
 
 use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyStatus, SinkEvent, SinkReport};
 use raft_store::state::{PolicyRecord, SINK_HEALTH_LEVEL};
-use smartnode_member::cluster::Cluster;
-use smartnode_outward::Delivery;
+use smartnode_cluster::Cluster;
 use tokio::sync::watch;
+
+use crate::transport::Delivery;
 
 /// Sinks per ledger entry.
 const BATCH_MAX: usize = 128;
@@ -71,7 +72,7 @@ pub async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watc
     let submit = |command| cluster.submit(Command::Policy(Box::new(command)));
     for batch in tasks.chunks(BATCH_MAX) {
         let (mut reports, mut statuses, mut drops) = (Vec::new(), Vec::new(), Vec::new());
-        let level = cluster.ledger.read(|state| {
+        let level = cluster.ledger().read(|state| {
             for &(key, task) in batch {
                 let progress = task.borrow().clone();
                 let revision = progress.revision;
@@ -79,7 +80,7 @@ pub async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watc
                 let mut report = |event| reports.push(SinkReport { key: key.clone(), revision, event });
                 if source == Source::Ledger {
                     statuses.extend(progress.changed_status(record));
-                } else if state.changes_log_error(record, cluster.me, progress.log_error.as_deref()) {
+                } else if state.changes_log_error(record, cluster.me(), progress.log_error.as_deref()) {
                     report(SinkEvent::LogError(progress.log_error));
                 }
                 if let Some(reason) = progress.test_error.filter(|_| record.health.test_error.is_none()) {

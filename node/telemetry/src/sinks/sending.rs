@@ -11,16 +11,12 @@ use fabric::rpc::BoxFuture;
 use futures_util::future::join_all;
 use raft_store::command::{PolicyKey, PolicyKind, Topic};
 use raft_store::state::PolicyRecord;
-use smartnode_api::backend::{Caller, Rights};
-use smartnode_api::redact::Redaction;
-use smartnode_api::types::AlertKind;
-use smartnode_member::cluster::pause;
-use smartnode_outward::Delivery;
-use smartnode_outward::formats::Message;
+use smartnode_api_types::backend::{Caller, Rights};
+use smartnode_api_types::redact::Redaction;
+use smartnode_api_types::types::AlertKind;
+use smartnode_cluster::pause;
 use smartnode_storage::logs::tenant_of;
 use smartnode_storage::stream::blocking;
-use smartnode_tend::alerts::Alert;
-use smartnode_tend::alerts::policies::muted_until;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -28,7 +24,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::messages::{from_log, notice, unsent};
 use super::progress::{self, Progress, Source};
 use super::target::label;
-use crate::NodeBackend;
+use crate::alerts::Alert;
+use crate::alerts::policies::muted_until;
+use crate::handle::Telemetry;
+use crate::transport::Delivery;
+use crate::transport::formats::Message;
 
 /// Interval for checking the set of sinks and saving their progress.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ const SKIPPED_MAX: usize = 1_000;
 /// A voter raises the alarm itself after this long without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
-type TaskFn = fn(NodeBackend, Arc<PolicyRecord>, watch::Sender<Progress>) -> BoxFuture<()>;
+type TaskFn = fn(Arc<Telemetry>, Arc<PolicyRecord>, watch::Sender<Progress>) -> BoxFuture<()>;
 
 /// One task per sink.
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl Tasks {
     /// Stops the tasks of changed or removed sinks and starts the missing ones.
     fn reconcile<'a>(
         &mut self,
-        backend: &NodeBackend,
+        telemetry: &Arc<Telemetry>,
         wanted: impl Iterator<Item = &'a Arc<PolicyRecord>>,
         work: TaskFn,
     ) {
@@ -70,7 +70,7 @@ impl Tasks {
                 let progress = watch::Sender::new(Progress::of(record));
                 (
                     progress.clone(),
-                    AbortOnDropHandle::new(tokio::spawn(work(backend.clone(), record.clone(), progress))),
+                    AbortOnDropHandle::new(tokio::spawn(work(telemetry.clone(), record.clone(), progress))),
                 )
             });
             self.0.insert(record.key.clone(), task);
@@ -84,7 +84,7 @@ fn subscribes(record: &PolicyRecord, topic: Topic) -> bool {
 
 /// Sends all messages, however long that takes. `report` receives the total done so far and each attempt's outcome.
 async fn deliver(
-    backend: &NodeBackend,
+    telemetry: &Telemetry,
     record: &PolicyRecord,
     messages: &[Message],
     mut report: impl FnMut(usize, &Delivery),
@@ -94,7 +94,7 @@ async fn deliver(
         let batch = &messages[done..messages.len().min(done + BATCH_MAX)];
         // A test is sent alone, so that a drop can be attributed to it.
         let length = batch.iter().position(Message::is_test).map_or(batch.len(), |at| at.max(1));
-        let delivery = backend.send_to_sink(record, &batch[..length]).await;
+        let delivery = telemetry.send_to_sink(record, &batch[..length]).await;
         done += delivery.done;
         backoff = if delivery.done > 0 { BACKOFF[0] } else { backoff };
         report(done, &delivery);
@@ -105,19 +105,19 @@ async fn deliver(
     }
 }
 
-async fn send_ledger(backend: NodeBackend, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
-    let ledger = &backend.cluster.ledger;
+async fn send_ledger(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
+    let ledger = telemetry.cluster.ledger();
     let (mut changed, mut cursor, mut skipped) = (ledger.changed(), record.watermark, 0);
     let reader = record.key.tenant.clone().map(|tenant| Caller::new(String::new(), Rights::Tenant(tenant)));
     loop {
         changed.mark_unchanged();
         let (redaction, epoch) =
-            (reader.as_ref().and_then(|reader| Redaction::of(&backend, reader)), ledger.status().epoch);
+            (reader.as_ref().and_then(|reader| Redaction::of(&*telemetry.tenancy, reader)), ledger.status().epoch);
         let batch = ledger.read(|state| unsent(state, &record, (epoch, cursor), redaction.as_ref()));
         let (indexes, messages): (Vec<u64>, Vec<Message>) = batch.messages.into_iter().unzip();
         let cursor_after = |sent: usize| indexes.get(sent).map_or(batch.read_to, |next| next - 1);
         let is_latest_test = |at: usize| indexes[at] == record.revision && messages[at].is_test();
-        deliver(&backend, &record, &messages, |done, delivery| {
+        deliver(&telemetry, &record, &messages, |done, delivery| {
             progress.send_modify(|progress| {
                 progress.record(Source::Ledger, delivery);
                 progress.cursor = cursor_after(done);
@@ -139,12 +139,12 @@ async fn send_ledger(backend: NodeBackend, record: Arc<PolicyRecord>, progress: 
     }
 }
 
-async fn consume_commands(backend: NodeBackend, record: Arc<PolicyRecord>, _: watch::Sender<Progress>) {
+async fn consume_commands(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, _: watch::Sender<Progress>) {
     let mut logged = String::new();
     loop {
-        let why = match backend.sink_target(&record) {
-            Ok(target) => backend.sink_transport.consume_commands(&target, Arc::new(backend.clone())).await,
-            Err(why) => why,
+        let why = match telemetry.sink_target(&record) {
+            Ok(target) => telemetry.sink_transport.consume_commands(&target, telemetry.clone()).await,
+            Err(error) => error.to_string(),
         };
         if why != logged {
             tracing::warn!(sink = record.key.name, reason = why, "no commands are taken from the broker now");
@@ -160,12 +160,12 @@ fn cursor_name(record: &PolicyRecord) -> String {
 }
 
 /// Sends the log lines for which this node is the primary store. Its positions are saved on the local disk.
-async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
-    let Some(store) = backend.hosting.logs.store.get().cloned() else { return std::future::pending().await };
+async fn send_logs(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
+    let Some(store) = telemetry.logs.store.get().cloned() else { return std::future::pending().await };
     let name = cursor_name(&record);
     let mut positions = store.load_cursors(&name);
     let is_in_scope = |(tenant, created_ms): &(Name, u64)| {
-        backend.cluster.ledger.read(|state| {
+        telemetry.cluster.ledger().read(|state| {
             let exists = state.tenants.get(tenant).is_some_and(|it| it.created_ms == *created_ms);
             exists && record.key.tenant.as_ref().is_none_or(|root| state.is_within(tenant, root))
         })
@@ -187,7 +187,7 @@ async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, progress: wa
                 }
                 progress.send_modify(|progress| progress.record(Source::Logs, delivery));
             };
-            deliver(&backend, &record, &lines, report).await;
+            deliver(&telemetry, &record, &lines, report).await;
             positions.insert(owner, end);
         }
         if positions == before {
@@ -201,22 +201,22 @@ async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, progress: wa
 }
 
 /// Runs the sink tasks and saves their progress until the node stops.
-pub async fn run(backend: NodeBackend) {
-    let (cluster, [mut ledger_tasks, mut command_tasks, mut log_tasks]) = (&backend.cluster, <[Tasks; 3]>::default());
+pub async fn run(telemetry: Arc<Telemetry>) {
+    let (cluster, [mut ledger_tasks, mut command_tasks, mut log_tasks]) = (&telemetry.cluster, <[Tasks; 3]>::default());
     let mut last_cursors = None;
     while pause(cluster, POLL_INTERVAL).await {
-        let sinks: Vec<_> = cluster.ledger.read(|state| state.policies_of(PolicyKind::Sink).cloned().collect());
+        let sinks: Vec<_> = cluster.ledger().read(|state| state.policies_of(PolicyKind::Sink).cloned().collect());
         let leader_sinks =
-            if !sinks.is_empty() && cluster.ledger.status().role == RaftRole::Leader { &sinks[..] } else { &[] };
-        ledger_tasks.reconcile(&backend, leader_sinks.iter(), |a, b, c| Box::pin(send_ledger(a, b, c)));
+            if !sinks.is_empty() && cluster.ledger().status().role == RaftRole::Leader { &sinks[..] } else { &[] };
+        ledger_tasks.reconcile(&telemetry, leader_sinks.iter(), |a, b, c| Box::pin(send_ledger(a, b, c)));
         let brokers = leader_sinks.iter().filter(|it| it.sink().is_some_and(|sink| sink.accepts_commands));
-        command_tasks.reconcile(&backend, brokers, |a, b, c| Box::pin(consume_commands(a, b, c)));
-        log_tasks.reconcile(&backend, sinks.iter().filter(|it| subscribes(it, Topic::Logs)), |a, b, c| {
+        command_tasks.reconcile(&telemetry, brokers, |a, b, c| Box::pin(consume_commands(a, b, c)));
+        log_tasks.reconcile(&telemetry, sinks.iter().filter(|it| subscribes(it, Topic::Logs)), |a, b, c| {
             Box::pin(send_logs(a, b, c))
         });
         let cursors: Vec<String> =
             sinks.iter().filter(|it| subscribes(it, Topic::Logs)).map(|it| cursor_name(it)).collect();
-        if let Some(store) = backend.hosting.logs.store.get().filter(|_| last_cursors.as_ref() != Some(&cursors)) {
+        if let Some(store) = telemetry.logs.store.get().filter(|_| last_cursors.as_ref() != Some(&cursors)) {
             store.retain_cursors(|name| !name.starts_with("sink.") || cursors.iter().any(|cursor| cursor == name));
             last_cursors = Some(cursors);
         }
@@ -227,19 +227,19 @@ pub async fn run(backend: NodeBackend) {
 
 /// Notifies the cluster's sinks when this voter loses and regains a leader, which the ledger cannot report. Runs until
 /// the node stops.
-pub async fn watch_leader(backend: NodeBackend) {
-    let cluster = &backend.cluster;
+pub async fn watch_leader(telemetry: Arc<Telemetry>) {
+    let cluster = &telemetry.cluster;
     let (mut notified, mut since_ms) = (BTreeMap::<PolicyKey, u64>::new(), None);
     let mut retry_at_ms = BTreeMap::<PolicyKey, u64>::new();
-    let uptime_ms = || cluster.started.elapsed().as_millis() as u64;
+    let uptime_ms = || cluster.started().elapsed().as_millis() as u64;
     while pause(cluster, 2 * POLL_INTERVAL).await {
-        let staleness = cluster.ledger.staleness().unwrap_or_else(|| cluster.started.elapsed());
-        let is_leaderless = staleness > NO_LEADER_TIMEOUT && cluster.ledger.status().voters.contains(&cluster.me);
+        let staleness = cluster.ledger().staleness().unwrap_or_else(|| cluster.started().elapsed());
+        let is_leaderless = staleness > NO_LEADER_TIMEOUT && cluster.ledger().status().voters.contains(&cluster.me());
         since_ms = is_leaderless.then(|| since_ms.unwrap_or_else(|| cluster.now_ms()));
         if !is_leaderless && notified.is_empty() {
             continue;
         }
-        let (name, now_ms) = (cluster.name.to_string(), cluster.now_ms());
+        let (name, now_ms) = (cluster.name().to_string(), cluster.now_ms());
         let reason = format!(
             "node {name} has heard no leader for {}: it can change nothing",
             human::duration(NO_LEADER_TIMEOUT)
@@ -253,7 +253,7 @@ pub async fn watch_leader(backend: NodeBackend) {
             since_ms,
             hint: String::new(),
         };
-        let (sinks, is_muted): (Vec<_>, _) = cluster.ledger.read(|state| {
+        let (sinks, is_muted): (Vec<_>, _) = cluster.ledger().read(|state| {
             let sinks =
                 state.policies_in(PolicyKind::Sink, None).into_iter().filter(|it| subscribes(it, Topic::Alarms));
             (sinks.cloned().collect(), muted_until(state, &alert, now_ms).is_some())
@@ -266,12 +266,12 @@ pub async fn watch_leader(backend: NodeBackend) {
             (None, Some(since_ms)) => Some((sink, *since_ms, "well-again", "over")),
             _ => None,
         });
-        let (backend, alert) = (&backend, &alert);
+        let (telemetry, alert) = (&telemetry, &alert);
         let notify = |(sink, since_ms, kind, prefix): (&Arc<PolicyRecord>, u64, &str, &str)| {
-            let id = format!("{}-{since_ms:x}-{kind}", cluster.me.short());
+            let id = format!("{}-{since_ms:x}-{kind}", cluster.me().short());
             let (sink, message) =
                 (sink.clone(), notice(id, now_ms, kind, &alert.name, format!("{prefix}: {}", alert.reason)));
-            async move { (sink.key.clone(), since_ms, backend.send_to_sink(&sink, &[message]).await) }
+            async move { (sink.key.clone(), since_ms, telemetry.send_to_sink(&sink, &[message]).await) }
         };
         let attempts: Vec<_> = updates.map(notify).collect();
         for (key, since_ms, delivery) in join_all(attempts).await {

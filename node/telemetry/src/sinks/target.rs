@@ -6,46 +6,58 @@ use std::sync::Arc;
 use fabric::model::Name;
 use raft_store::command::PolicyKey;
 use raft_store::state::PolicyRecord;
-use smartnode_api::backend::Result;
-use smartnode_machines::secrets::policies;
-use smartnode_outward::Delivery;
-use smartnode_outward::address::Address;
-use smartnode_outward::formats::Message;
-use smartnode_outward::target::{HostFilter, Target};
+use smartnode_api_types::backend::Result;
+use smartnode_secrets::{decrypt_policy, encrypt_policy};
 
-use crate::NodeBackend;
+use crate::handle::Telemetry;
+use crate::transport::Delivery;
+use crate::transport::address::{Address, AddressError};
+use crate::transport::formats::Message;
+use crate::transport::target::{HostFilter, Target};
+
+#[derive(Debug, thiserror::Error)]
+pub enum TargetError {
+    #[error("it is no sink")]
+    NotASink,
+    #[error("its address cannot be decrypted: make it again")]
+    Undecryptable,
+    #[error("its record is damaged: make it again")]
+    Damaged,
+    #[error(transparent)]
+    Address(#[from] AddressError),
+}
 
 /// The label that identifies a sink, also used for encryption.
 pub fn label(key: &PolicyKey) -> String {
     raft_store::state::encryption::sink_label(key)
 }
 
-impl NodeBackend {
+impl Telemetry {
     /// Encrypts the secret and the address of a sink.
     pub(super) fn seal_sink(&self, key: &PolicyKey, secret: &[u8; 32], address: &str) -> Result<Vec<u8>> {
-        let (plain, entropy) = ([secret, address.as_bytes()].concat(), &*self.context.seams.entropy);
-        Ok(self.cluster.ledger.read(|state| policies::encrypt(state, &label(key), plain, entropy))?)
+        let (plain, entropy) = ([secret, address.as_bytes()].concat(), &*self.cluster.seams().entropy);
+        Ok(self.cluster.ledger().read(|state| encrypt_policy(state, &label(key), plain, entropy))?)
     }
 
     /// The hosts that a tenant's sinks may contact. Nodes are always excluded, even within an allowed range.
     pub(super) fn sink_host_filter(&self, tenant: &Name) -> HostFilter {
-        let (reach, nodes) = (self.tenant_egress(tenant), self.addresses_of_nodes());
+        let (reach, nodes) = (self.images.tenant_egress(tenant), self.tenancy.addresses_of_nodes());
         Arc::new(move |host| {
             reach.allows(host) && !host.parse::<IpAddr>().is_ok_and(|it| nodes.contains(&it.to_canonical()))
         })
     }
 
     /// Decrypts a sink's delivery target. A sink created by a tenant is limited to the hosts that the tenant may reach.
-    pub(super) fn sink_target(&self, record: &PolicyRecord) -> std::result::Result<Target, String> {
-        let sink = record.sink().ok_or("it is no sink")?;
-        let plain = self.cluster.ledger.read(|state| policies::decrypt(state, &label(&record.key), &sink.sealed));
-        let plain = plain.ok().flatten().ok_or("its address cannot be decrypted: make it again")?;
-        let (secret, address) = plain.split_at_checked(32).ok_or("its record is damaged: make it again")?;
+    pub(super) fn sink_target(&self, record: &PolicyRecord) -> std::result::Result<Target, TargetError> {
+        let sink = record.sink().ok_or(TargetError::NotASink)?;
+        let plain = self.cluster.ledger().read(|state| decrypt_policy(state, &label(&record.key), &sink.sealed));
+        let plain = plain.ok().flatten().ok_or(TargetError::Undecryptable)?;
+        let (secret, address) = plain.split_at_checked(32).ok_or(TargetError::Damaged)?;
 
         Ok(Target {
             address: Address::parse(&String::from_utf8_lossy(address), Some(&sink.format))?,
             secret: secret.to_vec(),
-            cluster: self.cluster.id.to_string(),
+            cluster: self.cluster.id().to_string(),
             now_ms: self.cluster.now_ms(),
             host_filter: record
                 .set_by
@@ -59,7 +71,7 @@ impl NodeBackend {
     pub(super) async fn send_to_sink(&self, record: &PolicyRecord, messages: &[Message]) -> Delivery {
         match self.sink_target(record) {
             Ok(target) => self.sink_transport.send(&target, messages).await,
-            Err(reason) => Delivery { error: Some(reason), ..Delivery::default() },
+            Err(error) => Delivery { error: Some(error.to_string()), ..Delivery::default() },
         }
     }
 }

@@ -7,8 +7,9 @@ use fabric::ids::NodeId;
 use fabric::model::{Amounts, Meter, Name, add_amounts, month_text};
 use raft_store::command::{Policy, PolicyKind, PolicyStatus};
 use raft_store::state::{BillKey, State};
-use smartnode_api::types::{Budget, Prices, UsageLine, UsageReport, format_money};
-use smartnode_machines::usage::UsageBatchV1;
+use smartnode_api_types::types::{Budget, Prices, UsageLine, UsageReport, format_money};
+
+use crate::state::usage::UsageBatchV1;
 
 /// Budget percentages at which an alarm fires.
 const THRESHOLDS: [u64; 2] = [100, 80];

@@ -1,19 +1,19 @@
 //! Feeds this node's meter with samples, keeps it on the disk, and sends its closed records to the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::ids::MachineId;
 use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
 use raft_store::command::{Command, PolicyCommand};
 use raft_store::state::State;
-use smartnode_machines::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, UsageMeter, mib_ms};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, Observed};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::NodeBackend;
+use crate::handle::Telemetry;
+use crate::state::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, UsageMeter, mib_ms};
 
 /// How often open records are saved. A power failure loses the usage since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -69,7 +69,7 @@ fn volumes(state: &State, node_tag: &str, ms: u64) -> Vec<(Billable, Amounts)> {
     counted.collect()
 }
 
-impl NodeBackend {
+impl Telemetry {
     pub(super) fn meter(&self) -> MutexGuard<'_, UsageMeter> {
         self.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -78,24 +78,24 @@ impl NodeBackend {
     fn count_usage(&self, listed: &[Observed], meters: &BTreeMap<MachineId, Meters>, elapsed_ms: Option<u64>) -> bool {
         let cluster = &self.cluster;
         // Hashed because tenants receive these records and must not learn node ids.
-        let node_tag = blake3::hash(&cluster.me.0).to_hex()[..10].to_owned();
+        let node_tag = blake3::hash(&cluster.me().0).to_hex()[..10].to_owned();
         let leader_ms =
-            elapsed_ms.filter(|ms| *ms < SAMPLE_GAP_MS_MAX && cluster.ledger.status().role == RaftRole::Leader);
+            elapsed_ms.filter(|ms| *ms < SAMPLE_GAP_MS_MAX && cluster.ledger().status().role == RaftRole::Leader);
         let mut sample = Sample {
-            now_ms: cluster.ledger.now_ms(),
-            stamp_ms: cluster.ledger.stamp_ms(),
+            now_ms: cluster.ledger().now_ms(),
+            stamp_ms: cluster.ledger().stamp_ms(),
             wall_ms: cluster.now_ms(),
             elapsed_ms,
             ..Sample::default()
         };
         let mut local: BTreeSet<String> = listed.iter().map(|it| source(it.id, it.epoch)).collect();
-        cluster.ledger.read(|state| {
+        cluster.ledger().read(|state| {
             let up = listed.iter().filter_map(|it| running(state.machines.get(&it.id)?, it, *meters.get(&it.id)?));
             sample.running = up.collect();
             sample.others = leader_ms.map(|ms| volumes(state, &node_tag, ms)).unwrap_or_default();
-            local.extend(state.machines_on(cluster.me).filter_map(|it| Some(source(it.id, it.placement?.epoch))));
+            local.extend(state.machines_on(cluster.me()).filter_map(|it| Some(source(it.id, it.placement?.epoch))));
         });
-        for ((tenant, host), count) in self.traffic.ingress.metrics.take_requests() {
+        for ((tenant, host), count) in self.ingress.metrics().take_requests() {
             let source = format!("{}-{node_tag}", &blake3::hash(format!("{tenant}/{host}").as_bytes()).to_hex()[..32]);
             let billable = Billable { source, tenant, kind: BilledKind::Domain, name: host };
             sample.others.push((billable, amounts_of(&[(Meter::Requests, count)])));
@@ -108,8 +108,8 @@ impl NodeBackend {
 
     fn save_usage(&self) -> bool {
         let bytes = self.meter().encode();
-        self.context
-            .seams
+        self.cluster
+            .seams()
             .disk
             .write(FILE, &bytes)
             .inspect_err(|error| tracing::debug!(%error, "usage is saved later"))
@@ -118,7 +118,7 @@ impl NodeBackend {
 
     /// Sends closed records. They must already be saved to disk.
     async fn send_usage(&self) {
-        while self.cluster.ledger.read(|state| state.settings.feature_level >= USAGE_LEVEL) {
+        while self.cluster.ledger().read(|state| state.settings.feature_level >= USAGE_LEVEL) {
             let Some(UsageBatchV1(batch, records)) = self.meter().closed.front().cloned() else { return };
             match self.cluster.submit(Command::Policy(Box::new(PolicyCommand::Usage { batch, records }))).await {
                 Err(refusal) if refusal.code != fabric::codes::INVALID => return,
@@ -129,10 +129,10 @@ impl NodeBackend {
 }
 
 /// Counts until the node stops.
-pub async fn run(backend: NodeBackend, mut readings: Readings) {
-    if let Ok(Some(bytes)) = backend.context.seams.disk.read(FILE) {
+pub async fn run(telemetry: Arc<Telemetry>, mut readings: Readings) {
+    if let Ok(Some(bytes)) = telemetry.cluster.seams().disk.read(FILE) {
         match UsageMeter::decode(&bytes) {
-            Some(meter) => *backend.meter() = meter,
+            Some(meter) => *telemetry.meter() = meter,
             None => tracing::warn!(file = FILE, "this file is damaged: usage that the ledger has not got is lost"),
         }
     }
@@ -140,15 +140,15 @@ pub async fn run(backend: NodeBackend, mut readings: Readings) {
     loop {
         let is_running = tokio::select! {
             biased;
-            () = backend.cluster.shutdown.cancelled() => false,
+            () = telemetry.cluster.shutdown().cancelled() => false,
             changed = readings.changed() => changed.is_ok(),
         };
-        if is_running && let Ok(listed) = backend.hosting.runtime.list().await {
+        if is_running && let Ok(listed) = telemetry.runtime.list().await {
             let elapsed_ms = last.replace(Instant::now()).map(|last| last.elapsed().as_millis() as u64);
-            is_unsaved |= backend.count_usage(&listed, &readings.borrow_and_update(), elapsed_ms);
+            is_unsaved |= telemetry.count_usage(&listed, &readings.borrow_and_update(), elapsed_ms);
         }
-        let is_due = (!is_running || saved.elapsed() >= SAVE_INTERVAL) && !backend.meter().is_idle();
-        if (is_unsaved || is_due) && backend.save_usage() {
+        let is_due = (!is_running || saved.elapsed() >= SAVE_INTERVAL) && !telemetry.meter().is_idle();
+        if (is_unsaved || is_due) && telemetry.save_usage() {
             (saved, is_unsaved) = (Instant::now(), false);
         }
         if !is_running {
@@ -156,7 +156,7 @@ pub async fn run(backend: NodeBackend, mut readings: Readings) {
         }
         if !is_unsaved {
             // A batch that is not acknowledged in time is sent again after the next sample.
-            let _ = tokio::time::timeout(SAVE_INTERVAL / 8, backend.send_usage()).await;
+            let _ = tokio::time::timeout(SAVE_INTERVAL / 8, telemetry.send_usage()).await;
         }
     }
 }

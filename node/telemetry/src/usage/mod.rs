@@ -1,8 +1,14 @@
 //! Admin API for usage, prices and budgets, and the leader's budget checks.
+//!
+//! The ledger stores monthly sums and each node's last batch number, so that a batch counts once. Hourly records would
+//! amount to 720,000 a month for 1,000 machines.
+//!
+//! An exhausted budget stops machines without changing their desired state, so nothing has to be restored later.
 
 mod bill;
 pub mod counting;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,17 +20,14 @@ use futures_util::future::join_all;
 use raft_store::command::{Command, Policy, PolicyCommand, PolicyKey, PolicyKind};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::backend::{Liveness, Read, Result, UsageBackend, Write};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{Prices, SetBudget, UsageReport};
-use smartnode_machines::usage::UsageBatchV1;
-use smartnode_member::cluster::pause;
-use smartnode_member::liveness::liveness;
-use smartnode_member::rpc;
-use smartnode_member::starting::{Starting, started};
+use smartnode_api_types::backend::{Liveness, Read, Result, UsageBackend, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{Prices, SetBudget, UsageReport};
+use smartnode_cluster::{Starting, liveness, pause, rpc, started};
 
 use self::bill::Bill;
-use super::NodeBackend;
+use crate::handle::Telemetry;
+use crate::state::usage::UsageBatchV1;
 
 /// Requests the usage that a node has not yet written to the ledger.
 const UNSENT: Kind = 381;
@@ -45,17 +48,17 @@ pub struct UnsentUsageV1(Vec<UsageBatchV1>, bool);
 records!(UnsentUsageV1 = (589, 1));
 
 /// Serves [`UNSENT`].
-pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
+pub fn register(router: &mut Router, starting: &Starting<Telemetry>) {
     let here = starting.clone();
     router.on(UNSENT, move |peer, _| serve(here.clone(), peer));
 }
 
-async fn serve(starting: Starting<NodeBackend>, peer: Peer) -> std::result::Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Telemetry>, peer: Peer) -> std::result::Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
     Ok(wire::encode(&started(&starting)?.local_unsent()))
 }
 
-impl NodeBackend {
+impl Telemetry {
     fn local_unsent(&self) -> UnsentUsageV1 {
         let (mut batches, mut remaining, mut is_complete) =
             (self.meter().unsent().collect::<Vec<_>>(), UNSENT_MAX, true);
@@ -69,9 +72,9 @@ impl NodeBackend {
 
     /// The unsent usage of all nodes, and whether every node responded in full.
     async fn unsent_usage(&self) -> (Vec<(NodeId, UsageBatchV1)>, bool) {
-        let nodes: Vec<NodeId> = self.cluster.ledger.read(|state| state.nodes.keys().copied().collect());
+        let nodes: Vec<NodeId> = self.cluster.ledger().read(|state| state.nodes.keys().copied().collect());
         let query = async |node: NodeId| match node {
-            _ if node == self.cluster.me => Some(self.local_unsent()),
+            _ if node == self.cluster.me() => Some(self.local_unsent()),
             _ if liveness(&self.cluster, node).0 == Liveness::Down => None,
             _ => rpc::read(&self.cluster.call(node, UNSENT, Vec::new(), RPC_TIMEOUT).await.ok()?).ok(),
         };
@@ -86,17 +89,17 @@ impl NodeBackend {
 }
 
 /// Records crossed budget thresholds while this node is the leader. Returns when the node stops.
-pub async fn watch_budgets(backend: NodeBackend) {
-    let cluster = &backend.cluster;
+pub async fn watch_budgets(telemetry: Arc<Telemetry>) {
+    let cluster = &telemetry.cluster;
     while pause(cluster, BUDGET_INTERVAL).await {
-        let has_any = cluster.ledger.read(|state| state.policies_of(PolicyKind::Budget).next().is_some());
-        if !has_any || cluster.ledger.status().role != RaftRole::Leader {
+        let has_any = cluster.ledger().read(|state| state.policies_of(PolicyKind::Budget).next().is_some());
+        if !has_any || cluster.ledger().status().role != RaftRole::Leader {
             continue;
         }
-        let (unsent, is_complete) = backend.unsent_usage().await;
-        let state = cluster.ledger.read(State::clone);
+        let (unsent, is_complete) = telemetry.unsent_usage().await;
+        let state = cluster.ledger().read(State::clone);
         let changes =
-            Bill::new(&state, month_of(cluster.ledger.now_ms()), None, &unsent).threshold_changes(is_complete);
+            Bill::new(&state, month_of(cluster.ledger().now_ms()), None, &unsent).threshold_changes(is_complete);
         for batch in changes.chunks(128) {
             let _ = cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(batch.to_vec())))).await;
         }
@@ -104,13 +107,14 @@ pub async fn watch_budgets(backend: NodeBackend) {
 }
 
 #[async_trait]
-impl UsageBackend for NodeBackend {
+impl UsageBackend for Telemetry {
     async fn usage(&self, read: &Read, tenant: Option<&Name>, month: Option<u32>) -> Result<UsageReport> {
         let (unsent, is_complete) = self.unsent_usage().await;
-        self.prepare_read(read).await?;
-        tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
-        let state = self.cluster.ledger.read(State::clone);
-        let bill = Bill::new(&state, month.unwrap_or_else(|| month_of(self.cluster.ledger.now_ms())), tenant, &unsent);
+        self.requests.prepare_read(read).await?;
+        tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
+        let state = self.cluster.ledger().read(State::clone);
+        let bill =
+            Bill::new(&state, month.unwrap_or_else(|| month_of(self.cluster.ledger().now_ms())), tenant, &unsent);
         if bill.resource_count() > RESOURCES_MAX {
             return Err(Failure::new("limit", format!("a report has at most {RESOURCES_MAX} things"))
                 .hint("ask for each tenant"));
@@ -138,8 +142,8 @@ impl UsageBackend for NodeBackend {
                 .filter(|it| *it <= MICROS_MAX)
                 .ok_or_else(|| Failure::invalid("price", price, "a billion at most"))?;
         }
-        let month = from.unwrap_or_else(|| month_of(self.cluster.ledger.now_ms()));
-        let changes_currency = self.cluster.ledger.read(|state| {
+        let month = from.unwrap_or_else(|| month_of(self.cluster.ledger().now_ms()));
+        let changes_currency = self.cluster.ledger().read(|state| {
             let is_other =
                 |it: &Policy| matches!(it, Policy::Prices { currency: expected, .. } if expected != currency);
             let has_budgets = state.policies_of(PolicyKind::Budget).next().is_some();
@@ -150,7 +154,7 @@ impl UsageBackend for NodeBackend {
                 .hint("delete them first: smartnode usage shows them"));
         }
         let key = PolicyKey::new(PolicyKind::Prices, None, &month_text(month));
-        self.set_policy(write, key, Some(Policy::Prices { currency: currency.clone(), micros })).await
+        self.requests.set_policy(write, key, Some(Policy::Prices { currency: currency.clone(), micros })).await
     }
 
     async fn set_budget(&self, write: &Write, tenant: &Name, budget: Option<SetBudget>) -> Result<()> {
@@ -162,13 +166,13 @@ impl UsageBackend for NodeBackend {
                     "more than nothing, and a billion at most",
                 ));
             }
-            self.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
-            if self.cluster.ledger.read(|state| state.policies_of(PolicyKind::Prices).next().is_none()) {
+            self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
+            if self.cluster.ledger().read(|state| state.policies_of(PolicyKind::Prices).next().is_none()) {
                 return Err(Failure::new("conflict", "a budget needs prices")
                     .hint("an operator sets them: smartnode price set"));
             }
         }
         let budget = budget.map(|budget| Policy::Budget { micros: budget.budget_micros, stops: budget.stop });
-        self.set_policy(write, PolicyKey::new(PolicyKind::Budget, Some(tenant), ""), budget).await
+        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Budget, Some(tenant), ""), budget).await
     }
 }

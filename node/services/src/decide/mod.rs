@@ -1,0 +1,276 @@
+//! Decides the steps towards a service's desired number and version of machines.
+//!
+//! [`decide`] is pure. From a service's ledger record and the observed state of its machines it derives a few steps,
+//! which the ledger accepts or refuses. Every pass compares everything, so creation, updates, failures and node loss
+//! share one code path. `driver` gathers the inputs.
+
+mod conditions;
+mod every_node;
+mod jobs;
+mod replicas;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use fabric::human;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{
+    Desired, MachineRecord, Name, NodeRecord, OnFailure, PortKind, RolloutState, ServiceMember, ServiceRecord,
+    UpdateOrder,
+};
+use raft_store::command::ServiceStep;
+use raft_store::state::{Purpose, State};
+
+pub use conditions::{Condition, condition_of};
+
+/// Maximum steps per pass. The rest follow in the next pass.
+const STEPS_MAX: usize = 64;
+/// Drain time for an old machine without connections. By then all nodes route its ports and domains to other machines.
+const IDLE_DRAIN_MS: u64 = 2_000;
+/// Like [`IDLE_DRAIN_MS`], for a machine in a network, whose clients may cache DNS records for five seconds.
+const NETWORK_IDLE_DRAIN_MS: u64 = 6_000;
+
+/// The decision inputs for one machine of a service.
+#[derive(Debug, Clone)]
+pub struct MachineFacts {
+    pub record: MachineRecord,
+    pub condition: Condition,
+    /// How long the machine has been observed to be ready.
+    pub ready_for: Duration,
+    /// How long the process has been observed running without a restart.
+    pub up_for: Duration,
+    /// Whether clients have open connections to the machine, if known.
+    pub in_use: Option<bool>,
+    /// The last output before the process exited.
+    pub last_lines: Vec<String>,
+}
+
+/// A node's zone and eligibility for machines.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeFacts {
+    /// Failure domain.
+    pub zone: String,
+    /// The node can run machines and is not drained.
+    pub keeps_machines: bool,
+    /// The node accepts new machines.
+    pub open: bool,
+}
+
+/// The inputs of [`decide`].
+#[derive(Debug)]
+pub struct Facts<'a> {
+    pub service: &'a ServiceRecord,
+    pub machines: &'a BTreeMap<MachineId, MachineFacts>,
+    /// Numeric suffixes of the service's name that machines or other services already use.
+    pub taken: &'a BTreeSet<u32>,
+    /// The admitted nodes.
+    pub nodes: &'a BTreeMap<NodeId, NodeFacts>,
+    /// Outdated machines that must keep running because their replacements cannot be placed.
+    pub blocked: &'a BTreeSet<MachineId>,
+    /// When a job is to run next, Unix milliseconds.
+    pub due_ms: Option<u64>,
+    /// The cluster's time, Unix milliseconds.
+    pub now_ms: u64,
+    /// The ledger lets new machines start while some old ones finish their requests. From the same feature level on, several
+    /// machines can write to one volume.
+    pub overlaps_drain: bool,
+}
+
+/// The admitted nodes and their eligibility for a tenant's machines at a cluster time.
+pub fn node_facts(state: &State, tenant: &Name, now_ms: u64) -> BTreeMap<NodeId, NodeFacts> {
+    let facts_of = |node: &NodeRecord| {
+        let keeps_machines = state.eligibility(node.id, tenant, Purpose::Running).is_ok();
+        let open = state.eligibility(node.id, tenant, Purpose::Placement { now_ms }).is_ok();
+        NodeFacts { zone: node.zone.clone(), keeps_machines, open }
+    };
+    state.nodes.iter().map(|(id, node)| (*id, facts_of(node))).collect()
+}
+
+/// The desired machine count of an every-node service. A closed node counts while it still has its machine.
+pub fn every_node_count(state: &State, service: &ServiceRecord, now_ms: u64) -> usize {
+    let occupied: BTreeSet<NodeId> = service.members.values().filter_map(|member| member.node).collect();
+    let purpose = |node| if occupied.contains(node) { Purpose::Running } else { Purpose::Placement { now_ms } };
+    state.nodes.keys().filter(|node| state.eligibility(**node, &service.tenant, purpose(*node)).is_ok()).count()
+}
+
+/// The next steps towards the service's desired state.
+pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
+    let mut steps = match &facts.service.spec.job {
+        Some(job) => jobs::decide(facts, job),
+        None if facts.service.spec.every_node => every_node::decide(facts),
+        None => replicas::decide(facts),
+    };
+    steps.truncate(STEPS_MAX);
+    steps
+}
+
+/// A machine that is neither leaving nor being deleted.
+#[derive(Debug, Clone, Copy)]
+struct ActiveMachine<'a> {
+    id: MachineId,
+    member: &'a ServiceMember,
+    facts: &'a MachineFacts,
+}
+
+impl ActiveMachine<'_> {
+    fn serves(&self) -> bool {
+        matches!(self.facts.condition, Condition::Ready | Condition::Unknown)
+    }
+
+    /// The step that removes the machine: after a drain period for requests in flight, or immediately if it is not
+    /// running or no client can reach it.
+    fn removal_step(&self) -> ServiceStep {
+        let (machine, spec) = (self.id, &self.facts.record.spec);
+        let is_reachable =
+            spec.ports().next().is_some() || !spec.networks.is_empty() || !spec.options.domains.is_empty();
+        // A process may serve requests even though its health check fails.
+        let runs = match self.facts.condition {
+            Condition::Ready | Condition::Unknown | Condition::Unhealthy(_) => true,
+            Condition::Starting => !self.facts.up_for.is_zero(),
+            Condition::Broken(_) => false,
+        };
+        if runs && is_reachable { ServiceStep::Retire { machine } } else { ServiceStep::Remove { machine } }
+    }
+}
+
+impl Facts<'_> {
+    /// The order in which machines are replaced, as the ledger sees it.
+    fn order(&self) -> UpdateOrder {
+        self.service.spec.order_in(self.overlaps_drain)
+    }
+
+    fn existing(&self, id: &MachineId) -> Option<&MachineFacts> {
+        self.machines.get(id).filter(|facts| facts.record.desired != Desired::Deleted)
+    }
+
+    fn active(&self) -> Vec<ActiveMachine<'_>> {
+        let members = self.service.members.iter().filter(|(_, member)| member.drain_start_ms.is_none());
+        members.filter_map(|(id, member)| Some(ActiveMachine { id: *id, member, facts: self.existing(id)? })).collect()
+    }
+
+    /// Number of machines, including draining ones unless they may overlap with their replacements.
+    fn occupied(&self) -> usize {
+        let there = self.service.members.iter().filter(|(id, _)| self.existing(id).is_some());
+        let (leaving, active): (Vec<_>, Vec<_>) = there.partition(|(_, member)| member.drain_start_ms.is_some());
+        let exempt = if self.overlaps_drain { self.service.spec.update.parallelism as usize } else { 0 };
+        active.len() + leaving.len().saturating_sub(exempt)
+    }
+
+    /// Removes leaving machines whose drain time is over.
+    fn remove_drained(&self) -> Vec<ServiceStep> {
+        let drained = self.service.members.iter().filter(|(id, member)| {
+            let facts = self.existing(id);
+            let end_ms =
+                facts.zip(member.drain_start_ms).map(|(facts, since)| since.saturating_add(self.drain_ms(facts)));
+            end_ms.is_some_and(|end_ms| end_ms <= self.now_ms)
+        });
+        drained.map(|(machine, _)| ServiceStep::Remove { machine: *machine }).collect()
+    }
+
+    /// How long an old machine keeps running after its traffic is rerouted: the policy's drain time, or less if no
+    /// client is connected.
+    fn drain_ms(&self, facts: &MachineFacts) -> u64 {
+        let (longest, spec) = (self.service.spec.update.drain_ms, &facts.record.spec);
+        // Clients of a UDP port have no connections.
+        if facts.in_use != Some(false) || spec.ports().any(|(kind, _)| kind == PortKind::Udp) {
+            return longest;
+        }
+        longest.min(if spec.networks.is_empty() { IDLE_DRAIN_MS } else { NETWORK_IDLE_DRAIN_MS })
+    }
+
+    fn is_rolling(&self) -> bool {
+        matches!(self.service.rollout.state, RolloutState::Running | RolloutState::RollingBack)
+    }
+
+    /// Whether a new machine's readiness deadline has passed.
+    fn is_overdue(&self, record: &MachineRecord) -> bool {
+        // The deadline counts from the latest of creation, placement and the start of the update.
+        let placed_ms = record.placement.map_or(0, |placement| placement.since_ms);
+        let since_ms = record.created_ms.max(placed_ms).max(self.service.rollout.since_ms);
+        since_ms.saturating_add(self.service.spec.update.ready_within_ms) <= self.now_ms
+    }
+
+    /// Whether the machine lacks only a passing health check, and its service ignores health checks.
+    fn is_health_waived(&self, machine: &ActiveMachine<'_>) -> bool {
+        let runs = match machine.facts.condition {
+            Condition::Unhealthy(_) => true,
+            Condition::Starting => machine.facts.record.placement.is_some_and(|placement| placement.confirmed),
+            _ => false,
+        };
+        runs && self.service.spec.options.ignores_health
+    }
+
+    /// Why a new machine has failed to become ready, if it has.
+    fn machine_failure(&self, machine: &ActiveMachine<'_>) -> Option<String> {
+        let (record, condition) = (&machine.facts.record, &machine.facts.condition);
+        if *condition == Condition::Ready || self.is_health_waived(machine) {
+            return None;
+        }
+        let name = &record.name;
+        if let Some(reason) = condition.problem() {
+            let output = machine.facts.last_lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
+            let output = output.map_or_else(String::new, |line| format!("; its last output: {line}"));
+            return Some(format!("{name}: {reason}{output}"));
+        }
+        self.is_overdue(record).then(|| {
+            let detail = record.wait_reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
+            let within = human::duration(Duration::from_millis(self.service.spec.update.ready_within_ms));
+            format!("{name} is not ready after {within}{detail}")
+        })
+    }
+
+    /// Whether the update may proceed past this new machine: it has been ready for long enough, or its failure is
+    /// tolerated.
+    fn is_settled(&self, machine: &ActiveMachine<'_>) -> bool {
+        let (policy, facts) = (&self.service.spec.update, machine.facts);
+        let monitored = Duration::from_millis(policy.monitor_ms);
+        let is_stable = facts.condition == Condition::Ready && facts.ready_for >= monitored;
+        // While an old machine is healthy, wait for the result of the new machine's health check.
+        let is_decided = matches!(facts.condition, Condition::Unhealthy(_)) || self.is_overdue(&facts.record);
+        let is_accepted =
+            self.is_health_waived(machine) && facts.up_for >= monitored && (is_decided || !self.any_old_ready());
+        // `continue` tolerates a machine that fails, but not one that was never placed.
+        let was_placed = facts.record.epoch > 0;
+        is_stable
+            || is_accepted
+            || (policy.on_failure == OnFailure::Continue && was_placed && self.machine_failure(machine).is_some())
+    }
+
+    /// Whether this new machine may replace an old one: it has settled, or it fails and the service has never had a
+    /// working version.
+    fn can_replace(&self, machine: &ActiveMachine<'_>) -> bool {
+        let never_worked = || self.service.last_good.is_none() && !self.any_old_ready();
+        self.is_settled(machine) || (self.machine_failure(machine).is_some() && never_worked())
+    }
+
+    /// Whether a machine from before the update is ready.
+    fn any_old_ready(&self) -> bool {
+        let is_ready = |id: &MachineId| self.existing(id).is_some_and(|facts| facts.condition == Condition::Ready);
+        let mut members = self.service.members.iter().filter(|(_, member)| member.drain_start_ms.is_none());
+        members.any(|(id, member)| member.template != self.service.template && is_ready(id))
+    }
+
+    /// Why the update has failed, if it has. A service's first version never fails, since there is nothing to roll back
+    /// to.
+    fn failure(&self, new: &[ActiveMachine<'_>]) -> Option<String> {
+        let service = self.service;
+        let can_roll_back = match service.last_good {
+            Some(proven) => proven != service.template,
+            // The first version was ready, but was replaced before it had proven itself.
+            None => self.any_old_ready(),
+        };
+        let can_fail = can_roll_back || service.rollout.state == RolloutState::RollingBack;
+        if !self.is_rolling() || !can_fail || service.spec.update.on_failure == OnFailure::Continue {
+            return None;
+        }
+        new.iter().find_map(|machine| self.machine_failure(machine))
+    }
+
+    /// Free numbers for new machines. Empty while the service backs off after failing to create machines.
+    fn free_numbers(&self) -> impl Iterator<Item = u32> + '_ {
+        let in_backoff = self.service.not_before_ms > self.now_ms;
+        (1..1_000_000).filter(|number| !self.taken.contains(number)).take(if in_backoff { 0 } else { STEPS_MAX })
+    }
+}

@@ -1,0 +1,534 @@
+//! Tests service decisions against a model of the ledger with scripted machines.
+
+use fabric::model::{Attachment, Job, JobRun, Publish, Rollout, ServiceSpec};
+use smartnode_cluster::fixtures;
+
+use super::*;
+
+const SECOND: u64 = 1_000;
+
+/// A service on nodes that accept every machine.
+struct World {
+    service: ServiceRecord,
+    machines: BTreeMap<MachineId, MachineFacts>,
+    nodes: BTreeMap<NodeId, NodeFacts>,
+    /// Machines of these templates never get ready.
+    broken: BTreeSet<u64>,
+    /// Machines of these templates run, and never pass their health check.
+    unhealthy: BTreeSet<u64>,
+    /// Whether clients have open connections to draining machines, if known.
+    in_use: Option<bool>,
+    blocked: BTreeSet<MachineId>,
+    overlaps_drain: bool,
+    due_ms: Option<u64>,
+    now_ms: u64,
+    /// Total number of machines created.
+    created: u8,
+    /// Minimum number of ready machines and maximum number of existing machines.
+    extremes: (usize, usize),
+}
+
+fn node(n: u8) -> NodeId {
+    NodeId([n; 32])
+}
+
+fn spec(replicas: u32) -> ServiceSpec {
+    let mut machine = fixtures::machine(1, None).spec;
+    machine.networks = vec![Attachment { network: "lan".parse().unwrap(), addresses: vec![] }];
+    ServiceSpec { replicas, ..ServiceSpec::new(machine) }
+}
+
+impl World {
+    fn new(spec: ServiceSpec) -> Self {
+        let facts = |n: u8| NodeFacts { zone: format!("z{}", n % 2), keeps_machines: true, open: true };
+        World {
+            service: fixtures::service(spec),
+            machines: BTreeMap::new(),
+            nodes: (1..=4).map(|n| (node(n), facts(n))).collect(),
+            broken: BTreeSet::new(),
+            unhealthy: BTreeSet::new(),
+            in_use: None,
+            blocked: BTreeSet::new(),
+            overlaps_drain: false,
+            due_ms: None,
+            now_ms: SECOND,
+            created: 0,
+            extremes: (usize::MAX, 0),
+        }
+    }
+
+    fn decide(&self) -> Vec<ServiceStep> {
+        let taken = self.service.members.values().map(|member| member.number).collect();
+        let World { service, machines, nodes, .. } = self;
+        let (due_ms, now_ms, overlaps_drain) = (self.due_ms, self.now_ms, self.overlaps_drain);
+        decide(&Facts {
+            service,
+            machines,
+            taken: &taken,
+            nodes,
+            blocked: &self.blocked,
+            due_ms,
+            now_ms,
+            overlaps_drain,
+        })
+    }
+
+    fn ready(&self) -> usize {
+        self.machines.values().filter(|facts| facts.condition == Condition::Ready).count()
+    }
+
+    /// Applies a step as the ledger does.
+    fn apply(&mut self, step: ServiceStep) {
+        let now_ms = self.now_ms;
+        match step {
+            ServiceStep::Add { number, template, node, run } => {
+                let exempt = if self.overlaps_drain { self.service.surplus_draining(&BTreeSet::new()) } else { vec![] };
+                let exempt: BTreeSet<MachineId> = exempt.into_iter().collect();
+                assert!(
+                    !self.service.is_full(self.overlaps_drain, &exempt, node) || run > 0,
+                    "more machines than allowed"
+                );
+                self.created += 1;
+                let owner = node.unwrap_or(self::node(1 + self.created % 4));
+                let mut record = fixtures::machine(self.created, Some(fixtures::placed(owner, 1)));
+                (record.created_ms, record.spec) = (now_ms, self.service.spec.machine.clone());
+                let id = record.id;
+                let facts = MachineFacts {
+                    record,
+                    condition: Condition::Starting,
+                    ready_for: Duration::ZERO,
+                    up_for: Duration::ZERO,
+                    in_use: None,
+                    last_lines: vec![],
+                };
+                self.machines.insert(id, facts);
+                self.service.members.insert(id, ServiceMember { number, template, node, run, drain_start_ms: None });
+                if let Some(run) = self.service.runs.iter_mut().find(|it| it.number == run) {
+                    run.tries += 1;
+                }
+            }
+            ServiceStep::Retire { machine } => {
+                self.service.members.get_mut(&machine).unwrap().drain_start_ms = Some(now_ms);
+            }
+            ServiceStep::Remove { machine } | ServiceStep::Retry { machine, .. } => {
+                self.service.members.remove(&machine);
+                self.machines.remove(&machine);
+            }
+            ServiceStep::FinishUpdate { failure: None } => {
+                self.service.last_good = Some(self.service.template);
+                self.service.rollout.state = RolloutState::Done;
+            }
+            ServiceStep::FinishUpdate { failure } => {
+                let rolls_back = self.service.last_good.is_some_and(|proven| self.service.roll_back_to(proven, now_ms));
+                let state = if rolls_back { RolloutState::RollingBack } else { RolloutState::Paused };
+                self.service.rollout = Rollout { state, since_ms: now_ms, reason: failure };
+            }
+            ServiceStep::Scale { replicas } => self.service.scaled_replicas = replicas,
+            ServiceStep::StartRun { due_ms, skipped } => {
+                let ended_ms = skipped.then_some(now_ms);
+                self.service.add_run(JobRun { due_ms, started_ms: now_ms, ended_ms, ..JobRun::default() });
+            }
+            ServiceStep::EndRun { run, failure, .. } => {
+                let run = self.service.runs.iter_mut().find(|it| it.number == run).unwrap();
+                (run.ended_ms, run.failure) = (Some(now_ms), failure);
+            }
+            // All machines have a node from the start.
+            ServiceStep::Place { .. } => {}
+        }
+    }
+
+    /// Advances one second: machines become ready and the controller runs one pass.
+    fn tick(&mut self) {
+        for (id, facts) in &mut self.machines {
+            let template = self.service.members[id].template;
+            (facts.up_for, facts.in_use) = (facts.up_for + Duration::from_millis(SECOND), self.in_use);
+            if self.unhealthy.contains(&template) {
+                facts.condition = Condition::Unhealthy("no answer".into());
+            } else if self.broken.contains(&template) {
+                facts.condition = Condition::Broken("its program ended with 3".into());
+                facts.last_lines = vec!["no such table".into(), String::new()];
+            } else if facts.condition == Condition::Ready {
+                facts.ready_for += Duration::from_millis(SECOND);
+            } else {
+                facts.condition = Condition::Ready;
+            }
+        }
+        self.now_ms += SECOND;
+        self.decide().into_iter().for_each(|step| self.apply(step));
+        let serving =
+            self.service.members.iter().filter(|(id, member)| {
+                member.drain_start_ms.is_none() && self.machines[id].condition == Condition::Ready
+            });
+        let (min, max) = self.extremes;
+        self.extremes = (min.min(serving.count()), max.max(self.machines.len()));
+    }
+
+    /// Ticks until the service has converged. Returns the seconds taken.
+    fn settle(&mut self) -> u64 {
+        for seconds in 1..1_000 {
+            self.tick();
+            let is_stable = self.service.members.values().all(|member| member.drain_start_ms.is_none())
+                && self.machines.values().all(|facts| facts.condition != Condition::Starting)
+                && !matches!(self.service.rollout.state, RolloutState::Running | RolloutState::RollingBack);
+            if is_stable && self.decide().is_empty() {
+                return seconds;
+            }
+        }
+        panic!("it never ends: {:?}", self.service);
+    }
+
+    fn update(&mut self) {
+        let mut machine = self.service.spec.machine.clone();
+        machine.command.push("next".into());
+        self.service.set_template(machine, Default::default(), self.now_ms);
+        self.service.rollout = Rollout { state: RolloutState::Running, since_ms: self.now_ms, reason: None };
+        self.extremes = (usize::MAX, 0);
+    }
+
+    fn templates(&self) -> Vec<u64> {
+        self.service.members.values().map(|member| member.template).collect()
+    }
+}
+
+#[test]
+fn converges_to_desired_replica_count() {
+    let mut world = World::new(spec(3));
+    world.settle();
+    assert_eq!((world.ready(), world.service.rollout.state), (3, RolloutState::Done));
+    // One is deleted by hand, another one is about to be.
+    let ids: Vec<MachineId> = world.machines.keys().copied().collect();
+    world.apply(ServiceStep::Remove { machine: ids[0] });
+    world.machines.get_mut(&ids[1]).unwrap().record.desired = Desired::Deleted;
+    assert_eq!(world.decide().len(), 2);
+    world.apply(ServiceStep::Remove { machine: ids[1] });
+    world.settle();
+    assert_eq!(world.ready(), 3);
+    world.service.spec.replicas = 1;
+    world.settle();
+    assert_eq!(world.machines.len(), 1);
+}
+
+#[test]
+fn update_keeps_availability_and_limits_surge() {
+    let mut world = World::new(spec(3));
+    world.settle();
+    world.update();
+    world.settle();
+    assert_eq!((world.templates(), world.service.rollout.state), (vec![2; 3], RolloutState::Done));
+    assert_eq!(world.extremes, (3, 4), "always three that serve, and one more at most");
+    world.service.spec.update.parallelism = 3;
+    world.update();
+    let seconds = world.settle();
+    assert!(seconds < 30 && world.extremes.0 == 3, "{seconds} s, {:?}", world.extremes);
+}
+
+#[test]
+fn exclusive_and_stop_first_updates_stop_old_machine_first() {
+    let mut exclusive = spec(1);
+    exclusive.machine.exclusive = true;
+    let mut world = World::new(exclusive);
+    world.settle();
+    world.update();
+    world.settle();
+    assert_eq!((world.templates(), world.extremes), (vec![2], (0, 1)));
+    let mut several = spec(3);
+    several.update.order = Some(UpdateOrder::StopFirst);
+    let mut world = World::new(several);
+    world.settle();
+    world.update();
+    world.settle();
+    assert_eq!((world.templates(), world.extremes), (vec![2; 3], (2, 3)), "one after the other");
+}
+
+#[test]
+fn replacement_reuses_number_of_per_replica_volume() {
+    let mut spec = spec(2);
+    spec.machine.options.volumes = vec!["data-#:/data".into()];
+    spec.update.order = Some(UpdateOrder::StartFirst);
+    let mut world = World { overlaps_drain: true, ..World::new(spec) };
+    world.settle();
+    world.update();
+    world.settle();
+    let numbers: BTreeSet<u32> = world.service.members.values().map(|member| member.number).collect();
+    assert_eq!((world.templates(), numbers), (vec![2; 2], [1, 2].into()));
+}
+
+#[test]
+fn failed_update_rolls_back_without_downtime() {
+    let mut world = World::new(spec(3));
+    world.settle();
+    world.update();
+    world.broken = [2].into();
+    world.settle();
+    let reason = world.service.rollout.reason.clone().unwrap();
+    assert!(reason.contains("its program ended with 3; its last output: no such table"), "{reason}");
+    assert_eq!((world.templates(), world.service.template), (vec![1; 3], 1));
+    assert_eq!(world.extremes, (3, 4));
+}
+
+#[test]
+fn first_version_is_never_rolled_back() {
+    let mut world = World::new(spec(2));
+    world.broken = [1].into();
+    (0..20).for_each(|_| world.tick());
+    assert_eq!((world.machines.len(), world.service.rollout.state), (2, RolloutState::Running));
+    world.broken.clear();
+    world.settle();
+    assert_eq!(world.service.rollout.state, RolloutState::Done);
+}
+
+#[test]
+fn new_version_replaces_one_that_never_worked() {
+    for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
+        let mut spec = spec(3);
+        spec.update.order = Some(order);
+        let mut world = World::new(spec);
+        (world.broken, world.unhealthy) = ([1].into(), [2].into());
+        (0..10).for_each(|_| world.tick());
+        world.update();
+        (0..60).for_each(|_| world.tick());
+        assert_eq!((world.templates(), world.service.rollout.state), (vec![2; 3], RolloutState::Running), "{order:?}");
+        world.unhealthy.clear();
+        world.settle();
+        assert_eq!(world.service.rollout.state, RolloutState::Done);
+    }
+}
+
+#[test]
+fn ready_first_version_survives_failed_update() {
+    let mut world = World::new(spec(1));
+    // The machine is ready, but its monitoring period has not ended.
+    (0..3).for_each(|_| world.tick());
+    assert_eq!((world.ready(), world.service.last_good), (1, None));
+    world.update();
+    world.broken = [2].into();
+    world.settle();
+    assert_eq!((world.templates(), world.service.rollout.state), (vec![1], RolloutState::Paused));
+    assert!(world.service.rollout.reason.as_ref().is_some_and(|reason| reason.contains("no such table")));
+}
+
+#[test]
+fn update_proceeds_when_health_checks_are_ignored() {
+    let mut unchecked = spec(2);
+    unchecked.options.ignores_health = true;
+    let mut world = World::new(unchecked);
+    world.unhealthy = [1, 2].into();
+    world.settle();
+    assert_eq!(world.service.rollout.state, RolloutState::Done);
+    // No check has passed before, so the new version has nothing to wait for.
+    world.update();
+    assert!(world.settle() < 40);
+    assert_eq!((world.templates(), world.service.rollout.state), (vec![2; 2], RolloutState::Done));
+    // A version that crashes is still rolled back.
+    world.update();
+    world.broken = [3].into();
+    world.settle();
+    assert_eq!(world.templates(), vec![2; 2]);
+    assert!(world.service.rollout.reason.as_ref().is_some_and(|reason| reason.contains("its program ended with 3")));
+}
+
+#[test]
+fn healthy_old_machine_waits_for_new_health_check() {
+    let mut unchecked = spec(1);
+    unchecked.options.ignores_health = true;
+    let mut world = World::new(unchecked);
+    world.settle();
+    world.update();
+    world.tick();
+    let new = *world.machines.keys().max().unwrap();
+    let run = |world: &mut World, condition: Condition| {
+        let facts = world.machines.get_mut(&new).unwrap();
+        (facts.condition, facts.up_for) = (condition, Duration::from_secs(60));
+        world.decide()
+    };
+    assert_eq!(run(&mut world, Condition::Starting), [], "its check may pass yet");
+    let failed = run(&mut world, Condition::Unhealthy("no answer".into()));
+    assert!(matches!(failed[..], [ServiceStep::Retire { machine }] if machine != new), "{failed:?}");
+    // A machine whose process never started counts as a failure.
+    world.now_ms += world.service.spec.update.ready_within_ms;
+    world.machines.get_mut(&new).unwrap().record.placement = None;
+    let late = run(&mut world, Condition::Starting);
+    assert!(
+        matches!(&late[..], [ServiceStep::FinishUpdate { failure: Some(reason) }] if reason.contains("not ready after 5m"))
+    );
+}
+
+#[test]
+fn idle_and_overlapping_drains_speed_up_updates() {
+    let update_secs = |in_use, overlaps_drain| {
+        let mut several = spec(4);
+        several.update.monitor_ms = SECOND;
+        let mut world = World::new(several);
+        world.settle();
+        (world.in_use, world.overlaps_drain) = (in_use, overlaps_drain);
+        world.update();
+        let seconds = world.settle();
+        assert_eq!((world.templates(), world.extremes.0), (vec![2; 4], 4), "always four that serve");
+        assert!(world.extremes.1 <= 6, "{:?}", world.extremes);
+        seconds
+    };
+    let (drained, unused, overlapped) =
+        (update_secs(Some(true), false), update_secs(Some(false), false), update_secs(Some(true), true));
+    assert!(unused + 12 <= drained && overlapped + 12 <= drained, "{drained} s, {unused} s, {overlapped} s");
+    assert!(update_secs(Some(false), true) < unused);
+    assert_eq!(update_secs(None, false), drained, "clients are not known");
+}
+
+#[test]
+fn drain_waits_for_dns_caches_and_udp_clients() {
+    let mut world = World::new(spec(1));
+    world.settle();
+    let id = *world.machines.keys().next().unwrap();
+    world.apply(ServiceStep::Retire { machine: id });
+    let facts = world.machines.get_mut(&id).unwrap();
+    facts.in_use = Some(false);
+    let drain_secs = |world: &mut World| {
+        let since_ms = world.now_ms;
+        let is_removed = |seconds: &u64| {
+            world.now_ms = since_ms + seconds * SECOND;
+            world.decide().contains(&ServiceStep::Remove { machine: id })
+        };
+        let seconds = (0..60).find(is_removed);
+        world.now_ms = since_ms;
+        seconds
+    };
+    assert_eq!(drain_secs(&mut world), Some(6), "clients keep the addresses behind its name");
+    world.machines.get_mut(&id).unwrap().record.spec.networks.clear();
+    assert_eq!(drain_secs(&mut world), Some(2));
+    let port = Publish { ip: None, host_port: 53, machine_port: 53 };
+    world.machines.get_mut(&id).unwrap().record.spec.options.publish_udp = vec![port];
+    assert_eq!(drain_secs(&mut world), Some(10), "clients of UDP have no connections");
+}
+
+#[test]
+fn paused_update_only_maintains_replica_count() {
+    let mut world = World::new(spec(3));
+    world.settle();
+    world.update();
+    world.tick();
+    assert_eq!(world.templates(), [1, 1, 1, 2]);
+    world.service.rollout.state = RolloutState::Paused;
+    let removed = *world.machines.keys().next().unwrap();
+    world.apply(ServiceStep::Remove { machine: removed });
+    assert!(world.decide().is_empty(), "three are left");
+    let removed = *world.machines.keys().next().unwrap();
+    world.apply(ServiceStep::Remove { machine: removed });
+    assert_eq!(world.decide(), [ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }]);
+}
+
+#[test]
+fn scale_down_keeps_machines_spread() {
+    let mut world = World::new(spec(4));
+    world.settle();
+    for (index, facts) in world.machines.values_mut().enumerate() {
+        // Three on the first node.
+        facts.record.placement = Some(fixtures::placed(node(if index < 3 { 1 } else { 2 }), 1));
+    }
+    world.service.spec.replicas = 2;
+    world.settle();
+    let nodes: BTreeSet<_> = world.machines.values().map(|facts| facts.record.placement.unwrap().node).collect();
+    assert_eq!(nodes.len(), 2);
+}
+
+#[test]
+fn every_node_service_follows_updates_and_node_changes() {
+    let mut everywhere = spec(1);
+    everywhere.every_node = true;
+    let mut world = World::new(everywhere);
+    world.settle();
+    let nodes =
+        |world: &World| world.service.members.values().filter_map(|member| member.node).collect::<BTreeSet<_>>();
+    assert_eq!((world.machines.len(), nodes(&world).len()), (4, 4));
+    world.update();
+    world.settle();
+    assert_eq!((world.templates(), world.extremes.0), (vec![2; 4], 4));
+    world.nodes.get_mut(&node(4)).unwrap().keeps_machines = false;
+    world.nodes.insert(node(5), NodeFacts { zone: String::new(), keeps_machines: true, open: true });
+    world.settle();
+    assert_eq!(nodes(&world), BTreeSet::from([1, 2, 3, 5].map(node)));
+}
+
+#[test]
+fn job_runs_when_due_without_overlap() {
+    let mut job = spec(1);
+    job.job = Some(Job { retries: 1, deadline_ms: Some(60 * SECOND), ..Job::default() });
+    let mut world = World::new(job);
+    world.service.rollout.state = RolloutState::Done;
+    assert!(world.decide().is_empty());
+    world.due_ms = Some(5 * SECOND);
+    world.now_ms = 5 * SECOND;
+    world.decide().into_iter().for_each(|step| world.apply(step));
+    world.due_ms = Some(6 * SECOND);
+    world.now_ms = 6 * SECOND;
+    world.decide().into_iter().for_each(|step| world.apply(step));
+    world.due_ms = None;
+    assert_eq!((world.machines.len(), world.service.runs.len()), (1, 2));
+    assert!(world.service.runs[1].ended_ms.is_some(), "the first one goes on");
+    // It fails, is tried once more, and fails again.
+    for tries in [1, 2] {
+        assert_eq!(world.service.runs[0].tries, tries);
+        let facts = world.machines.values_mut().next().unwrap();
+        (facts.record.exit_code, facts.condition) = (Some(3), Condition::Broken("its program ended with 3".into()));
+        world.decide().into_iter().for_each(|step| world.apply(step));
+        world.decide().into_iter().for_each(|step| world.apply(step));
+    }
+    assert_eq!(world.service.runs[0].failure.as_deref(), Some("its program ended with 3"));
+    assert_eq!(world.machines.len(), 1, "its log can be read");
+    world.now_ms += 2 * 3_600 * SECOND;
+    world.decide().into_iter().for_each(|step| world.apply(step));
+    assert!(world.machines.is_empty());
+}
+
+#[test]
+fn new_run_removes_machine_of_previous_run() {
+    let mut job = spec(1);
+    job.job = Some(Job::default());
+    let mut world = World::new(job);
+    for due_ms in [Some(1), None] {
+        world.due_ms = due_ms;
+        world.decide().into_iter().for_each(|step| world.apply(step));
+    }
+    let (machine, facts) = world.machines.iter_mut().next().unwrap();
+    facts.record.exit_code = Some(0);
+    let remove = ServiceStep::Remove { machine: *machine };
+    world.decide().into_iter().for_each(|step| world.apply(step));
+    assert!(world.decide().is_empty(), "its log can be read");
+    world.due_ms = Some(2);
+    world.decide().into_iter().for_each(|step| world.apply(step));
+    world.due_ms = None;
+    assert!(world.decide().contains(&remove));
+}
+
+#[test]
+fn job_run_fails_at_its_deadline() {
+    let mut job = spec(1);
+    job.job = Some(Job { deadline_ms: Some(60 * SECOND), ..Job::default() });
+    let mut world = World::new(job);
+    world.due_ms = Some(1);
+    world.decide().into_iter().for_each(|step| world.apply(step));
+    world.due_ms = None;
+    world.tick();
+    assert_eq!(world.machines.len(), 1);
+    world.now_ms += 60 * SECOND;
+    world.tick();
+    let run = &world.service.runs[0];
+    assert!(world.machines.is_empty() && run.failure.as_ref().unwrap().contains("longer than 1m"), "{run:?}");
+}
+
+#[test]
+fn an_update_keeps_a_machine_until_its_replacement_can_be_placed() {
+    for mut spec in [spec(3), ServiceSpec { every_node: true, ..spec(1) }] {
+        spec.update.order = Some(UpdateOrder::StopFirst);
+        let mut world = World::new(spec);
+        world.settle();
+        let (blocked, ready) = (*world.machines.keys().next().unwrap(), world.ready());
+        world.blocked.insert(blocked);
+        world.update();
+        (0..200).for_each(|_| world.tick());
+        assert!(world.machines.contains_key(&blocked));
+        assert_eq!((world.ready(), world.service.rollout.state), (ready, RolloutState::Running));
+        world.blocked.clear();
+        world.settle();
+        assert_eq!(world.templates(), vec![world.service.template; ready]);
+    }
+}

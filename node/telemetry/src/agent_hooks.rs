@@ -1,0 +1,19 @@
+//! The telemetry operations that the agent calls.
+
+use async_trait::async_trait;
+use fabric::ids::MachineId;
+use smartnode_agent::TelemetryHooks;
+
+use crate::handle::Telemetry;
+use crate::logs::ship::flush_machine;
+
+#[async_trait]
+impl TelemetryHooks for Telemetry {
+    fn cpu_millis(&self, machine: MachineId) -> Option<u64> {
+        self.history.cpu_millis(machine)
+    }
+
+    async fn flush_logs(&self, machine: MachineId) {
+        flush_machine(self, machine).await;
+    }
+}

@@ -1,0 +1,170 @@
+//! The audit of denied requests. Each node stores its own, outside Raft, so that a denied caller causes no ledger writes.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::NodeId;
+use fabric::model::Role;
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::seams::Disk;
+use fabric::{records, wire};
+use futures_util::stream::{self, StreamExt};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api_types::backend::{DenialBackend, DenialQuery, Liveness, Page, Result};
+use smartnode_api_types::types::DeniedRequest;
+use smartnode_cluster::{Starting, find_node, liveness, pause, rpc, started};
+use smartnode_storage::stream::blocking;
+
+use crate::handle::Telemetry;
+use crate::state::denials::DenialLog;
+
+/// The log's file in the data directory, with one JSON entry per line.
+pub const FILE: &str = "denied.jsonl";
+/// Requests a node's denied requests.
+pub const DENIALS: Kind = 399;
+/// The feature level from which all nodes serve [`DENIALS`].
+const DENIALS_LEVEL: u32 = 5;
+/// Bounds both the disk writes that a flood causes and the entries that a crash loses.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_QUERIES: usize = 32;
+/// No valid entry is this long.
+const LINE_BYTES_MAX: usize = 2048;
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct DenialsRequestV1 {
+    caller: String,
+    last: u32,
+}
+
+/// The response to [`DENIALS`], in the format of [`FILE`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct DenialsResponseV1(Vec<u8>);
+
+records!(DenialsRequestV1 = (650, 1), DenialsResponseV1 = (651, 1));
+
+fn encode(entries: &[DeniedRequest]) -> Vec<u8> {
+    entries.iter().flat_map(|entry| serde_json::to_vec(entry).unwrap_or_default().into_iter().chain([b'\n'])).collect()
+}
+
+/// Skips damaged lines.
+fn decode(bytes: &[u8]) -> impl Iterator<Item = DeniedRequest> {
+    let lines = bytes.split(|byte| *byte == b'\n').filter(|line| (1..=LINE_BYTES_MAX).contains(&line.len()));
+    lines.filter_map(|line| serde_json::from_slice(line).ok())
+}
+
+/// Inserts an entry into a list of at most `limit` entries, newest first.
+fn insert_newest(entries: &mut Vec<DeniedRequest>, entry: DeniedRequest, limit: usize) {
+    entries.insert(entries.partition_point(|other| other.last_ms > entry.last_ms), entry);
+    entries.truncate(limit);
+}
+
+pub(super) fn load(disk: &dyn Disk) -> Mutex<DenialLog> {
+    let mut log = DenialLog::default();
+    // Simulated hosts have no admin port.
+    if disk.path().is_some() {
+        match disk.read(FILE) {
+            Ok(bytes) => decode(&bytes.unwrap_or_default()).for_each(|entry| log.add(entry)),
+            Err(error) => tracing::warn!(%error, "failed to read the audit of denied requests"),
+        }
+    }
+    log.is_dirty = false;
+    Mutex::new(log)
+}
+
+/// Saves the log periodically and when the node stops.
+pub async fn persist(telemetry: Arc<Telemetry>) {
+    let (mut is_running, mut has_failed) = (true, false);
+    while is_running {
+        is_running = pause(&telemetry.cluster, SAVE_INTERVAL).await;
+        let is_dirty = std::mem::take(&mut telemetry.denial_log().is_dirty);
+        if is_dirty || has_failed {
+            let result = telemetry.save_denials().await;
+            if let (Err(error), false) = (&result, has_failed) {
+                tracing::warn!(%error, "failed to save the audit of denied requests; retrying");
+            }
+            has_failed = result.is_err();
+        }
+    }
+}
+
+/// Serves [`DENIALS`].
+pub fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+    let starting = starting.clone();
+    router.on(DENIALS, move |peer, body| serve(starting.clone(), peer, body));
+}
+
+async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    Ok(wire::encode(&started(&starting)?.local_denials(&rpc::read(&body)?)))
+}
+
+impl Telemetry {
+    fn denial_log(&self) -> MutexGuard<'_, DenialLog> {
+        self.denials.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn copy_denials(&self) -> Vec<DeniedRequest> {
+        self.denial_log().entries().cloned().collect()
+    }
+
+    async fn save_denials(&self) -> io::Result<()> {
+        let (entries, disk) = (self.copy_denials(), self.cluster.seams().disk.clone());
+        blocking(move || disk.write(FILE, &encode(&entries))).await?
+    }
+
+    fn local_denials(&self, request: &DenialsRequestV1) -> DenialsResponseV1 {
+        let mut entries = Vec::new();
+        for entry in self.copy_denials() {
+            if entry.caller.contains(&request.caller) || entry.from.contains(&request.caller) {
+                insert_newest(&mut entries, entry, request.last as usize);
+            }
+        }
+        DenialsResponseV1(encode(&entries))
+    }
+
+    async fn denials_of(&self, node: NodeId, request: &DenialsRequestV1) -> Option<DenialsResponseV1> {
+        if node == self.cluster.me() {
+            return Some(self.local_denials(request));
+        }
+        let level = self.cluster.ledger().read(|state| state.settings.feature_level);
+        if level < DENIALS_LEVEL || liveness(&self.cluster, node).0 == Liveness::Down {
+            return None;
+        }
+        rpc::read(&self.cluster.call(node, DENIALS, wire::encode(request), QUERY_TIMEOUT).await.ok()?).ok()
+    }
+}
+
+#[async_trait]
+impl DenialBackend for Telemetry {
+    fn record_denial(&self, request: DeniedRequest) {
+        let (node, now_ms) = (self.cluster.name().to_string(), self.cluster.now_ms());
+        self.denial_log().add(DeniedRequest { node, first_ms: now_ms, last_ms: now_ms, ..request });
+    }
+
+    async fn denials(&self, query: DenialQuery) -> Result<Page<DeniedRequest>> {
+        let nodes: Vec<NodeId> = match &query.node {
+            Some(node) => vec![find_node(&self.cluster, node)?.id],
+            None => self.cluster.ledger().read(|state| state.nodes.keys().copied().collect()),
+        };
+        let request = &DenialsRequestV1 { caller: query.caller, last: query.last as u32 };
+        let queries = stream::iter(nodes).map(|node| async move { (node, self.denials_of(node, request).await) });
+        let mut responses = queries.buffer_unordered(CONCURRENT_QUERIES);
+        let (mut items, mut unreachable) = (Vec::new(), Vec::new());
+        while let Some((node, response)) = responses.next().await {
+            let Some(DenialsResponseV1(lines)) = response else {
+                unreachable.extend(self.requests.node_name(node));
+                continue;
+            };
+            // A worker must not attribute entries to another node.
+            let name = self.cluster.node_name(node);
+            for entry in decode(&lines).take(query.last) {
+                insert_newest(&mut items, DeniedRequest { node: name.clone(), ..entry }, query.last);
+            }
+        }
+        unreachable.sort();
+        Ok(Page { items, more: false, staleness_ms: 0, unreachable, partial: self.cluster.role() == Role::Worker })
+    }
+}

@@ -1,0 +1,377 @@
+//! The event stream: merges ledger events, which are the same on every node, with this node's local events.
+//!
+//! A [`Cursor`] has a part for each source. The ledger part (cluster epoch, log index) is valid on every node and
+//! across restarts, since those events come from the replicated audit log. The local part is a position in this
+//! daemon's ring buffer of membership events; resuming from another daemon's cursor yields only new local events. Pure;
+//! the driver is [`stream`].
+
+mod stream;
+
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+use std::fmt;
+use std::str::FromStr;
+
+use fabric::events::{Event, EventId};
+use fabric::ids::NodeId;
+use raft_store::codes;
+use raft_store::state::{AuditEntry, DISK_AWAY};
+use smartnode_api_types::backend::EventView;
+
+/// The position up to which a client has received all events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cursor {
+    /// The cluster's epoch, which grows when the ledger is recovered after the loss of a majority.
+    pub epoch: u64,
+    /// Index in the log.
+    pub index: u64,
+    /// Position in one daemon's ring buffer.
+    pub local: Option<EventId>,
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}-{:x}", self.epoch, self.index)?;
+        match self.local {
+            Some(local) => write!(f, ".{local}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = fabric::events::ParseCursorError;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (ledger, local) = text.split_once('.').map_or((text, None), |(ledger, local)| (ledger, Some(local)));
+        // Both parts are two numbers.
+        let EventId { boot: epoch, sequence: index } = ledger.parse()?;
+        Ok(Cursor { epoch, index, local: local.map(str::parse).transpose()? })
+    }
+}
+
+/// Events that were read and not sent yet. They are merged in the order of time; each source keeps its own order.
+#[derive(Debug)]
+pub struct EventMerger {
+    cursor: Cursor,
+    ledger: VecDeque<EventView>,
+    local: VecDeque<Event>,
+    /// Index in the log of each event of `ledger`.
+    indexes: VecDeque<u64>,
+    /// How far ledger stamps are ahead of the times of local events.
+    pub stamp_offset_ms: u64,
+}
+
+impl EventMerger {
+    /// Starts after `cursor`, with empty buffers.
+    pub fn new(cursor: Cursor) -> Self {
+        EventMerger {
+            cursor,
+            ledger: VecDeque::new(),
+            local: VecDeque::new(),
+            indexes: VecDeque::new(),
+            stamp_offset_ms: 0,
+        }
+    }
+
+    /// The position up to which all events have been sent.
+    pub fn cursor(&self) -> Cursor {
+        self.cursor
+    }
+
+    /// Whether the ledger buffer and the local buffer are empty and need refilling.
+    pub fn needs_refill(&self) -> (bool, bool) {
+        (self.ledger.is_empty(), self.local.is_empty())
+    }
+
+    /// Adds ledger events that follow the cursor. The audit log was read up to `read_to`; its refusals produce no
+    /// events.
+    pub fn add_ledger(&mut self, events: Vec<(u64, EventView)>, read_to: u64) {
+        if events.is_empty() {
+            self.cursor.index = self.cursor.index.max(read_to);
+        }
+        for (index, view) in events {
+            self.indexes.push_back(index);
+            self.ledger.push_back(view);
+        }
+    }
+
+    /// Adds events of the ring that follow the cursor.
+    pub fn add_local(&mut self, events: Vec<Event>) {
+        self.local.extend(events);
+    }
+
+    /// The next event, with the cursor positioned after it.
+    pub fn pop(&mut self) -> Option<EventView> {
+        let from_ledger = match (self.ledger.front(), self.local.front()) {
+            (Some(ledger), Some(local)) => ledger.at_ms.cmp(&local.at_ms) != Ordering::Greater,
+            (ledger, _) => ledger.is_some(),
+        };
+        let mut view = if from_ledger {
+            self.cursor.index = self.indexes.pop_front()?;
+            self.ledger.pop_front()?
+        } else {
+            let event = self.local.pop_front()?;
+            self.cursor.local = Some(event.id);
+            EventView {
+                cursor: String::new(),
+                at_ms: event.at_ms,
+                stamp_ms: event.at_ms.saturating_add(self.stamp_offset_ms),
+                kind: event.kind.to_owned(),
+                tenant: event.data.iter().find(|(key, _)| key == "tenant").and_then(|(_, name)| name.parse().ok()),
+                subject: event.subject,
+                actor: None,
+                message: event.message,
+            }
+        };
+        view.cursor = self.cursor.to_string();
+        Some(view)
+    }
+}
+
+/// The kind and message of an event that is named after its command.
+fn describe_command<'a>(actor: &str, verb: &'a str, subject: &str) -> (&'a str, String) {
+    match verb {
+        "rotate-ca" => ("rotate-ca", format!("{actor} started a CA rotation")),
+        "install-ca" => ("install-ca", format!("{subject} installed the CA change")),
+        "retire-ca" => ("retire-ca", format!("{actor} retired the old CA")),
+        _ => (verb, format!("{actor}: {} {subject}", verb.replace('-', " "))),
+    }
+}
+
+/// The kind and message of an audit entry's event. `None` for bookkeeping entries.
+fn describe<'a>(entry: &'a AuditEntry, node: &str, details: &'a str, is_waiting: bool) -> Option<(&'a str, String)> {
+    let subject = entry.target.as_str();
+    let (kind, message) = match entry.verb.as_str() {
+        "confirm" => ("machine-running", format!("{subject} runs on {node}")),
+        "place" if is_waiting => ("machine-waiting", format!("{subject} waits for a place: none has room now")),
+        "place" => ("machine-placed", format!("{subject} has a place")),
+        "takeover" if is_waiting => ("machine-waiting", format!("{subject} waits for its node, which has its disk")),
+        "takeover" if !details.is_empty() => ("machine-without-disk", format!("{subject} {details}")),
+        "takeover" => ("machine-taken-over", format!("{subject} gets a new node: its own does not answer")),
+        "ended" => ("machine-ended", format!("the program of {subject} has ended on {node}")),
+        "failed" => ("machine-failed", format!("{subject} failed on {node}")),
+        "release" => ("machine-released", format!("{node} gave {subject} up")),
+        "forget-machine" => ("machine-deleted", format!("{subject} is gone from {node}")),
+        "forget-lost" => {
+            ("machine-deleted", format!("{subject} is deleted; its node is down and keeps the disk aside"))
+        }
+        "move-begin" => ("move-begun", format!("{subject} begins to move away from {node}")),
+        "move-switch" => ("move-switched", format!("{subject} has a new owner, in place of {node}")),
+        "move-abort" => ("move-aborted", format!("the move of {subject} was given up")),
+        "move-measured" => ("machine-moved", format!("{subject} {details}")),
+        "balance" => ("nodes-balanced", format!("the nodes are evened out by moving {subject}: {details}")),
+        // The ledger puts the kind of the event before its message.
+        "tend-service" => match details.split_once(' ') {
+            Some((kind, text)) => (kind, format!("{subject} {text}")),
+            None => return None,
+        },
+        "settle-volume" => ("volume-settled", format!("volume {subject} is on {node}, and its copies are known")),
+        "report-volume-damage" => ("volume-damaged", format!("volume {subject} is damaged on {node}")),
+        "lose-volume" => ("volume-lost", format!("the content of volume {subject} is gone from the disk of {node}")),
+        "resume-volume" => (
+            "volume-from-copy",
+            format!("volume {subject} goes on on {node} {details}: what was written after that is lost"),
+        ),
+        "forget-volume" => ("volume-removed", format!("nothing of volume {subject} is on {node} any more")),
+        "back-up-volume" => ("volume-backed-up", format!("{node} has backed volume {subject} up")),
+        "miss-backup" => {
+            ("backup-failed", format!("{node} could not back volume {subject} up; volume inspect says why"))
+        }
+        "begin-trouble" => ("unwell", format!("not well: {details}")),
+        "end-trouble" => ("well-again", format!("over: {details}")),
+        "remove-node" if !details.is_empty() => {
+            ("remove-node", format!("{}: remove node {subject}, {details}", entry.subject))
+        }
+        "stage-order" | "claim-order" | "step-order" | "note-door" | "note-policies" | "report-usage" => return None,
+        "begin-order" => ("deployment-begun", format!("{} changes {subject}", entry.subject)),
+        "end-order" => ("deployment-done", format!("the change of {subject} is done")),
+        "fail-order" => ("deployment-failed", format!("the change of {subject} has failed")),
+        "cancel-order" => ("deployment-cancelled", format!("{} cancels the change of {subject}", entry.subject)),
+        "admit-node" => ("node-admitted", format!("node {subject} was admitted through {node}")),
+        "plan-absence" => ("node-absent", format!("node {subject} will be away for a while")),
+        "correct-time" => ("time-corrected", format!("{node} corrected cluster time to match the voters' clocks")),
+        "end-absence" => ("node-back", format!("node {subject} is back")),
+        verb => describe_command(&entry.subject, verb, subject),
+    };
+    Some((kind, message))
+}
+
+/// Converts an audit entry to an event. `None` for refusals, unless a machine has to wait. The cursor is set when the
+/// event is sent.
+pub fn from_audit(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
+    // Details follow the result, after a colon.
+    let (result, details) = entry.result.split_once(": ").unwrap_or((entry.result.as_str(), ""));
+    let is_waiting = match entry.verb.as_str() {
+        "place" => [codes::CAPACITY, codes::NO_NODE].contains(&result),
+        "takeover" => result == DISK_AWAY,
+        _ => false,
+    };
+    if result != "ok" && !is_waiting {
+        return None;
+    }
+    let (subject, node) = (entry.target.as_str(), name_of(entry.node));
+    let (kind, message) = describe(entry, &node, details, is_waiting)?;
+    Some(EventView {
+        cursor: String::new(),
+        at_ms: entry.at_ms,
+        stamp_ms: entry.at_ms,
+        kind: kind.to_owned(),
+        tenant: entry.tenant.clone(),
+        // The audit entry of a dedication names the tenants after the node.
+        subject: subject
+            .split_once(' ')
+            .filter(|_| kind == "dedicate-node")
+            .map_or(subject, |(node, _)| node)
+            .to_owned(),
+        actor: Some(entry.subject.clone()),
+        message,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn ledger_event(index: u64, at_ms: u64) -> (u64, EventView) {
+        let entry = AuditEntry {
+            index,
+            at_ms,
+            node: NodeId([1; 32]),
+            subject: "root@n1".into(),
+            verb: "create-machine".into(),
+            tenant: "default".parse().ok(),
+            target: format!("m{index}"),
+            result: "ok".into(),
+            prev: fabric::ids::Digest::default(),
+        };
+        (index, from_audit(&entry, |_| "n1".into()).unwrap())
+    }
+
+    fn local_event(sequence: u64, at_ms: u64) -> Event {
+        let (subject, message) = (format!("n{sequence}"), String::new());
+        Event { id: EventId { boot: 7, sequence }, at_ms, kind: "node-up", subject, message, data: vec![] }
+    }
+
+    fn drain(merge: &mut EventMerger) -> Vec<(String, String)> {
+        std::iter::from_fn(|| merge.pop()).map(|view| (view.subject, view.cursor)).collect()
+    }
+
+    #[test]
+    fn merges_ledger_and_local_events_by_time() {
+        let start = Cursor { epoch: 1, index: 0, local: Some(EventId { boot: 7, sequence: 0 }) };
+        let mut merge = EventMerger::new(start);
+        merge.add_ledger(vec![ledger_event(4, 10), ledger_event(9, 30)], 12);
+        merge.add_local(vec![local_event(1, 20), local_event(2, 30)]);
+        let events = drain(&mut merge);
+        let expected = [("m4", "1-4.7-0"), ("n1", "1-4.7-1"), ("m9", "1-9.7-1"), ("n2", "1-9.7-2")];
+        assert_eq!(events, expected.map(|(subject, cursor)| (subject.to_owned(), cursor.to_owned())));
+        // Only refusals were read: there is no event, and the cursor moves past them.
+        merge.add_ledger(vec![], 15);
+        assert_eq!((merge.pop(), merge.cursor().index), (None, 15));
+    }
+
+    #[test]
+    fn refusal_produces_no_event() {
+        let (_, view) = ledger_event(1, 1);
+        assert_eq!(view.message, "root@n1: create machine m1");
+        let mut entry = AuditEntry { result: "denied".into(), ..sample_entry() };
+        assert_eq!(from_audit(&entry, |_| String::new()), None);
+        entry.result = "ok".into();
+        entry.verb = "confirm".into();
+        let view = from_audit(&entry, |_| "n2".into()).unwrap();
+        assert_eq!((view.kind.as_str(), view.message.as_str()), ("machine-running", "web runs on n2"));
+    }
+
+    #[test]
+    fn unplaceable_machine_produces_an_event() {
+        let waiting = AuditEntry { result: codes::CAPACITY.into(), ..sample_entry() };
+        assert_eq!(from_audit(&waiting, |_| String::new()).unwrap().kind, "machine-waiting");
+        let late = AuditEntry { result: codes::STALE_EPOCH.into(), ..sample_entry() };
+        assert_eq!(from_audit(&late, |_| String::new()), None);
+    }
+
+    #[test]
+    fn takeover_without_disk_produces_an_event() {
+        let event = |result: &str| {
+            let entry = AuditEntry { verb: "takeover".into(), result: result.into(), ..sample_entry() };
+            from_audit(&entry, |_| String::new()).map(|view| (view.kind, view.message))
+        };
+        let (kind, message) = event("ok: starts on n3 without its disk, which is on n2").unwrap();
+        assert_eq!(kind, "machine-without-disk");
+        assert_eq!(message, "web starts on n3 without its disk, which is on n2");
+        assert_eq!(event("ok").unwrap().0, "machine-taken-over", "it had none yet");
+        assert_eq!(event(DISK_AWAY).unwrap().0, "machine-waiting");
+        assert_eq!(event(codes::LEASE_HELD), None);
+    }
+
+    #[test]
+    fn volume_failover_event_reports_copy_age() {
+        let (verb, result) = ("resume-volume".into(), "ok: as it was 4 s before".into());
+        let entry = AuditEntry { verb, result, target: "data".into(), ..sample_entry() };
+        let expected = "volume data goes on on n3 as it was 4 s before: what was written after that is lost";
+        assert_eq!(from_audit(&entry, |_| "n3".into()).unwrap().message, expected);
+    }
+
+    #[test]
+    fn alerts_produce_firing_and_resolved_events() {
+        let event = |verb: &str| {
+            let result = "ok: machine db: its node n2 is down".into();
+            let view =
+                from_audit(&AuditEntry { verb: verb.into(), result, ..sample_entry() }, |_| String::new()).unwrap();
+            (view.kind, view.message)
+        };
+        assert_eq!(event("begin-trouble"), ("unwell".into(), "not well: machine db: its node n2 is down".into()));
+        assert_eq!(event("end-trouble"), ("well-again".into(), "over: machine db: its node n2 is down".into()));
+    }
+
+    #[test]
+    fn completed_move_event_reports_outage() {
+        let result = "ok: has moved from n1 to n2 and was down for 31 ms".into();
+        let view =
+            from_audit(&AuditEntry { verb: "move-measured".into(), result, ..sample_entry() }, |_| String::new())
+                .unwrap();
+        assert_eq!(view.kind, "machine-moved");
+        assert_eq!(view.message, "web has moved from n1 to n2 and was down for 31 ms");
+    }
+
+    #[test]
+    fn balance_event_gives_the_reason() {
+        let result = "ok: n1 is 82 % full, n3 is 31 % full".into();
+        let entry = AuditEntry { verb: "balance".into(), result, target: "web, db".into(), ..sample_entry() };
+        let expected = "the nodes are evened out by moving web, db: n1 is 82 % full, n3 is 31 % full";
+        assert_eq!(from_audit(&entry, |_| String::new()).unwrap().message, expected);
+    }
+
+    fn sample_entry() -> AuditEntry {
+        AuditEntry {
+            index: 1,
+            at_ms: 1,
+            node: NodeId([2; 32]),
+            subject: "fabric".into(),
+            verb: "place".into(),
+            tenant: None,
+            target: "web".into(),
+            result: "ok".into(),
+            prev: fabric::ids::Digest::default(),
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn cursor_round_trips_through_text(epoch: u64, index: u64, local: Option<(u64, u64)>) {
+            let local = local.map(|(boot, sequence)| EventId { boot, sequence });
+            let cursor = Cursor { epoch, index, local };
+            let text = cursor.to_string();
+            prop_assert!(text.len() <= 80);
+            prop_assert_eq!(text.parse(), Ok(cursor));
+        }
+
+        #[test]
+        fn arbitrary_text_round_trips_or_is_rejected(text in ".{0,80}") {
+            if let Ok(cursor) = text.parse::<Cursor>() {
+                prop_assert_eq!(cursor.to_string().parse(), Ok(cursor));
+            }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Streams events to API clients.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::events::{EventId, Events, ExpiredCursor};
+use fabric::rpc::Refusal;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use raft_store::ledger::LedgerRole;
+use raft_store::state::State;
+use smartnode_api_types::backend::{EventBackend, EventView, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::Cluster;
+use tokio::sync::watch;
+
+use super::{Cursor, EventMerger, from_audit};
+use crate::handle::Telemetry;
+
+/// How often a spare (a node outside Raft) fetches the ledger to check for events.
+const SPARE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of events that are read from one source at once.
+const EVENT_BATCH_MAX: usize = 256;
+
+#[async_trait]
+impl EventBackend for Telemetry {
+    async fn events(
+        &self,
+        since: Option<String>,
+        recent: usize,
+        follow: bool,
+    ) -> Result<BoxStream<'static, Result<EventView>>> {
+        let (cluster, ring) = (self.cluster.clone(), self.cluster.events().clone());
+        let requested = since
+            .map(|text| text.parse::<Cursor>().map_err(|error| Failure::invalid("since", &text, error.to_string())));
+        let requested = requested.transpose()?;
+        // A spare fetches the ledger. A worker gets no copy, and only shows events that it has seen itself.
+        let _ = cluster.ledger().refresh(SPARE_POLL_INTERVAL).await;
+        if let Some(cursor) = requested {
+            check_epoch(&cluster, cursor).await?;
+        }
+        let cursor = requested.map_or_else(
+            || {
+                let (epoch, index) = cluster.ledger().read(|state| {
+                    let before =
+                        state.audit.len().saturating_sub(recent).checked_sub(1).map(|at| state.audit[at].index);
+                    (state.settings.epoch, before.unwrap_or_else(|| state.audit_oldest()))
+                });
+                let (oldest, latest) = (ring.oldest(), ring.latest());
+                let sequence = latest.sequence.saturating_sub(recent as u64).max(oldest.sequence);
+                Cursor { epoch, index, local: Some(EventId { sequence, ..oldest }) }
+            },
+            // Another daemon's local events are unavailable here, so start with this daemon's next one.
+            |requested| Cursor {
+                local: requested.local.filter(|id| id.boot == ring.latest().boot).or(Some(ring.latest())),
+                ..requested
+            },
+        );
+        let (ledger, local) = (cluster.ledger().changed(), ring.changed());
+        let mut reader =
+            EventReader { cluster, events: ring, merge: EventMerger::new(cursor), ledger, local, follow, ended: false };
+        reader.read()?;
+        // A worker's root has no rights in any tenant, but may see the events of its own node's machines.
+        let is_worker = self.cluster.role() == fabric::model::Role::Worker;
+        let unscope = move |view: EventView| EventView { tenant: view.tenant.filter(|_| !is_worker), ..view };
+        Ok(stream::unfold(reader, next_event).map(move |event| event.map(unscope)).boxed())
+    }
+}
+
+/// One client's position in the events.
+struct EventReader {
+    cluster: Cluster,
+    events: Events,
+    merge: EventMerger,
+    ledger: watch::Receiver<u64>,
+    local: watch::Receiver<EventId>,
+    follow: bool,
+    /// A failure was sent, which ends the stream.
+    ended: bool,
+}
+
+impl EventReader {
+    /// Reads more events from each source whose events have all been sent.
+    fn read(&mut self) -> Result<()> {
+        self.ledger.borrow_and_update();
+        self.local.borrow_and_update();
+        let cursor = self.merge.cursor();
+        let (ledger, local) = self.merge.needs_refill();
+        if ledger {
+            let (mut batch, read_to) = self.cluster.ledger().read(|state| read_audit(state, cursor))?;
+            batch.iter_mut().for_each(|(_, event)| event.at_ms = self.cluster.ledger().time_of(event.stamp_ms));
+            self.merge.add_ledger(batch, read_to);
+        }
+        if local && let Some(id) = cursor.local {
+            let events = self.events.since(id, EVENT_BATCH_MAX);
+            let oldest = |expired: ExpiredCursor| {
+                let oldest = Cursor { local: Some(expired.oldest), ..cursor };
+                expired_cursor(cursor, oldest, "happenings of this node behind it are no longer kept")
+            };
+            self.merge.stamp_offset_ms = self.cluster.ledger().read(State::stamp_offset_ms);
+            self.merge.add_local(events.map_err(oldest)?);
+        }
+        Ok(())
+    }
+
+    /// Waits for new events of either source. None when the node stops.
+    async fn changed(&mut self) -> Option<()> {
+        tokio::select! {
+            biased;
+            () = self.cluster.shutdown().cancelled() => None,
+            changed = self.ledger.changed() => changed.ok(),
+            changed = self.local.changed() => changed.ok(),
+            () = tokio::time::sleep(SPARE_POLL_INTERVAL), if self.cluster.ledger().status().role == LedgerRole::Spare => {
+                let _ = self.cluster.ledger().refresh(SPARE_POLL_INTERVAL).await;
+                Some(())
+            }
+        }
+    }
+}
+
+async fn next_event(mut reader: EventReader) -> Option<(Result<EventView>, EventReader)> {
+    if reader.ended {
+        return None;
+    }
+    loop {
+        let before = reader.merge.cursor();
+        // Both sources are read before an event is sent, so that events come in the order of time.
+        if let Err(failure) = reader.read() {
+            // The client was too slow, and its position has expired: the stream ends with that error.
+            reader.ended = true;
+            return Some((Err(failure), reader));
+        }
+        if let Some(view) = reader.merge.pop() {
+            return Some((Ok(view), reader));
+        }
+        if reader.merge.cursor() != before {
+            // Only refusals were read; events may follow them.
+            tokio::task::consume_budget().await;
+            continue;
+        }
+        if !reader.follow {
+            return None;
+        }
+        reader.changed().await?;
+    }
+}
+
+/// Refuses a cursor with a later epoch than the cluster's: it is another cluster's, and no event would ever follow it.
+async fn check_epoch(cluster: &Cluster, cursor: Cursor) -> Result<()> {
+    let epoch = || cluster.ledger().read(|state| state.settings.epoch);
+    if cursor.epoch <= epoch() {
+        return Ok(());
+    }
+    // This replica may be older than the recovery that began a new epoch.
+    cluster.ledger().linearizable().await?;
+    if cursor.epoch <= epoch() {
+        return Ok(());
+    }
+    let rule = format!("a cursor of this cluster begins with its epoch, {:x}, or an earlier one", epoch());
+    Err(Failure::invalid("since", cursor, rule).hint("is it another cluster's? begin without a cursor"))
+}
+
+/// The next events of the ledger after the cursor, and the index up to which its audit was read.
+fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u64)> {
+    let epoch = state.settings.epoch;
+    let oldest = Cursor { epoch, index: state.audit_oldest(), ..cursor };
+    if cursor.epoch > epoch {
+        // This replica is behind, and gets the events later.
+        return Ok((Vec::new(), cursor.index));
+    }
+    if cursor.epoch < epoch && state.initialized() {
+        return Err(expired_cursor(cursor, oldest, "the ledger was made anew since"));
+    }
+    let Ok(entries) = state.audit_since(cursor.index) else {
+        return Err(expired_cursor(cursor, oldest, "what came next is no longer kept"));
+    };
+    let name_of = |node: fabric::ids::NodeId| {
+        state.nodes.get(&node).map_or_else(|| node.short().to_string(), |record| record.name.to_string())
+    };
+    let (mut events, mut read_to) = (Vec::new(), cursor.index);
+    for entry in entries.take(EVENT_BATCH_MAX) {
+        read_to = entry.index;
+        events.extend(from_audit(entry, name_of).map(|view| (entry.index, view)));
+    }
+    Ok((events, read_to))
+}
+
+fn expired_cursor(cursor: Cursor, oldest: Cursor, reason: &str) -> Failure {
+    let refusal = Refusal::new("expired-cursor", format!("event cursor {cursor} has expired: {reason}"));
+    refusal
+        .field("since", cursor)
+        .hint(format!("the oldest cursor is {oldest}: go on from it, or begin without one"))
+        .into()
+}

@@ -1,0 +1,66 @@
+//! The package's handle. Its methods are in the module of their subject.
+
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use fabric::model::NodeCondition;
+use smartnode_agent::Agent;
+use smartnode_api_types::backend::LocalApi;
+use smartnode_cluster::{Cluster, Host, Requests};
+use smartnode_images::ImageService;
+use smartnode_ingress::Ingress;
+use smartnode_migration::Migrator;
+use smartnode_runtime::Runtime;
+use smartnode_tenancy::Tenancy;
+use smartnode_volumes::VolumeManager;
+use tokio::sync::watch;
+
+use crate::state::denials::DenialLog;
+use crate::state::history::History;
+use crate::state::logs::Logs;
+use crate::state::usage::UsageMeter;
+use crate::transport::SinkTransport;
+
+/// The arguments of [`Telemetry::new`].
+pub struct TelemetryParts {
+    pub cluster: Cluster,
+    pub requests: Requests,
+    pub host: Arc<dyn Host>,
+    pub runtime: Arc<dyn Runtime>,
+    pub agent: Arc<Agent>,
+    pub volumes: Arc<VolumeManager>,
+    pub migrator: Arc<Migrator>,
+    pub tenancy: Arc<Tenancy>,
+    pub images: Arc<ImageService>,
+    pub ingress: Arc<Ingress>,
+    pub sink_transport: Arc<dyn SinkTransport>,
+}
+
+/// Collects and reports alerts, events, logs and usage on one node.
+pub struct Telemetry {
+    pub(crate) cluster: Cluster,
+    pub(crate) requests: Requests,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) volumes: Arc<VolumeManager>,
+    pub(crate) migrator: Arc<Migrator>,
+    pub(crate) tenancy: Arc<Tenancy>,
+    pub(crate) images: Arc<ImageService>,
+    pub(crate) ingress: Arc<Ingress>,
+    pub(crate) sink_transport: Arc<dyn SinkTransport>,
+    pub(crate) api: OnceLock<Weak<dyn LocalApi>>,
+    pub(crate) conditions: watch::Sender<NodeCondition>,
+    pub(crate) history: History,
+    pub(crate) logs: Logs,
+    pub(crate) usage: Mutex<UsageMeter>,
+    pub(crate) denials: Mutex<DenialLog>,
+}
+
+fabric::declare_send_sync!(Telemetry);
+
+impl Telemetry {
+    /// Sets the API that serves commands from brokers. Call it before starting the tasks.
+    pub fn bind_api(&self, api: Weak<dyn LocalApi>) {
+        let _ = self.api.set(api);
+    }
+}

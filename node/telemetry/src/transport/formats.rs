@@ -1,0 +1,189 @@
+//! Messages and their encodings for each sink format. Pure. User-supplied text is escaped in all of them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::hmac;
+use serde_json::{Value, json};
+
+/// Size limit of a chat message. Discord accepts 2,000 characters, and ntfy 4,096 bytes.
+const CHAT_BYTES_MAX: usize = 1_900;
+/// Longest syslog message. By default, rsyslog parses anything beyond 8,096 bytes as a separate message.
+const SYSLOG_BYTES_MAX: usize = 8_000;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Severity {
+    #[default]
+    Info,
+    Error,
+}
+
+/// A message for a sink.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Message {
+    /// Stable across retries, from any node.
+    pub id: String,
+    /// When it happened, Unix milliseconds.
+    pub at_ms: u64,
+    /// `alarm`, `event`, `audit`, `usage` or `log`.
+    pub topic: &'static str,
+    /// A stable identifier, such as `machine-moved`.
+    pub kind: String,
+    pub tenant: Option<String>,
+    /// The resource that the message concerns.
+    pub subject: String,
+    /// Human-readable text.
+    pub text: String,
+    pub severity: Severity,
+    /// Machine-readable details.
+    pub data: Value,
+}
+
+fn time(at_ms: u64) -> String {
+    let time = jiff::Timestamp::from_millisecond(i64::try_from(at_ms).unwrap_or(0)).unwrap_or_default();
+    format!("{time:.3}")
+}
+
+pub fn one_line(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\t', " ")
+}
+
+/// Splits a line into parts of at most `bytes_max`, as measured after rsyslog has expanded each tab to `#011`.
+fn syslog_parts(line: &str, bytes_max: usize) -> Vec<&str> {
+    let (mut parts, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (at, character) in line.char_indices() {
+        let width = if character == '\t' { "#011".len() } else { character.len_utf8() };
+        if bytes + width > bytes_max {
+            parts.push(&line[start..at]);
+            (start, bytes) = (at, 0);
+        }
+        bytes += width;
+    }
+    parts.push(&line[start..]);
+    parts
+}
+
+impl Message {
+    /// Whether this is the event of a `sink test`.
+    pub fn is_test(&self) -> bool {
+        self.topic == "event" && self.kind == "test-sink"
+    }
+
+    /// Encodes the message as CloudEvents 1.0 JSON.
+    pub fn cloud_event(&self, cluster: &str) -> String {
+        let mut event = json!({
+            "specversion": "1.0", "id": self.id, "source": format!("smartnode:{cluster}"), "time": time(self.at_ms),
+            "type": format!("smartnode.{}.{}", self.topic, self.kind), "datacontenttype": "application/json", "data": self.data,
+        });
+        for (name, value) in [("subject", Some(&self.subject)), ("tenant", self.tenant.as_ref())] {
+            if let Some(value) = value.filter(|value| !value.is_empty()) {
+                event[name] = json!(value);
+            }
+        }
+        event.to_string()
+    }
+
+    /// Formats the message as one human-readable line.
+    pub fn line(&self) -> String {
+        one_line(&self.tenant.as_ref().map_or_else(|| self.text.clone(), |tenant| format!("{tenant}: {}", self.text)))
+    }
+
+    /// Encodes the message for RFC 5424 with facility `daemon`. The structured data uses the example enterprise number
+    /// from RFC 5612. Long text is split into numbered parts with the same header.
+    pub fn syslog(&self, cluster: &str) -> Vec<String> {
+        let field = |text: &str, limit: usize| match text
+            .chars()
+            .filter(char::is_ascii_graphic)
+            .take(limit)
+            .collect::<String>()
+        {
+            field if field.is_empty() => "-".to_owned(),
+            field => field,
+        };
+        let quoted = |text: &str| one_line(text).replace('\\', "\\\\").replace('"', "\\\"").replace(']', "\\]");
+        let priority = 3 * 8 + if self.severity == Severity::Error { 3 } else { 6 };
+        let app = if self.topic == "log" { field(&self.subject, 48) } else { "smartnode".to_owned() };
+        let tenant = self.tenant.as_ref().map(|tenant| format!(" tenant=\"{}\"", quoted(tenant))).unwrap_or_default();
+        let head =
+            format!("<{priority}>1 {} {} {app} - {}", time(self.at_ms), field(cluster, 255), field(&self.kind, 32));
+        let (head, text) =
+            (format!("{head} [smartnode@32473 id=\"{}\"{tenant}", quoted(&self.id)), one_line(&self.text));
+        let parts = syslog_parts(&text, SYSLOG_BYTES_MAX.saturating_sub(head.len() + r#" part="999/999"] "#.len()));
+        let message = |(at, part): (usize, &&str)| match parts.len() {
+            1 => format!("{head}] {part}"),
+            count => format!("{head} part=\"{}/{count}\"] {part}", at + 1),
+        };
+        parts.iter().enumerate().map(message).collect()
+    }
+}
+
+/// The Standard Webhooks `webhook-signature` header.
+pub fn signature(secret: &[u8], id: &str, seconds: u64, body: &str) -> String {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), format!("{id}.{seconds}.{body}").as_bytes());
+    format!("v1,{}", STANDARD.encode(tag))
+}
+
+/// Encodes the signing key as Standard Webhooks libraries expect it.
+pub fn secret_text(secret: &[u8]) -> String {
+    format!("whsec_{}", STANDARD.encode(secret))
+}
+
+/// Joins as many leading messages as fit into one chat message. Returns the text and the message count, which is at
+/// least one.
+pub fn chat(messages: &[Message]) -> (String, usize) {
+    let (mut text, mut count) = (String::new(), 0);
+    for line in messages.iter().map(Message::line) {
+        if count > 0 && text.len() + line.len() >= CHAT_BYTES_MAX {
+            break;
+        }
+        text = text + if count > 0 { "\n" } else { "" } + &line[..line.floor_char_boundary(CHAT_BYTES_MAX)];
+        count += 1;
+    }
+    (text, count)
+}
+
+fn code_block(text: &str) -> String {
+    format!("```\n{}\n```", text.replace('`', "'"))
+}
+
+/// A Slack or Mattermost message without mentions or markup. Mattermost ignores `mrkdwn: false`, hence the code block.
+pub fn slack(text: &str) -> String {
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    json!({ "text": code_block(&text), "unfurl_links": false }).to_string()
+}
+
+/// A Discord message without mentions or markup.
+pub fn discord(text: &str) -> String {
+    json!({ "content": code_block(text), "allowed_mentions": { "parse": [] } }).to_string()
+}
+
+/// An OTLP log export request in JSON.
+pub fn otlp(messages: &[Message], cluster: &str) -> String {
+    let pair = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
+    let source =
+        |it: &Message| (it.tenant.clone(), if it.topic == "log" { it.subject.clone() } else { "smartnode".into() });
+    let record = |it: &Message| {
+        let (number, level) = if it.severity == Severity::Error { (17, "ERROR") } else { (9, "INFO") };
+        let kind = if it.topic == "log" { "log.iostream" } else { "event.name" };
+        json!({
+            "timeUnixNano": format!("{}000000", it.at_ms), "severityNumber": number, "severityText": level,
+            "body": { "stringValue": it.text }, "attributes": [pair("log.record.uid", &it.id), pair(kind, &it.kind)],
+        })
+    };
+    let resource_logs = |messages: &[Message]| {
+        let (tenant, name) = source(&messages[0]);
+        let mut attributes = vec![pair("service.name", &name), pair("smartnode.cluster", cluster)];
+        attributes.extend(tenant.map(|tenant| pair("service.namespace", &tenant)));
+        let records: Vec<Value> = messages.iter().map(record).collect();
+        json!({ "resource": { "attributes": attributes }, "scopeLogs": [{ "logRecords": records }] })
+    };
+    let resources: Vec<Value> = messages.chunk_by(|a, b| source(a) == source(b)).map(resource_logs).collect();
+    json!({ "resourceLogs": resources }).to_string()
+}
+
+/// The subject and the text of one mail with all these messages.
+pub fn mail(messages: &[Message], cluster: &str) -> (String, String) {
+    let first: String = messages.first().map(Message::line).unwrap_or_default().chars().take(120).collect();
+    let more = if messages.len() > 1 { format!(" (and {} more)", messages.len() - 1) } else { String::new() };
+    let lines: String = messages.iter().map(|it| format!("{}  {}\n", time(it.at_ms), it.line())).collect();
+    (format!("[smartnode] {first}{more}"), format!("{lines}\n-- \nsmartnode, cluster {cluster}\n"))
+}
