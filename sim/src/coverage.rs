@@ -5,31 +5,12 @@
 //! lines at `info` and above.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
-
-/// Product log messages, and the situation that each indicates.
-const LOG_MESSAGES: [(&str, &str); 13] = [
-    ("a layer did not arrive", "layer-lost"),
-    ("a move of before the restart is decided", "move-resumed"),
-    ("a reservation that no move holds is given back", "reservation-given-back"),
-    ("asking for the verdict of a move", "verdict-asked"),
-    ("cut off: it was removed from the cluster", "removed"),
-    ("machines move to even out the nodes", "balanced"),
-    ("made a snapshot of the ledger", "snapshot-made"),
-    ("took over a snapshot of the ledger", "snapshot-installed"),
-    ("removed the layer of a move that did not come about", "layer-swept"),
-    ("taken over from a dead node", "taken-over"),
-    ("the ledger's members change", "members-change"),
-    ("this node goes on with an operation whose node is gone", "order-taken-over"),
-    ("every node can follow a higher feature level", "level-raised"),
-];
 
 /// Situations that a long swarm of whole nodes under all faults must reach.
 pub const SITUATIONS: [&str; 111] = [
@@ -152,7 +133,8 @@ pub fn missing(tally: &BTreeMap<String, u64>) -> Vec<&'static str> {
     SITUATIONS.into_iter().filter(|situation| !reached(situation)).collect()
 }
 
-/// Counts the log lines that stand for situations. Clones share the counts.
+/// Counts the log events that are named after a situation, as in `info!(name: "taken-over", ...)`.
+/// Clones share the counts.
 #[derive(Debug, Clone, Default)]
 pub struct LoggedSituations(Arc<Mutex<BTreeMap<String, u64>>>);
 
@@ -162,20 +144,9 @@ impl LoggedSituations {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn record(&self, message: &str) {
-        if let Some((_, situation)) = LOG_MESSAGES.iter().find(|(line, _)| *line == message) {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry((*situation).to_owned()).or_default() += 1;
-        }
-    }
-}
-
-/// Extracts an event's message.
-struct MessageVisitor<'a>(&'a LoggedSituations);
-
-impl Visit for MessageVisitor<'_> {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        if field.name() == "message" {
-            self.0.record(&format!("{value:?}"));
+    fn record(&self, situation: &str) {
+        if SITUATIONS.contains(&situation) {
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(situation.to_owned()).or_default() += 1;
         }
     }
 }
@@ -200,7 +171,7 @@ impl<S: Subscriber> Layer<S> for LoggedSituations {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         if is_relevant(event.metadata()) {
-            event.record(&mut MessageVisitor(self));
+            self.record(event.metadata().name());
         }
     }
 }
@@ -211,12 +182,12 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt as _;
 
     #[test]
-    fn product_log_message_is_counted_as_a_situation() {
+    fn named_product_event_is_counted_as_a_situation() {
         let logged = LoggedSituations::default();
         tracing::subscriber::with_default(tracing_subscriber::registry().with(logged.clone()), || {
-            tracing::info!(target: "smartnode_machines::moving", machine = 1, "taken over from a dead node");
-            tracing::info!(target: "openraft", "taken over from a dead node");
-            tracing::info!(target: "smartnode_machines::moving", "something else");
+            tracing::info!(name: "taken-over", target: "smartnode_scheduler", machine = 1, "taken over from a dead node");
+            tracing::info!(name: "taken-over", target: "openraft", "taken over from a dead node");
+            tracing::info!(target: "smartnode_scheduler", "something else");
         });
         assert_eq!(logged.counts(), BTreeMap::from([("taken-over".to_owned(), 1)]));
     }

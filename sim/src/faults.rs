@@ -502,15 +502,9 @@ impl Plan {
             }
             Fault::Partition | Fault::OneWay => {
                 self.heal_us = Some(now_us + rng.random_range(300_000..8_000_000));
-                Action::Cut(if kind == Fault::Partition { self.partition() } else { self.one_way_cut(host) })
+                Action::Cut(if kind == Fault::Partition { self.partition() } else { self.asymmetric_cut(host) })
             }
-            Fault::Flap => {
-                self.heal_us = Some(now_us + rng.random_range(FLAP_US));
-                let changes = rng.random_range(2..12);
-                let lengths = (0..changes).map(|_| rng.random_range(FLAP_US)).collect();
-                self.flaps = (self.partition(), lengths);
-                Action::Cut(self.flaps.0.clone())
-            }
+            Fault::Flap => self.start_flapping(now_us),
             Fault::Crash if rng.random_bool(0.5) => Action::Arm(host, rng.random_range(0..60), loss),
             Fault::Crash => Action::Crash(host, loss, rng.random_range(1_000..6_000_000)),
             Fault::Daemon => Action::EndDaemon(host, rng.random_range(1_000..3_000_000)),
@@ -558,6 +552,15 @@ impl Plan {
         })
     }
 
+    fn start_flapping(&mut self, now_us: u64) -> Action {
+        let rng = &mut self.rng;
+        self.heal_us = Some(now_us + rng.random_range(FLAP_US));
+        let changes = rng.random_range(2..12);
+        let lengths = (0..changes).map(|_| rng.random_range(FLAP_US)).collect();
+        self.flaps = (self.partition(), lengths);
+        Action::Cut(self.flaps.0.clone())
+    }
+
     fn disk_fault(&mut self, kind: Fault, host: HostId, now_us: u64) -> Action {
         let rng = &mut self.rng;
         let until_us = now_us + rng.random_range(500_000..8_000_000);
@@ -600,7 +603,7 @@ impl Plan {
         sides.iter().flat_map(apart).collect()
     }
 
-    fn one_way_cut(&mut self, host: HostId) -> Vec<(HostId, HostId)> {
+    fn asymmetric_cut(&mut self, host: HostId) -> Vec<(HostId, HostId)> {
         let blocks_outgoing = self.rng.random_bool(0.5);
         let others = self.hosts.iter().filter(|other| **other != host);
         others.map(|other| if blocks_outgoing { (host, *other) } else { (*other, host) }).collect()

@@ -53,14 +53,14 @@ fn not_found(path: &str) -> StagingError {
     StagingError::Io { path: path.to_owned(), source: std::io::ErrorKind::NotFound.into() }
 }
 
-struct LayerSender {
+struct FakeLayerSender {
     kernel: Arc<FakeRuntime>,
     stream: Stream,
     machine: MachineId,
     passes: u32,
 }
 
-impl LayerSender {
+impl FakeLayerSender {
     async fn pass(&mut self, last: bool) -> Result<Digest, SendError> {
         self.passes += 1;
         let missing = || std::io::Error::from(std::io::ErrorKind::NotFound);
@@ -76,7 +76,7 @@ impl LayerSender {
 }
 
 #[async_trait]
-impl LayerSender for LayerSender {
+impl LayerSender for FakeLayerSender {
     async fn sync(&mut self) -> Result<Duration, SendError> {
         self.sync_once().await
     }
@@ -105,7 +105,7 @@ impl Layers for FakeLayers {
         write_record(&mut stream.writer, &TransferOpenV1 { id, machine }).await?;
         flush(&mut stream.writer).await?;
         let _ready: TransferReadyV1 = read_record(&mut stream.reader, FLUSH_TIMEOUT).await?;
-        Ok(Box::new(LayerSender { kernel: self.kernel.clone(), stream, machine, passes: 0 }))
+        Ok(Box::new(FakeLayerSender { kernel: self.kernel.clone(), stream, machine, passes: 0 }))
     }
 
     async fn receive(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use netvirt::proxy::ProxyError;
-use smartnode_traffic::publish::{Connect, ListenAddr, OpenPort, Ports};
+use smartnode_network::{Connect, ListenAddr, OpenPort, Ports};
 
 type OpenPorts = Arc<Mutex<BTreeSet<ListenAddr>>>;
 

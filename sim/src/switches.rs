@@ -18,7 +18,7 @@ use netvirt::switch::{LabelsByAddress, MachineFirewall, Port, Service};
 use netvirt::vnet::Vnet;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use smartnode_traffic::overlay::{Switch, Switches};
+use smartnode_network::{NetworkError, Switch, Switches};
 use tokio::time::sleep;
 
 use crate::actor::Boot;
@@ -129,37 +129,37 @@ impl Bridge for FakeSwitch {
 
 #[async_trait]
 impl Switches for FakeSwitches {
-    async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, String> {
+    async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, NetworkError> {
         let (boot, net, local_ports) = (self.boot.clone(), self.net.clone(), Mutex::default());
         let switch = FakeSwitch { vni: network.vni, boot, net, local_ports };
         switch.set(ports.iter().cloned());
         Ok(Arc::new(switch))
     }
-    async fn retain(&self, _: &BTreeSet<Vni>) -> Result<(), String> {
+    async fn retain(&self, _: &BTreeSet<Vni>) -> Result<(), NetworkError> {
         Ok(())
     }
-    async fn block_addresses(&self, _: &BTreeSet<IpAddr>) -> Result<(), String> {
+    async fn block_addresses(&self, _: &BTreeSet<IpAddr>) -> Result<(), NetworkError> {
         Ok(())
     }
 }
 
 #[async_trait]
 impl Switch for FakeSwitch {
-    async fn attach(&self, _: &Port, _: OwnedFd, _: &str, _: bool) -> Result<(), String> {
+    async fn attach(&self, _: &Port, _: OwnedFd, _: &str, _: bool) -> Result<(), NetworkError> {
         Ok(())
     }
-    async fn detach(&self, machine: MachineId) -> Result<(), String> {
+    async fn detach(&self, machine: MachineId) -> Result<(), NetworkError> {
         self.local_ports().remove(&machine);
         Ok(())
     }
-    async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, String> {
+    async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, NetworkError> {
         Ok(Vec::new())
     }
-    async fn set_firewall(&self, guarded: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), String> {
+    async fn set_firewall(&self, guarded: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), NetworkError> {
         self.set(guarded.iter().map(|guarded| guarded.port.clone()));
         Ok(())
     }
-    async fn set_services(&self, services: &[Service]) -> Result<(), String> {
+    async fn set_services(&self, services: &[Service]) -> Result<(), NetworkError> {
         let addresses = || services.iter().flat_map(|service| &service.addresses);
         let conflict =
             self.local_ports().values().find(|port| addresses().any(|own| port.addresses.contains(own))).cloned();
@@ -168,7 +168,7 @@ impl Switch for FakeSwitch {
         }
         Ok(())
     }
-    async fn set_egress(&self, _: &netvirt::switch::EgressPolicy) -> Result<(), String> {
+    async fn set_egress(&self, _: &netvirt::switch::EgressPolicy) -> Result<(), NetworkError> {
         Ok(())
     }
     fn set_names(&self, _: DnsZone) {}
@@ -187,7 +187,7 @@ impl Switch for FakeSwitch {
     async fn egress_obstacle(&self) -> Option<String> {
         None
     }
-    async fn close(&self) -> Result<(), String> {
+    async fn close(&self) -> Result<(), NetworkError> {
         Ok(())
     }
 }

@@ -22,7 +22,7 @@ use crate::limits::{HOSTS_MAX, QUANTUM_US, RUN_MAX};
 use crate::net::{LinkConditions, Net};
 use crate::random;
 use crate::report::Report;
-use crate::scenario::{self as script, Expectation, HostRoles, ScriptAction, Step as ScriptStep};
+use crate::scenario::{self as script, Expectation, HostRoles, ScriptAction, Step as ScriptStep, StepError};
 use crate::trace::Trace;
 
 /// Delay after which a daemon that exited by itself is started again, as by its systemd unit.
@@ -253,7 +253,7 @@ impl World {
             let up = self.up();
             let facts = self.observe(|software| software.state_summary(&up));
             let error = match &step.kind {
-                script::StepKind::Do(action) => self.perform(action).err(),
+                script::StepKind::Do(action) => self.perform(action).err().map(|error| error.to_string()),
                 script::StepKind::Expect(expectation) => self.check_expectation(expectation),
             };
             self.env.trace.script(self.now_us, &step.text, error.is_none(), &facts);
@@ -263,7 +263,7 @@ impl World {
         }
     }
 
-    fn perform(&mut self, step: &ScriptAction) -> Result<(), String> {
+    fn perform(&mut self, step: &ScriptAction) -> Result<(), StepError> {
         let hosts: Vec<HostId> = self.hosts.iter().map(Host::id).collect();
         let leader = self.leader();
         let actions = HostRoles { hosts: &hosts, leader }.actions(step)?;
@@ -271,17 +271,17 @@ impl World {
             self.last_leader = leader;
         }
         // Attempts all actions, even if one fails.
-        let results: Vec<Result<(), String>> = actions.iter().map(|action| self.try_apply(action)).collect();
+        let results: Vec<Result<(), StepError>> = actions.iter().map(|action| self.try_apply(action)).collect();
         results.into_iter().collect()
     }
 
-    fn try_apply(&mut self, action: &Action) -> Result<(), String> {
+    fn try_apply(&mut self, action: &Action) -> Result<(), StepError> {
         match action {
             Action::Rot(id, _) | Action::LoseDisk(id, _) if !self.can_lose(*id) => {
-                return Err(format!("the others cannot do without {id} now"));
+                return Err(StepError::HostRequired { host: *id });
             }
             Action::Leave(id) if self.hosts.len() < 2 || !self.up().contains(id) => {
-                return Err(format!("{id} is down, or there is nobody whom it could leave"));
+                return Err(StepError::CannotLeave { host: *id });
             }
             _ => {}
         }
@@ -289,7 +289,7 @@ impl World {
         let before = total(self);
         self.apply(action);
         if action.is_counted() && total(self) == before {
-            return Err("that has no effect now".to_owned());
+            return Err(StepError::NoEffect);
         }
         Ok(())
     }

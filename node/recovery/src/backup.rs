@@ -1,8 +1,9 @@
 //! Cluster backups in the `smartnode_backup` format, created on request or by the leader on a schedule.
 
-pub mod schedule;
+mod schedule;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use fabric::ids::Digest;
 use fabric::model::MachineOptions;
@@ -13,12 +14,11 @@ use futures_util::stream::{self, BoxStream};
 use raft_store::codes;
 use raft_store::snapshot::{CaKeys, to_records};
 use raft_store::state::State;
-use smartnode_api::failure::Failure;
+use smartnode_api_types::failure::Failure;
 use smartnode_backup::{BackupChunk, BackupEnd, BackupHeader, BackupStores};
+use smartnode_cluster::Requests;
+use smartnode_images::{ImageService, referenced_images};
 use smartnode_kv::Replica;
-use smartnode_machines::cleanup::driver::referenced_images;
-use smartnode_machines::hosting::Hosting;
-use smartnode_member::cluster::Cluster;
 use tokio::sync::mpsc;
 
 /// Frames that are buffered for a slow client.
@@ -27,6 +27,21 @@ const FRAMES_BUFFERED: usize = 4;
 const FIRST_LEVEL: u32 = 3;
 /// Feature level of the first version that could read backups with key-value stores.
 const STORES_LEVEL: u32 = 4;
+
+/// Creates cluster backups and serves the recovery API.
+pub struct ClusterBackups {
+    pub(crate) requests: Requests,
+    images: Arc<ImageService>,
+    kv: Replica,
+}
+
+fabric::declare_send_sync!(ClusterBackups);
+
+impl ClusterBackups {
+    pub fn new(requests: Requests, images: Arc<ImageService>, kv: Replica) -> Arc<Self> {
+        Arc::new(ClusterBackups { requests, images, kv })
+    }
+}
 
 /// Whether apps have data in key-value stores, or may write some.
 fn has_stores(state: &State, kv: &Replica) -> bool {
@@ -40,14 +55,11 @@ fn has_stores(state: &State, kv: &Replica) -> bool {
 ///
 /// # Errors
 /// Fails if this node has only part of the ledger.
-pub async fn create(
-    (cluster, hosting): (&Cluster, &Hosting),
-    kv: &Replica,
-    images: bool,
-) -> Result<BoxStream<'static, Vec<u8>>, Failure> {
+pub async fn create(backups: &ClusterBackups, images: bool) -> Result<BoxStream<'static, Vec<u8>>, Failure> {
+    let (cluster, kv) = (backups.requests.cluster(), &backups.kv);
     // Without a quorum, back up the local replica as it is: that is when a backup is needed most.
-    let current = cluster.ledger.linearizable().await.is_ok();
-    let (index, state) = cluster.ledger.read_at(|index, state| (index, state.clone()));
+    let current = cluster.ledger().linearizable().await.is_ok();
+    let (index, state) = cluster.ledger().read_at(|index, state| (index, state.clone()));
     if state.cas.values().all(|ca| ca.key_pkcs8.is_none()) {
         let refusal = Refusal::new(codes::SPARE, "this node has no whole copy of the ledger");
         return Err(refusal.hint("smartnode status names the voters: run the command on one of them").into());
@@ -56,21 +68,21 @@ pub async fn create(
     let min_level = if kv.is_some() { STORES_LEVEL } else { FIRST_LEVEL };
     let level = state.settings.feature_level.max(min_level);
     let header = BackupHeader {
-        cluster: cluster.id,
+        cluster: cluster.id(),
         readable_by: format!("{}.{}.0", level / 1_000, level % 1_000),
-        created_ms: cluster.ledger.now_ms(),
-        node: cluster.name.clone(),
+        created_ms: cluster.ledger().now_ms(),
+        node: cluster.name().clone(),
         epoch: state.settings.epoch,
-        term: cluster.ledger.status().term,
+        term: cluster.ledger().status().term,
         index,
         current,
         images,
     };
     let (frames, receiver) = mpsc::channel(FRAMES_BUFFERED);
-    let (cluster, hosting) = (cluster.clone(), hosting.clone());
+    let image_service = backups.images.clone();
     tokio::spawn(async move {
         let out = FrameSink { frames, count: 0, hash: blake3::Hasher::new() };
-        if write(out, &header, &state, (&cluster, &hosting, kv)).await.is_none() {
+        if write(out, &header, &state, &image_service, kv).await.is_none() {
             tracing::warn!("a client went away before it had its backup");
         }
     });
@@ -98,7 +110,8 @@ async fn write(
     mut out: FrameSink,
     header: &BackupHeader,
     state: &State,
-    (cluster, hosting, kv): (&Cluster, &Hosting, Option<Replica>),
+    images: &ImageService,
+    kv: Option<Replica>,
 ) -> Option<()> {
     out.put(wire::encode(header)).await?;
     for record in to_records(state, CaKeys::With) {
@@ -107,8 +120,8 @@ async fn write(
     let (mut missing, mut sent) = (Vec::new(), BTreeSet::new());
     let wanted = if header.images { referenced_images(state) } else { BTreeSet::new() };
     for image in wanted {
-        let included = match hosting.ensure_image(image, cluster).await {
-            Ok(_) => put_image(&mut out, image, &mut sent, hosting).await?,
+        let included = match images.ensure_image(image).await {
+            Ok(_) => put_image(&mut out, image, &mut sent, images).await?,
             Err(_) => false,
         };
         if !included {
@@ -141,11 +154,16 @@ async fn put_stores(out: &mut FrameSink, kv: &Replica) -> Option<Result<(), Refu
 
 /// Sends the chunks of an image that were not `sent` before, and its record. False if this node lacks some of it; None
 /// if the receiver has gone.
-async fn put_image(out: &mut FrameSink, image: Digest, sent: &mut BTreeSet<Digest>, hosting: &Hosting) -> Option<bool> {
-    let Ok((record, mut chunks)) = hosting.images.parts(image).await else { return Some(false) };
+async fn put_image(
+    out: &mut FrameSink,
+    image: Digest,
+    sent: &mut BTreeSet<Digest>,
+    images: &ImageService,
+) -> Option<bool> {
+    let Ok((record, mut chunks)) = images.store().parts(image).await else { return Some(false) };
     chunks.retain(|digest| !sent.contains(digest));
     for digest in chunks {
-        let Ok(data) = hosting.images.chunk(digest).await else { return Some(false) };
+        let Ok(data) = images.store().chunk(digest).await else { return Some(false) };
         out.put(wire::encode(&BackupChunk { data })).await?;
         sent.insert(digest);
     }

@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use fabric::ids::NodeId;
 use fabric::model::Name;
 use raft_store::command::Actor;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::Recovery;
-use smartnode_member::cluster::Cluster;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::Recovery;
+use smartnode_cluster::Cluster;
 
 /// Finds a node by name or id in the local replica. Falls back to membership, by id, if the replica is too old to have
 /// it.
 fn resolve_node(cluster: &Cluster, text: &str) -> Result<NodeId, Failure> {
     let matches_id = |node: &&NodeId| node.short() == text || node.to_string() == text;
-    let found = cluster.ledger.read(|state| {
+    let found = cluster.ledger().read(|state| {
         let by_name = text.parse::<Name>().ok().and_then(|name| state.node_by_name(&name)).map(|node| node.id);
         by_name.or_else(|| state.nodes.keys().find(matches_id).copied())
     });
-    let members = cluster.membership.members();
+    let members = cluster.membership().members();
     let found = found.or_else(|| members.borrow().keys().find(matches_id).copied());
     found.ok_or_else(|| Failure::not_found("node", text))
 }
@@ -31,10 +31,10 @@ pub async fn recover(cluster: &Cluster, actor: Actor, dead: &[String], dry_run: 
     let dead_ids = dead.iter().map(|text| resolve_node(cluster, text)).collect::<Result<BTreeSet<_>, _>>()?;
     // The names are read first, since the recovered ledger does not have them any more.
     let dead = dead_ids.iter().map(|node| cluster.node_name(*node)).collect();
-    let impact = cluster.ledger.read(|state| state.removal_impact(&dead_ids));
+    let impact = cluster.ledger().read(|state| state.removal_impact(&dead_ids));
     let plan = match dry_run {
-        true => cluster.ledger.plan_recovery(dead_ids).await?,
-        false => cluster.ledger.recover(actor, dead_ids).await?,
+        true => cluster.ledger().plan_recovery(dead_ids).await?,
+        false => cluster.ledger().recover(actor, dead_ids).await?,
     };
     Ok(Recovery {
         epoch: plan.epoch,

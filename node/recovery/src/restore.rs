@@ -18,16 +18,13 @@ use raft_store::ledger::newest_ca;
 use raft_store::state::State;
 use smartnode_backup as backup;
 use smartnode_backup::{Backup, Part};
+use smartnode_cluster::bootstrap::{MemberOptions, local_node, lock_data_dir};
+use smartnode_cluster::{Host, ThisHost, initial_address, offered};
 use smartnode_kv::KvRestore;
-use smartnode_member::address;
-use smartnode_member::bootstrap::MemberOptions;
-use smartnode_member::host::{Host, ThisHost, offered};
 use smartnode_settings::config::NodeOptions;
 use smartnode_settings::dir::ClusterFile;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::images::Store;
-
-use super::daemon::{local_node, lock};
 
 /// Maximum number of former nodes that are contacted at the same time.
 const PROBES_MAX: usize = 64;
@@ -62,7 +59,7 @@ async fn restore_inner(
 ) -> Result<Backup, CliError> {
     let data = &options.data_dir;
     let seams = real::seams(data).map_err(|error| CliError::unusable(data, &error))?;
-    let _lock = lock(data)?;
+    let _lock = lock_data_dir(data)?;
     if let Some(file) = ClusterFile::load(&*seams.disk).map_err(failed)? {
         let message =
             format!("{} is the data directory of {}, a node of cluster {}", data.display(), file.name, file.cluster);
@@ -70,7 +67,7 @@ async fn restore_inner(
             CliError::new(Exit::Conflict, message).hint("move it aside, or choose another one: --data-dir PATH")
         );
     }
-    let local = local_node(options, address::initial(&*seams.udp, options, None)?)?;
+    let local = local_node(options, initial_address(&*seams.udp, options, None)?)?;
     let backup = backup::read(&mut *open()?, |_| Ok::<_, CliError>(()))?;
     if !even_if_alive {
         check_cluster_is_down(&seams, &backup.state).await?;

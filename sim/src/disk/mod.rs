@@ -281,8 +281,8 @@ impl HostDisk {
         lock(&self.medium).armed = None;
     }
 
-    pub fn set_faults(&self, trouble: DiskFaults) {
-        lock(&self.medium).faults = trouble;
+    pub fn set_faults(&self, faults: DiskFaults) {
+        lock(&self.medium).faults = faults;
     }
 
     /// Fills the disk until `free_bytes` remain. With `preallocated`, growing files can still use their preallocated

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use fabric::model::Meter;
 use raft_store::state::{PolicyRecord, State};
-use smartnode_outward::formats::Message;
+use smartnode_telemetry::Message;
 
 /// Messages that a sink has received, by id.
 pub type SinkMessages = BTreeMap<String, Message>;

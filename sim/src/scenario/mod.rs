@@ -170,19 +170,42 @@ pub struct HostRoles<'a> {
     pub leader: Option<HostId>,
 }
 
+/// Why a script step cannot be performed or checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum StepError {
+    #[error("nobody leads")]
+    NoLeader,
+    #[error("nobody follows")]
+    NoFollower,
+    #[error("there are no two hosts between which that could be")]
+    NoHostPair,
+    #[error("that has no effect now")]
+    NoEffect,
+    #[error("no step before this one did anything to a leader")]
+    NoPreviousLeader,
+    #[error("clients write until 7 s before the end, and then no more")]
+    WritesEnded,
+    #[error("nobody has a ledger")]
+    NoLedger,
+    #[error("the others cannot do without {host} now")]
+    HostRequired { host: HostId },
+    #[error("{host} is down, or there is nobody whom it could leave")]
+    CannotLeave { host: HostId },
+}
+
 impl HostRoles<'_> {
     /// The hosts of a group. `rest` is the other group of the line.
     ///
     /// # Errors
     /// When the group needs a leader and there is none.
-    pub fn hosts(&self, group: &Group, rest: Option<&Group>) -> Result<Vec<HostId>, String> {
+    pub fn hosts(&self, group: &Group, rest: Option<&Group>) -> Result<Vec<HostId>, StepError> {
         match group {
             Group::Hosts(hosts) => Ok(hosts.clone()),
-            Group::Leader => Ok(vec![self.leader.ok_or("nobody leads")?]),
+            Group::Leader => Ok(vec![self.leader.ok_or(StepError::NoLeader)?]),
             Group::Follower => {
-                let leader = self.leader.ok_or("nobody leads")?;
+                let leader = self.leader.ok_or(StepError::NoLeader)?;
                 let follower = self.hosts.iter().copied().find(|host| *host != leader);
-                Ok(vec![follower.ok_or("nobody follows")?])
+                Ok(vec![follower.ok_or(StepError::NoFollower)?])
             }
             Group::Others => {
                 let named = rest.map(|rest| self.hosts(rest, None)).transpose()?.unwrap_or_default();
@@ -192,19 +215,19 @@ impl HostRoles<'_> {
     }
 
     /// Every pair of distinct hosts, one from each group. Fails if a group cannot be resolved or there is no such pair.
-    pub fn pairs(&self, from: &Group, to: &Group) -> Result<Vec<(HostId, HostId)>, String> {
+    pub fn pairs(&self, from: &Group, to: &Group) -> Result<Vec<(HostId, HostId)>, StepError> {
         let (from, to) = (self.hosts(from, Some(to))?, self.hosts(to, Some(from))?);
         let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
         let pairs: Vec<_> = pairs.filter(|(from, to)| from != to).collect();
-        if pairs.is_empty() { Err("there are no two hosts between which that could be".to_owned()) } else { Ok(pairs) }
+        if pairs.is_empty() { Err(StepError::NoHostPair) } else { Ok(pairs) }
     }
 
-    fn per_host(&self, group: &Group, action: impl Fn(HostId) -> Action) -> Result<Vec<Action>, String> {
+    fn per_host(&self, group: &Group, action: impl Fn(HostId) -> Action) -> Result<Vec<Action>, StepError> {
         Ok(self.hosts(group, None)?.into_iter().map(action).collect())
     }
 
     /// Resolves a script action to world actions.
-    pub fn actions(&self, action: &ScriptAction) -> Result<Vec<Action>, String> {
+    pub fn actions(&self, action: &ScriptAction) -> Result<Vec<Action>, StepError> {
         match action {
             ScriptAction::Cut { from, to, both } => {
                 let mut pairs = self.pairs(from, to)?;
@@ -260,16 +283,16 @@ mod tests {
         let link = ScriptAction::Cut { from: Group::Leader, to: Group::Follower, both: false };
         assert_eq!(roles.actions(&link).unwrap(), [Action::Cut(vec![(HostId(2), HostId(1))])]);
         let leaderless = HostRoles { leader: None, ..roles };
-        assert_eq!(leaderless.actions(&cut(true)).unwrap_err(), "nobody leads");
-        assert_eq!(leaderless.hosts(&Group::Follower, None).unwrap_err(), "nobody leads");
+        assert_eq!(leaderless.actions(&cut(true)).unwrap_err(), StepError::NoLeader);
+        assert_eq!(leaderless.hosts(&Group::Follower, None).unwrap_err(), StepError::NoLeader);
         let alone = HostRoles { hosts: &hosts[..1], leader: Some(HostId(1)) };
-        assert_eq!(alone.hosts(&Group::Follower, None).unwrap_err(), "nobody follows");
+        assert_eq!(alone.hosts(&Group::Follower, None).unwrap_err(), StepError::NoFollower);
         assert_eq!(
             leaderless.actions(&ScriptAction::Pause(Group::Others, 5)).unwrap().len(),
             3,
             "all, where nobody is named"
         );
         let itself = ScriptAction::Slow(Group::Hosts(hosts[..1].to_vec()), Group::Hosts(hosts[..1].to_vec()), 5);
-        assert!(roles.actions(&itself).unwrap_err().contains("no two hosts"));
+        assert_eq!(roles.actions(&itself).unwrap_err(), StepError::NoHostPair);
     }
 }

@@ -1,8 +1,7 @@
-//! Simulates an administrator on every node, using the same backend as the admin port. Administrators create tokens for
+//! Simulates an administrator on every node, using the same backends as the admin port. Administrators create tokens for
 //! reinstalled hosts, remove those hosts' old nodes, drain and uncordon nodes, make nodes leave, and retry exhausted
 //! tokens.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::NodeId;
@@ -16,11 +15,10 @@ use raft_store::ledger::LedgerError;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::backend::{Backend, ClusterBackend, NewToken, OperationBackend, OperationState, Write};
-use smartnode_api::types::LeaveCluster;
-use smartnode_backend::NodeBackend;
+use smartnode_api::Backends;
+use smartnode_api_types::backend::{NewToken, OperationState, Write};
+use smartnode_api_types::types::LeaveCluster;
 use smartnode_daemon::Node;
-use smartnode_machines::context::Context;
 use tokio::time::{sleep, timeout};
 
 use crate::actor::{Boot, HostId};
@@ -60,50 +58,53 @@ impl Admins {
 
     /// Runs on one node until its daemon exits. Steps that let other hosts rejoin continue in the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node) {
-        let (backend, context) = (node.backend(), node.context());
+        let backends = &*node.backends();
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 2);
         loop {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
-            if has_stale_view(context) {
+            if has_stale_view(node) {
                 self.roster.cover("stale-view");
             }
-            self.remove_lost_node(boot, &backend, context, &mut rng).await;
+            self.remove_lost_node(boot, backends, node, &mut rng).await;
             let as_worker = rng.random_bool(WORKER_CHANCE);
-            self.issue_token(boot, &backend, as_worker).await;
+            self.issue_token(boot, backends, as_worker).await;
             let calm = boot.recorder.world_us() >= boot.calm_us;
-            if self.is_cordoned(boot, context) && (calm || rng.random_bool(UNCORDON_CHANCE)) {
-                let result = backend.cordon(&root_write(&backend), context.cluster.name.as_str(), false).await;
+            if self.is_cordoned(boot, node) && (calm || rng.random_bool(UNCORDON_CHANCE)) {
+                let result =
+                    backends.cluster.cordon(&root_write(backends), node.cluster().name().as_str(), false).await;
                 boot.recorder
                     .event(format_args!("admin uncordons: {:?}", result.map(drop).map_err(|f| f.refusal.code)));
             }
-            self.balance(boot, context, calm).await;
+            self.balance(boot, node, calm).await;
             if !calm && rng.random_bool(DRAIN_CHANCE) && self.budget.take() {
-                self.drain(boot, &backend, context, &mut rng).await;
+                self.drain(boot, backends, node, &mut rng).await;
             }
             if !calm && rng.random_bool(TOKEN_REUSE_CHANCE) && self.budget.take() {
-                self.reuse_token(boot, context).await;
+                self.reuse_token(boot, node).await;
             }
         }
     }
 
     /// Removes a node whose data is lost.
-    async fn remove_lost_node(&self, boot: &Boot, backend: &NodeBackend, context: &Context, rng: &mut StdRng) {
+    async fn remove_lost_node(&self, boot: &Boot, backends: &Backends, node: &Node, rng: &mut StdRng) {
         let lost = self.roster.lost_nodes();
-        let member =
-            context.cluster.ledger.read(|state| lost.into_iter().filter(|id| state.nodes.contains_key(id)).choose(rng));
+        let member = node
+            .cluster()
+            .ledger()
+            .read(|state| lost.into_iter().filter(|id| state.nodes.contains_key(id)).choose(rng));
         let Some(id) = member.filter(|_| rng.random_bool(0.5)) else { return };
-        let result = backend.remove_node(&root_write(backend), &id.to_string(), true).await;
+        let result = backends.cluster.remove_node(&root_write(backends), &id.to_string(), true).await;
         boot.recorder.event(format_args!("admin removes {}: {:?}", id.short(), result.map_err(|f| f.refusal.code)));
     }
 
     /// Creates a token for a host that waits for one.
-    async fn issue_token(&self, boot: &Boot, backend: &NodeBackend, as_worker: bool) {
+    async fn issue_token(&self, boot: &Boot, backends: &Backends, as_worker: bool) {
         let Some(host) = self.roster.next_waiting() else { return };
         let role =
             if as_worker && self.roster.other_voter_count(host) >= VOTERS_MIN { Role::Worker } else { Role::Voter };
         self.roster.set_role(host, role);
         let token = NewToken { role, ttl_ms: CERTIFICATE_TTL.as_millis() as u64, uses: 1 };
-        let created = backend.create_token(&root_write(backend), token).await;
+        let created = backends.cluster.create_token(&root_write(backends), token).await;
         boot.recorder.event(format_args!(
             "admin makes a token for {host}: {:?}",
             created.as_ref().map(|created| created.view.id)
@@ -116,18 +117,20 @@ impl Admins {
     }
 
     /// Whether this node is cordoned although no operation here needs that.
-    fn is_cordoned(&self, boot: &Boot, context: &Context) -> bool {
-        let cordoned =
-            context.cluster.ledger.read(|state| state.nodes.get(&context.cluster.me).is_some_and(|node| node.cordoned));
-        let operations = context.operations.list();
+    fn is_cordoned(&self, boot: &Boot, node: &Node) -> bool {
+        let cordoned = node
+            .cluster()
+            .ledger()
+            .read(|state| state.nodes.get(&node.cluster().me()).is_some_and(|node| node.cordoned));
+        let operations = node.requests().operations().list();
         let busy = operations.iter().any(|view| view.state == OperationState::Running && view.kind != "move");
         cordoned && !busy && !self.roster.is_leaving(boot.host)
     }
 
     /// Enables automatic balancing until the fault-free phase. A machine still moving at the end of the run would count
     /// as missing.
-    async fn balance(&self, boot: &Boot, context: &Context, calm: bool) {
-        let ledger = &context.cluster.ledger;
+    async fn balance(&self, boot: &Boot, node: &Node, calm: bool) {
+        let ledger = node.cluster().ledger();
         let is_on = ledger.read(|state| state.settings.extension.balance_after_ms.is_some());
         let enable = !calm && !is_on && boot.host == HostId(1) && boot.seed.is_multiple_of(BALANCE_ONE_IN);
         let disable = calm && is_on;
@@ -135,33 +138,34 @@ impl Admins {
             return;
         }
         let command = SettingCommand::Balance { after_ms: enable.then_some(BALANCE_AFTER_MS) };
-        let result = ledger.write(Actor::fabric(context.cluster.me), None, Command::Setting(Box::new(command))).await;
+        let result = ledger.write(Actor::fabric(node.cluster().me()), None, Command::Setting(Box::new(command))).await;
         boot.recorder
             .event(format_args!("admin has nodes balanced: {enable}: {:?}", result.map(|applied| applied.index)));
     }
 
     /// Drains a random node.
-    async fn drain(&self, boot: &Boot, backend: &NodeBackend, context: &Context, rng: &mut StdRng) {
-        let node = context.cluster.ledger.read(|state| state.nodes.values().map(|node| node.name.clone()).choose(rng));
-        let Some(name) = node else { return };
-        let started = backend.drain(&root_write(backend), name.as_str()).await;
+    async fn drain(&self, boot: &Boot, backends: &Backends, node: &Node, rng: &mut StdRng) {
+        let target =
+            node.cluster().ledger().read(|state| state.nodes.values().map(|node| node.name.clone()).choose(rng));
+        let Some(name) = target else { return };
+        let started = backends.migration.drain(&root_write(backends), name.as_str()).await;
         boot.recorder.event(format_args!("admin drains {name}: {:?}", started.map(drop).map_err(|f| f.refusal.code)));
     }
 
     /// Tries a used-up token, for a node that does not exist.
-    async fn reuse_token(&self, boot: &Boot, context: &Context) {
+    async fn reuse_token(&self, boot: &Boot, node: &Node) {
         let Some(token) = self.roster.exhausted_token() else { return };
         let public_key: [u8; 32] = random_bytes(&*boot.seams.entropy);
         let id = NodeId::from_public_key(&public_key);
         let name = format!("nobody-{}", id.short()).parse().expect("a valid name");
-        let node = NodeRecord {
+        let record = NodeRecord {
             capacity: Capacity { cpu_millis: 1_000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 },
-            address: context.cluster.advertise.to_string(),
+            address: node.cluster().advertise().to_string(),
             cordoned: true,
             ..NodeRecord::new((id, public_key), name, Role::Worker)
         };
-        let admit = Command::AdmitNode { token: token.id, secret_hash: token.secret_hash(), node: Box::new(node) };
-        let result = context.cluster.ledger.write(Actor::fabric(context.cluster.me), None, admit).await;
+        let admit = Command::AdmitNode { token: token.id, secret_hash: token.secret_hash(), node: Box::new(record) };
+        let result = node.cluster().ledger().write(Actor::fabric(node.cluster().me()), None, admit).await;
         boot.recorder.event(format_args!("a used token is shown: {:?}", result.as_ref().map(|applied| applied.index)));
         match result {
             Err(LedgerError::Refused(refusal)) if refusal.code == codes::TOKEN_USED_UP => {
@@ -178,19 +182,19 @@ impl Admins {
 
     /// Makes this node leave on request. Returns once it has left or was removed.
     pub async fn leave(&self, boot: &Boot, node: &Node) {
-        let (backend, context) = (node.backend(), node.context().clone());
+        let backends = &*node.backends();
         let poll_requests = async {
             loop {
                 sleep(Duration::from_millis(200)).await;
                 if self.roster.is_leaving(boot.host) {
-                    self.try_leaving(boot, &backend, &context).await;
+                    self.try_leaving(boot, backends, node).await;
                 }
             }
         };
         tokio::select! {
             biased;
-            () = context.cluster.shutdown.cancelled() => {}
-            () = context.cluster.transport.wait_removed() => {}
+            () = node.cluster().shutdown().cancelled() => {}
+            () = node.cluster().transport().wait_removed() => {}
             () = poll_requests => {}
         }
     }
@@ -200,7 +204,7 @@ impl Admins {
         loop {
             sleep(Duration::from_millis(200)).await;
             let Some(down_us) = self.roster.requested_stop(boot.host) else { continue };
-            let announced = timeout(ANNOUNCE_TIMEOUT, node.context().lease.begin_absence(ANNOUNCED_DOWNTIME)).await;
+            let announced = timeout(ANNOUNCE_TIMEOUT, node.agent().lease().begin_absence(ANNOUNCED_DOWNTIME)).await;
             boot.recorder.event(format_args!(
                 "the daemon is told to stop; its absence is announced: {}",
                 matches!(announced, Ok(Ok(())))
@@ -210,8 +214,8 @@ impl Admins {
     }
 
     /// Requests to leave once and waits for the result. On failure the node stays.
-    async fn try_leaving(&self, boot: &Boot, backend: &NodeBackend, context: &Arc<Context>) {
-        let started = backend.leave(&root_write(backend), LeaveCluster::default()).await;
+    async fn try_leaving(&self, boot: &Boot, backends: &Backends, node: &Node) {
+        let started = backends.migration.leave(&root_write(backends), LeaveCluster::default()).await;
         boot.recorder.event(format_args!(
             "admin leaves: {:?}",
             started.as_ref().map(|view| view.id).map_err(|f| &f.refusal.code)
@@ -219,7 +223,7 @@ impl Admins {
         let Ok(view) = started else { return self.roster.cancel_leave(boot.host) };
         loop {
             sleep(Duration::from_millis(100)).await;
-            let current = context.operations.list().into_iter().find(|other| other.id == view.id);
+            let current = node.requests().operations().list().into_iter().find(|other| other.id == view.id);
             if let Some(failed) = current.filter(|view| view.state == OperationState::Failed) {
                 boot.recorder.event(format_args!("it stays: {:?}", failed.error.map(|refusal| refusal.code)));
                 return self.roster.cancel_leave(boot.host);
@@ -229,12 +233,12 @@ impl Admins {
 }
 
 /// Whether this node holds a lease under which it may not thaw machines until its view of the ledger is newer.
-fn has_stale_view(context: &Context) -> bool {
-    let (lease, now) = (context.lease.current(), context.cluster.clock.boottime());
-    let view = context.cluster.ledger.read_at(|index, _| index);
+fn has_stale_view(node: &Node) -> bool {
+    let (lease, now) = (node.agent().lease().current(), node.cluster().clock().boottime());
+    let view = node.cluster().ledger().read_at(|index, _| index);
     lease.may_thaw(now, u64::MAX, true) && !lease.may_thaw(now, view, true)
 }
 
-fn root_write(backend: &NodeBackend) -> Write {
-    Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false }
+fn root_write(backends: &Backends) -> Write {
+    Write { caller: backends.auth.root(), idempotency: None, if_revision: None, dry_run: false }
 }

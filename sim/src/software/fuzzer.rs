@@ -17,11 +17,11 @@ use fabric::wire;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
-use smartnode_daemon::Node;
-use smartnode_member::rpc::{
+use smartnode_cluster::rpc::{
     CONNECT, ConnectRequestV1, EXEC, ExecRequestV1, FIND_NODE, FindNodeRequestV1, IMAGE_REFS, ImageRefsRequestV1, LOGS,
     LogsRequestV1, STATUS, StatusRequestV1,
 };
+use smartnode_daemon::Node;
 use tokio::time::sleep;
 
 use crate::actor::{Boot, HostId};
@@ -55,7 +55,7 @@ impl Fuzzer {
 
     /// Runs on one node until its daemon exits.
     pub async fn run(&self, boot: &Boot, node: &Node) {
-        let transport = &node.context().cluster.transport;
+        let transport = node.cluster().transport();
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 3);
         loop {
             sleep(FUZZ_INTERVAL).await;

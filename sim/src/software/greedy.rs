@@ -15,8 +15,8 @@ use raft_store::state::State;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::backend::{AccessBackend, Backend, NewApiToken, ServiceBackend, Write};
-use smartnode_backend::NodeBackend;
+use smartnode_api::Backends;
+use smartnode_api_types::backend::{NewApiToken, Write};
 use smartnode_daemon::Node;
 use tokio::time::sleep;
 
@@ -49,7 +49,11 @@ fn tenant() -> Name {
 fn setup_command(ledger: &Ledger) -> Option<Command> {
     if !ledger.read(|state| state.tenants.contains_key(&tenant())) {
         let change = TenantChange { limits: vec![(Bound::LedgerBytes, Some(BYTES_MAX))], ..TenantChange::default() };
-        return Some(Command::Wall(Box::new(TenantPolicyCommand::Create { tenant: tenant(), parent: None, change })));
+        return Some(Command::TenantPolicy(Box::new(TenantPolicyCommand::Create {
+            tenant: tenant(),
+            parent: None,
+            change,
+        })));
     }
     let (name, digest) = (tenant(), Digest::of(TENANT.as_bytes()));
     let is_missing = !ledger.read(|state| state.images.contains_key(&(tenant(), tenant())));
@@ -69,8 +73,8 @@ impl GreedyTenant {
     }
 
     /// Revokes all valid tokens, which frees quota, and creates a new one.
-    async fn rotate_token(&self, backend: &NodeBackend, ledger: &Ledger) {
-        let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
+    async fn rotate_token(&self, backends: &Backends, ledger: &Ledger) {
+        let write = Write { caller: backends.auth.root(), idempotency: None, if_revision: None, dry_run: false };
         let valid: Vec<TokenId> =
             self.tokens().iter().filter(|(.., revoked)| revoked.is_none()).map(|(_, id, _)| *id).collect();
         for id in valid {
@@ -81,14 +85,14 @@ impl GreedyTenant {
         }
         let (tenant, role, ttl_ms) = (Some(tenant()), Some(AccessRole::Member), 86_400_000);
         let new = NewApiToken { tenant, member: None, role, name: None, services: vec![], from: vec![], ttl_ms };
-        if let Ok(created) = backend.create_api_token(&write, new).await {
+        if let Ok(created) = backends.access.create_api_token(&write, new).await {
             self.tokens().extend(created.view.id.parse().ok().map(|id| (created.token, id, None)));
         }
     }
 
     /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node, (budget, roster): (&Budget, &Roster)) {
-        let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
+        let (backends, ledger) = (&*node.backends(), node.cluster().ledger());
         let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(29));
         loop {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
@@ -103,11 +107,11 @@ impl GreedyTenant {
             let chosen =
                 self.tokens().iter().rev().take(2).collect::<Vec<_>>().choose(&mut rng).map(|token| (*token).clone());
             let Some((token, id, revoked)) = chosen.filter(|_| !rng.random_bool(REVOKE_CHANCE)) else {
-                self.rotate_token(&backend, ledger).await;
+                self.rotate_token(backends, ledger).await;
                 continue;
             };
             let is_revoked = revoked.is_some_and(|index| ledger.read(|state| state.settings.index >= index));
-            let caller = match (backend.authenticate(&token, None).await, is_revoked) {
+            let caller = match (backends.auth.authenticate(&token, None).await, is_revoked) {
                 (Ok(caller), false) => caller,
                 (Ok(_), true) => {
                     return boot.recorder.violation(&format!("I8: token {id} is accepted after its revocation"));
@@ -122,7 +126,8 @@ impl GreedyTenant {
             let (spec, name) =
                 (ServiceSpec { replicas: 0, ..ServiceSpec::new(machine) }, format!("s{}", rng.random::<u32>()));
             let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
-            let created = backend.create_service(&write, &tenant(), &name.parse().expect("a valid name"), spec).await;
+            let created =
+                backends.service.create_service(&write, &tenant(), &name.parse().expect("a valid name"), spec).await;
             if created.is_err_and(|failure| failure.refusal.code == codes::QUOTA) {
                 roster.cover("ledger-bytes-refused");
             }

@@ -104,7 +104,9 @@ pub async fn is_up_to_date(ledger: &Ledger) -> bool {
 /// Returns the first violation in a state. The simulator's rules come first because the ledger's self-check gives less
 /// detail.
 fn check_state(state: &State) -> Option<String> {
-    capacity::check(state).or_else(|| addresses::check(state)).or_else(|| state.check_invariants().err())
+    capacity::check(state)
+        .or_else(|| addresses::check(state))
+        .or_else(|| state.check_invariants().err().map(|violation| violation.to_string()))
 }
 
 fn value_of(ledger: &Ledger, register: &Name) -> Option<u64> {

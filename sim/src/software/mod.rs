@@ -11,6 +11,7 @@ pub mod fragile;
 pub mod fuzzer;
 pub mod greedy;
 mod guests;
+mod handles;
 pub mod history;
 pub mod ledger;
 pub mod move_kills;

@@ -25,17 +25,15 @@ use netvirt::plane::Plane;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::Ledger;
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
+use smartnode_cluster::bootstrap::{self, MemberOptions};
+use smartnode_cluster::{Cluster, Host, NodeConfig, Usage, member_id};
 use smartnode_daemon::{HostServices, Node};
-use smartnode_machines::context::Context;
-use smartnode_member::bootstrap::{self, MemberOptions};
-use smartnode_member::host::{Host, Usage};
-use smartnode_member::start::{NodeConfig, member_id};
+use smartnode_network::Overlay;
 use smartnode_settings::dir::ClusterFile;
 use smartnode_storage::images::PackedImage;
 use smartnode_storage::images::config::ImageConfig;
 use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage};
 use smartnode_storage::space::DiskSpace;
-use smartnode_traffic::overlay::driver::Overlay;
 use tokio::time::sleep;
 
 use crate::actor::{Boot, CheckContext, ExitAction, HostId, Software};
@@ -48,7 +46,7 @@ use crate::invariants::{deployments, last_copies, volumes};
 use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
-use crate::scenario::{Expectation, MoveKill};
+use crate::scenario::{Expectation, MoveKill, StepError};
 use crate::software::admins::Admins;
 use crate::software::budget::Budget;
 use crate::software::clocks::Clocks;
@@ -133,7 +131,7 @@ pub struct Nodes {
     budget: Budget,
     greedy: GreedyTenant,
     sink: FakeSink,
-    running: Arc<Mutex<BTreeMap<HostId, Arc<Context>>>>,
+    running: Arc<Mutex<BTreeMap<HostId, Cluster>>>,
     roster: Roster,
     admins: Admins,
     fuzzer: Fuzzer,
@@ -192,7 +190,7 @@ impl Nodes {
         Nodes { rotations: seed.is_multiple_of(2).then(Rotations::default), ..self }
     }
 
-    fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Arc<Context>>> {
+    fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Cluster>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -204,14 +202,13 @@ impl Nodes {
     fn views(&self, up: &[HostId]) -> BTreeMap<HostId, View> {
         let running = self.running();
         let view = |host: &HostId| {
-            let context = running.get(host)?;
-            let nodes =
-                context.cluster.ledger.read(|state| state.nodes.iter().map(|(id, node)| (*id, node.role)).collect());
-            let nodes = is_full_replica(&context.cluster.ledger).then_some(nodes);
-            let alive = context.cluster.membership.active().into_keys().collect();
-            let gossiped = context.cluster.gossip.states().keys().copied().collect();
-            let voters = context.cluster.ledger.status().voters.into_iter().collect();
-            Some((*host, View { node: context.cluster.me, alive, gossiped, voters, nodes }))
+            let cluster = running.get(host)?;
+            let nodes = cluster.ledger().read(|state| state.nodes.iter().map(|(id, node)| (*id, node.role)).collect());
+            let nodes = is_full_replica(cluster.ledger()).then_some(nodes);
+            let alive = cluster.membership().active().into_keys().collect();
+            let gossiped = cluster.gossip().states().keys().copied().collect();
+            let voters = cluster.ledger().status().voters.into_iter().collect();
+            Some((*host, View { node: cluster.me(), alive, gossiped, voters, nodes }))
         };
         up.iter().filter_map(view).collect()
     }
@@ -221,12 +218,12 @@ impl Nodes {
         &self,
         expectation: &Expectation,
         snapshot: &CheckContext<'_>,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, StepError> {
         let CheckContext { now_us, up, cast: roles, last_leader } = *snapshot;
         Ok(match expectation {
             Expectation::Leader(other) => match roles.leader {
                 _ if *other && last_leader.is_none() => {
-                    return Err("no step before this one did anything to a leader".to_owned());
+                    return Err(StepError::NoPreviousLeader);
                 }
                 None => Some("nobody leads".to_owned()),
                 Some(leader) if *other && Some(leader) == last_leader => Some(format!("{leader} leads still")),
@@ -234,7 +231,7 @@ impl Nodes {
             },
             Expectation::Writes(group, expected) => {
                 if now_us > self.calm_us + WRITES_IN_CALM_US {
-                    return Err("clients write until 7 s before the end, and then no more".to_owned());
+                    return Err(StepError::WritesEnded);
                 }
                 let hosts = roles.hosts(group, None)?;
                 let wrong = hosts.into_iter().find(|host| self.history.has_written(*host, now_us) != *expected);
@@ -261,11 +258,11 @@ impl Nodes {
                 wrong.next().map(|(one, other)| format!("{one} {} {other}", if *expected { "misses" } else { "sees" }))
             }
             Expectation::Machines => {
-                let ledger = self.history.ledger(up).ok_or("nobody has a ledger")?;
+                let ledger = self.history.ledger(up).ok_or(StepError::NoLedger)?;
                 self.machine_violations(up, &ledger).into_iter().next()
             }
             Expectation::Volumes => {
-                let ledger = self.history.ledger(up).ok_or("nobody has a ledger")?;
+                let ledger = self.history.ledger(up).ok_or(StepError::NoLedger)?;
                 self.operators
                     .pending_kill()
                     .or_else(|| ledger.read(|state| self.volume_store.check_latest_writes(state)))
@@ -331,8 +328,8 @@ impl Nodes {
 
     /// Creates the join token, unless there is one.
     async fn create_token(&self, boot: &Boot, node: &Node) {
-        let context = node.context();
-        let ca = { context.cluster.trust.read().unwrap_or_else(PoisonError::into_inner).cas().next().map(Digest::of) };
+        let cluster = node.cluster();
+        let ca = { cluster.trust().read().unwrap_or_else(PoisonError::into_inner).cas().next().map(Digest::of) };
         let Some(ca) = ca else { return boot.recorder.violation("a founder trusts no CA") };
         let uses = boot.hosts.saturating_sub(1).max(1);
         while !self.roster.has_initial_token() {
@@ -348,7 +345,7 @@ impl Nodes {
                 uses: uses as u32,
                 ttl_ms: CERTIFICATE_TTL.as_millis() as u64,
             };
-            match context.cluster.ledger.write(Actor::fabric(context.cluster.me), None, create).await {
+            match cluster.ledger().write(Actor::fabric(cluster.me()), None, create).await {
                 Ok(_) => self.roster.set_initial_token(token, uses as usize),
                 Err(error) => boot.recorder.event(format_args!("no token: {error}")),
             }
@@ -387,13 +384,13 @@ impl Nodes {
             snapshot_every,
         };
         let node = Node::start(boot.seams.clone(), parts, config).await?;
-        boot.recorder.event(format_args!("node {:?} runs", node.context().cluster.me));
-        self.roster.set_node(boot.host, node.context().cluster.me);
+        boot.recorder.event(format_args!("node {:?} runs", node.cluster().me()));
+        self.roster.set_node(boot.host, node.cluster().me());
         if boot.host == BOOTSTRAP_HOST && self.roster.installs(boot.host) == 0 {
             self.create_token(boot, &node).await;
         }
-        self.running().insert(boot.host, node.context().clone());
-        let ledger = node.context().cluster.ledger.clone();
+        self.running().insert(boot.host, node.cluster().clone());
+        let ledger = node.cluster().ledger().clone();
         let daemon = async {
             let ending = self.run_workloads(boot, &node).await?;
             if let ExitAction::Stopped(_) = ending {
@@ -411,7 +408,7 @@ impl Nodes {
 
     /// Runs all workloads on a node until its daemon exits.
     async fn run_workloads(&self, boot: &Boot, node: &Node) -> anyhow::Result<ExitAction> {
-        let ledger = &node.context().cluster.ledger;
+        let ledger = node.cluster().ledger();
         let database = async {
             if let Some(database) = &self.database {
                 database.run(boot, ledger, &self.roster).await;
@@ -443,7 +440,7 @@ impl Nodes {
             biased;
             reason = ledger.halted() => anyhow::bail!("the ledger has stopped: {reason}"),
             () = self.admins.leave(boot, node) => {
-                let me = node.context().cluster.me;
+                let me = node.cluster().me();
                 anyhow::ensure!(self.roster.has_left(me), "{} was removed, and nobody had asked for that", me.short());
                 self.roster.cover("left");
                 let others = self.roster.others(boot.host).into_iter().filter_map(|(host, _)| self.history.ledger(&[host]));
@@ -472,6 +469,24 @@ async fn expire_failures<T>(boot: &Boot, failures: &AtomicU64) -> T {
     }
 }
 
+/// The causes that an operator can recognize in a daemon's exit message.
+struct ExitReport {
+    is_corruption: bool,
+    needs_upgrade: bool,
+    is_panic: bool,
+}
+
+impl ExitReport {
+    /// Matches text, because storage errors and panics pass through openraft, which keeps only their messages.
+    fn parse(message: &str) -> Self {
+        ExitReport {
+            is_corruption: message.contains("damaged") || message.contains("corrupted"),
+            needs_upgrade: message.contains("upgrade this node"),
+            is_panic: message.contains("panicked"),
+        }
+    }
+}
+
 impl Software for Nodes {
     fn boot(&self, boot: Boot) -> BoxFuture<()> {
         let this = self.clone();
@@ -492,21 +507,20 @@ impl Software for Nodes {
                     return ExitAction::Restart;
                 }
                 let message = format!("{error:#}");
+                let report = ExitReport::parse(&message);
                 // A node must refuse corrupted data with a message that says so. Its operator then reinstalls it.
-                if this.roster.is_corrupted(boot.host)
-                    && ["damaged", "corrupted"].iter().any(|word| message.contains(word))
-                {
+                if this.roster.is_corrupted(boot.host) && report.is_corruption {
                     this.roster.cover("rot-refused");
                     return ExitAction::Reinstall;
                 }
                 // The operator follows this advice.
-                if message.contains("upgrade this node") {
+                if report.needs_upgrade {
                     this.roster.upgrade(boot.host);
                     this.roster.cover("outdated");
                     return ExitAction::Restart;
                 }
                 // A panic has already been reported as such.
-                if !message.contains("panicked") {
+                if !report.is_panic {
                     boot.recorder.violation(&format!("I8: the node ends: {message}"));
                 }
                 ExitAction::Restart
@@ -536,9 +550,9 @@ impl Software for Nodes {
         if let Some(ledger) = self.history.ledger(up) {
             violations.extend(self.machine_violations(up, &ledger));
             violations.extend(self.operators.check_final(&ledger));
-            for cluster in self.running().values().map(|context| &context.cluster) {
-                let trust = cluster.trust.read().unwrap_or_else(PoisonError::into_inner);
-                violations.extend(ledger.read(|state| trusted_cas::converged(state, cluster.me, &trust)));
+            for cluster in self.running().values() {
+                let trust = cluster.trust().read().unwrap_or_else(PoisonError::into_inner);
+                violations.extend(ledger.read(|state| trusted_cas::converged(state, cluster.me(), &trust)));
             }
             violations.extend(ledger.read(deployments::check));
             violations.extend(ledger.read(greedy::check));
@@ -614,7 +628,7 @@ impl Software for Nodes {
     }
 
     fn expect(&self, expectation: &Expectation, snapshot: &CheckContext<'_>) -> Option<String> {
-        self.check_expectation(expectation, snapshot).unwrap_or_else(Some)
+        self.check_expectation(expectation, snapshot).unwrap_or_else(|error| Some(error.to_string()))
     }
 
     fn state_summary(&self, up: &[HostId]) -> String {

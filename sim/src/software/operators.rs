@@ -21,15 +21,13 @@ use raft_store::state::State;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::backend::{Backend, MachineBackend, MachineView, NewMachine, OperationState, Write};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::MachineChange;
-use smartnode_backend::NodeBackend;
+use smartnode_api::Backends;
+use smartnode_api_types::backend::{MachineView, NewMachine, OperationState, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::MachineChange;
+use smartnode_cluster::Progress;
+use smartnode_cluster::bootstrap::DEFAULT_TENANT;
 use smartnode_daemon::Node;
-use smartnode_machines::context::Context;
-use smartnode_machines::migration;
-use smartnode_machines::operations::Progress;
-use smartnode_member::bootstrap::DEFAULT_TENANT;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -43,6 +41,7 @@ use crate::invariants::{applied_spec, capacity, machines_once, services};
 use crate::kernel::{FakeRuntime, RunningMachine};
 use crate::scenario::MoveKill;
 use crate::software::budget::Budget;
+use crate::software::handles::NodeHandles;
 use crate::software::history::{is_full_replica, is_up_to_date};
 use crate::software::{database, external_volumes, guests, move_kills, service, sharing};
 
@@ -96,7 +95,7 @@ struct OperatorsState {
     /// The runtime of each host that has booted.
     kernels: BTreeMap<HostId, Arc<FakeRuntime>>,
     nodes: BTreeMap<NodeId, HostId>,
-    contexts: BTreeMap<HostId, Arc<Context>>,
+    daemons: BTreeMap<HostId, NodeHandles>,
     triggers: BTreeMap<HostId, FaultTrigger>,
     moved: MoveChecker,
     disks: OwnDisks,
@@ -345,12 +344,12 @@ impl Operators {
 
     /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node) {
-        let (backend, context) = (node.backend(), node.context());
-        let ledger = &context.cluster.ledger;
+        let (backends, daemon) = (&*node.backends(), NodeHandles::of(node));
+        let ledger = daemon.cluster.ledger();
         {
             let mut inner = self.inner();
             inner.kernels.insert(boot.host, boot.machines.clone());
-            inner.contexts.insert(boot.host, context.clone());
+            inner.daemons.insert(boot.host, daemon.clone());
             inner.nodes.insert(ledger.node(), boot.host);
             inner.triggers.insert(boot.host, boot.fault_trigger.clone());
         }
@@ -371,7 +370,7 @@ impl Operators {
                         scripted.or_else(|| move_kills::random_kill(&mut kill_rng).filter(|_| has_volume(&record)));
                     let fault =
                         kill.map(MoveFault::Kill).or(cut.map(|(after, length)| MoveFault::Isolate(after, length)));
-                    moves.spawn(self.clone().move_machine(boot.recorder.clone(), context.clone(), (record, to), fault));
+                    moves.spawn(self.clone().move_machine(boot.recorder.clone(), daemon.clone(), (record, to), fault));
                 }
                 continue;
             }
@@ -389,12 +388,12 @@ impl Operators {
             if !self.budget.take() {
                 return;
             }
-            self.request(boot, ledger, &backend, request).await;
+            self.request(boot, ledger, backends, request).await;
         }
     }
 
     /// Sends a request and records the result.
-    async fn request(&self, boot: &Boot, ledger: &Ledger, backend: &NodeBackend, request: Request) {
+    async fn request(&self, boot: &Boot, ledger: &Ledger, backends: &Backends, request: Request) {
         let started_us = boot.recorder.world_us();
         // Record the write before sending it, so that it counts as unknown if this host crashes.
         let ticket = request.value().map(|(id, value)| {
@@ -402,27 +401,27 @@ impl Operators {
             inner.writes.record_existing(id);
             inner.writes.begin(id, value, started_us)
         });
-        let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
+        let write = Write { caller: backends.auth.root(), idempotency: None, if_revision: None, dry_run: false };
         let result = match &request {
             Request::Ledger(command) => {
                 let done = ledger.write(Actor::fabric(ledger.node()), None, command.clone()).await;
                 done.map(|_| None).map_err(Failure::from)
             }
             Request::Create(tenant, new) => {
-                backend.create_machine(&write, tenant, NewMachine::clone(new)).await.map(Some)
+                backends.machine.create_machine(&write, tenant, NewMachine::clone(new)).await.map(Some)
             }
             Request::SetDesired(record, desired) => {
-                backend.set_desired(&write, &record.tenant, &record.name, *desired).await.map(Some)
+                backends.machine.set_desired(&write, &record.tenant, &record.name, *desired).await.map(Some)
             }
-            Request::Restart(record) => backend.restart(&write, &record.tenant, &record.name).await.map(Some),
+            Request::Restart(record) => backends.machine.restart(&write, &record.tenant, &record.name).await.map(Some),
             Request::Label(record, label) => {
                 let labels = Labels::from([(LABEL_KEY.to_owned(), label.to_string())]);
-                backend.update_labels(&write, &record.tenant, &record.name, labels).await.map(Some)
+                backends.machine.update_labels(&write, &record.tenant, &record.name, labels).await.map(Some)
             }
             Request::Change(record, change) => {
                 let write = Write { if_revision: Some(record.revision), ..write };
                 let change = MachineChange::clone(change);
-                backend.update_machine(&write, &record.tenant, &record.name, change).await.map(Some)
+                backends.machine.update_machine(&write, &record.tenant, &record.name, change).await.map(Some)
             }
         };
         boot.recorder.event(format_args!("{}", describe(&request, &result)));
@@ -471,20 +470,20 @@ impl Operators {
     async fn move_machine(
         self,
         recorder: Recorder,
-        context: Arc<Context>,
+        daemon: NodeHandles,
         (record, to): (MachineRecord, NodeId),
         fault: Option<MoveFault>,
     ) {
-        let started = context.operations.begin(MOVE, Some(record.tenant.clone()), record.name.as_str());
+        let started = daemon.operations.begin(MOVE, Some(record.tenant.clone()), record.name.as_str());
         let Ok(progress) = started else { return };
         recorder.event(format_args!("operator moves {} to {}", record.id, to.short()));
-        let migration = migration::driver::move_machine(&context, &record, to, None, &progress);
+        let migration = daemon.migrator.migrate(&record, to, &progress);
         let inject = async {
             match fault {
                 Some(MoveFault::Isolate(after_ms, length_us)) => {
                     self.isolate_source(&record, &progress, (after_ms, length_us)).await;
                 }
-                Some(MoveFault::Kill(kill)) => self.kill(&context, (&record, to), &progress, kill).await,
+                Some(MoveFault::Kill(kill)) => self.kill(&daemon, (&record, to), &progress, kill).await,
                 None => {}
             }
             std::future::pending::<()>().await;
@@ -521,7 +520,7 @@ impl Operators {
     /// Kills a daemon in a phase of a move.
     async fn kill(
         &self,
-        context: &Context,
+        daemon: &NodeHandles,
         (record, to): (&MachineRecord, NodeId),
         progress: &Progress,
         kill: MoveKill,
@@ -529,9 +528,9 @@ impl Operators {
         while guests::phase(&progress.view().phase) != kill.phase {
             sleep(POLL_INTERVAL).await;
         }
-        let Some(victim) = move_kills::victim(&context.cluster.ledger, record, to, kill.victim) else { return };
+        let Some(victim) = move_kills::victim(daemon.cluster.ledger(), record, to, kill.victim) else { return };
         let mut inner = self.inner();
-        let host = inner.nodes.get(&victim).filter(|host| inner.contexts.contains_key(host));
+        let host = inner.nodes.get(&victim).filter(|host| inner.daemons.contains_key(host));
         let Some(trigger) = host.and_then(|host| inner.triggers.get(host)).cloned() else { return };
         // Two moves may have waited for the same scripted kill.
         if kill.scripted && inner.scripted_kills.pop_front_if(|next| *next == kill).is_none() {
@@ -560,10 +559,10 @@ impl Operators {
         (takeovers, events): (&[Takeover], &[DiskEvent]),
     ) -> Option<String> {
         let mut inner = self.inner();
-        let OperatorsState { moved, disks, writers, contexts, writes, service_machines: served, scanned, .. } =
+        let OperatorsState { moved, disks, writers, daemons, writes, service_machines: served, scanned, .. } =
             &mut *inner;
-        for (host, context) in &*contexts {
-            context.cluster.ledger.read_at(|index, state| {
+        for (host, daemon) in &*daemons {
+            daemon.cluster.ledger().read_at(|index, state| {
                 if scanned.insert(*host, index) != Some(index) {
                     served.extend(service::machines(state));
                     writers.update(state);
@@ -578,13 +577,13 @@ impl Operators {
             moved.check_destroyed(copy, may_be_deleted)
         });
         let placed = |host, id| {
-            contexts
+            daemons
                 .get(&host)
-                .and_then(|context| context.cluster.ledger.read(|state| state.machines.get(&id)?.placement))
+                .and_then(|daemon| daemon.cluster.ledger().read(|state| state.machines.get(&id)?.placement))
         };
         let waits = |host, id| {
             let on_loss = |state: &State| state.machines.get(&id).map(|record| record.spec.options.on_loss);
-            contexts.get(&host).and_then(|context| context.cluster.ledger.read(on_loss)) == Some(OnLoss::Wait)
+            daemons.get(&host).and_then(|daemon| daemon.cluster.ledger().read(on_loss)) == Some(OnLoss::Wait)
         };
         let violation = lost.or_else(|| moved.check(running, placed)).or_else(|| disks.check(running, waits));
         violation.or_else(|| writers.check(running))
@@ -594,14 +593,14 @@ impl Operators {
     pub fn on_exit(&self, host: HostId) {
         let mut inner = self.inner();
         let mut coverage = Vec::new();
-        for (source, context) in &inner.contexts {
-            let moves = context.operations.list().into_iter();
+        for (source, daemon) in &inner.daemons {
+            let moves = daemon.operations.list().into_iter();
             for view in moves.filter(|view| view.kind == MOVE && view.state == OperationState::Running) {
-                let placement = context.cluster.ledger.read(|state| {
+                let placement = daemon.cluster.ledger().read(|state| {
                     let mut machines = state.machines.values();
                     machines.find(|record| record.name.as_str() == view.subject)?.placement
                 });
-                let Some(placement) = placement.filter(|placement| placement.node == context.cluster.me) else {
+                let Some(placement) = placement.filter(|placement| placement.node == daemon.cluster.me()) else {
                     continue;
                 };
                 let phase = view.phase.replace(' ', "-");
@@ -615,7 +614,7 @@ impl Operators {
         for situation in coverage {
             *inner.coverage.entry(situation).or_default() += 1;
         }
-        let removed = inner.contexts.remove(&host);
+        let removed = inner.daemons.remove(&host);
         drop(inner);
         drop(removed);
     }
@@ -697,7 +696,7 @@ impl Operators {
     pub fn verdict(&self, up: &[HostId], ledger: &Ledger, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
         let mut inner = self.inner();
         let nodes = inner.nodes.clone();
-        let alive = inner.contexts.iter().filter(|(host, _)| up.contains(host)).map(|(_, context)| context.cluster.me);
+        let alive = inner.daemons.iter().filter(|(host, _)| up.contains(host)).map(|(_, daemon)| daemon.cluster.me());
         let alive: BTreeSet<NodeId> = alive.collect();
         let (expected, epochs, undeleted) = ledger.read(|state| {
             let undeleted = state.machines.values().filter(|record| record.desired == Desired::Deleted);
@@ -736,8 +735,8 @@ impl Operators {
         if ledger.read(service::is_replaced) {
             inner.coverage.insert("service-replaced".to_owned(), 1);
         }
-        let closed = inner.contexts.iter().filter(|(host, _)| up.contains(host)).flat_map(|(host, context)| {
-            let unpublished = context.hosting.port_errors.borrow();
+        let closed = inner.daemons.iter().filter(|(host, _)| up.contains(host)).flat_map(|(host, daemon)| {
+            let unpublished = daemon.network.port_errors();
             unpublished.values().map(|why| format!("I3: {host}: {why}")).collect::<Vec<_>>()
         });
         violations.extend(closed);

@@ -7,8 +7,8 @@ use raft_store::command::Actor;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
-use smartnode_api::backend::{Backend, DeploymentBackend, Write};
-use smartnode_api::types::{DownProject, ProjectChange, ProjectSource, PutProject};
+use smartnode_api_types::backend::Write;
+use smartnode_api_types::types::{DownProject, ProjectChange, ProjectSource, PutProject};
 use smartnode_daemon::Node;
 use tokio::time::sleep;
 
@@ -38,7 +38,7 @@ fn version(number: u32) -> ProjectChange {
 
 /// Runs on one node until the fault-free phase.
 pub async fn run(boot: &Boot, node: &Node, budget: &Budget) {
-    let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
+    let (backends, ledger) = (node.backends(), node.cluster().ledger());
     let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(17));
     loop {
         sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
@@ -55,8 +55,9 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget) {
         } else {
             version(rng.random())
         };
-        let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
-        let result = backend.change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
+        let write = Write { caller: backends.auth.root(), idempotency: None, if_revision: None, dry_run: false };
+        let result =
+            backends.deployment.change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
         let outcome = result.map_or_else(|failure| failure.refusal.code.clone(), |_| "begun".to_owned());
         boot.recorder.event(format_args!("client changes project {PROJECT}: {outcome}"));
     }

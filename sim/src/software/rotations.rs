@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::backend::{Backend, CaBackend, Write};
+use smartnode_api_types::backend::Write;
+use smartnode_cluster::Cluster;
 use smartnode_daemon::Node;
-use smartnode_member::cluster::Cluster;
 
 use crate::actor::Boot;
 use crate::invariants::trusted_cas::TrustedCas;
@@ -27,7 +27,7 @@ impl Rotations {
     pub async fn run(&self, boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 0xca);
         loop {
-            if let Some(violation) = self.check(&node.context().cluster) {
+            if let Some(violation) = self.check(node.cluster()) {
                 return boot.recorder.violation(&violation);
             }
             tokio::time::sleep(INTERVAL).await;
@@ -41,23 +41,23 @@ impl Rotations {
     }
 
     fn check(&self, cluster: &Cluster) -> Option<String> {
-        let trust = cluster.trust.read().unwrap_or_else(PoisonError::into_inner);
+        let trust = cluster.trust().read().unwrap_or_else(PoisonError::into_inner);
         let mut checker = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        cluster.ledger.read(|state| checker.check(state, cluster.me, &trust))
+        cluster.ledger().read(|state| checker.check(state, cluster.me(), &trust))
     }
 }
 
 /// Starts a rotation or retires the old CA. Returns the situation reached.
 async fn step(node: &Node) -> Option<&'static str> {
-    let backend = node.backend();
-    let write = |dry_run| Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run };
-    let Some(old) = node.context().cluster.ledger.read(|state| state.previous_ca().map(|(ca, _)| *ca)) else {
-        return backend.rotate_ca(&write(false)).await.ok().map(|_| "ca-rotated");
+    let backends = node.backends();
+    let write = |dry_run| Write { caller: backends.auth.root(), idempotency: None, if_revision: None, dry_run };
+    let Some(old) = node.cluster().ledger().read(|state| state.previous_ca().map(|(ca, _)| *ca)) else {
+        return backends.ca.rotate_ca(&write(false)).await.ok().map(|_| "ca-rotated");
     };
     // Simulated hosts never replace their join tokens, so a token missing from this list shows as a host that cannot join.
-    let preview = backend.retire_ca(&write(true), Some(old), false).await.ok()?;
+    let preview = backends.ca.retire_ca(&write(true), Some(old), false).await.ok()?;
     if preview.impact.iter().any(|impact| impact.kind == "join-token") {
         return None;
     }
-    backend.retire_ca(&write(false), Some(old), false).await.ok().map(|_| "ca-retired")
+    backends.ca.retire_ca(&write(false), Some(old), false).await.ok().map(|_| "ca-retired")
 }

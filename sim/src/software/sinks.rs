@@ -7,12 +7,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raft_store::command::PolicyKind;
 use raft_store::state::State;
-use smartnode_api::backend::{Backend, SinkBackend, Write};
-use smartnode_api::types::{PutSink, Topic};
+use smartnode_api_types::backend::Write;
+use smartnode_api_types::types::{PutSink, Topic};
 use smartnode_daemon::Node;
-use smartnode_outward::formats::Message;
-use smartnode_outward::target::{CommandHandler, Target};
-use smartnode_outward::{Delivery, SinkTransport};
+use smartnode_telemetry::{CommandHandler, Delivery, Message, SinkTransport, Target};
 use tokio::time::sleep;
 
 use crate::actor::Boot;
@@ -46,8 +44,8 @@ impl FakeSink {
 
     /// Creates the sink through this node. Retries until it exists or the fault-free phase starts.
     pub async fn run(&self, boot: &Boot, node: &Node) {
-        let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
-        let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
+        let (backends, ledger) = (node.backends(), node.cluster().ledger());
+        let write = Write { caller: backends.auth.root(), idempotency: None, if_revision: None, dry_run: false };
         loop {
             sleep(RETRY_DELAY).await;
             if boot.recorder.world_us() >= boot.calm_us
@@ -59,7 +57,7 @@ impl FakeSink {
             let sink = PutSink { address, format: None, topics, kinds: Vec::new(), commands: false };
             if is_full_replica(ledger)
                 && ledger.status().leader == Some(ledger.node())
-                && let Ok(sink) = backend.put_sink(&write, None, &"all".parse().expect("a name"), sink).await
+                && let Ok(sink) = backends.sink.put_sink(&write, None, &"all".parse().expect("a name"), sink).await
                 && ledger.read(|state| state.settings.index >= sink.revision && state.metering.lines.is_empty())
             {
                 self.inner().before_usage = Some(sink.revision);

@@ -28,7 +28,7 @@ fn check(first: usize) {
     }
 }
 
-macro_rules! scenarios_hold_and_say_what_is_recorded {
+macro_rules! scenario_shards {
     ($($name:ident from $first:literal),*) => {
         $(#[test]
         fn $name() {
@@ -37,13 +37,13 @@ macro_rules! scenarios_hold_and_say_what_is_recorded {
     };
 }
 
-scenarios_hold_and_say_what_is_recorded!(
-    a_sixth_of_the_scenarios_holds from 0,
-    the_second_sixth_holds from 1,
-    the_third_sixth_holds from 2,
-    the_fourth_sixth_holds from 3,
-    the_fifth_sixth_holds from 4,
-    the_last_sixth_holds from 5
+scenario_shards!(
+    scenario_shard_0 from 0,
+    scenario_shard_1 from 1,
+    scenario_shard_2 from 2,
+    scenario_shard_3 from 3,
+    scenario_shard_4 from 4,
+    scenario_shard_5 from 5
 );
 
 fn write(path: &Path, script: &[u8]) {

@@ -4,28 +4,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{BackupPlan, RaftRole};
-use fabric::rpc::Refusal;
+use fabric::rpc::{BoxFuture, Refusal};
 use futures_util::StreamExt;
 use raft_store::command::{Command, SettingCommand};
 use smartnode_backup::places::{BackupOptions, StoredBackup, put};
-use smartnode_kv::Replica;
-use smartnode_machines::context::Context;
-use smartnode_machines::volumes::backup::{self as volumes, POLL_INTERVAL, secrets};
 use smartnode_storage::repository::{BackupEnv, LockHolder};
+use smartnode_volumes::backup_schedule::{self, POLL_INTERVAL};
+
+use super::ClusterBackups;
+
+impl ClusterBackups {
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        vec![Box::pin(run(self.clone()))]
+    }
+}
 
 /// Runs scheduled backups whenever this node is the leader. Returns when the node stops.
-pub async fn run(context: Arc<Context>, kv: Replica) {
-    let cluster = &context.cluster;
-    let mut changes = cluster.ledger.changed();
+async fn run(backups: Arc<ClusterBackups>) {
+    let cluster = backups.requests.cluster();
+    let mut changes = cluster.ledger().changed();
     loop {
-        let now_ms = cluster.ledger.now_ms();
-        let plan = cluster.ledger.read(|state| state.settings.extension.backup.clone());
-        let due_ms = plan.as_deref().map(|plan| volumes::next_due_ms(plan, now_ms));
+        let now_ms = cluster.ledger().now_ms();
+        let plan = cluster.ledger().read(|state| state.settings.extension.backup.clone());
+        let due_ms = plan.as_deref().map(|plan| backup_schedule::next_due_ms(plan, now_ms));
         let wait = due_ms
             .map_or(POLL_INTERVAL, |due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms)).min(POLL_INTERVAL));
-        let is_leader = || cluster.ledger.status().role == RaftRole::Leader;
+        let is_leader = || cluster.ledger().status().role == RaftRole::Leader;
         if let Some(plan) = plan.filter(|_| wait.is_zero() && is_leader()) {
-            if let Err(refusal) = run_due(&context, &kv, &plan).await {
+            if let Err(refusal) = run_due(&backups, &plan).await {
                 tracing::info!(reason = %refusal, "the cluster is not backed up now");
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -40,11 +46,11 @@ pub async fn run(context: Arc<Context>, kv: Replica) {
 }
 
 /// Creates the backup that is due and records the result in the ledger.
-async fn run_due(context: &Context, kv: &Replica, plan: &BackupPlan) -> Result<(), Refusal> {
-    let cluster = &context.cluster;
+async fn run_due(backups: &ClusterBackups, plan: &BackupPlan) -> Result<(), Refusal> {
+    let cluster = backups.requests.cluster();
     // Confirm with a quorum first, since a deposed leader may not have noticed yet.
-    cluster.ledger.linearizable().await?;
-    let (created_ms, problem) = match create(context, kv, plan).await {
+    cluster.ledger().linearizable().await?;
+    let (created_ms, problem) = match create(backups, plan).await {
         Ok(StoredBackup { created_ms, warning: rest }) => (Some(created_ms), rest),
         // The previous leader is still writing a backup there.
         Err(refusal) if refusal.code == "in-use" => return Err(refusal),
@@ -60,15 +66,16 @@ async fn run_due(context: &Context, kv: &Replica, plan: &BackupPlan) -> Result<(
     Ok(())
 }
 
-async fn create(context: &Context, kv: &Replica, plan: &BackupPlan) -> Result<StoredBackup, Refusal> {
-    let (cluster, seams) = (&context.cluster, &context.seams);
-    let config = secrets::open_cluster(cluster, plan)?;
-    let key = volumes::write_key(&config.target)?;
-    let store = volumes::open(&config.target, seams.clock.clone())?;
+async fn create(backups: &ClusterBackups, plan: &BackupPlan) -> Result<StoredBackup, Refusal> {
+    let cluster = backups.requests.cluster();
+    let seams = cluster.seams();
+    let config = backup_schedule::open_cluster(cluster, plan)?;
+    let key = backup_schedule::write_key(&config.target)?;
+    let store = backup_schedule::open(&config.target, seams.clock.clone())?;
     let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
-    let frames = super::create((cluster, &context.hosting), kv, config.images).await;
+    let frames = super::create(backups, config.images).await;
     let frames = frames.map_err(|failure| *failure.refusal)?;
-    let holder = LockHolder { id: cluster.me.to_string(), name: cluster.name.to_string() };
+    let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string() };
     let options = BackupOptions { first: plan.last_ms.is_none(), keep: Some(plan.keep) };
     put(frames.map(Ok::<_, Refusal>), (&store, &key, &env), &holder, options).await
 }

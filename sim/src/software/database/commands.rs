@@ -148,7 +148,7 @@ pub fn cordon(node: NodeId) -> Command {
 }
 
 pub fn dedicate(node: NodeId, tenant: Option<&str>) -> Command {
-    Command::Wall(Box::new(TenantPolicyCommand::Dedicate { node, tenant: tenant.map(name) }))
+    Command::TenantPolicy(Box::new(TenantPolicyCommand::Dedicate { node, tenant: tenant.map(name) }))
 }
 
 pub fn end_dedication(state: &State) -> Option<Command> {
