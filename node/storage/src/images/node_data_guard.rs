@@ -17,6 +17,11 @@ use fabric::wire::MAGIC;
 /// Maximum entries recorded per data directory; a node has fewer.
 const ENTRIES_MAX: usize = 1_024;
 
+#[derive(Debug)]
+pub struct NodeDataFound {
+    pub path: PathBuf,
+}
+
 /// Recognises the data of this host's nodes.
 #[derive(Debug, Default)]
 pub struct NodeDataGuard {
@@ -44,27 +49,21 @@ impl NodeDataGuard {
     }
 
     /// Refuses a directory that contains a known data directory.
-    ///
-    /// # Errors
-    /// The path of that data directory.
-    pub fn check_subtree(&self, directory: &Path) -> Result<(), String> {
+    pub fn check_subtree(&self, directory: &Path) -> Result<(), NodeDataFound> {
         let Ok(real) = fs::canonicalize(directory) else { return Ok(()) };
         match self.directories.iter().find(|data_dir| data_dir.starts_with(&real)) {
-            Some(data_dir) => Err(data_dir.display().to_string()),
+            Some(data_dir) => Err(NodeDataFound { path: data_dir.to_owned() }),
             None => Ok(()),
         }
     }
 
     /// Refuses files and directories that belong to a node's data.
-    ///
-    /// # Errors
-    /// The path of the node's data.
-    pub fn check_entry(&self, path: &Path, meta: &Metadata) -> Result<(), String> {
+    pub fn check_entry(&self, path: &Path, meta: &Metadata) -> Result<(), NodeDataFound> {
         if let Some(protected) = self.inodes.get(&(meta.dev(), meta.ino())) {
-            return Err(protected.display().to_string());
+            return Err(NodeDataFound { path: protected.to_owned() });
         }
         if meta.is_dir() && has_key(path) {
-            return Err(path.display().to_string());
+            return Err(NodeDataFound { path: path.to_owned() });
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ use super::config::ImageConfig;
 use super::dependencies::{self, Dependencies};
 use super::limits::*;
 use super::manifest::{ImageEntryV1, ImageKindV1, ImageManifest, ManifestError};
-use super::node_data_guard::NodeDataGuard;
+use super::node_data_guard::{NodeDataFound, NodeDataGuard};
 use super::session::Session;
 use super::store::{Store, StoreError};
 use crate::tree::limits::{TREE_ENTRIES_MAX, TREE_TEXT_BYTES_MAX};
@@ -356,7 +356,7 @@ impl<'a> Packer<'a> {
             }
             // A key may have been copied or linked out of its directory.
             if size == 0 && is_record(&chunk) {
-                return Err(node_data_error(self.host_path(path).display().to_string()));
+                return Err(node_data_error(NodeDataFound { path: self.host_path(path) }));
             }
             size += chunk.len() as u64;
             if self.size_bytes + size > CONTENT_BYTES_MAX {
@@ -400,6 +400,7 @@ impl<'a> Packer<'a> {
         self.insert(path, ImageKindV1::File { size, chunks }, *mode)
     }
 
+    /// Opens a regular file. Another process may have replaced it with a link or pipe since it was checked.
     fn open(&self, path: &str) -> Result<File, PackError> {
         let mut options = File::options();
         options.read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
@@ -533,8 +534,8 @@ fn is_record(head: &[u8]) -> bool {
     head.first_chunk::<HEADER_BYTES>().is_some_and(|head| wire::frame_bytes(head).is_ok())
 }
 
-fn node_data_error(found: String) -> PackError {
-    PackError::NodeData { path: String::new(), found }
+fn node_data_error(found: NodeDataFound) -> PackError {
+    PackError::NodeData { path: String::new(), found: found.path.display().to_string() }
 }
 
 impl PackError {

@@ -389,6 +389,11 @@ fn pack_error(error: PackError) -> Refusal {
     }
 }
 
+/// rustls reports a plain HTTP response with this text; the HTTP client has no error kind for it.
+fn is_plain_http_response(error: &RegistryError) -> bool {
+    with_causes(error).contains("InvalidContentType")
+}
+
 fn import_error(error: &ImportError) -> Refusal {
     let reject = |code: &str, hint: &str| Refusal::new(code, with_causes(error)).hint(hint);
     match error {
@@ -400,8 +405,7 @@ fn import_error(error: &ImportError) -> Refusal {
             RegistryError::Status { status: 429, registry, .. } => {
                 reject("busy", &format!("registries give more to those they know: smartnode image login {registry}"))
             }
-            // rustls reports a plain HTTP response with this text; the HTTP client has no error kind for it.
-            RegistryError::Http(_) if with_causes(error).contains("InvalidContentType") => {
+            RegistryError::Http(_) if is_plain_http_response(error) => {
                 reject("unreachable", "it answers without TLS: begin the name of the image with http://")
             }
             _ => reject("unreachable", "can this node's host reach the registry? Plain HTTP is used only with http://"),

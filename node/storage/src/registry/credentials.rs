@@ -89,9 +89,8 @@ fn read(path: &Path, registry: &str) -> Result<Credentials, CredentialsError> {
         Ok(DockerCredential::UsernamePassword(user, password)) => Ok(Credentials::Password { user, password }),
         Ok(DockerCredential::IdentityToken(token)) => Ok(Credentials::IdentityToken(token)),
         Err(CredentialRetrievalError::NoCredentialConfigured) => Ok(Credentials::Anonymous),
-        // Helpers report an unknown registry only by this text: their protocol has no code for it.
         Err(CredentialRetrievalError::HelperFailure { stdout, stderr, .. })
-            if [&stdout, &stderr].iter().any(|text| text.contains("credentials not found")) =>
+            if is_unknown_registry(&stdout) || is_unknown_registry(&stderr) =>
         {
             Ok(Credentials::Anonymous)
         }
@@ -164,6 +163,11 @@ fn base64(bytes: &[u8]) -> String {
         text.extend((0..4).map(digit));
     }
     text
+}
+
+/// Credential helpers report an unknown registry only by this text: their protocol has no code for it.
+fn is_unknown_registry(output: &str) -> bool {
+    output.contains("credentials not found")
 }
 
 #[cfg(test)]

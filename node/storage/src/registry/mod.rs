@@ -19,7 +19,7 @@ pub(crate) use client::connect_to;
 pub use client::fetch_page;
 pub use credentials::Credentials;
 pub use error::RegistryError;
-pub use platform::Platform;
+pub use platform::{InvalidPlatform, Platform};
 pub use policy::RegistryPolicy;
 pub use pull::{ProgressFn, PullRequest, pull, resolve_digest, sign_in};
 pub use reference::{Reference, ReferenceError};

@@ -65,18 +65,24 @@ impl fmt::Display for Platform {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is no platform: expected linux/amd64, linux/arm64 or linux/arm/v7")]
+pub struct InvalidPlatform {
+    text: String,
+}
+
 impl FromStr for Platform {
-    type Err = String;
+    type Err = InvalidPlatform;
 
     /// Parses `linux/arm64`, `arm64` or `linux/arm/v7`, as `docker run --platform` does.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidPlatform> {
         let parts: Vec<&str> = text.strip_prefix("linux/").unwrap_or(text).split('/').collect();
         match parts.as_slice() {
             [architecture, rest @ ..] if !architecture.is_empty() && rest.len() <= 1 => Ok(Platform {
                 architecture: goarch(architecture).to_owned(),
                 variant: rest.first().copied().unwrap_or_default().to_owned(),
             }),
-            _ => Err(format!("{text:?} is no platform: expected linux/amd64, linux/arm64 or linux/arm/v7")),
+            _ => Err(InvalidPlatform { text: text.to_owned() }),
         }
     }
 }

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::seams::Clock;
-use jiff::Timestamp;
 use reqwest::header::{RANGE, RETRY_AFTER};
-use reqwest::{Method, Response, StatusCode, Url, redirect};
+use reqwest::{Response, StatusCode, Url, redirect};
+use rusty_s3::Method;
 
 use super::listing::{self, Page, element};
-use super::sign::{self, BodyChecksum, S3Credentials, UnsignedRequest};
-use super::store::{Object, Store, StoreError};
+use super::sign::{BodyChecksum, S3Credentials, UnsignedRequest};
+use super::store::{ListError, Object, Store, StoreError};
 use super::target::StoreConfig;
 use crate::registry::{RetryClass, Timeouts, connect_to};
 
@@ -55,12 +55,9 @@ pub struct Bucket {
 
 /// A request, which may be sent several times.
 struct Request<'a> {
-    method: Method,
-    url: Url,
-    query: String,
+    head: UnsignedRequest<'a>,
     range: Option<Range<u64>>,
     body: &'a [u8],
-    sum: BodyChecksum,
 }
 
 /// URL of a bucket. Its name becomes a part of the host if the server uses that form, otherwise of the path.
@@ -94,12 +91,6 @@ fn split_bucket(text: &str) -> Result<(String, String), StoreError> {
     }
     let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
     Ok((bucket.to_owned(), prefix))
-}
-
-/// Formats a time as `20130524T000000Z`.
-fn amz_date(now: Duration) -> String {
-    let now = Timestamp::from_second(now.as_secs() as i64).unwrap_or_default();
-    now.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 impl Bucket {
@@ -143,8 +134,7 @@ impl Bucket {
         object: &str,
         range: Option<Range<u64>>,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        let (url, query) = (self.url(object), String::new());
-        self.send(Request { method, url, query, range, body: &[], sum: BodyChecksum::Absent }).await
+        self.send(Request { head: UnsignedRequest::new(method, self.url(object)), range, body: &[] }).await
     }
 
     async fn put_with_checksum(
@@ -153,8 +143,9 @@ impl Bucket {
         body: &[u8],
         sum: BodyChecksum,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        let (method, url, query) = (Method::PUT, self.url(object), String::new());
-        self.send(Request { method, url, query, range: None, body, sum }).await
+        let head =
+            UnsignedRequest { checksum: Some(sum.header(body)), ..UnsignedRequest::new(Method::Put, self.url(object)) };
+        self.send(Request { head, range: None, body }).await
     }
 
     /// Sends a request, retrying transient failures.
@@ -173,19 +164,16 @@ impl Bucket {
     }
 
     async fn send_once(&self, request: &Request<'_>) -> Result<Option<Vec<u8>>, (StoreError, RetryClass)> {
-        let Request { method, url, query, range: part, body, sum } = request;
-        let host = url.host_str().unwrap_or_default();
-        let host = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
-        let unsigned =
-            UnsignedRequest { method: method.as_str(), host: &host, path: url.path(), query, body, sum: *sum };
-        let mut builder = self.http.request(method.clone(), url.clone());
-        for (name, value) in sign::headers(&self.login, &self.region, &amz_date(self.clock.wall()), unsigned) {
-            builder = builder.header(name, value);
+        let Request { head, range: part, body } = request;
+        let method = head.method.to_str().parse().expect("S3 uses standard HTTP methods");
+        let mut builder = self.http.request(method, head.sign(&self.login, &self.region, self.clock.wall()));
+        if let Some((name, value)) = &head.checksum {
+            builder = builder.header(*name, value);
         }
         if let Some(part) = part {
             builder = builder.header(RANGE, format!("bytes={}-{}", part.start, part.end.saturating_sub(1)));
         }
-        if *method == Method::PUT {
+        if head.method == Method::Put {
             builder = builder.body(body.to_vec());
         }
         let response = builder.send().await.map_err(|error| self.transport_error(error))?;
@@ -205,7 +193,11 @@ impl Bucket {
         }
     }
 
-    fn transport_error(&self, source: reqwest::Error) -> (StoreError, RetryClass) {
+    fn transport_error(&self, mut source: reqwest::Error) -> (StoreError, RetryClass) {
+        // The query contains the signature and the session token.
+        if let Some(url) = source.url_mut() {
+            url.set_query(None);
+        }
         let class = match &source {
             error if error.is_connect() => RetryClass::Unreachable,
             error if error.is_builder() => RetryClass::Permanent,
@@ -249,8 +241,8 @@ impl Bucket {
             message = format!("{message} (the bucket is in the region {region}: --region {region})");
         }
         let (bucket, status) = (self.name.clone(), status.as_u16());
-        if request.method == Method::DELETE && is_protected(status, code, &message) {
-            let name = request.url.path().trim_start_matches('/').to_owned();
+        if request.head.method == Method::Delete && is_protected(status, code, &message) {
+            let name = request.head.url.path().trim_start_matches('/').to_owned();
             return Err((StoreError::Protected { name, message }, RetryClass::Permanent));
         }
         Err(match status {
@@ -266,13 +258,12 @@ impl Bucket {
     /// Lists the objects and folders directly below a folder, whose name is empty or ends with a slash.
     async fn list_folder(&self, folder: &str) -> Result<Page, StoreError> {
         let prefix = format!("{}{folder}", self.prefix);
-        let list_error = |message: String| StoreError::List { bucket: self.name.clone(), message };
+        let list_error = |reason| StoreError::List { bucket: self.name.clone(), reason };
         let (mut all, mut visited) = (Page::default(), BTreeSet::new());
         loop {
-            let (query, mut url) = (listing::query(&prefix, all.next.as_ref()), self.address.clone());
-            url.set_query(Some(&query));
-            let request =
-                Request { method: Method::GET, url, query, range: None, body: &[], sum: BodyChecksum::Absent };
+            let query = listing::query(&prefix, all.next.as_ref());
+            let head = UnsignedRequest { query, ..UnsignedRequest::new(Method::Get, self.address.clone()) };
+            let request = Request { head, range: None, body: &[] };
             let reply = self.send(request).await?.unwrap_or_default();
             let page = listing::read(&String::from_utf8_lossy(&reply), &prefix, self.prefix.len());
             let Page { objects, folders, next } = page.map_err(list_error)?;
@@ -281,7 +272,7 @@ impl Bucket {
             all.next = next;
             let Some(next) = &all.next else { return Ok(all) };
             if visited.len() >= PAGES_MAX || !visited.insert(next.clone()) {
-                return Err(list_error("the list goes round in circles".to_owned()));
+                return Err(list_error(ListError::PagingLoop));
             }
         }
     }
@@ -323,7 +314,7 @@ impl Store for Bucket {
     }
 
     async fn get(&self, name: &str, part: Option<Range<u64>>) -> Result<Option<Vec<u8>>, StoreError> {
-        self.request(Method::GET, name, part).await
+        self.request(Method::Get, name, part).await
     }
 
     async fn list(&self, folder: &str) -> Result<Vec<Object>, StoreError> {
@@ -335,7 +326,7 @@ impl Store for Bucket {
     }
 
     async fn remove(&self, name: &str) -> Result<(), StoreError> {
-        self.request(Method::DELETE, name, None).await.map(drop)
+        self.request(Method::Delete, name, None).await.map(drop)
     }
 }
 
@@ -379,10 +370,5 @@ mod tests {
         ] {
             assert_eq!(is_protected(status, code, message), expected, "{status} {message}");
         }
-    }
-
-    #[test]
-    fn timestamps_use_the_signature_format() {
-        assert_eq!(amz_date(Duration::from_secs(1_369_353_600)), "20130524T000000Z");
     }
 }

@@ -7,9 +7,12 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use percent_encoding::percent_decode_str;
+use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 
-use super::sign;
-use super::store::Object;
+use super::store::{ListError, Object};
+
+const S3_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 /// Where a list continues.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,108 +34,75 @@ pub struct Page {
     pub next: Option<Continuation>,
 }
 
-/// The texts of all elements with this name. This simple search is sufficient for the XML of these servers.
-fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
-    let (open, close) = (format!("<{name}>"), format!("</{name}>"));
-    xml.split(open.as_str()).skip(1).filter_map(|rest| rest.split(close.as_str()).next()).collect()
-}
-
-/// The text of the first element with this name, with its escapes.
+/// The raw text of the first element with this name, for the fields that `rusty-s3` does not expose.
 pub fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    elements(xml, name).into_iter().next()
-}
-
-/// Replaces the escapes of XML.
-fn xml_unescape(text: &str) -> String {
-    let mut parts = text.split('&');
-    let mut plain = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (name, rest) = part.split_once(';').unwrap_or(("", part));
-        let number = name.strip_prefix("#x").map(|digits| u32::from_str_radix(digits, 16));
-        let number = number.or_else(|| name.strip_prefix('#').map(str::parse)).and_then(Result::ok);
-        match name {
-            "amp" => plain.push('&'),
-            "lt" => plain.push('<'),
-            "gt" => plain.push('>'),
-            "quot" => plain.push('"'),
-            "apos" => plain.push('\''),
-            _ => plain.push(number.and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER)),
-        }
-        plain.push_str(rest);
-    }
-    plain
-}
-
-/// Decodes `%2F` and the like.
-fn percent_decode(text: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    while let Some((first, tail)) = rest.split_first() {
-        let digits = tail.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.filter(|_| *first == b'%').and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        rest = if byte.is_some() { &tail[2..] } else { tail };
-        bytes.push(byte.unwrap_or(*first));
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    Some(rest.split_once(&format!("</{name}>"))?.0)
 }
 
 /// The query for a page of the objects and folders directly below a prefix.
-pub fn query(prefix: &str, next: Option<&Continuation>) -> String {
-    let (key, value) = match next {
-        None => return sign::query(&[("delimiter", "/"), ("list-type", "2"), ("prefix", prefix)]),
-        Some(Continuation::Marker(name)) => {
-            return sign::query(&[("delimiter", "/"), ("marker", name), ("prefix", prefix)]);
-        }
-        Some(Continuation::Token(token)) => ("continuation-token", token.as_str()),
-    };
-    sign::query(&[("delimiter", "/"), ("list-type", "2"), ("prefix", prefix), (key, value)])
+pub fn query<'a>(prefix: &'a str, next: Option<&'a Continuation>) -> Vec<(&'a str, &'a str)> {
+    let mut query = vec![("delimiter", "/"), ("prefix", prefix)];
+    match next {
+        None => query.push(("list-type", "2")),
+        Some(Continuation::Token(token)) => query.extend([("list-type", "2"), ("continuation-token", token)]),
+        Some(Continuation::Marker(name)) => query.push(("marker", name)),
+    }
+    query
+}
+
+/// `rusty-s3` accepts only version 2 listings in Amazon's namespace, so other servers' pages are converted first.
+fn parse(xml: &str) -> Result<(ListObjectsV2Response, Option<Continuation>), ListError> {
+    let root = xml.split_once("<ListBucketResult").and_then(|(_, rest)| rest.split_once('>'));
+    let content = root.and_then(|(_, rest)| rest.trim_end().strip_suffix("</ListBucketResult>"));
+    let content = content.ok_or(ListError::Malformed)?;
+    let has = |name| element(content, name).is_some_and(|text| !text.is_empty());
+    let is_truncated = element(content, "IsTruncated").is_some_and(|text| text.trim() == "true");
+    let is_v1 = is_truncated && !has("NextContinuationToken");
+    if is_v1 && !has("NextMarker") {
+        return Err(ListError::NoContinuation);
+    }
+    let mut xml = format!("<ListBucketResult xmlns=\"{S3_NAMESPACE}\">{content}</ListBucketResult>");
+    if is_v1 {
+        xml = xml
+            .replace("<NextContinuationToken", "<Empty")
+            .replace("</NextContinuationToken", "</Empty")
+            .replace("NextMarker>", "NextContinuationToken>");
+    }
+    let mut response = ListObjectsV2::parse_response(&xml).map_err(|_| ListError::Malformed)?;
+    let next = response.next_continuation_token.take().map(|next| match (is_v1, response.encoding_type.as_deref()) {
+        (false, _) => Continuation::Token(next),
+        (true, Some("url")) => Continuation::Marker(percent_decode_str(&next).decode_utf8_lossy().into_owned()),
+        (true, _) => Continuation::Marker(next),
+    });
+    Ok((response, next))
 }
 
 /// Parses a page of the listing below `prefix`, and strips the target's prefix, the first `base_len` bytes, from each
 /// name.
-///
-/// # Errors
-/// The reason why the listing is unreliable.
-pub fn read(xml: &str, prefix: &str, base_len: usize) -> Result<Page, String> {
-    if !xml.contains("<ListBucketResult") || !xml.trim_end().ends_with("</ListBucketResult>") {
-        return Err("the answer is no list of objects".to_owned());
-    }
-    let is_encoded = element(xml, "EncodingType").is_some_and(|kind| kind.trim() == "url");
-    let name = |text: &str| if is_encoded { percent_decode(&xml_unescape(text)) } else { xml_unescape(text) };
-    let mut page = Page::default();
-    let mut folder_of = |name: &str| -> Result<bool, String> {
-        let rest = name.strip_prefix(prefix).ok_or_else(|| format!("it has {name}, which is not below {prefix}"))?;
-        let folder = rest.split_once('/').map(|(folder, _)| folder);
+pub fn read(xml: &str, prefix: &str, base_len: usize) -> Result<Page, ListError> {
+    let (response, next) = parse(xml)?;
+    let mut page = Page { next, ..Page::default() };
+    let mut add_folder = |name: &str| -> Result<bool, ListError> {
+        let outside = || ListError::OutsidePrefix { name: name.to_owned(), prefix: prefix.to_owned() };
+        let folder = name.strip_prefix(prefix).ok_or_else(outside)?.split_once('/').map(|(folder, _)| folder);
         page.folders.extend(folder.filter(|folder| !folder.is_empty()).map(str::to_owned));
         Ok(folder.is_some())
     };
-    for folder in elements(xml, "CommonPrefixes").into_iter().flat_map(|folders| elements(folders, "Prefix")) {
-        folder_of(&name(folder))?;
+    for folder in &response.common_prefixes {
+        add_folder(&folder.prefix)?;
     }
-    let mut objects = Vec::new();
-    for object in elements(xml, "Contents") {
-        let key = name(element(object, "Key").unwrap_or_default());
+    for object in response.contents {
         // Some tools also create an object for each folder.
-        if folder_of(&key)? || key == prefix {
+        if add_folder(&object.key)? || object.key == prefix {
             continue;
         }
-        let bytes = element(object, "Size").and_then(|text| text.trim().parse().ok());
-        let changed = element(object, "LastModified").and_then(|text| text.trim().parse::<Timestamp>().ok());
-        let (Some(bytes), Some(changed)) = (bytes, changed) else {
-            return Err(format!("it does not tell the size and time of {key}"));
+        let modified = object.last_modified.and_then(|text| text.trim().parse::<Timestamp>().ok());
+        let (Some(bytes), Some(modified)) = (object.size, modified) else {
+            return Err(ListError::NoMetadata { name: object.key });
         };
-        let changed_ms = changed.as_millisecond().unsigned_abs();
-        objects.push(Object {
-            name: key.get(base_len..).unwrap_or_default().to_owned(),
-            bytes,
-            modified_ms: changed_ms,
-        });
-    }
-    page.objects = objects;
-    if element(xml, "IsTruncated").is_some_and(|text| text.trim() == "true") {
-        let non_empty = |name| element(xml, name).map(xml_unescape).filter(|text| !text.is_empty());
-        let marker = || Some(Continuation::Marker(name(element(xml, "NextMarker").filter(|text| !text.is_empty())?)));
-        let next = non_empty("NextContinuationToken").map(Continuation::Token).or_else(marker);
-        page.next = Some(next.ok_or("the server says that the list goes on, and not where")?);
+        let name = object.key.get(base_len..).unwrap_or_default().to_owned();
+        page.objects.push(Object { name, bytes, modified_ms: modified.as_millisecond().unsigned_abs() });
     }
     Ok(page)
 }
@@ -166,7 +136,7 @@ mod tests {
         let page = read(&page, "of/v/", 3).unwrap();
         assert_eq!(page, Page { next: Some(Continuation::Token("a+b/=&c".into())), ..Page::default() });
         let next_query = query("of/v/", page.next.as_ref());
-        assert_eq!(next_query, "continuation-token=a%2Bb%2F%3D%26c&delimiter=%2F&list-type=2&prefix=of%2Fv%2F");
+        assert_eq!(next_query[2..], [("list-type", "2"), ("continuation-token", "a+b/=&c")]);
     }
 
     #[test]
@@ -174,7 +144,7 @@ mod tests {
         let page = list("<IsTruncated>true</IsTruncated><NextMarker>of/v/b</NextMarker>");
         let next = read(&page, "of/v/", 3).unwrap().next;
         assert_eq!(next, Some(Continuation::Marker("of/v/b".into())));
-        assert_eq!(query("of/v/", next.as_ref()), "delimiter=%2F&marker=of%2Fv%2Fb&prefix=of%2Fv%2F");
+        assert_eq!(query("of/v/", next.as_ref()), [("delimiter", "/"), ("prefix", "of/v/"), ("marker", "of/v/b")]);
     }
 
     #[test]
@@ -192,6 +162,14 @@ mod tests {
     }
 
     #[test]
+    fn indentation_and_empty_or_unknown_elements_are_accepted() {
+        let object = object("of/v/a").replace("<Size>", "<Owner><ID></ID></Owner><ETag/><Type>Normal</Type>\n <Size>");
+        let paging = "<IsTruncated>true</IsTruncated><NextContinuationToken/><NextMarker>of/v/a</NextMarker>";
+        let page = read(&list(&format!("\n <Marker/>\n {paging}\n {object}\n")), "of/v/", 3).unwrap();
+        assert_eq!((names(&page), &page.next), (vec!["v/a"], &Some(Continuation::Marker("of/v/a".into()))));
+    }
+
+    #[test]
     fn unreliable_listings_are_rejected() {
         let truncated = "<IsTruncated>true</IsTruncated>";
         for (page, expected) in [
@@ -204,7 +182,7 @@ mod tests {
             (String::new(), "no list"),
         ] {
             let error = read(&page, "of/v/", 3).unwrap_err();
-            assert!(error.contains(expected), "{page}: {error}");
+            assert!(error.to_string().contains(expected), "{page}: {error}");
         }
     }
 }

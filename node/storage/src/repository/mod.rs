@@ -53,7 +53,7 @@ pub use lock::LockHolder;
 pub use read::VerifyReport;
 pub use repo::{Backup, BackupContent, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, Repository};
 pub use sign::S3Credentials;
-pub use store::{Object, Store, StoreError};
+pub use store::{ListError, Object, Store, StoreError};
 pub use target::StoreConfig;
 pub use writer::Writer;
 

@@ -44,11 +44,26 @@ pub enum StoreError {
     #[error("{name} cannot be deleted: {message}")]
     Protected { name: String, message: String },
     /// The server's list is unreliable.
-    #[error("the bucket {bucket} cannot be listed: {message}")]
-    List { bucket: String, message: String },
+    #[error("the bucket {bucket} cannot be listed: {reason}")]
+    List { bucket: String, reason: ListError },
     /// Another error status.
     #[error("the server of the bucket {bucket} answers with status {status}: {message}")]
     Status { bucket: String, status: u16, message: String },
+}
+
+/// Why a bucket listing is unreliable.
+#[derive(Debug, Error)]
+pub enum ListError {
+    #[error("the answer is no list of objects")]
+    Malformed,
+    #[error("it has {name}, which is not below {prefix}")]
+    OutsidePrefix { name: String, prefix: String },
+    #[error("it does not tell the size and time of {name}")]
+    NoMetadata { name: String },
+    #[error("the server says that the list goes on, and not where")]
+    NoContinuation,
+    #[error("the list goes round in circles")]
+    PagingLoop,
 }
 
 /// An object store. Names consist of letters, digits, `-`, `.` and `/`, and neither begin nor end with `/`.

@@ -26,6 +26,15 @@ const FSCK_OK_CODES: [i32; 3] = [0, 1, 2];
 /// A description of the repairs; none if none were needed.
 pub type RepairReport = Option<String>;
 
+/// Why a file system needs `e2fsck`.
+#[derive(Debug, thiserror::Error)]
+enum NeedsCheck {
+    #[error("it has errors")]
+    HasErrors,
+    #[error(transparent)]
+    MountFailed(io::Error),
+}
+
 /// Waits until a device is mounted nowhere. False when it is still in use.
 async fn wait_unmounted(device: &Arc<Device>) -> io::Result<bool> {
     let deadline = Instant::now() + UNMOUNT_TIMEOUT;
@@ -42,8 +51,8 @@ async fn wait_unmounted(device: &Arc<Device>) -> io::Result<bool> {
 }
 
 /// Mounts a file system outside of the directory tree. Returns a reason instead if it has to be checked before.
-fn try_mount(device: &Device) -> io::Result<Result<OwnedFd, String>> {
-    let errors = || Ok(Err("it has errors".to_owned()));
+fn try_mount(device: &Device) -> io::Result<Result<OwnedFd, NeedsCheck>> {
+    let errors = || Ok(Err(NeedsCheck::HasErrors));
     if device.has_errors()? {
         return errors();
     }
@@ -57,13 +66,13 @@ fn try_mount(device: &Device) -> io::Result<Result<OwnedFd, String>> {
             }
         }
         Err(error) if matches!(error.raw_os_error(), Some(libc::EBADMSG | libc::EUCLEAN | libc::EINVAL)) => {
-            Ok(Err(error.to_string()))
+            Ok(Err(NeedsCheck::MountFailed(error)))
         }
         Err(error) => Err(error),
     }
 }
 
-async fn try_mount_async(device: &Arc<Device>) -> io::Result<Result<OwnedFd, String>> {
+async fn try_mount_async(device: &Arc<Device>) -> io::Result<Result<OwnedFd, NeedsCheck>> {
     let device = device.clone();
     blocking(move || try_mount(&device)).await?
 }
@@ -83,7 +92,7 @@ pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport), Volu
         // Another machine uses the volume. It is checked after all its machines have exited.
         return Ok((blocking(move || owned.root()).await??, None));
     }
-    tracing::warn!(device = path, reason = problem, "the file system of a volume is checked");
+    tracing::warn!(device = path, reason = problem.to_string(), "the file system of a volume is checked");
     let checked = blocking(move || run_tool("e2fsck", &["-f", "-y"], &owned.path, &FSCK_OK_CODES)).await?;
     match (checked, try_mount_async(device).await?) {
         (Err(error), _) if error.kind() == io::ErrorKind::NotFound => Err(error.into()),

@@ -11,25 +11,21 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, NodeId, VolumeId};
+use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, VOLUME_DAMAGE_LEVEL, VolumeRecord};
 use fabric::rpc::Refusal;
-use fabric::wire::{self, Record};
 use tokio::sync::{OwnedMutexGuard, watch};
 
-use super::blocks::BLOCK;
 use super::changes::{SharedTracer, lock_tracer};
-use super::checksums::CheckChunksV1;
 use super::damage::{self, Damage};
 use super::device::Device;
 use super::dir::{DIRTY, IMAGE, VolumeDir};
 use super::freeze::thaw;
-use super::image::CHUNK_BLOCKS;
 use super::incoming::{IncomingCopy, recover, replay};
 use super::journal;
 use super::messages::*;
 use super::primary::LiveVolume;
-use super::scrub::{CopyCheck, RECHECK_CHUNKS, ScrubProgress, ScrubResult};
+use super::scrub::{CopyCheck, ScrubProgress, ScrubResult};
 use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
 use super::{
@@ -37,11 +33,14 @@ use super::{
     boottime, check, folder, retained,
 };
 use crate::images::Pipe;
-use crate::stream::{self, StreamError, blocking, read_block, read_frame, write_record};
+use crate::stream::{self, blocking, read_frame, write_record};
 use crate::transfer::SpaceCheck;
 
 mod integrity;
+mod receiving;
 mod sets;
+
+use receiving::ReceivingCopy;
 
 /// Timeout for a message from the primary, which may be busy with other copies.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
@@ -49,15 +48,11 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
 const TRACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Status message for a file system with repairable errors.
 const FS_ERRORS_MESSAGE: &str = "its file system has errors: it is checked when its machine is started anew";
-/// Maximum chunks in one request from the primary.
-const REQUEST_CHUNKS_MAX: usize = 256;
 /// The kernel does not report unmounts, so they are polled for.
 const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the leftovers of a finished sync are removed.
 const CLEANUP_DELAY: Duration = Duration::from_secs(5);
-/// Maximum blocks per volume: 16 TiB.
-const BLOCKS_MAX: u64 = 1 << 32;
 
 pub struct HostVolumes {
     root: PathBuf,
@@ -343,101 +338,6 @@ impl HostVolumes {
             }
             Err(error) => Err(error),
         }
-    }
-}
-
-/// A copy that is being received.
-struct ReceivingCopy {
-    copy: IncomingCopy,
-    /// The volume's generation when receiving started; it changes when other work starts.
-    generation: u64,
-    live: Arc<tokio::sync::Mutex<LiveVolume>>,
-    throttle: Arc<Mutex<ScrubThrottle>>,
-}
-
-impl ReceivingCopy {
-    /// Sends the digests of `chunks`, if the scrub throttle allows it.
-    async fn send_digests(self, chunks: Vec<u64>, primary: &mut Pipe) -> Result<Self, VolumeError> {
-        let throttle = self.throttle.clone();
-        let throttle = || throttle.lock().unwrap_or_else(PoisonError::into_inner);
-        let started = boottime();
-        let is_due = chunks.len() <= RECHECK_CHUNKS || throttle().is_due(started);
-        let wanted = if is_due { chunks } else { Vec::new() };
-        let (receiving, digests) = self.with_copy(move |copy| copy.digests(&wanted)).await?;
-        if is_due {
-            let now = boottime();
-            throttle().record(now.saturating_sub(started), now);
-        }
-        write_record(&mut primary.writer, &DigestResponseV1 { digests }).await?;
-        stream::flush(&mut primary.writer).await?;
-        Ok(receiving)
-    }
-
-    /// Runs blocking work on the copy's files, unless other work on the volume has started.
-    async fn with_copy<T: Send + 'static>(
-        mut self,
-        work: impl FnOnce(&mut IncomingCopy) -> io::Result<T> + Send + 'static,
-    ) -> Result<(Self, T), VolumeError> {
-        let live = self.live.clone().lock_owned().await;
-        if live.generation != self.generation {
-            return Err(VolumeError::Preempted);
-        }
-        let done = blocking(move || {
-            let done = work(&mut self.copy);
-            drop(live);
-            done.map(|done| (self, done))
-        });
-        Ok(done.await??)
-    }
-
-    /// Handles a message from the primary.
-    async fn handle(self, frame: &[u8], primary: &mut Pipe, space: SpaceCheck<'_>) -> Result<Self, VolumeError> {
-        stream::check_not_refused(frame)?;
-        let kind = wire::verify(frame).map_err(StreamError::from)?.0.kind;
-        if kind == CompareRequestV1::TYPE {
-            let compared: CompareRequestV1 = stream::decode(frame)?;
-            let (receiving, chunks) = self.with_copy(move |copy| copy.differing(&compared)).await?;
-            write_record(&mut primary.writer, &CompareResponseV1 { chunks }).await?;
-            stream::flush(&mut primary.writer).await?;
-            return Ok(receiving);
-        }
-        if kind == CommitV1::TYPE {
-            let commit: CommitV1 = stream::decode(frame)?;
-            let (receiving, ()) = self.with_copy(move |copy| copy.commit(&commit)).await?;
-            write_record(&mut primary.writer, &CommitAckV1 { stamp: commit.stamp }).await?;
-            stream::flush(&mut primary.writer).await?;
-            // The primary continues meanwhile.
-            return Ok(receiving.with_copy(IncomingCopy::apply).await?.0);
-        }
-        if kind == CheckChunksV1::TYPE {
-            return self.check(stream::decode(frame)?, primary).await;
-        }
-        if kind == DigestRequestV1::TYPE {
-            let DigestRequestV1 { chunks } = stream::decode(frame)?;
-            let count = chunks.len();
-            return if count > REQUEST_CHUNKS_MAX {
-                Err(StreamError::TooLarge(count as u32).into())
-            } else {
-                self.send_digests(chunks, primary).await
-            };
-        }
-        let part: BlockRunV1 = stream::decode(frame)?;
-        let length = u64::from(part.count) * BLOCK;
-        if !(1..=CHUNK_BLOCKS).contains(&u64::from(part.count)) || part.first >= BLOCKS_MAX {
-            return Err(StreamError::TooLarge(part.count).into());
-        }
-        let mut bytes = None;
-        if part.digest != Digest::default() {
-            let needed = length + self.copy.reserved_bytes();
-            if space(needed).is_some_and(|space| space < needed) {
-                return Err(VolumeError::NoSpace);
-            }
-            bytes = read_block(&mut primary.reader, &part.digest).await?;
-            if bytes.as_ref().is_none_or(|bytes| bytes.len() as u64 != length) {
-                return Err(StreamError::Corrupt { digest: part.digest }.into());
-            }
-        }
-        Ok(self.with_copy(move |copy| copy.put(&part, bytes.as_deref())).await?.0)
     }
 }
 

@@ -85,6 +85,17 @@ fn backups_work_with_every_server_variant() {
     });
 }
 
+#[test]
+fn connection_errors_omit_the_signature_and_token() {
+    run(async {
+        let mut server = serve(SMALL_PAGES);
+        let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        server.endpoint = format!("http://{closed}");
+        let error = format!("{:?}", open(&server, ACCESS.1).get("x", None).await.unwrap_err());
+        assert!(error.contains("/of/mine/x") && !error.contains("X-Amz"), "{error}");
+    });
+}
+
 /// Adds names of deleted objects everywhere, more in a row than fit on a page.
 fn add_deleted_names(server: &Server) {
     let mut bucket = server.bucket();

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 
 use fabric::ids::{NodeId, VolumeId};
 
-use super::{HostVolumes, REQUEST_CHUNKS_MAX, ReceivingCopy, image_mtime, is_in_use};
+use super::receiving::{REQUEST_CHUNKS_MAX, ReceivingCopy};
+use super::{HostVolumes, image_mtime, is_in_use};
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, write_record};
 use crate::volumes::changes::SharedTracer;

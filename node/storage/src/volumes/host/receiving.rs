@@ -1,0 +1,121 @@
+//! The receiving side of a sync: applies the primary's messages to a copy.
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use fabric::ids::Digest;
+use fabric::wire::{self, Record};
+
+use crate::images::Pipe;
+use crate::stream::{self, StreamError, blocking, read_block, write_record};
+use crate::transfer::SpaceCheck;
+use crate::volumes::blocks::BLOCK;
+use crate::volumes::checksums::CheckChunksV1;
+use crate::volumes::image::CHUNK_BLOCKS;
+use crate::volumes::incoming::IncomingCopy;
+use crate::volumes::messages::*;
+use crate::volumes::primary::LiveVolume;
+use crate::volumes::scrub::RECHECK_CHUNKS;
+use crate::volumes::throttle::ScrubThrottle;
+use crate::volumes::{VolumeError, boottime};
+
+/// Maximum blocks per volume: 16 TiB.
+const BLOCKS_MAX: u64 = 1 << 32;
+
+/// Maximum chunks in one request from the primary.
+pub const REQUEST_CHUNKS_MAX: usize = 256;
+
+/// A copy that is being received.
+pub struct ReceivingCopy {
+    pub copy: IncomingCopy,
+    /// The volume's generation when receiving started; it changes when other work starts.
+    pub generation: u64,
+    pub live: Arc<tokio::sync::Mutex<LiveVolume>>,
+    pub throttle: Arc<Mutex<ScrubThrottle>>,
+}
+
+impl ReceivingCopy {
+    /// Sends the digests of `chunks`, if the scrub throttle allows it.
+    async fn send_digests(self, chunks: Vec<u64>, primary: &mut Pipe) -> Result<Self, VolumeError> {
+        let throttle = self.throttle.clone();
+        let throttle = || throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        let started = boottime();
+        let is_due = chunks.len() <= RECHECK_CHUNKS || throttle().is_due(started);
+        let wanted = if is_due { chunks } else { Vec::new() };
+        let (receiving, digests) = self.with_copy(move |copy| copy.digests(&wanted)).await?;
+        if is_due {
+            let now = boottime();
+            throttle().record(now.saturating_sub(started), now);
+        }
+        write_record(&mut primary.writer, &DigestResponseV1 { digests }).await?;
+        stream::flush(&mut primary.writer).await?;
+        Ok(receiving)
+    }
+
+    /// Runs blocking work on the copy's files, unless other work on the volume has started.
+    pub async fn with_copy<T: Send + 'static>(
+        mut self,
+        work: impl FnOnce(&mut IncomingCopy) -> io::Result<T> + Send + 'static,
+    ) -> Result<(Self, T), VolumeError> {
+        let live = self.live.clone().lock_owned().await;
+        if live.generation != self.generation {
+            return Err(VolumeError::Preempted);
+        }
+        let done = blocking(move || {
+            let done = work(&mut self.copy);
+            drop(live);
+            done.map(|done| (self, done))
+        });
+        Ok(done.await??)
+    }
+
+    /// Handles a message from the primary.
+    pub async fn handle(self, frame: &[u8], primary: &mut Pipe, space: SpaceCheck<'_>) -> Result<Self, VolumeError> {
+        stream::check_not_refused(frame)?;
+        let kind = wire::verify(frame).map_err(StreamError::from)?.0.kind;
+        if kind == CompareRequestV1::TYPE {
+            let compared: CompareRequestV1 = stream::decode(frame)?;
+            let (receiving, chunks) = self.with_copy(move |copy| copy.differing(&compared)).await?;
+            write_record(&mut primary.writer, &CompareResponseV1 { chunks }).await?;
+            stream::flush(&mut primary.writer).await?;
+            return Ok(receiving);
+        }
+        if kind == CommitV1::TYPE {
+            let commit: CommitV1 = stream::decode(frame)?;
+            let (receiving, ()) = self.with_copy(move |copy| copy.commit(&commit)).await?;
+            write_record(&mut primary.writer, &CommitAckV1 { stamp: commit.stamp }).await?;
+            stream::flush(&mut primary.writer).await?;
+            // The primary continues meanwhile.
+            return Ok(receiving.with_copy(IncomingCopy::apply).await?.0);
+        }
+        if kind == CheckChunksV1::TYPE {
+            return self.check(stream::decode(frame)?, primary).await;
+        }
+        if kind == DigestRequestV1::TYPE {
+            let DigestRequestV1 { chunks } = stream::decode(frame)?;
+            let count = chunks.len();
+            return if count > REQUEST_CHUNKS_MAX {
+                Err(StreamError::TooLarge(count as u32).into())
+            } else {
+                self.send_digests(chunks, primary).await
+            };
+        }
+        let part: BlockRunV1 = stream::decode(frame)?;
+        let length = u64::from(part.count) * BLOCK;
+        if !(1..=CHUNK_BLOCKS).contains(&u64::from(part.count)) || part.first >= BLOCKS_MAX {
+            return Err(StreamError::TooLarge(part.count).into());
+        }
+        let mut bytes = None;
+        if part.digest != Digest::default() {
+            let needed = length + self.copy.reserved_bytes();
+            if space(needed).is_some_and(|space| space < needed) {
+                return Err(VolumeError::NoSpace);
+            }
+            bytes = read_block(&mut primary.reader, &part.digest).await?;
+            if bytes.as_ref().is_none_or(|bytes| bytes.len() as u64 != length) {
+                return Err(StreamError::Corrupt { digest: part.digest }.into());
+            }
+        }
+        Ok(self.with_copy(move |copy| copy.put(&part, bytes.as_deref())).await?.0)
+    }
+}
