@@ -32,7 +32,7 @@ const MODULES: &[(&str, &[u8])] = files!(
 );
 /// Other files of the first view.
 const ASSETS: &[(&str, &[u8])] = files!("icon.svg" "style.css");
-/// Files of the terminal and screen pages. xterm.js is version 6.0.0, and its addon 0.11.0.
+/// Files of the terminal and screen pages. xterm.js comes from npm: see `package.json`.
 const TERMINAL: &[(&str, &[u8])] = &[
     ("terminal.html", compressed!("terminal.html")),
     ("terminal.js", compressed!("terminal.js")),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::program::{Program, data_module, imports, is_script, to_javascript};
+use crate::program::{Program, SyntaxError, data_module, imports, is_script, to_javascript};
 
 /// Options for when smartnode runs the exported app itself.
 #[derive(Debug, Clone, Copy)]
@@ -115,7 +115,7 @@ pub fn files(
     program: &Program,
     variables: &BTreeMap<String, String>,
     run: Option<&LocalRun<'_>>,
-) -> Result<Vec<(String, String)>, String> {
+) -> Result<Vec<(String, String)>, SyntaxError> {
     let mut files = Vec::new();
     for (name, source) in &program.modules {
         let source = if is_script(name) {

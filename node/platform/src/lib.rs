@@ -4,7 +4,8 @@
 //! QuickJS is no security boundary, so the process runs in a machine of the cluster, and never inside the daemon. Most
 //! of the web's APIs are written in JavaScript, in `web/`, on top of a few functions of `engine::native`.
 //!
-//! This package does not use the fabric or the ledger. The command line deploys apps as machines.
+//! This package does not use the fabric or the ledger. The command line deploys apps as machines. An app's image
+//! contains only its modules. The node adds its own binary at each start, so upgrading a node upgrades the engine.
 
 pub mod database;
 pub mod egress;

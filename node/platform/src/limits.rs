@@ -41,6 +41,12 @@ pub const SOCKET_BUFFER_BYTES: usize = 8 << 10;
 pub const SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the peer to acknowledge a websocket close.
 pub const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Native memory of one HTMLRewriter pass, which buffers the open elements and an unfinished tag or comment.
+pub const HTML_BUFFER_BYTES_MAX: usize = 16 << 20;
+/// Length of an HTMLRewriter selector.
+pub const SELECTOR_BYTES_MAX: usize = 8 << 10;
+/// Parentheses in an HTMLRewriter selector. Its parser is recursive.
+pub const SELECTOR_PARENTHESES_MAX: usize = 64;
 /// JavaScript stack size.
 pub const STACK_BYTES: usize = 1 << 20;
 /// Stack size of the engine's thread. Larger than [`STACK_BYTES`], since JavaScript calls native functions.

@@ -1,14 +1,15 @@
 // Intl.DateTimeFormat and the methods toLocaleString of Date.
-import { native } from "smartnode:native";
-import { ZONES } from "smartnode:cldr";
+import { native, part as loadModule } from "smartnode:native";
 import { callable, checkKeys, choice, chosen, count, keeping, lacking, optionsOf, tableOf } from "smartnode:locales";
+
+const { ZONES } = loadModule("cldr");
 
 const TEXT = { long: "l", short: "s", narrow: "w" };
 const DIGITS = { numeric: "n", "2-digit": "2" };
 const DATE = { weekday: TEXT, year: DIGITS, month: { ...DIGITS, ...TEXT }, day: DIGITS };
 const TIME = { hour: DIGITS, minute: DIGITS, second: DIGITS };
 const STYLES = ["full", "long", "medium", "short"];
-/** Times by which the names of a zone are told apart: scripts/locales takes one name at each. */
+/** Times by which the names of a zone are told apart: cldr/generate takes one name at each. */
 const [WINTER, SUMMER] = [Date.UTC(2026, 0, 15), Date.UTC(2026, 6, 15)];
 const HOURS = { h11: (hour) => hour % 12, h12: (hour) => hour % 12 || 12, h23: (hour) => hour, h24: (hour) => hour || 24 };
 const WIDTHS = { 1: "numeric", 2: "2-digit", l: "long", s: "short", n: "narrow" };

@@ -1,5 +1,7 @@
 // The locales of Intl: which one is meant, and how it writes dates and numbers.
-import { LOCALES } from "smartnode:cldr";
+import { part as loadModule } from "smartnode:native";
+
+const { LOCALES } = loadModule("cldr");
 
 const USUAL = "en-US";
 const TAG = /^([a-z]{2,3})(?:-([a-z]{4}))?(?:-([a-z]{2}|\d{3}))?((?:-[a-z0-9]{5,8}|-\d[a-z0-9]{3})*)((?:-[a-wyz0-9](?:-[a-z0-9]{2,8})+)*)(?:-x(?:-[a-z0-9]{1,8})+)?$/i;
@@ -16,7 +18,7 @@ function laid(own, base) {
   return made;
 }
 
-/** How a locale writes dates and numbers. The script scripts/locales describes the tables. */
+/** How a locale writes dates and numbers. The script cldr/generate describes the tables. */
 export function tableOf(locale) {
   let table = tables.get(locale);
   if (table === undefined) {

@@ -1,6 +1,8 @@
 // Intl.NumberFormat, Intl.PluralRules and the methods toLocaleString of numbers.
-import { DIGITS } from "smartnode:cldr";
+import { part as loadModule } from "smartnode:native";
 import { callable, checkKeys, choice, chosen, count, keeping, lacking, optionsOf, supportedLocalesOf, tableOf } from "smartnode:locales";
+
+const { DIGITS } = loadModule("cldr");
 
 const MOST_DIGITS = 100;
 const NUMBER = /^([+-]?)(\d*)(?:\.(\d*))?(?:e([+-]?\d+))?$/i;

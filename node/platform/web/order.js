@@ -1,6 +1,8 @@
 // Intl.Collator and localeCompare. Each string gets a key, whose parts compare letters, then accents, then large and small letters.
-import { ACCENTS, ORDER } from "smartnode:cldr";
+import { part as loadModule } from "smartnode:native";
 import { callable, choice, chosen, keeping, lacking, optionsOf } from "smartnode:locales";
+
+const { ACCENTS, ORDER } = loadModule("cldr");
 
 /** Languages that order Latin letters as English does. */
 const USUAL = ["en", "de", "fr", "it", "nl", "pt", "ru", "uk"];

@@ -1,5 +1,6 @@
 //! Executes `fetch`, `env.KV` and `env.DB` calls on tokio, off the engine's thread.
 
+mod error;
 pub mod policy;
 mod store;
 
@@ -22,7 +23,9 @@ use crate::database::Database;
 use crate::engine::{AppRequest, Event, Settings};
 use crate::limits::{CONNECT_TIMEOUT, REDIRECTS_MAX};
 use crate::socket::{Socket, accept_key};
-use policy::{EgressPolicy, blocked_message};
+use error::CallError;
+pub(crate) use error::with_causes;
+use policy::{EgressPolicy, PolicyError};
 use store::Store;
 
 /// Headers that belong to the connection, not to the app.
@@ -40,7 +43,7 @@ const CONNECTION_HEADERS: [&str; 8] = [
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A response, with the key-value store permit that it holds until it has been read.
-type CallResult = Result<(Response, Option<OwnedSemaphorePermit>), String>;
+type CallResult = Result<(Response, Option<OwnedSemaphorePermit>), CallError>;
 
 /// How `fetch` handles redirects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,14 +75,14 @@ impl Resolve for FilteringResolver {
             let resolved = tokio::net::lookup_host((name.as_str(), 0)).await?;
             let allowed: Vec<SocketAddr> = resolved.filter(|address| policy.allows(address.ip())).collect();
             match allowed.is_empty() {
-                true => Err::<Addrs, BoxError>(blocked_message(name.as_str()).into()),
+                true => Err::<Addrs, BoxError>(PolicyError::Blocked { host: name.as_str().to_owned() }.into()),
                 false => Ok(Box::new(allowed.into_iter()) as Addrs),
             }
         })
     }
 }
 
-fn client(policy: EgressPolicy) -> Result<Client, String> {
+fn client(policy: EgressPolicy) -> Result<Client, CallError> {
     // The TLS provider is process-wide. An existing one is left in place.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = || {
@@ -88,18 +91,7 @@ fn client(policy: EgressPolicy) -> Result<Client, String> {
     };
     // If the host has no certificate authorities, plain HTTP must still work.
     let built = builder().build().or_else(|_| builder().tls_certs_only(std::iter::empty()).build());
-    built.map_err(|error| with_causes(&error))
-}
-
-/// An error and its causes in one line.
-pub(crate) fn with_causes(error: &dyn Error) -> String {
-    let mut message = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        message = format!("{message}: {inner}");
-        cause = inner.source();
-    }
-    message
+    built.map_err(CallError::Http)
 }
 
 /// Converts headers for the engine: names and values, alternating, with one character for each byte.
@@ -136,7 +128,7 @@ struct Request {
 }
 
 impl Request {
-    fn new(app_request: AppRequest) -> Result<Self, String> {
+    fn new(app_request: AppRequest) -> Result<Self, CallError> {
         let mut headers = headers(&app_request.headers);
         if is_websocket_upgrade(&app_request.headers) {
             for (name, value) in [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_VERSION, "13")] {
@@ -144,8 +136,8 @@ impl Request {
             }
         }
         Ok(Request {
-            method: Method::from_bytes(app_request.method.as_bytes()).map_err(|error| error.to_string())?,
-            url: Url::parse(&app_request.url).map_err(|error| error.to_string())?,
+            method: Method::from_bytes(app_request.method.as_bytes())?,
+            url: Url::parse(&app_request.url)?,
             headers,
             body: app_request.body,
         })
@@ -166,8 +158,11 @@ impl Request {
     }
 
     /// Builds the request that follows a redirect.
-    fn follow_redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
-        let url = self.url.join(location).map_err(|error| format!("redirected to {location:?}: {error}"))?;
+    fn follow_redirect(mut self, status: StatusCode, location: &str) -> Result<Self, CallError> {
+        let url = self
+            .url
+            .join(location)
+            .map_err(|cause| CallError::InvalidRedirect { location: location.to_owned(), cause })?;
         let becomes_get = match status {
             StatusCode::SEE_OTHER => self.method != Method::HEAD,
             StatusCode::MOVED_PERMANENTLY | StatusCode::FOUND => self.method == Method::POST,
@@ -199,13 +194,11 @@ fn has_network() -> bool {
     })
 }
 
-/// Describes a failed request. Adds a hint if the machine has no network, because the resulting DNS error is
-/// misleading.
-fn describe_error(error: &reqwest::Error, policy: EgressPolicy) -> String {
-    let message = with_causes(error);
+/// Detects a machine without a network, because the resulting DNS error is misleading.
+fn classify_error(error: reqwest::Error, policy: EgressPolicy) -> CallError {
     match error.is_connect() && !policy.loopback && !has_network() {
-        true => format!("the app has no network: smartnode app deploy --network default gives it one ({message})"),
-        false => message,
+        true => CallError::NoNetwork(error),
+        false => CallError::Http(error),
     }
 }
 
@@ -214,24 +207,24 @@ async fn fetch(
     policy: EgressPolicy,
     app_request: AppRequest,
     redirect: Redirect,
-) -> Result<Response, String> {
+) -> Result<Response, CallError> {
     let mut request = Request::new(app_request)?;
     for _ in 0..=REDIRECTS_MAX {
         policy.check(&request.url)?;
-        let response = request.send(client).await.map_err(|error| describe_error(&error, policy))?;
+        let response = request.send(client).await.map_err(|error| classify_error(error, policy))?;
         let status = response.status();
         if status == StatusCode::SWITCHING_PROTOCOLS && !request.is_accepted(&response) {
-            return Err("the answer changes to a protocol that nobody has asked for".to_owned());
+            return Err(CallError::UnexpectedUpgrade);
         }
         let is_redirect = matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308);
         let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok()).map(str::to_owned);
         match location.filter(|_| is_redirect && redirect != Redirect::Manual) {
             None => return Ok(response),
-            Some(location) if redirect == Redirect::Error => return Err(format!("redirected to {location}")),
+            Some(location) if redirect == Redirect::Error => return Err(CallError::Redirected { location }),
             Some(location) => request = request.follow_redirect(status, &location)?,
         }
     }
-    Err(format!("more than {REDIRECTS_MAX} redirections"))
+    Err(CallError::TooManyRedirects)
 }
 
 /// Passes a response to the engine, one chunk each time the app requests more. A websocket is served by its own task.
@@ -319,7 +312,7 @@ impl Egress {
         self.spawn_call(call, None, async move {
             match store {
                 Some(store) => store.send(request).await,
-                None => Err("this app has no key-value store".to_owned()),
+                None => Err(CallError::NoStore),
             }
         })
     }
@@ -357,7 +350,7 @@ impl Egress {
             match pending.await {
                 // The permit is released once the response has been read or cancelled.
                 Ok((response, _permit)) => relay(call, response, socket, pull_rx, &inbox).await,
-                Err(message) => drop(inbox.send(Event::Failed { call, message })),
+                Err(error) => drop(inbox.send(Event::Failed { call, message: error.to_string() })),
             }
         });
         Call { pull, task: task.abort_handle() }

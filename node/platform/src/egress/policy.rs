@@ -37,19 +37,23 @@ impl EgressPolicy {
     }
 
     /// Checks a URL before DNS resolution. The addresses of a host name are checked when it is resolved.
-    pub fn check(self, url: &Url) -> Result<(), String> {
+    pub fn check(self, url: &Url) -> Result<(), PolicyError> {
         let address = match url.host() {
             Some(Host::Ipv4(v4)) => IpAddr::V4(v4),
             Some(Host::Ipv6(v6)) => IpAddr::V6(v6),
             Some(Host::Domain(_)) if matches!(url.scheme(), "http" | "https") => return Ok(()),
-            _ => return Err(format!("{}: is no scheme that fetch knows: expected http or https", url.scheme())),
+            _ => return Err(PolicyError::Scheme { scheme: url.scheme().to_owned() }),
         };
-        if self.allows(address) { Ok(()) } else { Err(blocked_message(&address.to_string())) }
+        if self.allows(address) { Ok(()) } else { Err(PolicyError::Blocked { host: address.to_string() }) }
     }
 }
 
-pub fn blocked_message(host: &str) -> String {
-    format!("{host} is closed to apps: fetch reaches the outside and the networks of the app, but not its own host")
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyError {
+    #[error("{scheme}: is no scheme that fetch knows: expected http or https")]
+    Scheme { scheme: String },
+    #[error("{host} is closed to apps: fetch reaches the outside and the networks of the app, but not its own host")]
+    Blocked { host: String },
 }
 
 #[cfg(test)]

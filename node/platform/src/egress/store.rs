@@ -9,7 +9,8 @@ use reqwest::{Client, redirect};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use super::{CallResult, Request, with_causes};
+use super::error::CallError;
+use super::{CallResult, Request};
 use crate::engine::AppRequest;
 use crate::limits::STORE_CONNECTIONS_MAX;
 
@@ -45,12 +46,12 @@ impl Store {
         Store { socket, client: OnceCell::new(), permits: Arc::new(Semaphore::new(STORE_CONNECTIONS_MAX)) }
     }
 
-    fn client(&self) -> Result<Client, String> {
+    fn client(&self) -> Result<Client, CallError> {
         // TLS is never used here, but the client needs a provider for it.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = Client::builder().unix_socket(self.socket.clone()).redirect(redirect::Policy::none());
         let builder = builder.tls_certs_only(std::iter::empty()).pool_idle_timeout(IDLE_TIMEOUT);
-        builder.build().map_err(|error| with_causes(&error))
+        builder.build().map_err(CallError::Http)
     }
 
     /// Sends a request, retrying on connection failures. The caller holds the permit until it has read the response.
@@ -66,7 +67,7 @@ impl Store {
                 {
                     sleep(RETRY_DELAY).await;
                 }
-                result => return result.map(|response| (response, permit)).map_err(|error| with_causes(&error)),
+                result => return result.map(|response| (response, permit)).map_err(CallError::Http),
             }
         }
     }

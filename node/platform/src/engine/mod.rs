@@ -11,6 +11,8 @@
 mod compress;
 mod crypto;
 mod forms;
+#[cfg(feature = "html-rewriter")]
+mod html;
 mod meter;
 mod modules;
 mod native;
@@ -133,12 +135,12 @@ pub enum ResponseBody {
 pub struct BodyStream {
     id: u32,
     inbox: Sender<Event>,
-    chunks: mpsc::UnboundedReceiver<Result<Vec<u8>, String>>,
+    chunks: mpsc::UnboundedReceiver<Result<Vec<u8>, Fault>>,
 }
 
 impl BodyStream {
     /// Returns the next chunk and lets the app write another. Returns `None` at the end, or an error if the app failed.
-    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<u8>, String>>> {
+    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<u8>, Fault>>> {
         let next = ready!(self.chunks.poll_recv(context));
         if matches!(next, Some(Ok(_))) {
             let _ = self.inbox.send(Event::ChunkConsumed { id: self.id });

@@ -3,19 +3,21 @@
 
 use std::sync::Arc;
 
+use flate2::bufread::GzDecoder;
 use rquickjs::loader::{Bundle, ImportAttributes, Loader, Resolver};
 use rquickjs::module::Declared;
-use rquickjs::{Ctx, Exception, Module, Object, Result, embed};
+use rquickjs::{Ctx, Exception, Module, Object, Result};
 
 use crate::program::{Program, data_module, imports, is_script, to_javascript};
 
+include!(concat!(env!("OUT_DIR"), "/polyfills.rs"));
+
 /// Each module is listed after those that it imports.
-static LIBRARY: Bundle = embed! {
+static LIBRARY: Bundle = embed_with_polyfills! {
     "smartnode:native": "web/native.js",
     "smartnode:anchors": "web/anchors.js",
     "smartnode:repairs": "web/repairs.js",
     "smartnode:intl": "web/intl.js",
-    "smartnode:cldr": "../third_party/cldr/locales.js",
     "smartnode:locales": "web/locales.js",
     "smartnode:dates": "web/dates.js",
     "smartnode:numbers": "web/numbers.js",
@@ -23,13 +25,10 @@ static LIBRARY: Bundle = embed! {
     "smartnode:console": "web/console.js",
     "smartnode:timers": "web/timers.js",
     "smartnode:events": "web/events.js",
-    "smartnode:streams": "../third_party/web-streams-polyfill/ponyfill.mjs",
-    "smartnode:pattern": "../third_party/urlpattern-polyfill/urlpattern.js",
     "smartnode:url": "web/url.js",
     "smartnode:text": "web/text.js",
     "smartnode:blob": "web/blob.js",
     "smartnode:http": "web/http.js",
-    "smartnode:selectors": "web/selectors.js",
     "smartnode:html": "web/html.js",
     "smartnode:coding": "web/coding.js",
     "smartnode:edge": "web/edge.js",
@@ -51,45 +50,9 @@ static LIBRARY: Bundle = embed! {
     "smartnode:main": "web/main.js",
 };
 
-/// Makes Cargo rebuild this package when these files change: it does not see which files the macro above reads.
-const _: [&str; 36] = [
-    include_str!("../../web/native.js"),
-    include_str!("../../web/anchors.js"),
-    include_str!("../../web/repairs.js"),
-    include_str!("../../web/intl.js"),
-    include_str!("../../../third_party/cldr/locales.js"),
-    include_str!("../../web/locales.js"),
-    include_str!("../../web/dates.js"),
-    include_str!("../../web/numbers.js"),
-    include_str!("../../web/order.js"),
-    include_str!("../../web/console.js"),
-    include_str!("../../web/timers.js"),
-    include_str!("../../web/events.js"),
-    include_str!("../../web/url.js"),
-    include_str!("../../web/text.js"),
-    include_str!("../../web/blob.js"),
-    include_str!("../../web/socket.js"),
-    include_str!("../../web/http.js"),
-    include_str!("../../web/selectors.js"),
-    include_str!("../../web/html.js"),
-    include_str!("../../web/coding.js"),
-    include_str!("../../web/edge.js"),
-    include_str!("../../web/fetch.js"),
-    include_str!("../../web/kv.js"),
-    include_str!("../../web/database.js"),
-    include_str!("../../web/keys.js"),
-    include_str!("../../web/crypto.js"),
-    include_str!("../../web/clone.js"),
-    include_str!("../../web/compression.js"),
-    include_str!("../../web/caches.js"),
-    include_str!("../../web/buffer.js"),
-    include_str!("../../web/emitter.js"),
-    include_str!("../../web/util.js"),
-    include_str!("../../web/hashes.js"),
-    include_str!("../../web/async.js"),
-    include_str!("../../web/require.js"),
-    include_str!("../../web/main.js"),
-];
+/// The CLDR tables are string literals, which parse quickly, so they are embedded as compressed source.
+const CLDR_GZIP: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/locales.js.gz"));
+const CLDR: &str = "smartnode:cldr";
 
 const LIBRARY_PREFIX: &str = "smartnode:";
 /// The library module that calls the app.
@@ -101,7 +64,11 @@ pub fn load<'js>(ctx: Ctx<'js>, name: String) -> Result<Object<'js>> {
     // The parser leaves a pending error when it first mistakes a regex for a division, as in `if (a) /#/.test(b)`.
     ctx.catch();
     let mut library = LIBRARY;
-    let (module, promise) = library.load(&ctx, &name, None)?.eval()?;
+    let declared = match name.as_str() {
+        CLDR => Module::declare(ctx.clone(), CLDR, std::io::read_to_string(GzDecoder::new(CLDR_GZIP))?)?,
+        _ => library.load(&ctx, &name, None)?,
+    };
+    let (module, promise) = declared.eval()?;
     promise.result::<()>().transpose()?;
     module.namespace()
 }
@@ -154,7 +121,7 @@ impl Loader for Modules {
         if !is_script(name) {
             return Module::declare(ctx.clone(), name, data_module(name, source));
         }
-        let source = to_javascript(name, source).map_err(|message| Exception::throw_message(ctx, &message))?;
+        let source = to_javascript(name, source).map_err(|error| Exception::throw_message(ctx, &error.to_string()))?;
         let declared = Module::declare(ctx.clone(), name, source)?;
         declared.meta()?.set("url", format!("file:///{name}"))?;
         Ok(declared)

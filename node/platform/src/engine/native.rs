@@ -43,6 +43,8 @@ pub fn functions<'js>(ctx: &Ctx<'js>, state: &Rc<State>) -> Result<Object<'js>> 
     let native = Object::new(ctx.clone())?;
     register_text(ctx, &native)?;
     register_compression(ctx, &native)?;
+    #[cfg(feature = "html-rewriter")]
+    register_html(ctx, &native)?;
     register_crypto(ctx, &native)?;
     register_responses(ctx, &native, state)?;
     register_sockets(ctx, &native, state)?;
@@ -98,6 +100,36 @@ fn register_compression<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()>
         Function::new(ctx.clone(), step).map(Some)
     };
     native.set("coder", Function::new(ctx.clone(), coder)?)
+}
+
+/// `rewriter` returns the two passes over one page, which exchange tokens and edits as JSON.
+#[cfg(feature = "html-rewriter")]
+fn register_html<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
+    use super::html::{Editor, HtmlError, Scanner, parse_selector};
+
+    fn or_throw<T>(ctx: &Ctx<'_>, result: std::result::Result<T, HtmlError>) -> Result<T> {
+        result.map_err(|error| Exception::throw_type(ctx, &error.to_string()))
+    }
+
+    let check = |ctx: Ctx<'js>, selector: String| or_throw(&ctx, parse_selector(&selector).map(drop));
+    native.set("checkSelector", Function::new(ctx.clone(), check)?)?;
+    let rewriter = |ctx: Ctx<'js>, rules: String| -> Result<Object<'js>> {
+        let scanner = RefCell::new(or_throw(&ctx, Scanner::new(&rules))?);
+        let editor = RefCell::new(or_throw(&ctx, Editor::new(&rules))?);
+        let scan = move |ctx: Ctx<'js>, chunk: Option<Bytes>| {
+            let tokens = scanner.borrow_mut().scan(chunk.as_ref().map(|chunk| &chunk.0[..]));
+            or_throw(&ctx, tokens)
+        };
+        let edit = move |ctx: Ctx<'js>, chunk: Option<Bytes>, edits: String| {
+            let output = editor.borrow_mut().edit(chunk.as_ref().map(|chunk| &chunk.0[..]), &edits);
+            buffer(&ctx, &or_throw(&ctx, output)?)
+        };
+        let passes = Object::new(ctx.clone())?;
+        passes.set("scan", Function::new(ctx.clone(), scan)?)?;
+        passes.set("edit", Function::new(ctx, edit)?)?;
+        Ok(passes)
+    };
+    native.set("rewriter", Function::new(ctx.clone(), rewriter)?)
 }
 
 /// Functions for random numbers, digests, signatures and encryption.
@@ -179,7 +211,7 @@ fn register_sockets<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>
     let new = || (ctx.clone(), state.clone());
     let (ctx, state_ref) = new();
     let upgrade = move |ctx: Ctx<'js>, id: u32, headers: Vec<String>| -> Result<u32> {
-        state_ref.upgrade(id, headers).map_err(|message| Exception::throw_range(&ctx, &message))
+        state_ref.upgrade(id, headers).map_err(|error| Exception::throw_range(&ctx, &error.to_string()))
     };
     native.set("upgrade", Function::new(ctx, upgrade)?)?;
     let (ctx, state_ref) = new();
@@ -199,7 +231,7 @@ fn register_timers_and_io<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<
     let (ctx, state_ref) = new();
     let timer = move |ctx: Ctx<'js>, id: u32, wait: u32| -> Result<()> {
         let wait = Duration::from_millis(wait.into());
-        state_ref.set_timer(id, wait, Instant::now()).map_err(|message| Exception::throw_range(&ctx, &message))
+        state_ref.set_timer(id, wait, Instant::now()).map_err(|error| Exception::throw_range(&ctx, &error.to_string()))
     };
     native.set("timer", Function::new(ctx, timer)?)?;
     let (ctx, state_ref) = new();
@@ -215,7 +247,7 @@ fn register_timers_and_io<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<
         let request = AppRequest { method, url, headers, body: body.map(|body| body.0).unwrap_or_default() };
         state_ref
             .call(request, Redirect::from_name(&redirect))
-            .map_err(|message| Exception::throw_range(&ctx, &message))
+            .map_err(|error| Exception::throw_range(&ctx, &error.to_string()))
     };
     native.set("fetch", Function::new(ctx, fetch)?)?;
     let (ctx, state_ref) = new();
@@ -226,13 +258,13 @@ fn register_timers_and_io<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<
     let call_store =
         move |ctx: Ctx<'js>, method: String, url: String, headers: Vec<String>, body: Option<Bytes>| -> Result<u32> {
             let request = AppRequest { method, url, headers, body: body.map(|body| body.0).unwrap_or_default() };
-            state_ref.query_store(request).map_err(|message| Exception::throw_range(&ctx, &message))
+            state_ref.query_store(request).map_err(|error| Exception::throw_range(&ctx, &error.to_string()))
         };
     native.set("askStore", Function::new(ctx, call_store)?)?;
     let (ctx, state_ref) = new();
     native.set("hasDatabase", state_ref.has_database())?;
     let call_database = move |ctx: Ctx<'js>, request: String| -> Result<u32> {
-        state_ref.query_database(request).map_err(|message| Exception::throw_range(&ctx, &message))
+        state_ref.query_database(request).map_err(|error| Exception::throw_range(&ctx, &error.to_string()))
     };
     native.set("askDatabase", Function::new(ctx, call_database)?)?;
     let (ctx, state_ref) = new();

@@ -299,9 +299,9 @@ impl Script {
                 let content = content.map(|content| buffer(ctx, &content)).transpose()?;
                 invoke(handlers, "piece", (call, content))
             }
-            Event::Failed { call, message: words } => {
+            Event::Failed { call, message } => {
                 self.state.cancel(call);
-                invoke(handlers, "fail", (call, words))
+                invoke(handlers, "fail", (call, message))
             }
             Event::DatabaseResult { call, json } => {
                 self.state.cancel(call);
@@ -369,17 +369,17 @@ fn take_exception<'js>(ctx: &Ctx<'js>, error: Error) -> Value<'js> {
     ctx.catch()
 }
 
-/// Identifies which limit the engine enforced.
+/// Identifies which limit the engine enforced. QuickJS reports it only in the message.
 fn limit_fault(thrown: &Value<'_>, limits: Limits) -> Fault {
     let text = |name: &str| {
         let object = thrown.as_object()?;
         object.get::<_, Coerced<String>>(name).ok().map(|text| text.0)
     };
-    let (message, place) = (text("message").unwrap_or_default(), location(&text("stack").unwrap_or_default()));
+    let (message, location) = (text("message").unwrap_or_default(), location(&text("stack").unwrap_or_default()));
     match message.as_str() {
-        "interrupted" => Fault::Cpu { location: place, limit: limits.cpu },
-        "out of memory" => Fault::Memory { location: place, limit: limits.memory_bytes >> 20 },
-        _ => Fault::App(format!("{place}{message}")),
+        "interrupted" => Fault::Cpu { location, limit: limits.cpu },
+        "out of memory" => Fault::Memory { location, limit: limits.memory_bytes >> 20 },
+        _ => Fault::App(format!("{location}{message}")),
     }
 }
 

@@ -16,10 +16,23 @@ use crate::limits::{CACHE_MEMORY_DIVISOR, Limits, SOCKET_QUEUE_BYTES_MAX, SOCKET
 use crate::program::LocationMap;
 use crate::socket::{Socket, SocketHandle, pair};
 
+/// A limit that the app reached. JavaScript receives it as a `RangeError`.
+#[derive(Debug, thiserror::Error)]
+pub enum LimitError {
+    #[error("the app has more than {TIMERS_MAX} timers")]
+    Timers,
+    #[error("this request has sent more than {max} requests by fetch")]
+    Subrequests { max: u32 },
+    #[error("the app has more than {SOCKETS_MAX} websockets")]
+    Sockets,
+    #[error("this request has used env.KV and env.DB more than {STORE_QUERIES_MAX} times")]
+    Queries,
+}
+
 #[derive(Debug)]
 struct ActiveRequest {
     reply: Option<Reply>,
-    chunks: Option<mpsc::UnboundedSender<Result<Vec<u8>, String>>>,
+    chunks: Option<mpsc::UnboundedSender<Result<Vec<u8>, Fault>>>,
     /// Remaining CPU time.
     cpu_left: Duration,
     subrequests: u32,
@@ -100,8 +113,8 @@ impl State {
         let remap = |message: &str| self.source_map.map_locations(message);
         match fault {
             Fault::App(message) => Fault::App(remap(&message)),
-            Fault::Cpu { location: place, limit } => Fault::Cpu { location: remap(&place), limit },
-            Fault::Memory { location: place, limit } => Fault::Memory { location: remap(&place), limit },
+            Fault::Cpu { location, limit } => Fault::Cpu { location: remap(&location), limit },
+            Fault::Memory { location, limit } => Fault::Memory { location: remap(&location), limit },
             fault => fault,
         }
     }
@@ -213,7 +226,7 @@ impl State {
             self.timers.borrow_mut().set(TimerId::Request(id), now + self.limits.wall_time, id);
             if let Some(message) = error {
                 self.log(true, &message);
-                let _ = chunks.send(Err(message));
+                let _ = chunks.send(Err(Fault::App(message)));
             }
         }
     }
@@ -241,7 +254,7 @@ impl State {
         let mut running = self.running.borrow_mut();
         let Some(running) = running.get_mut(&id) else { return };
         if let Some(chunks) = running.chunks.take() {
-            let _ = chunks.send(Err(fault.to_string()));
+            let _ = chunks.send(Err(fault.clone()));
         }
         if let Some(reply) = running.reply.take() {
             let _ = reply.send(Err(fault));
@@ -288,10 +301,10 @@ impl State {
     }
 
     /// Sets a timer for the app. Fails if there are too many.
-    pub fn set_timer(&self, id: u32, wait: Duration, now: Instant) -> Result<(), String> {
+    pub fn set_timer(&self, id: u32, wait: Duration, now: Instant) -> Result<(), LimitError> {
         let mut timers = self.timers.borrow_mut();
         if timers.count() >= TIMERS_MAX {
-            return Err(format!("the app has more than {TIMERS_MAX} timers"));
+            return Err(LimitError::Timers);
         }
         timers.set(TimerId::Timer(id), now + wait, self.owner.get());
         self.mark_async_work(self.owner.get());
@@ -314,10 +327,10 @@ impl State {
     }
 
     /// Starts a `fetch`. Fails if the current request has reached its subrequest limit.
-    pub fn call(&self, request: AppRequest, redirect: Redirect) -> Result<u32, String> {
+    pub fn call(&self, request: AppRequest, redirect: Redirect) -> Result<u32, LimitError> {
         let max = self.limits.subrequests;
         if !self.within_limit(|running| &mut running.subrequests, max) {
-            return Err(format!("this request has sent more than {max} requests by fetch"));
+            return Err(LimitError::Subrequests { max });
         }
         if !is_websocket_upgrade(&request.headers) {
             return Ok(self.start_call(|call| self.egress.call(call, request, redirect, None)));
@@ -336,21 +349,21 @@ impl State {
     }
 
     /// Creates a websocket for a request. Returns its id and the connection's half.
-    fn socket(&self, owner: u32) -> Result<(u32, Socket), String> {
+    fn socket(&self, owner: u32) -> Result<(u32, Socket), LimitError> {
         let mut sockets = self.sockets.borrow_mut();
         if sockets.len() >= SOCKETS_MAX {
-            return Err(format!("the app has more than {SOCKETS_MAX} websockets"));
+            return Err(LimitError::Sockets);
         }
         let id = self.next_id();
-        let (line, socket) = pair(id, self.inbox.clone());
-        sockets.insert(id, (owner, line));
+        let (handle, socket) = pair(id, self.inbox.clone());
+        sockets.insert(id, (owner, handle));
         self.mark_async_work(owner);
         Ok((id, socket))
     }
 
     /// Upgrades a request to a websocket and returns the socket id. The request lasts as long as the websocket. Fails
     /// if there are too many websockets.
-    pub fn upgrade(&self, id: u32, headers: Vec<String>) -> Result<u32, String> {
+    pub fn upgrade(&self, id: u32, headers: Vec<String>) -> Result<u32, LimitError> {
         let (number, socket) = self.socket(id)?;
         if let Some(running) = self.running.borrow_mut().get_mut(&id)
             && let Some(reply) = running.reply.take()
@@ -412,7 +425,7 @@ impl State {
     }
 
     /// Starts a key-value store query. Fails if the current request has reached its query limit.
-    pub fn query_store(&self, request: AppRequest) -> Result<u32, String> {
+    pub fn query_store(&self, request: AppRequest) -> Result<u32, LimitError> {
         self.charge_query()?;
         Ok(self.start_call(|call| self.egress.query_store(call, request)))
     }
@@ -422,15 +435,15 @@ impl State {
     }
 
     /// Starts a database query. Shares its limit with [`State::query_store`].
-    pub fn query_database(&self, query: String) -> Result<u32, String> {
+    pub fn query_database(&self, query: String) -> Result<u32, LimitError> {
         self.charge_query()?;
         Ok(self.start_call(|call| self.egress.query_database(call, query)))
     }
 
-    fn charge_query(&self) -> Result<(), String> {
+    fn charge_query(&self) -> Result<(), LimitError> {
         match self.within_limit(|running| &mut running.store_queries, STORE_QUERIES_MAX) {
             true => Ok(()),
-            false => Err(format!("this request has used env.KV and env.DB more than {STORE_QUERIES_MAX} times")),
+            false => Err(LimitError::Queries),
         }
     }
 

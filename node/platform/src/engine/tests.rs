@@ -1,5 +1,6 @@
 //! Small scripts and their expected responses. workerd and Deno respond identically where they have the API.
 
+mod html;
 mod standards;
 
 use std::io::ErrorKind;
@@ -100,9 +101,9 @@ const PROGRAMS: [(&str, &str); 34] = [
         "first,a,b",
     ),
     (
-        r#"const controller = new AbortController(); let heard = 0;
-           controller.signal.addEventListener("abort", () => { heard += 1; }); controller.abort("why"); controller.abort();
-           return [controller.signal.reason, heard, AbortSignal.any([controller.signal]).aborted];"#,
+        r#"const controller = new AbortController(); let received = 0;
+           controller.signal.addEventListener("abort", () => { received += 1; }); controller.abort("why"); controller.abort();
+           return [controller.signal.reason, received, AbortSignal.any([controller.signal]).aborted];"#,
         r#"["why",1,true]"#,
     ),
     (
@@ -111,10 +112,10 @@ const PROGRAMS: [(&str, &str); 34] = [
         "TimeoutError",
     ),
     (
-        r#"const target = new EventTarget(); const heard = [];
-           target.addEventListener("x", (event) => heard.push(event.detail), { once: true });
+        r#"const target = new EventTarget(); const received = [];
+           target.addEventListener("x", (event) => received.push(event.detail), { once: true });
            target.dispatchEvent(new CustomEvent("x", { detail: 1 })); target.dispatchEvent(new CustomEvent("x", { detail: 2 }));
-           return heard;"#,
+           return received;"#,
         "[1]",
     ),
     (
@@ -184,11 +185,11 @@ const PROGRAMS: [(&str, &str); 34] = [
         r#"[true,"answer"]"#,
     ),
     (
-        r#"const [one, two] = Object.values(new WebSocketPair()); const heard = []; one.accept(); two.accept();
-           two.onmessage = ({ data }) => heard.push(typeof data === "string" ? data : data.byteLength);
+        r#"const [one, two] = Object.values(new WebSocketPair()); const received = []; one.accept(); two.accept();
+           two.onmessage = ({ data }) => received.push(typeof data === "string" ? data : data.byteLength);
            const closed = new Promise((done) => two.addEventListener("close", done));
            one.send("a"); one.send(new Uint8Array(3)); one.close(4000, "so");
-           const { code, reason, wasClean } = await closed; return [heard, code, reason, wasClean, two.readyState];"#,
+           const { code, reason, wasClean } = await closed; return [received, code, reason, wasClean, two.readyState];"#,
         r#"[["a",3],4000,"so",true,3]"#,
     ),
     (
@@ -200,16 +201,16 @@ const PROGRAMS: [(&str, &str); 34] = [
         r#"const page = `<!doctype html><head><title>a</title></head><body><a class="x y" href=/old>b</a><script>"<a class=x>"</script>` +
              `<p title="1 > 2">c &amp; d</p><div><i>e</i></div><ul><li>f</li><li>g</li></ul></body>`;
            const letters = new ReadableStream({ start(to) { for (const letter of page) to.enqueue(letter); to.close(); } });
-           const heard = []; const html = { html: true };
+           const received = []; const html = { html: true };
            const changed = new HTMLRewriter()
              .on("a.x[href]", { element: (link) => { link.setAttribute("href", link.getAttribute("href").replace("old", "new")).after("<&>"); } })
              .on("head", { async element(head) { await null; head.append("<meta>", html).onEndTag((end) => { end.after("\n"); }); } })
-             .on("p", { element: (one) => { one.tagName = "h1"; }, text: (text) => { heard.push(text.text); } })
+             .on("p", { element: (one) => { one.tagName = "h1"; }, text: (text) => { received.push(text.text); } })
              .on("body > div", { element: (one) => { one.setInnerContent("h"); } })
              .on("li:nth-child(2)", { element: (one) => { one.remove(); } })
              .onDocument({ end: (end) => { end.append("<!-- end -->", html); } })
              .transform(new Response(letters.pipeThrough(new TextEncoderStream())));
-           return [await changed.text(), heard.join("")].join();"#,
+           return [await changed.text(), received.join("")].join();"#,
         "<!doctype html><head><title>a</title><meta></head>\n<body><a class=\"x y\" href=\"/new\">b</a>&lt;&amp;&gt;<script>\"<a class=x>\"</script>\
          <h1 title=\"1 > 2\">c &amp; d</h1><div>h</div><ul><li>f</li></ul></body><!-- end -->,c &amp; d",
     ),
@@ -266,7 +267,7 @@ async fn read_body(mut response: AppResponse) -> Result<Vec<u8>, Fault> {
     };
     if let ResponseBody::Stream(chunks) = &mut response.content {
         while let Some(chunk) = std::future::poll_fn(|context| chunks.poll_next(context)).await {
-            bytes.extend(chunk.map_err(Fault::App)?);
+            bytes.extend(chunk?);
         }
     }
     Ok(bytes)

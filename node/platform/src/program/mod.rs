@@ -7,12 +7,15 @@
 mod bundler;
 pub mod imports;
 mod locations;
+mod syntax_error;
 #[cfg(feature = "typescript")]
 mod types;
 #[cfg(not(feature = "typescript"))]
 mod types {
-    pub fn strip_types(name: &str, _source: &str) -> Result<String, String> {
-        Err(format!("{name}: the demo build has no TypeScript support; for a complete binary, run: make build"))
+    use super::SyntaxError;
+
+    pub fn strip_types(name: &str, _source: &str) -> Result<String, SyntaxError> {
+        Err(SyntaxError::TypeScriptDisabled { module: name.to_owned() })
     }
 }
 
@@ -26,6 +29,7 @@ use thiserror::Error;
 
 use crate::limits::{MODULES_MAX, PROGRAM_BYTES_MAX};
 pub use locations::LocationMap;
+pub use syntax_error::SyntaxError;
 
 /// Main module candidates if no package.json names one, in order of precedence.
 const DEFAULT_MAINS: [&str; 8] =
@@ -193,7 +197,7 @@ pub fn data_module(name: &str, source: &str) -> String {
 
 /// Converts a script to JavaScript by stripping types, preserving lines and columns. Errors include file, line and
 /// column.
-pub fn to_javascript(name: &str, source: &str) -> Result<String, String> {
+pub fn to_javascript(name: &str, source: &str) -> Result<String, SyntaxError> {
     if is_typescript(name) { types::strip_types(name, source) } else { Ok(source.to_owned()) }
 }
 

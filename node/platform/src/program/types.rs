@@ -8,21 +8,24 @@ use swc_common::errors::{DiagnosticBuilder, Emitter, Handler};
 use swc_common::sync::Lrc;
 use swc_ts_fast_strip::{Options, operate};
 
+use super::syntax_error::SyntaxError;
+
 /// Records the first error and its location.
 struct FirstError {
     name: String,
     sources: Lrc<SourceMap>,
-    message: Rc<RefCell<Option<String>>>,
+    error: Rc<RefCell<Option<SyntaxError>>>,
 }
 
 impl Emitter for FirstError {
     fn emit(&mut self, diagnostic: &mut DiagnosticBuilder<'_>) {
         let span = diagnostic.span.primary_span().filter(|span| !span.is_dummy());
         let location = span.map(|span| self.sources.lookup_char_pos(span.lo));
-        let location =
-            location.map_or_else(String::new, |location| format!(":{}:{}", location.line, location.col.0 + 1));
-        let message = format!("{}{location}: {}", self.name, diagnostic.message());
-        self.message.borrow_mut().get_or_insert(message);
+        let (module, message) = (self.name.clone(), diagnostic.message());
+        self.error.borrow_mut().get_or_insert(match location {
+            Some(at) => SyntaxError::At { module, line: at.line, column: at.col.0 + 1, message },
+            None => SyntaxError::NoLocation { module, message },
+        });
     }
 }
 
@@ -30,15 +33,17 @@ impl Emitter for FirstError {
 ///
 /// # Errors
 /// A syntax error, or a TypeScript feature beyond type annotations, with file, line and column.
-pub fn strip_types(name: &str, source: &str) -> Result<String, String> {
+pub fn strip_types(name: &str, source: &str) -> Result<String, SyntaxError> {
     let sources: Lrc<SourceMap> = Lrc::default();
-    let message = Rc::new(RefCell::new(None));
-    let first = FirstError { name: name.to_owned(), sources: sources.clone(), message: message.clone() };
+    let reported = Rc::new(RefCell::new(None));
+    let first = FirstError { name: name.to_owned(), sources: sources.clone(), error: reported.clone() };
     let handler = Handler::with_emitter(false, false, Box::new(first));
     let options = Options { module: Some(true), filename: Some(name.to_owned()), ..Options::default() };
     match operate(&sources, &handler, source.to_owned(), options) {
         Ok(output) => Ok(output.code),
-        Err(error) => Err(message.take().unwrap_or_else(|| format!("{name}: {}", error.message))),
+        Err(error) => Err(reported
+            .take()
+            .unwrap_or_else(|| SyntaxError::NoLocation { module: name.to_owned(), message: error.message })),
     }
 }
 
@@ -55,9 +60,9 @@ mod tests {
 
     #[test]
     fn error_is_reported_with_its_location() {
-        let error = strip_types("lib/a.ts", "const a = 1;\n  const b: = 2;\n").unwrap_err();
+        let error = strip_types("lib/a.ts", "const a = 1;\n  const b: = 2;\n").unwrap_err().to_string();
         assert!(error.starts_with("lib/a.ts:2:"), "{error}");
-        let error = strip_types("main.ts", "\nenum Colour { Red }\n").unwrap_err();
+        let error = strip_types("main.ts", "\nenum Colour { Red }\n").unwrap_err().to_string();
         assert!(error.starts_with("main.ts:2:1: ") && error.contains("enum"), "{error}");
     }
 }

@@ -70,10 +70,10 @@ const PROGRAMS: [(&str, &str); 13] = [
         r#"["fdbabe1c9d347200","900150983cd24fb0d6963f7d28e17f72","9Cuw7rAY671Fl65yE3EexgdghD8=","0c60c80f961f0e71f3a9b524af6012062fe037a6",true]"#,
     ),
     (
-        r#"const { EventEmitter, once } = await import("node:events"); const emitter = new EventEmitter(); const heard = [];
-           emitter.on("a", (...all) => heard.push(all)).once("a", () => heard.push("once")); emitter.emit("a", 1, 2); emitter.emit("a", 3);
+        r#"const { EventEmitter, once } = await import("node:events"); const emitter = new EventEmitter(); const received = [];
+           emitter.on("a", (...all) => received.push(all)).once("a", () => received.push("once")); emitter.emit("a", 1, 2); emitter.emit("a", 3);
            setTimeout(() => emitter.emit("b", 4), 1); const { Buffer: Own } = await import("node:buffer");
-           return [heard, await once(emitter, "b"), emitter.listenerCount("a"), Own === Buffer, Object.prototype.toString.call(Buffer.alloc(1))];"#,
+           return [received, await once(emitter, "b"), emitter.listenerCount("a"), Own === Buffer, Object.prototype.toString.call(Buffer.alloc(1))];"#,
         r#"[[[1,2],"once",[3]],[4],1,true,"[object Uint8Array]"]"#,
     ),
     (
