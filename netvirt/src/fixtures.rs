@@ -12,38 +12,38 @@ use smoltcp::wire::{
 use crate::directory::{Endpoint, Network, Tenant};
 use crate::replies;
 
-pub fn ip(text: &str) -> IpAddr {
+pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-pub fn machine(n: u8) -> MachineId {
+pub(crate) fn machine(n: u8) -> MachineId {
     MachineId([n; 16])
 }
 
-pub fn node(n: u8) -> NodeId {
+pub(crate) fn node(n: u8) -> NodeId {
     NodeId([n; 32])
 }
 
 /// A network with an IPv4 and an IPv6 subnet, without machines.
-pub fn network() -> Network {
+pub(crate) fn network() -> Network {
     let subnets = ["10.0.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap());
     Network::new(Vni::new(7).unwrap(), Tenant::from_name("a"), subnets.to_vec(), 1_400)
 }
 
 /// Machine `n` on node `at`, with the addresses `10.0.0.(10 + n)` and `fd00::(10 + n)`, the latter in hexadecimal.
-pub fn endpoint(n: u8, at: u8, epoch: u64) -> Endpoint {
+pub(crate) fn endpoint(n: u8, at: u8, epoch: u64) -> Endpoint {
     let addresses = vec![ip(&format!("10.0.0.{}", 10 + n)), ip(&format!("fd00::{:x}", 10 + n))];
     let mac = Mac::of(machine(n), Vni::new(7).unwrap());
     Endpoint { machine: machine(n), mac, addresses, node: node(at), epoch, previous: None }
 }
 
 /// The network with machines 1 and 3 on node 1, and machine 2 on node 2.
-pub fn populated() -> Network {
+pub(crate) fn populated() -> Network {
     network_with([endpoint(1, 1, 1), endpoint(2, 2, 1), endpoint(3, 1, 1)])
 }
 
 /// The network with these machines.
-pub fn network_with(endpoints: impl Into<Vec<Endpoint>>) -> Network {
+pub(crate) fn network_with(endpoints: impl Into<Vec<Endpoint>>) -> Network {
     let mut network = network();
     network.replace(1, endpoints.into()).unwrap();
     network
@@ -60,12 +60,12 @@ fn v6(endpoint: &Endpoint) -> Ipv6Addr {
 }
 
 /// The machine's IPv4 and IPv6 address, each with its hardware address.
-pub fn nic_addresses(endpoint: &Endpoint) -> ((Mac, Ipv4Addr), (Mac, Ipv6Addr)) {
+pub(crate) fn nic_addresses(endpoint: &Endpoint) -> ((Mac, Ipv4Addr), (Mac, Ipv6Addr)) {
     ((endpoint.mac, v4(endpoint)), (endpoint.mac, v6(endpoint)))
 }
 
 /// A UDP datagram in a frame; `ports` are those of source and target.
-pub fn udp(to: (Mac, IpAddr), from: (Mac, IpAddr), ports: (u16, u16), payload: &[u8]) -> Vec<u8> {
+pub(crate) fn udp(to: (Mac, IpAddr), from: (Mac, IpAddr), ports: (u16, u16), payload: &[u8]) -> Vec<u8> {
     let fill = |bytes: &mut [u8]| {
         bytes[..2].copy_from_slice(&ports.0.to_be_bytes());
         bytes[2..4].copy_from_slice(&ports.1.to_be_bytes());
@@ -86,19 +86,19 @@ pub fn udp(to: (Mac, IpAddr), from: (Mac, IpAddr), ports: (u16, u16), payload: &
 }
 
 /// A UDP datagram between the first addresses of two machines.
-pub fn data(from: &Endpoint, to: &Endpoint) -> Vec<u8> {
+pub(crate) fn data(from: &Endpoint, to: &Endpoint) -> Vec<u8> {
     udp((to.mac, to.addresses[0]), (from.mac, from.addresses[0]), (1_000, 2_000), b"hello")
 }
 
 /// An ARP packet.
-pub fn arp(is_request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> {
+pub(crate) fn arp(is_request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> {
     let mut buffer = replies::arp((Mac::BROADCAST, target), sender.1, sender.0);
     buffer[21] = if is_request { 1 } else { 2 };
     buffer
 }
 
 /// The neighbour solicitation "who has `target`?".
-pub fn solicit(from: (Mac, Ipv6Addr), target: Ipv6Addr) -> Vec<u8> {
+pub(crate) fn solicit(from: (Mac, Ipv6Addr), target: Ipv6Addr) -> Vec<u8> {
     let lladdr = (!from.1.is_unspecified()).then(|| RawHardwareAddress::from_bytes(&from.0.0));
     let [.., a, b, c] = target.octets();
     let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
@@ -107,13 +107,13 @@ pub fn solicit(from: (Mac, Ipv6Addr), target: Ipv6Addr) -> Vec<u8> {
 }
 
 /// A router solicitation.
-pub fn router_solicit(from: (Mac, Ipv6Addr)) -> Vec<u8> {
+pub(crate) fn router_solicit(from: (Mac, Ipv6Addr)) -> Vec<u8> {
     let to = (Mac([0x33, 0x33, 0, 0, 0, 2]), "ff02::2".parse().unwrap());
     replies::discovery(to, from, NdiscRepr::RouterSolicit { lladdr: None })
 }
 
 /// An ICMPv6 message of this type after a router alert option (RFC 2711), as MLD sends them.
-pub fn mld(from: (Mac, Ipv6Addr), kind: u8) -> Vec<u8> {
+pub(crate) fn mld(from: (Mac, Ipv6Addr), kind: u8) -> Vec<u8> {
     let to = (Mac([0x33, 0x33, 0, 0, 0, 0x16]), "ff02::16".parse().unwrap());
     let mut buffer = replies::icmpv6(to, from, 32, |bytes| {
         bytes[..8].copy_from_slice(&[IpProtocol::Icmpv6.into(), 0, 5, 2, 0, 0, 1, 0]);
@@ -124,7 +124,7 @@ pub fn mld(from: (Mac, Ipv6Addr), kind: u8) -> Vec<u8> {
 }
 
 /// A DHCP client's message in a frame.
-pub fn dhcp(from: &Endpoint, kind: DhcpMessageType, requested: Option<Ipv4Addr>) -> Vec<u8> {
+pub(crate) fn dhcp(from: &Endpoint, kind: DhcpMessageType, requested: Option<Ipv4Addr>) -> Vec<u8> {
     let request = DhcpRepr {
         message_type: kind,
         transaction_id: 0x1234_5678,
@@ -154,7 +154,7 @@ pub fn dhcp(from: &Endpoint, kind: DhcpMessageType, requested: Option<Ipv4Addr>)
 }
 
 /// A TCP GSO frame with a segment size of `segment`, as read from a TAP device.
-pub fn gso_frame(v6: bool, payload: &[u8], segment: u16) -> Vec<u8> {
+pub(crate) fn gso_frame(v6: bool, payload: &[u8], segment: u16) -> Vec<u8> {
     let ((mac, a4), (_, a6)) = nic_addresses(&endpoint(1, 1, 1));
     let ((to, b4), (_, b6)) = nic_addresses(&endpoint(2, 2, 1));
     let fill = |bytes: &mut [u8]| {
@@ -185,7 +185,7 @@ pub fn gso_frame(v6: bool, payload: &[u8], segment: u16) -> Vec<u8> {
 }
 
 /// Sum of the pseudo header of the TCP packet in a frame.
-pub fn pseudo_header_sum(inner: &[u8]) -> u16 {
+pub(crate) fn pseudo_header_sum(inner: &[u8]) -> u16 {
     if inner[14] >> 4 == 4 {
         let packet = Ipv4Packet::new_checked(&inner[14..]).unwrap();
         let bytes = packet.payload().len() as u32;

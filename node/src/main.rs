@@ -1,12 +1,12 @@
 //! The binary's entry point: dispatches to internal helper roles first, then to the command line.
 
 use smartnode_cli::Daemon;
-use smartnode_daemon::{daemon, restore};
+use smartnode_daemon::daemon;
 
 fn main() -> std::process::ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
     if let Some(code) = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    smartnode_cli::main(Daemon { run: daemon::run, restore: restore::restore })
+    smartnode_cli::main(Daemon { run: daemon::run, restore: smartnode_recovery::restore })
 }

@@ -57,7 +57,7 @@ macro_rules! interposed {
         /// # Safety
         /// Same as the libc function of this name.
         #[unsafe(no_mangle)]
-        pub unsafe extern "C" fn $name($($argument: $kind),*) -> $result {
+        pub(crate) unsafe extern "C" fn $name($($argument: $kind),*) -> $result {
             static NEXT: LibcSymbol = LibcSymbol::new(concat!(stringify!($name), "\0"));
             // SAFETY: libc's symbol of this name has this signature. The caller guarantees that the arguments meet
             // libc's requirements, and nothing else is read or written here.

@@ -17,7 +17,7 @@ impl FormatTime for WorldTime {
 }
 
 /// Starts logging at this level.
-pub fn start(level: Level) {
+pub(crate) fn start(level: Level) {
     ambient::allow_wall_clock_in_logs();
     tracing_subscriber::fmt().with_max_level(level).with_timer(WorldTime).with_writer(std::io::stderr).init();
 }

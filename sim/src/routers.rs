@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 const FLOW_TTL_US: u64 = 30_000_000;
 
 #[derive(Debug, Default)]
-pub struct Routers {
+pub(crate) struct Routers {
     behind_nat: BTreeSet<IpAddr>,
     /// The public address of each flow from a host to a peer.
     flows: BTreeMap<(SocketAddr, SocketAddr), SocketAddr>,
@@ -18,12 +18,17 @@ pub struct Routers {
 
 impl Routers {
     /// Puts a host behind a router.
-    pub fn enable_nat(&mut self, host: IpAddr) {
+    pub(crate) fn enable_nat(&mut self, host: IpAddr) {
         self.behind_nat.insert(host);
     }
 
     /// Returns a packet's translated source and destination, or `None` if a router drops it.
-    pub fn translate(&mut self, now_us: u64, mut from: SocketAddr, to: SocketAddr) -> Option<(SocketAddr, SocketAddr)> {
+    pub(crate) fn translate(
+        &mut self,
+        now_us: u64,
+        mut from: SocketAddr,
+        to: SocketAddr,
+    ) -> Option<(SocketAddr, SocketAddr)> {
         if let (IpAddr::V4(own), true) = (from.ip(), self.behind_nat.contains(&from.ip())) {
             let ([_, b, c, d], port) = (own.octets(), 1_024 + self.flows.len() as u16);
             let public = *self.flows.entry((from, to)).or_insert((Ipv4Addr::new(11, b, c, d), port).into());

@@ -105,7 +105,7 @@ fn measure_reload(cluster: &Cluster, app: &App) -> Result<Vec<f64>> {
 }
 
 /// Measures the app that `smartnode app init` creates, in each runtime.
-pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     let median = Statistic::Median;
     let title = "a JavaScript app: from the start of its process to its first answer";
     let cold = Row::new("app-cold", title, "ms", &[Goal::at_most(median, 10.0)]);
@@ -136,7 +136,7 @@ pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// Measures a thousand apps on one node, and the first request to some of them.
-pub fn many(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn many(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("each of {DEPLOYED} deployed apps that nobody asks for: memory of the node's daemon");
     let mut memory = Row::new("app-many-memory", &title, "KiB", &[Goal::at_most(Statistic::Median, 5.0 * 1024.0)]);
     let mut cpu = Row::new("app-many-cpu", "the same: of a core, all together", "%", &[]);

@@ -119,7 +119,7 @@ fn open_pages(token: &str, daemon: u32) -> Result<Vec<f64>> {
 }
 
 /// Measures the console on three nodes.
-pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, max)| setrlimit(Resource::RLIMIT_NOFILE, max, max))?;
     let cluster = Cluster::new(3, "bpage");
     cluster.pack_image(0);

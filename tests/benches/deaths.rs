@@ -26,7 +26,7 @@ const PORT: u16 = 5432;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Time until all nine other nodes report the node as dead.
-pub fn detection(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn detection(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::Median, 2500.0), Goal::at_most_peer(Statistic::Median)];
     let title = "SIGKILL of all of a node to confirmed dead on the nine others";
     let mut row = Row::new("death", title, "ms", &aims);
@@ -69,7 +69,7 @@ fn serf_deaths(log: &ProgressLog) -> Result<Vec<f64>> {
 }
 
 /// Time until a dead node's non-exclusive machine serves an external client from another node.
-pub fn failover(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn failover(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::P95, 5000.0)];
     let title = "the same kill to the node's machine (not exclusive) serving elsewhere";
     let mut row = Row::new("failover", title, "ms", &aims);
@@ -100,7 +100,7 @@ pub fn failover(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// The time until a database continues on another node with a copy of its volume.
-pub fn database(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn database(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "the same kill to its PostgreSQL database answering elsewhere with its data, which has a copy";
     let mut row = Row::new("database", title, "ms", &[Goal::at_most(Statistic::P95, 6_000.0)]);
     row.note("a copy every second; a client asks a node that lives for the number of rows, again after 300 ms at most");

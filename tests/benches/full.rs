@@ -24,7 +24,7 @@ fn ticks() -> Result<(f64, f64)> {
     Ok((all.iter().sum::<f64>() - all[3] - all[4], all.iter().sum()))
 }
 
-pub fn day(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn day(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_least(Statistic::Median, 80.0)];
     let mut cpu = Row::new("full-cpu", "share of the cores that a full cluster uses", "%", &aims);
     let mut memory = Row::new("full-memory", "share of the offered memory that its machines use", "%", &aims);

@@ -11,7 +11,7 @@ use crate::ProgressLog;
 const MOVES: usize = 20;
 
 /// Measures the outage that the nodes report, and a client's longest wait.
-pub fn moves(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn moves(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "outage of a virtual machine's live move, from its pause to its destination's confirmation";
     let mut reported = Row::new("move-live", title, "ms", &[Goal::at_most(Statistic::P95, 130.0)]);
     let mut observed = Row::new("move-live-client", "the longest wait for an echo during such a move", "ms", &[]);

@@ -24,7 +24,7 @@ const BUSY_DURATION: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resident memory in MiB, and CPU time so far in seconds.
-pub fn usage(pid: u32) -> Result<(f64, f64)> {
+pub(crate) fn usage(pid: u32) -> Result<(f64, f64)> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
     let kib: f64 = resident.trim().trim_end_matches(" kB").parse()?;
@@ -36,12 +36,12 @@ pub fn usage(pid: u32) -> Result<(f64, f64)> {
     Ok((kib / 1024.0, ticks / per_second))
 }
 
-pub fn pause(reason: &str, duration: Duration) {
+pub(crate) fn pause(reason: &str, duration: Duration) {
     poll::stays(reason, duration, || true);
 }
 
 /// Memory in MiB, and CPU usage in percent of a core, of each process during the window.
-pub fn sample_usage(pids: &[u32]) -> Result<(Vec<f64>, Vec<f64>)> {
+pub(crate) fn sample_usage(pids: &[u32]) -> Result<(Vec<f64>, Vec<f64>)> {
     pause("it comes to rest", SETTLE_TIME);
     let before = pids.iter().map(|pid| usage(*pid)).collect::<Result<Vec<_>>>()?;
     pause("it is watched", WINDOW);
@@ -51,7 +51,7 @@ pub fn sample_usage(pids: &[u32]) -> Result<(Vec<f64>, Vec<f64>)> {
 }
 
 /// Measures ten nodes without machines.
-pub fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
     let (max, median) = (Statistic::Max, Statistic::Median);
     let mut memory =
         Row::new("idle-memory", "an idle node in a fabric of ten: resident", "MiB", &[Goal::at_most(max, 30.0)]);
@@ -98,7 +98,7 @@ impl Drop for Burners {
 }
 
 /// Counts false deaths in ten minutes in which other processes keep every core busy.
-pub fn busy(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn busy(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "nodes held for dead, and not dead, in ten minutes with every core busy (ten nodes)";
     let mut row = Row::new("busy", title, "", &[Goal::at_most(Statistic::Max, 0.0)]);
     row.note("ten serf agents ran beside, under the same load");

@@ -55,7 +55,7 @@ fn with_worker() -> Result<Cluster> {
 }
 
 /// Measures the transfer of an image from the only other node that has it.
-pub fn from_peer(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn from_peer(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("an image of {MEBIBYTES} MiB from the one node that has it");
     let mut fetched = Row::new("image", &title, "MiB/s", &[]);
     let mut ready = Row::new("image-ready", "the same, until machines can start from it", "MiB/s", &[]);
@@ -134,7 +134,7 @@ fn pull_with_skopeo(cluster: &Cluster) -> f64 {
 }
 
 /// Measures pulling an image from a registry, until machines can start from it.
-pub fn from_registry(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn from_registry(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("an image of {} MiB in two layers from a registry, until it is unpacked", 2 * LAYER_MEBIBYTES);
     let mut row = Row::new("pull", &title, "ms", &[Goal::at_most_peer(Statistic::Median)]);
     row.note("skopeo and umoci leave what they have written in the kernel's cache; a node has it on its disk");

@@ -31,7 +31,7 @@ fn endpoint(cluster: &Cluster, port: u16) -> Result<Endpoint> {
 }
 
 /// Measures throughput and tail latency.
-pub fn requests(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn requests(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "HTTP requests through a front door to a machine of its node, 16 clients";
     let mut rate = Row::new("door", title, "1/s", &[]);
     let mut tail = Row::new("door-p99", "the same: p99 of a round", "ms", &[]);

@@ -20,7 +20,7 @@ const LXD_ROUNDS: usize = 5;
 const ROUNDS: usize = 3;
 
 /// Measures nodes that join one after the other.
-pub fn sequential(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn sequential(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most_peer(Statistic::Median), Goal::at_most(Statistic::P95, 1000.0)];
     let mut row = Row::new("join", "join: typed to schedulable in the ledger and ready", "ms", &aims);
     row.note(
@@ -50,7 +50,7 @@ pub fn sequential(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// Measures ten nodes that join at once.
-pub fn concurrent(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn concurrent(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::Max, 10_000.0)];
     let mut row = Row::new("join-ten", "ten nodes join at once: typed to all schedulable and ready", "ms", &aims);
     row.note("serf keeps a list of members only: no identity, no consensus");

@@ -25,7 +25,7 @@ const READERS: usize = 16;
 const VALUE_BYTES: usize = 100;
 
 /// The admin port of a node, with its own token.
-pub fn admin_endpoint(cluster: &Cluster, at: usize) -> Result<Endpoint> {
+pub(crate) fn admin_endpoint(cluster: &Cluster, at: usize) -> Result<Endpoint> {
     let host = cluster.lab.host(at);
     let token = std::fs::read_to_string(host.data_dir.join("admin.token")).context("the node's token")?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7421));
@@ -44,7 +44,7 @@ fn value(client: usize, number: usize) -> String {
 }
 
 /// Changes the label of the client's own machine.
-pub fn label(client: usize, number: usize) -> Request {
+pub(crate) fn label(client: usize, number: usize) -> Request {
     let body = json!({ "labels": { "bench": value(client, number) } });
     ("PATCH", format!("/v1/tenants/default/machines/m{client}"), body.to_string())
 }
@@ -67,7 +67,7 @@ fn base64(text: &str) -> String {
 }
 
 /// Three nodes with `machines` stopped machines.
-pub fn cluster_with_machines(machines: usize, tag: &str) -> Result<Cluster> {
+pub(crate) fn cluster_with_machines(machines: usize, tag: &str) -> Result<Cluster> {
     let cluster = Cluster::new(3, tag);
     cluster.pack_image(0);
     let first = admin_endpoint(&cluster, 0)?;
@@ -105,7 +105,7 @@ fn log_load(log: &ProgressLog, system: &str, clients: usize, load: &LoadResult) 
 }
 
 /// Measures acknowledged writes a second with 1, 16, 64 and 256 clients, spread over the three nodes.
-pub fn writes(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn writes(log: &ProgressLog) -> Result<Vec<Row>> {
     let max_clients = *CLIENT_COUNTS.last().context("levels")?;
     let cluster = cluster_with_machines(max_clients, "bled")?;
     let endpoints = (0..3).map(|at| admin_endpoint(&cluster, at)).collect::<Result<Vec<_>>>()?;
@@ -153,7 +153,7 @@ fn put_round(etcd: &Etcd, clients: usize) -> Result<LoadResult> {
 }
 
 /// Measures the time from SIGKILL for the leader until another node acknowledges a write that began after it.
-pub fn leader(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn leader(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::Median, 800.0), Goal::at_most_peer(Statistic::Median)];
     let title = "leader SIGKILL to the next acknowledged write, through a node that survives";
     let mut row = Row::new("leader", title, "ms", &aims);
@@ -206,7 +206,7 @@ fn etcd_leader_index(etcd: &Etcd) -> Option<usize> {
 }
 
 /// Measures reads of one node by clients on the same host.
-pub fn reads(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn reads(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "admin reads of one node by 16 clients beside it: inspecting a machine";
     let mut rate = Row::new("reads", title, "1/s", &[Goal::at_least(Statistic::Median, 10_000.0)]);
     let mut tail = Row::new("reads-p99", "the same: p99 of a round", "ms", &[Goal::at_most(Statistic::Max, 5.0)]);

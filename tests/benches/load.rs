@@ -20,18 +20,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The port to which clients connect, and the headers that they send.
 #[derive(Debug, Clone)]
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     namespace: String,
     address: SocketAddr,
     headers: String,
 }
 
 /// A request: method, path, body.
-pub type Request = (&'static str, String, String);
+pub(crate) type Request = (&'static str, String, String);
 
 impl Endpoint {
     /// A port in a host's namespace. `headers` are whole lines.
-    pub fn new(host: &Host, address: SocketAddr, headers: &str) -> Result<Self> {
+    pub(crate) fn new(host: &Host, address: SocketAddr, headers: &str) -> Result<Self> {
         let namespace = host.namespace().context("the host is no namespace")?.to_owned();
         Ok(Endpoint { namespace, address, headers: headers.to_owned() })
     }
@@ -104,7 +104,7 @@ impl Client {
 }
 
 #[derive(Debug, Default)]
-pub struct LoadResult {
+pub(crate) struct LoadResult {
     /// Responses per second.
     pub per_second: f64,
     /// Sorted latencies in milliseconds.
@@ -113,7 +113,7 @@ pub struct LoadResult {
 
 impl LoadResult {
     /// The latency at this percentile, in milliseconds.
-    pub fn percentile(&self, percent: usize) -> f64 {
+    pub(crate) fn percentile(&self, percent: usize) -> f64 {
         let rank = (percent * self.ms.len()).div_ceil(100).max(1);
         self.ms.get(rank - 1).copied().unwrap_or_default()
     }
@@ -125,7 +125,7 @@ fn on_one_thread<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// Sends one request on a new connection.
-pub fn send(endpoint: &Endpoint, request: &Request) -> Result<String> {
+pub(crate) fn send(endpoint: &Endpoint, request: &Request) -> Result<String> {
     on_one_thread(async {
         let stream = endpoint.connect(1)?.pop().context("a connection")?;
         timeout(REQUEST_TIMEOUT, Client::new(stream, endpoint)?.send(request)).await?
@@ -134,7 +134,7 @@ pub fn send(endpoint: &Endpoint, request: &Request) -> Result<String> {
 
 /// Runs `clients` for `duration`, spread over the endpoints. `request(client, number)` returns a client's next request.
 /// Any failure aborts the measurement, since a rate that includes failures would not be comparable.
-pub fn closed_loop(
+pub(crate) fn closed_loop(
     endpoints: &[Endpoint],
     clients: usize,
     duration: Duration,
@@ -176,7 +176,7 @@ pub fn closed_loop(
 
 /// Sends a request every 50 ms, each on its own connection and without cancelling earlier ones, until one succeeds.
 /// Returns the milliseconds since `start`. A request lost with a leader may hang for seconds, which should not count.
-pub fn poll_until_ok(endpoint: &Endpoint, request: &Request, start: Instant) -> Result<f64> {
+pub(crate) fn poll_until_ok(endpoint: &Endpoint, request: &Request, start: Instant) -> Result<f64> {
     on_one_thread(async {
         let mut pending = JoinSet::new();
         while start.elapsed() < REQUEST_TIMEOUT {

@@ -15,7 +15,7 @@ const CREATES: usize = 100;
 const PEER_RUNS: usize = 30;
 
 /// Measures machines that are created one after the other, and deleted again.
-pub fn create(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn create(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::Median, 20.0), Goal::at_most(Statistic::P99, 500.0)];
     let title = "`machine create`: the whole command, process running and placement committed by three nodes";
     let mut row = Row::new("create", title, "ms", &aims);

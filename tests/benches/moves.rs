@@ -25,7 +25,7 @@ const DRAIN_MACHINES: usize = 50;
 const DRAINS: usize = 5;
 
 /// Creates a machine that counts requests on its disk and serves the count over HTTP. Returns its port.
-pub fn counter(cluster: &Cluster) -> u16 {
+pub(crate) fn counter(cluster: &Cluster) -> u16 {
     let binary = smartnode().display().to_string();
     cluster.cli(0, &["image", "from-host", IMAGE, &binary, "/bin/sh", "/bin/dd"]).ok();
     until_image_everywhere(cluster);
@@ -37,14 +37,14 @@ pub fn counter(cluster: &Cluster) -> u16 {
 }
 
 /// Waits until the machine serves an external client, and returns its owner.
-pub fn serving_node(cluster: &Cluster, client: &ExternalClient, observer: usize) -> Result<usize> {
+pub(crate) fn serving_node(cluster: &Cluster, client: &ExternalClient, observer: usize) -> Result<usize> {
     let now = Instant::now();
     until("the machine serves", || client.first(now));
     owner(&cluster.inspect(observer, "counter").context("the machine is there")?).context("it has an owner")
 }
 
 /// Measures moves of a machine with almost nothing on its disk.
-pub fn small(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn small(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::Median, 500.0), Goal::at_most_peer(Statistic::Median)];
     let title =
         "cold move of a small machine: last answer at the source to the first at the destination, for a client outside";
@@ -52,7 +52,7 @@ pub fn small(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// Measures moves of a machine with a layer of 64 MiB.
-pub fn large(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn large(log: &ProgressLog) -> Result<Vec<Row>> {
     let aims = [Goal::at_most(Statistic::Median, 2000.0), Goal::at_most_peer(Statistic::Median)];
     let title = "the same with 64 MiB in its writable layer";
     measure(log, Row::new("move-64", title, "ms", &aims), LARGE_MOVES, LAYER_MIB)
@@ -91,7 +91,7 @@ fn measure_ours(log: &ProgressLog, row: &mut Row, total: &mut Row, moves: usize,
 }
 
 /// Moves the counter to the next node. Returns the outage and the command's duration, in milliseconds.
-pub fn move_once(cluster: &Cluster, client: &ExternalClient) -> Result<(f64, f64)> {
+pub(crate) fn move_once(cluster: &Cluster, client: &ExternalClient) -> Result<(f64, f64)> {
     let from = serving_node(cluster, client, 0)?;
     let (to, start) = (format!("n{}", (from + 1) % 3 + 1), Instant::now());
     cluster.cli(from, &["machine", "move", "counter", "--to", &to, "--wait"]).ok();
@@ -103,7 +103,7 @@ pub fn move_once(cluster: &Cluster, client: &ExternalClient) -> Result<(f64, f64
 }
 
 /// Measures how long all small machines of a node take to move to another one.
-pub fn drain(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn drain(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("`node drain --wait` of a node with {DRAIN_MACHINES} small machines, all to one other node");
     let mut row = Row::new("drain", &title, "ms", &[Goal::at_most(Statistic::Max, 15_000.0)]);
     let cluster = Cluster::new(3, "bdrain");
@@ -136,7 +136,7 @@ pub fn drain(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// Measures moves of an LXD container with `layer_mib` of data on its disk.
-pub fn lxd_moves(log: &ProgressLog, layer_mib: usize) -> Result<Vec<f64>> {
+pub(crate) fn lxd_moves(log: &ProgressLog, layer_mib: usize) -> Result<Vec<f64>> {
     let mut lxd = Lxd::start(2, &format!("lm{layer_mib}"))?;
     lxd.join(1)?;
     lxd.container()?;

@@ -16,7 +16,7 @@ use smartnode_tests::{Cluster, http, poll};
 
 use crate::ProgressLog;
 
-pub const PORT: u16 = 5_432;
+pub(crate) const PORT: u16 = 5_432;
 /// Rounds of a minute: alone, beside the other tenant, and alone again, since the host's own speed drifts.
 const ROUNDS: [usize; 3] = [2, 10, 1];
 /// Memory that each node has for itself and its machines: the three share this host.
@@ -41,7 +41,7 @@ const HOGS: [(&str, &str, &str); 6] = [
 ];
 
 /// The p99 of a minute of transactions, in milliseconds.
-pub fn measure_p99(cluster: &Cluster) -> Result<f64> {
+pub(crate) fn measure_p99(cluster: &Cluster) -> Result<f64> {
     let logs = tempfile::tempdir()?;
     let mut client = cluster.pgbench(0, PORT);
     client.args(words("--client 4 --rate 100 --time 60 --log")).current_dir(logs.path());
@@ -84,7 +84,7 @@ fn hog_resources(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -
 }
 
 /// This thread's original CPU affinity, restored on drop.
-pub struct Cores(CpuSet);
+pub(crate) struct Cores(CpuSet);
 
 impl Cores {
     const THIS_THREAD: Pid = Pid::from_raw(0);
@@ -106,7 +106,7 @@ impl Drop for Cores {
 }
 
 /// Three nodes, the first with ingress. With `cores`, the first gets half of them exclusively, like a separate host.
-pub fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
+pub(crate) fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
     let mut cluster = Cluster::hosts(3, "bgreed");
     let all_kib: u64 =
         std::fs::read_to_string("/proc/meminfo")?.split_whitespace().nth(1).context("memory")?.parse()?;
@@ -124,7 +124,7 @@ pub fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
     Ok(cluster)
 }
 
-pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     let title =
         "p99 of a database's transactions beside a tenant that takes all it can get, in that of the database alone";
     let mut row = Row::new("neighbour", title, "x", &[Goal::at_most(Statistic::Median, 1.5)]);

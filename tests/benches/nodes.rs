@@ -7,35 +7,35 @@ use serde_json::Value;
 use smartnode_tests::{Cluster, http, poll};
 
 /// Interval at which a measured condition is checked.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time-out of every measured condition.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn ms_since(start: Instant) -> f64 {
+pub(crate) fn ms_since(start: Instant) -> f64 {
     start.elapsed().as_secs_f64() * 1e3
 }
 
 /// Waits for a condition, and checks it every 2 ms.
-pub fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
     poll::until_every(POLL_INTERVAL, WAIT_TIMEOUT, condition, || what.to_owned()).0
 }
 
 /// All nodes as listed by node `at`, or `None` if it does not respond.
-pub fn list(cluster: &Cluster, at: usize) -> Option<Vec<Value>> {
+pub(crate) fn list(cluster: &Cluster, at: usize) -> Option<Vec<Value>> {
     let text = http::get(&cluster.lab.host(at).admin_socket(), "/v1/nodes")?;
     let list: Value = serde_json::from_str(&text).ok()?;
     list["items"].as_array().cloned()
 }
 
 /// Whether `observer` reports this liveness for `target`.
-pub fn reports(cluster: &Cluster, observer: usize, target: usize, liveness: &str) -> bool {
+pub(crate) fn reports(cluster: &Cluster, observer: usize, target: usize, liveness: &str) -> bool {
     let name = format!("n{}", target + 1);
     let matches = |node: &Value| node["name"] == *name && node["liveness"] == liveness;
     list(cluster, observer).is_some_and(|nodes| nodes.iter().any(matches))
 }
 
 /// Waits until all `observers` report this liveness for `target`.
-pub fn until_all_report(cluster: &Cluster, observers: &[usize], target: usize, liveness: &str) {
+pub(crate) fn until_all_report(cluster: &Cluster, observers: &[usize], target: usize, liveness: &str) {
     for at in observers {
         until(&format!("n{} says that n{} is {liveness}", at + 1, target + 1), || {
             reports(cluster, *at, target, liveness).then_some(())
@@ -44,7 +44,7 @@ pub fn until_all_report(cluster: &Cluster, observers: &[usize], target: usize, l
 }
 
 /// Whether `target` accepts machines: `observer` reports it alive with free capacity, and it is ready.
-pub fn is_schedulable(cluster: &Cluster, observer: usize, target: usize) -> bool {
+pub(crate) fn is_schedulable(cluster: &Cluster, observer: usize, target: usize) -> bool {
     let name = format!("n{}", target + 1);
     let matches = |node: &Value| {
         let free = node["free"]["memory_bytes"].as_u64().unwrap_or_default();
@@ -55,7 +55,7 @@ pub fn is_schedulable(cluster: &Cluster, observer: usize, target: usize) -> bool
 }
 
 /// Waits until every node has a copy of the image.
-pub fn until_image_everywhere(cluster: &Cluster) {
+pub(crate) fn until_image_everywhere(cluster: &Cluster) {
     for at in 0..cluster.lab.hosts().len() {
         until("every node has the image", || {
             let nodes = list(cluster, at)?;

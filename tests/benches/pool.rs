@@ -59,7 +59,7 @@ fn burner(cluster: &Cluster, name: &str, cpu_millis: u32) -> Result<PathBuf> {
 }
 
 /// Measures three machines that all need every core.
-pub fn shares(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn shares(log: &ProgressLog) -> Result<Vec<Row>> {
     let title =
         "three machines with guarantees of 1:2:4 that all want all cores: farthest from its share of their CPU time";
     let mut row = Row::new("share", title, "%", &[Goal::at_most(Statistic::Max, 10.0)]);
@@ -111,7 +111,7 @@ fn until_all_cores(machine: &Path) -> Result<f64> {
 }
 
 /// Measures a machine that needs more than its guarantee, while a neighbour uses its own share and then stops.
-pub fn burst(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn burst(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "a neighbour of twice the guarantee falls silent: until a machine has all cores";
     let mut row = Row::new("burst", title, "ms", &[Goal::at_most(Statistic::Max, 100.0)]);
     row.note(format!("the beginning of the first {WINDOW:?} in which it had nine tenths of them"));
@@ -129,7 +129,7 @@ pub fn burst(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// Memory of a process in MiB. Memory that it shares with others counts in proportion.
-pub fn pss_mib(pid: i32) -> Result<f64> {
+pub(crate) fn pss_mib(pid: i32) -> Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
     let kib = text.lines().find_map(|line| line.strip_prefix("Pss:")).context("no Pss")?;
     Ok(kib.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
@@ -148,7 +148,7 @@ fn pids_of(binary: &Path) -> Result<Vec<i32>> {
 }
 
 /// Measures many idle machines on one host.
-pub fn many(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn many(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("memory that each of {IDLE_MACHINES} idle machines of a host takes beside its own program's");
     let mut memory = Row::new("many-memory", &title, "MiB", &[Goal::at_most(Statistic::Median, 1.0)]);
     let title = "the same: made one after the other, until all run";

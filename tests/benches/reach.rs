@@ -107,7 +107,7 @@ fn stock_wireguard(cluster: &Cluster) -> Result<Vec<f64>> {
     measured
 }
 
-pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     let mut row = Row::new("vpn", "a download of a wireguard-go client from a machine on its gateway", "Gbit/s", &[]);
     let mut cluster = Cluster::hosts(2, "bvpn");
     cluster.init();

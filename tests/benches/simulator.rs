@@ -51,7 +51,7 @@ fn swarm(from: u64, seeds: u64, jobs: u64) -> Result<Value> {
 }
 
 /// Measures whole nodes under all faults.
-pub fn runs(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn runs(log: &ProgressLog) -> Result<Vec<Row>> {
     let (median, title) =
         (Statistic::Median, "five whole nodes under all faults: simulated node-seconds a second, one core");
     let mut one = Row::new("simulator", title, "1/s", &[Goal::at_least(median, 300.0)]);
@@ -68,7 +68,7 @@ pub fn runs(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// Measures membership alone.
-pub fn membership(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn membership(log: &ProgressLog) -> Result<Vec<Row>> {
     let max = Statistic::Max;
     let title = "membership of 1000 nodes alone: simulated node-seconds a second, one core";
     let mut speed = Row::new("crowd", title, "1/s", &[Goal::at_least(Statistic::Median, 100_000.0)]);

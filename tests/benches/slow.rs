@@ -70,7 +70,7 @@ fn term(cluster: &Cluster) -> Result<f64> {
 }
 
 /// Measures acknowledged writes a second, and elections.
-pub fn writes(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn writes(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "acknowledged ledger writes where each daemon runs a tenth of the time, three nodes, 16 clients";
     let mut rate = Row::new("slow-writes", title, "1/s", &[Goal::at_least(Statistic::Median, 10.0)]);
     let title = "the same: elections in 20 s";

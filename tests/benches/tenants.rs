@@ -22,7 +22,7 @@ fn ms_since(start: Instant) -> f64 {
 }
 
 /// Measures token validation, and a client's latency while many idle connections are open.
-pub fn tokens(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn tokens(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "what a request takes longer with one of 1,000 API tokens than as root at the same socket";
     let mut check = Row::new("token", title, "us", &[Goal::at_most(Statistic::Median, 20.0)]);
     let title = format!(
@@ -72,7 +72,7 @@ pub fn tokens(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// `up` without changes, and `app deploy`, among many projects.
-pub fn deployments(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn deployments(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("`up` without changes, of one of {PROJECTS} projects with {SERVICES} services each");
     let mut up = Row::new("up", &title, "ms", &[Goal::at_most(Statistic::Median, 300.0)]);
     up.note("three nodes; the services of the other projects have no machines");

@@ -29,7 +29,7 @@ const WRITE_SCRIPT: &str = r#"
 const MOVES: usize = 8;
 
 /// Measures moves of a machine whose volume has a GiB, of which it rewrites a hundredth every second.
-pub fn moves(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn moves(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "move of a machine with a volume of 1 GiB, of which it writes 1 % a second: without an answer";
     let mut row = Row::new("move-volume", title, "ms", &[Goal::at_most(Statistic::P95, 100.0)]);
     let mut total = Row::new("move-volume-command", "the whole `machine move --wait` of that", "ms", &[]);
@@ -57,7 +57,7 @@ pub fn moves(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 /// The time of a volume's newest complete copy, and for how many milliseconds writers were paused for it.
-pub fn latest_copy(cluster: &Cluster, at: usize, volume: &str) -> Option<(u64, f64)> {
+pub(crate) fn latest_copy(cluster: &Cluster, at: usize, volume: &str) -> Option<(u64, f64)> {
     let volume: Value = cluster.get(at, &format!("/v1/tenants/default/volumes/{volume}"))?;
     let copies = volume["copies"].as_array()?.iter().filter(|copy| copy["complete"] == true);
     let copies = copies.filter_map(|copy| Some((copy["as_of_ms"].as_u64()?, copy["pause_us"].as_f64()? / 1e3)));
@@ -65,7 +65,7 @@ pub fn latest_copy(cluster: &Cluster, at: usize, volume: &str) -> Option<(u64, f
 }
 
 /// Waits for a copy that is newer than `after`.
-pub fn until_copied(cluster: &Cluster, at: usize, volume: &str, after: u64) -> (u64, f64) {
+pub(crate) fn until_copied(cluster: &Cluster, at: usize, volume: &str, after: u64) -> (u64, f64) {
     let newer_copy = || latest_copy(cluster, at, volume).filter(|(as_of_ms, _)| *as_of_ms > after);
     poll::until(&format!("{volume} has a younger copy"), newer_copy).0
 }
@@ -89,7 +89,7 @@ const FILES_SCRIPT: &str = r#"
 const WINDOW: Duration = Duration::from_secs(15);
 
 /// Measures copies of a volume without writes.
-pub fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "a copy every 5 s of an idle volume of 10 GiB with 100,000 files: of a core of its node";
     let mut cpu = Row::new("copy-cpu", title, "%", &[Goal::at_most(Statistic::Median, 1.0)]);
     let title = "the same: for how long writers would stand still";
@@ -141,7 +141,7 @@ fn transactions(cluster: &Cluster, port: u16) -> Result<f64> {
 }
 
 /// Measures pgbench on a volume with copies, and in a directory of the same host.
-pub fn pgbench(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn pgbench(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "pgbench, 8 clients, on a volume with a copy every 5 s";
     let mut rate = Row::new("pgbench", title, "1/s", &[]);
     let title = "the same, in what it gives in a plain directory";

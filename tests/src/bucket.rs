@@ -132,9 +132,14 @@ impl Request {
         self.headers.get(name).map_or("", String::as_str)
     }
 
-    /// Verifies that the whole request is signed with AWS Signature Version 4.
+    /// Verifies the AWS Signature Version 4, which is in the query, or in a header up to release 0.4.
     fn is_signed(&self) -> bool {
+        let is_presigned = !self.headers.contains_key("authorization");
         let part = |name: &str| {
+            if is_presigned {
+                let key = format!("X-Amz-{name}=");
+                return self.query.split('&').find_map(|pair| pair.strip_prefix(&key)).map(percent_decode);
+            }
             let (_, rest) = self.header("authorization").split_once(&format!("{name}="))?;
             rest.split(',').next().map(str::to_owned)
         };
@@ -144,8 +149,12 @@ impl Request {
         let sha256 = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes));
         let lines: String = names.split(';').map(|name| format!("{name}:{}\n", self.header(name))).collect();
         let Request { method, path, query, body, .. } = self;
-        let request = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{}", sha256(body));
-        let text = format!("AWS4-HMAC-SHA256\n{}\n{scope}\n{}", self.header("x-amz-date"), sha256(request.as_bytes()));
+        let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("X-Amz-Signature=")).collect();
+        pairs.sort_unstable();
+        let payload = if is_presigned { "UNSIGNED-PAYLOAD".to_owned() } else { sha256(body) };
+        let date = part("Date").unwrap_or_else(|| self.header("x-amz-date").to_owned());
+        let request = format!("{method}\n{path}\n{}\n{lines}\n{names}\n{payload}", pairs.join("&"));
+        let text = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", sha256(request.as_bytes()));
         let sign = |key: &[u8], text: &str| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
         };

@@ -156,7 +156,21 @@ fn absolute<'a>(module: &[&'a str], path: &[&'a str]) -> Path<'a> {
     found
 }
 
-/// Import cycles between files, each listed once.
+/// The imports between top-level modules, each with all of its files. The crate root is left out, since it contains the
+/// others.
+pub fn between_modules<'a>(imports: &Imports<'a>) -> Imports<'a> {
+    let module = |file: &'a str| file.split(['/', '.']).next().unwrap_or(file);
+    let mut found = Imports::new();
+    for (&(file, origin), names) in imports {
+        let edge = (module(file), module(origin));
+        if edge.0 != edge.1 && !["lib", "main"].contains(&edge.0) {
+            found.entry(edge).or_default().extend(names);
+        }
+    }
+    found
+}
+
+/// Import cycles, each listed once.
 pub fn cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
     let all: BTreeMap<&str, BTreeSet<&str>> =
         imports.keys().map(|&(file, _)| (file, reachable(imports, file))).collect();
@@ -254,6 +268,19 @@ mod tests {
             ("checks.rs", "use crate::a::f;"),
         ]);
         assert!(found.is_empty(), "{found:?}");
+    }
+
+    #[test]
+    fn modules_can_form_a_cycle_when_their_files_do_not() {
+        let files = files(&[
+            ("lib.rs", "mod a; mod b;"),
+            ("a.rs", "pub mod inner; use crate::b::one;"),
+            ("a/inner.rs", "pub fn two() {}"),
+            ("b.rs", "use crate::a::inner::two; pub fn one() {}"),
+        ]);
+        let imports = imports(&files, "lib.rs");
+        assert!(cycles(&imports).is_empty());
+        assert_eq!(cycles(&between_modules(&imports)), [["a", "b"].into()].into());
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Directories of packages; `node` contains several.
-const FOLDERS: [&str; 8] = ["compose", "fabric", "raft-store", "netvirt", "node", "platform", "sim", "tests"];
+const FOLDERS: [&str; 6] = ["fabric", "raft-store", "netvirt", "node", "sim", "tests"];
 
 /// The directory of the project.
 pub fn root() -> PathBuf {

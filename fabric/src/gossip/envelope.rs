@@ -54,15 +54,15 @@ pub(super) enum EnvelopeError {
 pub(super) struct Slot([u8; 18]);
 
 impl Slot {
-    pub fn of(node: NodeId) -> Self {
+    pub(crate) fn of(node: NodeId) -> Self {
         Slot(*node.0.first_chunk().expect("an id has 32 bytes"))
     }
     /// The address for chitchat. No node ever dials it.
-    pub fn address(self) -> SocketAddr {
+    pub(crate) fn address(self) -> SocketAddr {
         let [ip @ .., high, low] = self.0;
         SocketAddr::new(IpAddr::V6(Ipv6Addr::from(ip)), u16::from_be_bytes([high, low]))
     }
-    pub fn from_address(address: SocketAddr) -> Option<Self> {
+    pub(crate) fn from_address(address: SocketAddr) -> Option<Self> {
         let IpAddr::V6(ip) = address.ip() else { return None };
         let mut slot = [0; 18];
         slot[..16].copy_from_slice(&ip.octets());
@@ -77,15 +77,15 @@ pub(super) struct Generations(BTreeMap<Slot, u64>);
 
 impl Generations {
     /// Records a generation. Returns false if a newer one is known.
-    pub fn record(&mut self, slot: Slot, generation: u64) -> bool {
+    pub(crate) fn record(&mut self, slot: Slot, generation: u64) -> bool {
         let newest = self.0.entry(slot).or_insert(generation);
         *newest = (*newest).max(generation);
         *newest == generation
     }
-    pub fn newest(&self, slot: Slot) -> Option<u64> {
+    pub(crate) fn newest(&self, slot: Slot) -> Option<u64> {
         self.0.get(&slot).copied()
     }
-    pub fn retain(&mut self, keep: impl Fn(Slot) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(Slot) -> bool) {
         self.0.retain(|slot, _| keep(*slot));
     }
 }

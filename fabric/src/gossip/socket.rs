@@ -61,7 +61,7 @@ struct State {
 }
 
 impl Shared {
-    pub fn new(
+    pub(crate) fn new(
         (node, boot): (NodeId, u64),
         clock: Arc<dyn Clock>,
         link: Arc<dyn MessageSender>,
@@ -77,7 +77,7 @@ impl Shared {
     }
 
     /// The member (or this node) whose id begins with this slot.
-    pub fn owner(&self, slot: Slot) -> Option<NodeId> {
+    pub(crate) fn owner(&self, slot: Slot) -> Option<NodeId> {
         if slot == Slot::of(self.node) {
             return Some(self.node);
         }
@@ -99,35 +99,35 @@ impl Shared {
         self.members.borrow().get(node).is_some_and(|member| member.is_active())
     }
 
-    pub fn counters(&self) -> GossipCounters {
+    pub(crate) fn counters(&self) -> GossipCounters {
         self.state().counters
     }
-    pub fn count(&self, count: impl FnOnce(&mut GossipCounters)) {
+    pub(crate) fn count(&self, count: impl FnOnce(&mut GossipCounters)) {
         count(&mut self.state().counters);
     }
     /// The newest known generation.
-    pub fn newest(&self, slot: Slot) -> Option<u64> {
+    pub(crate) fn newest(&self, slot: Slot) -> Option<u64> {
         self.state().generations.newest(slot)
     }
-    pub fn set_own_generation(&self, generation: u64) {
+    pub(crate) fn set_own_generation(&self, generation: u64) {
         self.state().generations.record(Slot::of(self.node), generation);
     }
     /// Takes all generations stored in chitchat and records the superseded ones.
-    pub fn update_old_generations(&self, stored: BTreeSet<(Slot, u64)>) {
+    pub(crate) fn update_old_generations(&self, stored: BTreeSet<(Slot, u64)>) {
         let mut guard = self.state();
         let state = &mut *guard;
         state.old = stored;
         state.old.retain(|(slot, old)| state.generations.newest(*slot).is_some_and(|newest| newest > *old));
     }
     /// Temporarily bans the sender of the last message. Called after chitchat crashes.
-    pub fn ban_last(&self) -> Option<NodeId> {
+    pub(crate) fn ban_last(&self) -> Option<NodeId> {
         let mut state = self.state();
         let last = state.last_sender.take()?;
         state.banned.insert(last, Instant::now() + BAN_DURATION);
         Some(last)
     }
     /// Removes former members, expired bans and expired rate windows.
-    pub fn prune(&self) {
+    pub(crate) fn prune(&self) {
         let owned = |slot| self.owner(slot).is_some();
         let mut state = self.state();
         state.generations.retain(owned);

@@ -115,7 +115,7 @@ pub(super) struct StateCache {
 
 impl StateCache {
     /// Verifies and caches a statement of `node`. Returns true if it is newer than the cached one.
-    pub fn offer(&mut self, node: NodeId, text: &str) -> Result<bool, StatementError> {
+    pub(crate) fn offer(&mut self, node: NodeId, text: &str) -> Result<bool, StatementError> {
         let state = open(node, text)?;
         if let Some(cached) = self.states.get(&node) {
             if state.sequence < cached.sequence {
@@ -131,13 +131,13 @@ impl StateCache {
     }
 
     /// Removes nodes for which `keep` is false. Returns true if any were removed.
-    pub fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) -> bool {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) -> bool {
         let before = self.states.len();
         self.states.retain(|node, _| keep(node));
         self.states.len() != before
     }
 
-    pub fn states(&self) -> &BTreeMap<NodeId, Arc<NodeState>> {
+    pub(crate) fn states(&self) -> &BTreeMap<NodeId, Arc<NodeState>> {
         &self.states
     }
 }
@@ -150,18 +150,18 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     #[derive(Debug)]
-    pub struct FixedEntropy(pub u8);
+    pub(crate) struct FixedEntropy(pub u8);
     impl Entropy for FixedEntropy {
         fn fill(&self, out: &mut [u8]) {
             out.fill(self.0);
         }
     }
 
-    pub fn key(n: u8) -> NodeKey {
+    pub(crate) fn key(n: u8) -> NodeKey {
         NodeKey::generate(&FixedEntropy(n))
     }
 
-    pub fn state(node: NodeId, sequence: u64) -> NodeState {
+    pub(crate) fn state(node: NodeId, sequence: u64) -> NodeState {
         NodeState {
             node,
             sequence,

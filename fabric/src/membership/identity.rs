@@ -36,10 +36,10 @@ mod raw {
     use super::NodeId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub fn serialize<S: Serializer>(id: &NodeId, s: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(id: &NodeId, s: S) -> Result<S::Ok, S::Error> {
         id.0.serialize(s)
     }
-    pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<NodeId, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<NodeId, D::Error> {
         <[u8; 32]>::deserialize(d).map(NodeId)
     }
 }
@@ -72,7 +72,7 @@ pub(super) enum CodecError {
 
 /// foca names its codec's error only as an associated type.
 mod postcard_error {
-    pub type Error = <foca::PostcardCodec as foca::Codec<super::Identity>>::Error;
+    pub(crate) type Error = <foca::PostcardCodec as foca::Codec<super::Identity>>::Error;
 }
 
 /// State of the guard, shared between foca's codec and the core that owns both.
@@ -130,7 +130,7 @@ impl Guard {
 pub(super) struct GuardedCodec(Arc<Mutex<Guard>>);
 
 impl GuardedCodec {
-    pub fn new(own: Identity) -> Self {
+    pub(crate) fn new(own: Identity) -> Self {
         let guard = Guard {
             sender: own.node,
             own,
@@ -145,7 +145,7 @@ impl GuardedCodec {
         };
         GuardedCodec(Arc::new(Mutex::new(guard)))
     }
-    pub fn lock(&self) -> MutexGuard<'_, Guard> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Guard> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

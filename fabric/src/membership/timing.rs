@@ -28,39 +28,39 @@ use crate::limits::DATAGRAM_BYTES_MAX;
 /// Each node probes one member per period.
 pub const PROBE_PERIOD: Duration = Duration::from_millis(300);
 /// Time until an unanswered probe is retried indirectly. Allows for a handshake on a network with 30 ms latency.
-pub const PROBE_RTT: Duration = Duration::from_millis(125);
+pub(crate) const PROBE_RTT: Duration = Duration::from_millis(125);
 /// Time from suspicion to death, when this node is healthy.
 pub const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1_850);
 /// How many times a suspect is notified during one suspicion.
-pub const SUSPECT_PINGS: u8 = 6;
+pub(crate) const SUSPECT_PINGS: u8 = 6;
 /// A timer that fires this late is a sign that this node is starved.
-pub const TIMER_LAG_MAX: Duration = Duration::from_millis(150);
+pub(crate) const TIMER_LAG_MAX: Duration = Duration::from_millis(150);
 /// If a suspicion timeout fires late, it is extended once by this much and the suspect is pinged again. Its refutation
 /// may be waiting in a local queue.
-pub const SUSPICION_GRACE: Duration = Duration::from_millis(500);
+pub(crate) const SUSPICION_GRACE: Duration = Duration::from_millis(500);
 /// Gossip interval while there are pending updates.
-pub const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
+pub(crate) const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
 /// Number of gossip targets per update, and of relays for a failed probe.
-pub const FAN_OUT: usize = 3;
+pub(crate) const FAN_OUT: usize = 3;
 /// Average number of members that send recent deaths to a rejoining node. High enough that at least one almost always
 /// does.
-pub const CATCH_UP_SENDERS: f64 = 6.0;
+pub(crate) const CATCH_UP_SENDERS: f64 = 6.0;
 /// Maximum deaths per catch-up message, so that it fits in a datagram.
-pub const CATCH_UP_DEATHS_MAX: usize = 8;
+pub(crate) const CATCH_UP_DEATHS_MAX: usize = 8;
 /// Minimum interval between immediate gossip rounds.
-pub const SPREAD_PERIOD: Duration = Duration::from_millis(20);
+pub(crate) const SPREAD_PERIOD: Duration = Duration::from_millis(20);
 /// Interval for requesting the member list from a random member.
-pub const ANNOUNCE_PERIOD: Duration = Duration::from_secs(10);
+pub(crate) const ANNOUNCE_PERIOD: Duration = Duration::from_secs(10);
 /// Interval for contacting dead members. Short, so that a healed partition merges within seconds.
-pub const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
+pub(crate) const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 /// Initial delay between discovery attempts while a node has no members.
-pub const DISCOVERY_DELAY_MIN: Duration = Duration::from_millis(250);
+pub(crate) const DISCOVERY_DELAY_MIN: Duration = Duration::from_millis(250);
 /// Maximum discovery backoff, and the regular interval for contacting known peers that are not members.
-pub const DISCOVERY_DELAY_MAX: Duration = Duration::from_secs(10);
+pub(crate) const DISCOVERY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Every Nth discovery attempt also syncs all members.
-pub const FULL_SYNC_EVERY: u32 = 6;
+pub(crate) const FULL_SYNC_EVERY: u32 = 6;
 /// How long dead nodes are remembered. Must outlast stale "alive" updates in gossip.
-pub const DOWN_RETENTION: Duration = Duration::from_secs(3600);
+pub(crate) const DOWN_RETENTION: Duration = Duration::from_secs(3600);
 
 /// foca's configuration for a fabric of `members` at a health multiplier.
 pub(super) fn config(members: usize, multiplier: u8) -> Config {

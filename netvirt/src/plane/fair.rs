@@ -12,7 +12,7 @@ const FRAME_OVERHEAD_BYTES: usize = 4 * 1024;
 
 /// One FIFO queue per key, served round-robin.
 #[derive(Debug)]
-pub struct FairQueue<K, T> {
+pub(crate) struct FairQueue<K, T> {
     queues: BTreeMap<K, Queue<T>>,
     /// Keys with queued items, in round-robin order.
     rotation: VecDeque<K>,
@@ -36,7 +36,7 @@ impl<K: Copy + Ord, T> Default for FairQueue<K, T> {
 
 impl<K: Copy + Ord, T> FairQueue<K, T> {
     /// Queues an item of size `bytes`. The caller enforces queue limits.
-    pub fn push(&mut self, key: K, bytes: usize, item: T) {
+    pub(crate) fn push(&mut self, key: K, bytes: usize, item: T) {
         let queue = self.queues.entry(key).or_insert_with(|| {
             self.rotation.push_back(key);
             Queue { items: VecDeque::new(), credit: QUANTUM_BYTES, bytes: 0 }
@@ -47,7 +47,7 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
     }
 
     /// Removes and returns the next item.
-    pub fn pop(&mut self) -> Option<T> {
+    pub(crate) fn pop(&mut self) -> Option<T> {
         loop {
             let key = *self.rotation.front()?;
             let queue = self.queues.get_mut(&key)?;
@@ -72,11 +72,11 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
     }
 
     /// Queued bytes of `key`, and of all keys.
-    pub fn bytes(&self, key: K) -> (usize, usize) {
+    pub(crate) fn bytes(&self, key: K) -> (usize, usize) {
         (self.queues.get(&key).map_or(0, |queue| queue.bytes), self.bytes)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rotation.is_empty()
     }
 }

@@ -10,7 +10,7 @@ const RECOVERY_THRESHOLD: u64 = 20;
 const PACKETS_MIN: u64 = 20_000;
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LossTracker {
+pub(crate) struct LossTracker {
     /// Counts at the last decision.
     sent: u64,
     lost: u64,
@@ -19,7 +19,7 @@ pub struct LossTracker {
 
 impl LossTracker {
     /// Takes the connection's cumulative packet counts and returns whether segments should be sent individually.
-    pub fn update(&mut self, sent: u64, lost: u64) -> bool {
+    pub(crate) fn update(&mut self, sent: u64, lost: u64) -> bool {
         let (packets, newly_lost) = (sent.saturating_sub(self.sent), lost.saturating_sub(self.lost));
         if sent < self.sent {
             *self = LossTracker { sent, lost, lossy: false }; // another connection

@@ -5,6 +5,9 @@
 //! lane: short queues shared equally among tenants, and a task that splits frames into datagrams. When a queue fills
 //! up, the network's reader waits once, which applies backpressure to the device queue. While it stays full, frames for
 //! that peer are dropped so that other peers are not delayed.
+//!
+//! Frames travel over the fabric's quinn connections. Running quinn-proto on dedicated threads was no faster: most of
+//! the work for a small packet is in the kernel's bridge, firewall and sockets (`make bench-overlay`).
 
 mod fair;
 mod lane;
@@ -23,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fabric::ids::NodeId;
 use fabric::model::{Mac, Vni};
-use fabric::rpc::BoxFuture;
+use fabric::rpc::{BoxFuture, CallError};
 use fabric::seams::Clock;
 use fabric::transport::Transport;
 use fabric::transport::data::{DataPath, DataService, DatagramHandler, PathState};
@@ -49,17 +52,17 @@ pub trait Bridge: Send + Sync {
 
 /// Connections with other nodes.
 pub trait Paths: Send + Sync {
-    /// Returns the data connection to a node, dialing if needed. The error is human-readable.
-    fn path(&self, to: NodeId) -> BoxFuture<Result<DataPath, String>>;
+    /// Returns the data connection to a node, dialing if needed.
+    fn path(&self, to: NodeId) -> BoxFuture<Result<DataPath, CallError>>;
 
     /// The open data connection to a node, if there is one.
     fn existing(&self, to: NodeId) -> Option<DataPath>;
 }
 
 impl Paths for Transport {
-    fn path(&self, to: NodeId) -> BoxFuture<Result<DataPath, String>> {
+    fn path(&self, to: NodeId) -> BoxFuture<Result<DataPath, CallError>> {
         let transport = self.clone();
-        Box::pin(async move { transport.data_path(to, LANE_CONNECT_TIMEOUT).await.map_err(|error| error.to_string()) })
+        Box::pin(async move { transport.data_path(to, LANE_CONNECT_TIMEOUT).await })
     }
 
     fn existing(&self, to: NodeId) -> Option<DataPath> {

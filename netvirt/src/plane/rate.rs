@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy)]
-pub struct TokenBucket {
+pub(crate) struct TokenBucket {
     per_second: u32,
     burst: u32,
     /// In thousandths of a frame.
@@ -13,12 +13,12 @@ pub struct TokenBucket {
 
 impl TokenBucket {
     /// A full bucket that gains `per_second` tokens a second, up to `burst`.
-    pub fn new(per_second: u32, burst: u32) -> Self {
+    pub(crate) fn new(per_second: u32, burst: u32) -> Self {
         TokenBucket { per_second, burst, tokens_milli: u64::from(burst) * 1_000, refilled_at: Duration::ZERO }
     }
 
     /// Takes a token for one frame; `false` when none is left. `now` must never go back.
-    pub fn take(&mut self, now: Duration) -> bool {
+    pub(crate) fn take(&mut self, now: Duration) -> bool {
         let elapsed_ms = now.saturating_sub(self.refilled_at).as_millis().min(u128::from(u32::MAX)) as u64;
         if elapsed_ms > 0 {
             // Fractions of a millisecond carry over.

@@ -52,8 +52,8 @@ impl PeerReceiver {
         }
     }
 
-    fn process(&self, arrived: Reassembled) {
-        match arrived {
+    fn process(&self, frame: Reassembled) {
+        match frame {
             Reassembled::Whole(header, chunks) => {
                 let chunks: Vec<&[u8]> = chunks.iter().map(|chunk| &chunk[..]).collect();
                 self.check_and_deliver(header, &chunks);

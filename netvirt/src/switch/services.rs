@@ -6,6 +6,9 @@
 //!
 //! Conntrack keeps open connections on their machine when the set of machines changes. If an entry is lost or the
 //! client migrates here, the hash of the client's address and port selects the same machine again.
+//!
+//! No single node is therefore on the path to a service, and connections between local machines survive a daemon
+//! restart. A floating address is a service with one machine, so it needs no rules of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

@@ -6,6 +6,8 @@
 //! share the *main* key, and a gateway that takes over a client initiates the handshake. To keep a NAT mapping open for
 //! that, the client has one extra peer per gateway with a gateway-specific key: a *beacon*, which carries only
 //! keep-alives.
+//!
+//! Gateways always run WireGuard in user space, because that one implementation can be tested on every kernel.
 
 pub mod nic;
 mod tunnels;

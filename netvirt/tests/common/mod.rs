@@ -8,33 +8,33 @@ use netvirt::netns::Netns;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
-pub fn ip(arguments: &str) {
+pub(crate) fn ip(arguments: &str) {
     let output = Command::new("ip").args(arguments.split_whitespace()).output().unwrap();
     assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// A unique name for a namespace.
-pub fn unique(name: &str) -> String {
+pub(crate) fn unique(name: &str) -> String {
     static NAMES: AtomicU32 = AtomicU32::new(0);
     let number = NAMES.fetch_add(1, Ordering::Relaxed);
     format!("snov-{}-{number}-{name}", std::process::id())
 }
 
 /// A network namespace. Dropping this removes its name.
-pub struct Host {
+pub(crate) struct Host {
     pub name: String,
     pub namespace: Netns,
 }
 
 impl Host {
-    pub fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         let name = unique(name);
         let namespace = Netns::open_or_create(&name).unwrap();
         ip(&format!("-n {name} link set lo up"));
         Host { name, namespace }
     }
 
-    pub fn ip(&self, arguments: &str) {
+    pub(crate) fn ip(&self, arguments: &str) {
         ip(&format!("-n {} {arguments}", self.name));
     }
 
@@ -46,7 +46,7 @@ impl Host {
     }
 
     /// Starts a command inside, and waits until its output contains `ready`.
-    pub async fn start(&self, program: &str, ready: &str) -> Child {
+    pub(crate) async fn start(&self, program: &str, ready: &str) -> Child {
         let mut child = self.command(program).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let wait_ready = async { while !lines.next_line().await.unwrap().expect("it has ended").contains(ready) {} };
@@ -57,14 +57,14 @@ impl Host {
     }
 
     /// Starts an iperf3 server for one client, once an earlier server has released the port.
-    pub async fn iperf_server(&self) -> Child {
+    pub(crate) async fn iperf_server(&self) -> Child {
         let released = async { while !self.run("ss -Hltn sport = :5201").await.is_empty() {} };
         tokio::time::timeout(testing::deadline(), released).await.expect("an earlier server keeps the port");
         self.start("iperf3 --server --one-off --forceflush", "Server listening").await
     }
 
     /// Runs a command inside; returns whether it succeeded, and its output.
-    pub async fn try_run(&self, program: &str) -> (bool, String) {
+    pub(crate) async fn try_run(&self, program: &str) -> (bool, String) {
         let output = tokio::time::timeout(testing::deadline(), self.command(program).output())
             .await
             .expect("it does not end")
@@ -73,7 +73,7 @@ impl Host {
     }
 
     /// Runs a command inside and returns its output.
-    pub async fn run(&self, program: &str) -> String {
+    pub(crate) async fn run(&self, program: &str) -> String {
         let (succeeded, text) = self.try_run(program).await;
         assert!(succeeded, "{program}: {text}");
         text

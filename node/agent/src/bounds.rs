@@ -25,7 +25,7 @@ const REMEASURE_INTERVAL: Duration = Duration::from_secs(120);
 const COOLDOWN_FACTOR: u32 = 20;
 
 /// Logs and returns the event for a machine stopped over a limit.
-pub fn over_limit_event(cluster: &Cluster, machine: MachineId, reason: &str) -> NewEvent {
+pub(crate) fn over_limit_event(cluster: &Cluster, machine: MachineId, reason: &str) -> NewEvent {
     let names = cluster
         .ledger()
         .read(|state| state.machines.get(&machine).map(|it| (it.name.to_string(), it.tenant.to_string())));
@@ -37,7 +37,7 @@ pub fn over_limit_event(cluster: &Cluster, machine: MachineId, reason: &str) -> 
 }
 
 /// With a reason, has the reconciler keep a machine down and records an event. With `None`, lets it start again.
-pub fn set_blocked(agent: &Agent, machine: MachineId, reason: Option<String>) {
+pub(crate) fn set_blocked(agent: &Agent, machine: MachineId, reason: Option<String>) {
     reason
         .iter()
         .for_each(|reason| _ = agent.cluster.events().record(over_limit_event(&agent.cluster, machine, reason)));
@@ -100,7 +100,7 @@ fn enforce_budgets(agent: &Agent) {
 }
 
 /// Watches the disks and the budgets of machines until the node stops.
-pub async fn run(agent: Arc<Agent>) {
+pub(crate) async fn run(agent: Arc<Agent>) {
     let (mut measurements, mut consumed, mut free) = (BTreeMap::<MachineId, DiskMeasurement>::new(), 0, 0);
     while pause(&agent.cluster, POLL_INTERVAL).await {
         enforce_budgets(&agent);

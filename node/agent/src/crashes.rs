@@ -30,7 +30,7 @@ const LAST_LINE_CHARS: usize = 200;
 
 /// Crashes to be reported by one event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Crash {
+pub(crate) struct Crash {
     pub machine: MachineId,
     /// Number of crashes since the last event.
     pub count: u32,
@@ -51,7 +51,7 @@ struct CrashRecord {
 }
 
 #[derive(Debug, Default)]
-pub struct CrashTracker {
+pub(crate) struct CrashTracker {
     records: BTreeMap<MachineId, CrashRecord>,
     /// Set after the first check: crashes from before the daemon's start are not reported.
     initialized: bool,
@@ -72,7 +72,7 @@ pub fn exit_reason(status: &MachineStatus) -> String {
 
 impl CrashTracker {
     /// Returns the crashes to report at `now`, given all of this node's machines.
-    pub fn observe(&mut self, now: Duration, observed: &[Observed]) -> Vec<Crash> {
+    pub(crate) fn observe(&mut self, now: Duration, observed: &[Observed]) -> Vec<Crash> {
         let initialized = std::mem::replace(&mut self.initialized, true);
         let ids: BTreeSet<MachineId> = observed.iter().map(|machine| machine.id).collect();
         self.records.retain(|id, _| ids.contains(id));
@@ -111,7 +111,7 @@ impl CrashRecord {
 }
 
 /// Records events until the node stops.
-pub async fn watch(cluster: Cluster, runtime: Arc<dyn Runtime>, events: Events) {
+pub(crate) async fn watch(cluster: Cluster, runtime: Arc<dyn Runtime>, events: Events) {
     let (mut machines, mut crashes) = (runtime.watch(), CrashTracker::default());
     loop {
         if let Ok(observed) = runtime.list().await {

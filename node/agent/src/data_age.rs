@@ -13,9 +13,9 @@ use smartnode_cluster::{Starting, rpc, started};
 use crate::agent::Agent;
 
 /// Requests [`DataAgesV1`] from a node.
-pub const DATA_AGES: Kind = 394;
+pub(crate) const DATA_AGES: Kind = 394;
 /// The feature level at which all nodes serve [`DATA_AGES`].
-pub const DATA_AGES_LEVEL: u32 = 5;
+pub(crate) const DATA_AGES_LEVEL: u32 = 5;
 
 /// The response to [`DATA_AGES`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct DataAgesV1 {
 records!(DataAgesV1 = (635, 1));
 
 /// Serves [`DATA_AGES`].
-pub fn register(router: &mut Router, starting: &Starting<Agent>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Agent>) {
     let starting = starting.clone();
     router.on(DATA_AGES, move |peer, _| serve(starting.clone(), peer));
 }
@@ -52,7 +52,7 @@ async fn local(agent: &Agent) -> Result<DataAgesV1, Refusal> {
 ///
 /// # Errors
 /// If the node does not respond, or cannot read its disk.
-pub async fn fetch(agent: &Agent, node: NodeId) -> Result<DataAgesV1, Refusal> {
+pub(crate) async fn fetch(agent: &Agent, node: NodeId) -> Result<DataAgesV1, Refusal> {
     if node == agent.cluster.me() {
         return local(agent).await;
     }

@@ -34,7 +34,7 @@ fn describe_free(disk: DiskSpace) -> String {
 }
 
 /// Checks the disk until the node stops.
-pub async fn run(agent: Arc<Agent>) {
+pub(crate) async fn run(agent: Arc<Agent>) {
     let (monitor, mut retry_at) = (DiskMonitor { agent }, None);
     loop {
         if let Some(disk) = monitor.agent.host.disk() {

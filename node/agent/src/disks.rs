@@ -21,11 +21,11 @@ use crate::agent::Agent;
 use crate::garbage_collection::driver::quarantine_time;
 
 /// Lists a node's quarantined disks.
-pub const DISKS: Kind = 310;
+pub(crate) const DISKS: Kind = 310;
 /// Restores a quarantined disk to a machine on the same node.
-pub const RESTORE: Kind = 311;
+pub(crate) const RESTORE: Kind = 311;
 /// Deletes a quarantined disk.
-pub const DELETE: Kind = 312;
+pub(crate) const DELETE: Kind = 312;
 
 /// Stop grace period of a machine whose disk is swapped.
 const GRACE: Duration = Duration::from_secs(10);
@@ -54,7 +54,7 @@ pub struct DeleteRequestV1 {
 records!(DisksV1 = (380, 1), RestoreRequestV1 = (381, 1), DeleteRequestV1 = (382, 1));
 
 /// Registers the disk RPC handlers.
-pub fn register(router: &mut Router, starting: &Starting<Agent>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Agent>) {
     let handle = starting.clone();
     router.on(DISKS, move |peer, _| serve_list(handle.clone(), peer));
     let handle = starting.clone();
@@ -87,7 +87,7 @@ async fn serve_delete(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> R
 ///
 /// # Errors
 /// On failure the machine keeps its current disk, but may have moved to the other node.
-pub async fn restore(
+pub(crate) async fn restore(
     agent: &Arc<Agent>,
     actor: Actor,
     record: &MachineRecord,

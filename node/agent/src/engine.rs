@@ -17,7 +17,7 @@ type LazyImage = Arc<OnceCell<(EngineImage, String)>>;
 
 /// The engine images, shared between clones.
 #[derive(Debug, Clone, Default)]
-pub struct Engine {
+pub(crate) struct Engine {
     app_image: LazyImage,
     /// Also contains QEMU.
     vm_image: LazyImage,
@@ -25,12 +25,12 @@ pub struct Engine {
 
 impl Engine {
     /// Digests of the images packed so far.
-    pub fn digests(&self) -> impl Iterator<Item = Digest> {
+    pub(crate) fn digests(&self) -> impl Iterator<Item = Digest> {
         [&self.app_image, &self.vm_image].into_iter().filter_map(|packed| packed.get().map(|(image, _)| image.digest))
     }
 
     /// Sets the engine image and entry point for a VM or an app that uses the engine.
-    pub async fn apply(
+    pub(crate) async fn apply(
         &self,
         images: &dyn Images,
         host: &dyn Host,

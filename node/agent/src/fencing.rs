@@ -62,7 +62,7 @@ fn decide(machines: &[Observed], now: Duration) -> FencePlan {
 }
 
 /// Runs until the future is dropped.
-pub async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
+pub(crate) async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
     let mut changed = runtime.watch();
     loop {
         let next = match runtime.list().await {
@@ -88,7 +88,7 @@ pub async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
 }
 
 /// Freezes exclusive machines whenever this node learns that it was declared dead. Returns on shutdown.
-pub async fn freeze_on_revival(cluster: Cluster, lease: Lease) {
+pub(crate) async fn freeze_on_revival(cluster: Cluster, lease: Lease) {
     let mut revivals = cluster.membership().rejoins();
     loop {
         tokio::select! {

@@ -157,7 +157,7 @@ pub fn configure_monitor(launch: &mut Launch, record: &MachineRecord, plan: &Pla
 }
 
 /// Rewrites the launch to run the monitor if the machine is a VM.
-pub async fn adapt_launch(agent: &Agent, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
+pub(crate) async fn adapt_launch(agent: &Agent, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
     if record.spec.options.is_vm() {
         let plan = agent.guest_plan(record, launch).await?;
         configure_monitor(launch, record, &plan);

@@ -13,7 +13,7 @@ use smartnode_runtime::Launch;
 use smartnode_storage::volumes::AttachedVolume;
 
 /// Failure code of an action that outlives the node's other components: the machine is not at fault.
-pub const STOPPING: &str = "agent-stopping";
+pub(crate) const STOPPING: &str = "agent-stopping";
 
 /// The references are weak because the implementations hold the agent.
 pub struct AgentHooks {

@@ -26,7 +26,7 @@ const HEADROOM_DIVISOR: u64 = 16;
 
 /// Tracks the CPU usage of restricted tenants.
 #[derive(Debug, Default)]
-pub struct Borrowers {
+pub(crate) struct Borrowers {
     previous: Option<(Instant, Pool)>,
     /// The lowered weight, and when a tenant was last above its guarantee.
     lowered: Option<(u64, Instant)>,
@@ -35,7 +35,7 @@ pub struct Borrowers {
 
 impl Borrowers {
     /// Records the current counters and returns the CPU weight to apply, if lowered.
-    pub fn observe(&mut self, now: Instant, pool: &Pool) -> Option<u64> {
+    pub(crate) fn observe(&mut self, now: Instant, pool: &Pool) -> Option<u64> {
         let (then, before) = self.previous.replace((now, pool.clone()))?;
         let millis = |micros: u64| micros / ((now - then).as_millis() as u64).max(1);
         let excess = |(tenant, cpu): (&Name, &CpuUse)| {
@@ -62,7 +62,7 @@ impl Borrowers {
 }
 
 #[derive(Debug)]
-pub struct MachineMemory {
+pub(crate) struct MachineMemory {
     /// The tenant whose share the machine uses, if restricted.
     pub tenant: Option<Name>,
     pub guaranteed_bytes: u64,
@@ -70,7 +70,7 @@ pub struct MachineMemory {
 }
 
 /// Each restricted tenant's memory cap out of `offered` bytes. Never below its guarantee.
-pub fn memory_caps(machines: &[MachineMemory], offered: u64) -> BTreeMap<Name, u64> {
+pub(crate) fn memory_caps(machines: &[MachineMemory], offered: u64) -> BTreeMap<Name, u64> {
     let (mut all, mut tenants) = ([0; 2], BTreeMap::<&Name, [u64; 2]>::new());
     for machine in machines {
         for [guaranteed, used] in

@@ -141,7 +141,7 @@ impl Drop for MachineGuard {
 
 /// The outcome of a ledger write, as far as its response shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteOutcome {
+pub(crate) enum WriteOutcome {
     /// A ledger replica of this index shows the outcome.
     Committed(u64),
     /// It was not committed, and will not be.
@@ -153,7 +153,7 @@ pub enum WriteOutcome {
 }
 
 /// `in_doubt` means that the same write was proposed before with an unknown outcome.
-pub fn classify(result: &Result<Applied, LedgerError>, in_doubt: bool) -> WriteOutcome {
+pub(crate) fn classify(result: &Result<Applied, LedgerError>, in_doubt: bool) -> WriteOutcome {
     match result {
         Ok(applied) => WriteOutcome::Committed(applied.index),
         Err(LedgerError::Timeout { .. } | LedgerError::NoQuorum { sent: true, .. }) => WriteOutcome::Unknown,

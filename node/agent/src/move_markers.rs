@@ -14,7 +14,7 @@ use fabric::wire::{self, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of concurrent moves per node. Each has an entry in the file.
-pub const MARKERS_MAX: usize = 256;
+pub(crate) const MARKERS_MAX: usize = 256;
 /// The source's markers.
 pub const MOVES_OUT_FILE: &str = "moves-out";
 /// The destination's markers.

@@ -86,7 +86,7 @@ fn extras_for(cluster: &Cluster, machines: &[MachineId]) -> StatusExtras {
 }
 
 /// Statuses of local machines, with the requested extras. Unknown machines are omitted.
-pub async fn statuses(agent: &Agent, machines: &[MachineId], extras: &StatusExtras) -> Vec<MachineStatus> {
+pub(crate) async fn statuses(agent: &Agent, machines: &[MachineId], extras: &StatusExtras) -> Vec<MachineStatus> {
     let mut result = Vec::with_capacity(machines.len());
     let mut readings = scrape::readings(agent, &extras.metrics);
     let explainer = Explainer::new(agent);

@@ -32,7 +32,7 @@ const SCORE_TOP_BORROWER: u32 = 1_000;
 const BLOCK_DURATION: Duration = Duration::from_secs(60);
 
 /// Enforces the caps until shutdown.
-pub async fn run(agent: Arc<Agent>) {
+pub(crate) async fn run(agent: Arc<Agent>) {
     let (offered, mut changes) = (agent.offered.memory_bytes, agent.runtime.watch());
     let (mut applied, mut blocked, mut was_short) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
     let (mut borrowers, mut loans, mut lent_at) = (Borrowers::default(), BurstLimits::default(), Instant::now());

@@ -58,7 +58,7 @@ impl Agent {
 }
 
 /// Resolves [`EXPOSED`] to the port that a local machine's image exposes.
-pub async fn resolve_port(agent: &Agent, machine: MachineId, port: u16) -> Result<u16, Refusal> {
+pub(crate) async fn resolve_port(agent: &Agent, machine: MachineId, port: u16) -> Result<u16, Refusal> {
     if port != EXPOSED {
         return Ok(port);
     }
@@ -68,7 +68,7 @@ pub async fn resolve_port(agent: &Agent, machine: MachineId, port: u16) -> Resul
 }
 
 /// Whether one of the machine's domains routes to this port, in which case any node's ingress may connect to it.
-pub fn is_routed(machine: &MachineRecord, port: u16) -> bool {
+pub(crate) fn is_routed(machine: &MachineRecord, port: u16) -> bool {
     let mut domains = machine.spec.options.domains.iter().filter_map(|text| Domain::parse(text));
     domains.any(|domain| domain.port.unwrap_or(EXPOSED) == port)
 }

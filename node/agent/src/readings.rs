@@ -3,7 +3,7 @@
 //! A request never waits for a machine: it gets the cached readings and triggers a refresh of stale ones.
 
 mod samples;
-pub mod scrape;
+pub(crate) mod scrape;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -22,7 +22,7 @@ type Reading = Result<u64, ReadingError>;
 type Key = (MachineId, Metric);
 
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum ReadingError {
+pub(crate) enum ReadingError {
     #[error("it is being read")]
     Pending,
     #[error("no answer within {}", human::duration(METRICS_TIMEOUT))]
@@ -33,7 +33,7 @@ pub enum ReadingError {
 
 /// The last readings. Clones share them.
 #[derive(Clone, Default)]
-pub struct Readings(Arc<Mutex<State>>);
+pub(crate) struct Readings(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -51,7 +51,11 @@ struct LastReading {
 
 impl Readings {
     /// The last readings of these metrics. Those that are due are read again with `read`.
-    pub fn get<R>(&self, metrics: &Metrics, read: impl Fn(MachineId, Metric) -> R) -> BTreeMap<MachineId, Reading>
+    pub(crate) fn get<R>(
+        &self,
+        metrics: &Metrics,
+        read: impl Fn(MachineId, Metric) -> R,
+    ) -> BTreeMap<MachineId, Reading>
     where
         R: Future<Output = Reading> + Send + 'static,
     {

@@ -21,7 +21,7 @@ use crate::observed::statuses;
 use crate::ports;
 
 /// Serves streams into machines.
-pub fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
+pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     let handle = starting.clone();
     streams.on(EXEC, move |request| exec(handle.clone(), request));
     let handle = starting.clone();
@@ -33,7 +33,7 @@ pub fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
 }
 
 /// Serves [`STATUS`].
-pub async fn status(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn status(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let agent = started(&starting)?;
     let (machines, mut extras) = status_details::decode_request(&body)
         .map_err(|error| Refusal::new("garbled", error.to_string()).hint("do all nodes run one version?"))?;

@@ -17,7 +17,7 @@ enum Group {
 }
 
 /// The recent anonymous requests of all clients.
-pub struct AnonymousRate(RateLimiter<(Option<IpAddr>, Group)>);
+pub(crate) struct AnonymousRate(RateLimiter<(Option<IpAddr>, Group)>);
 
 impl Default for AnonymousRate {
     fn default() -> Self {
@@ -27,7 +27,7 @@ impl Default for AnonymousRate {
 
 impl AnonymousRate {
     /// Delays a request that exceeds the rate, or refuses it if too many are waiting. Unix socket clients have no address.
-    pub async fn admit(&self, client: Option<IpAddr>, path: &str) -> Result<(), Failure> {
+    pub(crate) async fn admit(&self, client: Option<IpAddr>, path: &str) -> Result<(), Failure> {
         let (group, per_second) = match path {
             "/healthz" | "/readyz" => (Group::Probe, API_OPEN_READS_PER_SECOND),
             _ if path.starts_with("/v1/") => (Group::Login, API_LOGINS_PER_SECOND),

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::limits::{API_AUTH_FAILURE_ADDRESSES_MAX, API_AUTH_FAILURE_WINDOW, API_AUTH_FAILURES_MAX};
 
 /// The key by which a client is counted. An IPv6 host may use any address in its /64.
-pub fn client_key(address: IpAddr) -> IpAddr {
+pub(crate) fn client_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
@@ -18,11 +18,11 @@ pub fn client_key(address: IpAddr) -> IpAddr {
 
 /// Recent invalid tokens per address.
 #[derive(Debug, Default)]
-pub struct FailedAttempts(BTreeMap<IpAddr, (Instant, u32)>);
+pub(crate) struct FailedAttempts(BTreeMap<IpAddr, (Instant, u32)>);
 
 impl FailedAttempts {
     /// Records an invalid token and returns the address's count in the current period.
-    pub fn count(&mut self, from: IpAddr, now: Instant) -> u32 {
+    pub(crate) fn count(&mut self, from: IpAddr, now: Instant) -> u32 {
         let is_recent = |since: Instant| now.saturating_duration_since(since) < API_AUTH_FAILURE_WINDOW;
         if self.0.len() >= API_AUTH_FAILURE_ADDRESSES_MAX {
             self.0.retain(|_, (since, _)| is_recent(*since));
@@ -40,7 +40,7 @@ impl FailedAttempts {
         *count
     }
 
-    pub fn exceeds_limit(count: u32) -> bool {
+    pub(crate) fn exceeds_limit(count: u32) -> bool {
         count > API_AUTH_FAILURES_MAX
     }
 }

@@ -14,7 +14,7 @@ const PATH_BYTES_MAX: usize = 200;
 const METHOD_BYTES_MAX: usize = 16;
 
 /// The parts of a request that are needed after its handler has consumed it.
-pub struct RequestTrace {
+pub(crate) struct RequestTrace {
     method: Method,
     uri: Uri,
     /// Set once the request is authenticated.
@@ -22,12 +22,12 @@ pub struct RequestTrace {
 }
 
 impl RequestTrace {
-    pub fn of(request: &Request<Incoming>) -> Self {
+    pub(crate) fn of(request: &Request<Incoming>) -> Self {
         RequestTrace { method: request.method().clone(), uri: request.uri().clone(), caller: None }
     }
 
     /// Records the request if the response denies it. `from` describes the client.
-    pub fn finish(self, backends: &Backends, response: &Response<Body>, from: &dyn Fn() -> String) {
+    pub(crate) fn finish(self, backends: &Backends, response: &Response<Body>, from: &dyn Fn() -> String) {
         let status = response.status();
         if !status.is_client_error() {
             return;

@@ -33,7 +33,7 @@ const PROBLEMS: [(&str, &str, &str); 7] = [
 ];
 
 /// The OpenAPI 3.1 document, generated from the code.
-pub fn openapi() -> &'static Value {
+pub(crate) fn openapi() -> &'static Value {
     static DOCUMENT: OnceLock<Value> = OnceLock::new();
     DOCUMENT.get_or_init(|| complete(&base_document()))
 }

@@ -30,7 +30,7 @@ use crate::respond::{ApiError, ApiResult};
 use crate::shared::Shared;
 
 /// Query parameters in the order of the URL.
-pub struct Params(Vec<(String, String)>);
+pub(crate) struct Params(Vec<(String, String)>);
 
 impl Params {
     fn of(parts: &Parts) -> Result<Self, Failure> {
@@ -63,12 +63,12 @@ impl Params {
     }
 
     /// Parses the value of `key`. `rule` describes the valid values for the error message.
-    pub fn get<T: FromStr>(&self, key: &str, rule: &str) -> Result<Option<T>, Failure> {
+    pub(crate) fn get<T: FromStr>(&self, key: &str, rule: &str) -> Result<Option<T>, Failure> {
         self.text(key).map(|text| text.parse().map_err(|_| Failure::invalid(key, text, rule))).transpose()
     }
 
     /// Parses a boolean, or returns `default` if absent. Case-insensitive, since Python clients send `True`.
-    pub fn flag(&self, key: &str, default: bool) -> Result<bool, Failure> {
+    pub(crate) fn flag(&self, key: &str, default: bool) -> Result<bool, Failure> {
         match self.text(key) {
             Some(text) if text.eq_ignore_ascii_case("true") => Ok(true),
             Some(text) if text.eq_ignore_ascii_case("false") => Ok(false),
@@ -100,7 +100,7 @@ fn caller(parts: &Parts) -> Result<Caller, Failure> {
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub struct ReadParams {
+pub(crate) struct ReadParams {
     /// `linearizable`: the response reflects every write acknowledged before this request.
     consistency: Option<String>,
 }
@@ -142,7 +142,7 @@ struct WriteHeaders {
 /// Write options.
 #[cfg(test)]
 #[derive(Debug)]
-pub struct WriteParams;
+pub(crate) struct WriteParams;
 
 #[cfg(test)]
 impl IntoParams for WriteParams {
@@ -197,7 +197,7 @@ impl FromRequestParts<Shared> for Write {
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub struct ListParams {
+pub(crate) struct ListParams {
     /// At most this many items, 1 to 1000.
     limit: Option<u32>,
     /// The `next_cursor` of the previous page.
@@ -257,7 +257,7 @@ fn label(text: &str) -> (String, Option<String>) {
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub struct WaitParams {
+pub(crate) struct WaitParams {
     /// The state to wait for: `running`, `ready` (stays up or passes its health check), `stopped` or `gone` for
     /// machines, `done` for operations.
     wait: Option<String>,
@@ -270,14 +270,14 @@ pub struct WaitParams {
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub struct DeployTimeoutParams {
+pub(crate) struct DeployTimeoutParams {
     /// Maximum wait for each service, up to a day. Default: 60000.
     timeout_ms: Option<u64>,
 }
 
 impl Params {
     /// How long an operation waits for each service.
-    pub fn deploy_timeout(&self) -> Result<Duration, Failure> {
+    pub(crate) fn deploy_timeout(&self) -> Result<Duration, Failure> {
         let requested = self.get("timeout_ms", "milliseconds")?;
         Ok(requested
             .map_or(crate::limits::DEPLOY_TIMEOUT, Duration::from_millis)
@@ -285,13 +285,13 @@ impl Params {
     }
 
     /// The long-polling timeout.
-    pub fn wait_timeout(&self) -> Result<Duration, Failure> {
+    pub(crate) fn wait_timeout(&self) -> Result<Duration, Failure> {
         let requested = self.get("timeout_ms", "milliseconds")?.map_or(API_WAIT_MAX, Duration::from_millis);
         Ok(requested.min(API_WAIT_MAX))
     }
 }
 
-pub struct PathParams<T>(pub T);
+pub(crate) struct PathParams<T>(pub T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
     type Rejection = ApiError;
@@ -304,7 +304,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathPar
 }
 
 /// The JSON body; an empty one counts as `{}`.
-pub struct JsonBody<T>(pub T);
+pub(crate) struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
@@ -314,7 +314,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
 }
 
 /// Like [`JsonBody`], with higher limits for bodies that contain files.
-pub struct BulkBody<T>(pub T);
+pub(crate) struct BulkBody<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for BulkBody<T> {
     type Rejection = ApiError;
@@ -329,7 +329,7 @@ async fn read_body(request: Request<Body>, bytes_max: usize) -> Result<Bytes, Fa
 }
 
 /// Parses a JSON body, unless that would take too much memory. See [`json::check_memory`].
-pub fn parse_body<T: DeserializeOwned>(body: &[u8], allowance_bytes: usize) -> Result<T, Failure> {
+pub(crate) fn parse_body<T: DeserializeOwned>(body: &[u8], allowance_bytes: usize) -> Result<T, Failure> {
     json::check_memory(body, allowance_bytes).map_err(too_many_values)?;
     read(if body.is_empty() { b"{}" } else { body }).map_err(|error| invalid_json(&error))
 }
@@ -348,12 +348,12 @@ fn read<T: DeserializeOwned>(text: &[u8]) -> Result<T, serde_json::Error> {
 }
 
 /// The failure for a body of unknown size that exceeds its limit.
-pub fn too_large(bytes_max: usize) -> Failure {
+pub(crate) fn too_large(bytes_max: usize) -> Failure {
     body_too_large(&format!("more than {bytes_max}"), bytes_max)
 }
 
 /// The failure for a body of `size` bytes that exceeds its limit.
-pub fn body_too_large(size: &str, bytes_max: usize) -> Failure {
+pub(crate) fn body_too_large(size: &str, bytes_max: usize) -> Failure {
     let limit = fabric::human::bytes(bytes_max as u64);
     Failure::new("too-large", format!("the body has {size} bytes; the limit is {bytes_max} bytes ({limit})"))
         .hint("send a smaller request")
@@ -363,7 +363,7 @@ pub fn body_too_large(size: &str, bytes_max: usize) -> Failure {
 const MESSAGE_BYTES_MAX: usize = 300;
 
 /// The failure for JSON that does not fit its type. serde names the field only within its message.
-pub fn invalid_json(error: &serde_json::Error) -> Failure {
+pub(crate) fn invalid_json(error: &serde_json::Error) -> Failure {
     let mut message = truncated_message(error);
     let field = message.split('`').nth(1).unwrap_or("").to_owned();
     // A list of all fields of a machine would fill a screen.

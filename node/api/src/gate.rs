@@ -37,9 +37,9 @@ use crate::limits::*;
 use crate::respond::{ApiError, PROBLEM_JSON};
 
 /// Paths that need no token.
-pub const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
+pub(crate) const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
 /// Path of the OpenAPI document, which is the same for all callers.
-pub const OPENAPI_PATH: &str = "/v1/openapi.json";
+pub(crate) const OPENAPI_PATH: &str = "/v1/openapi.json";
 
 /// Serves a web console file, given the request's path and headers. Returns `None` for other paths.
 pub type PageHandler = fn(&str, &HeaderMap) -> Option<Response<Body>>;
@@ -99,7 +99,7 @@ impl RequestKind {
 
 /// The listener that a connection came through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
+pub(crate) enum Transport {
     /// The unix socket, with the peer's uid by `SO_PEERCRED`.
     Unix { uid: u32 },
     /// The TCP port, with the client's address.
@@ -124,7 +124,7 @@ impl Transport {
 }
 
 /// State that all connections of a port share.
-pub struct Gate {
+pub(crate) struct Gate {
     pub router: Router,
     pub backends: Arc<Backends>,
     /// Host names, besides loopback, by which browsers may reach the TCP port.
@@ -356,7 +356,7 @@ impl Gate {
         }
     }
 
-    pub async fn serve(&self, transport: Transport, request: Request<Incoming>) -> Response<Body> {
+    pub(crate) async fn serve(&self, transport: Transport, request: Request<Incoming>) -> Response<Body> {
         let mut trace = RequestTrace::of(&request);
         let mut response = self
             .handle(transport, request, &mut trace)
@@ -391,7 +391,11 @@ fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
 }
 
 /// Removes from a JSON response the data that the caller may not read.
-pub async fn redact_response(auth: &dyn AuthBackend, caller: &Caller, response: Response<Body>) -> Response<Body> {
+pub(crate) async fn redact_response(
+    auth: &dyn AuthBackend,
+    caller: &Caller,
+    response: Response<Body>,
+) -> Response<Body> {
     let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if kind != b"application/json" && kind != PROBLEM_JSON.as_bytes() {
         return response;
@@ -409,7 +413,7 @@ pub async fn redact_response(auth: &dyn AuthBackend, caller: &Caller, response: 
 }
 
 /// Reads the whole body, enforcing the size limit and the timeout.
-pub async fn read_body(mut body: Incoming, bytes_max: usize, timeout: Duration) -> Result<Bytes, Failure> {
+pub(crate) async fn read_body(mut body: Incoming, bytes_max: usize, timeout: Duration) -> Result<Bytes, Failure> {
     let announced = body.size_hint().lower();
     if announced > bytes_max as u64 {
         return Err(body_too_large(&announced.to_string(), bytes_max));

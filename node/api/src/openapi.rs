@@ -7,7 +7,7 @@ use axum::http::Method;
 use serde::Deserialize;
 
 /// The checked-in OpenAPI document. Its generator is slow to compile, so only a test runs it and compares the result.
-pub fn openapi_json() -> String {
+pub(crate) fn openapi_json() -> String {
     let compressed: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openapi.json.gz"));
     std::io::read_to_string(flate2::bufread::GzDecoder::new(compressed)).expect("the build script compressed text")
 }
@@ -33,7 +33,7 @@ struct Parameter {
 }
 
 /// Names of the query parameters that a route accepts. `path` is the route template, such as `/v1/nodes/{node}`.
-pub fn query_parameters(method: &Method, path: &str) -> Vec<&'static str> {
+pub(crate) fn query_parameters(method: &Method, path: &str) -> Vec<&'static str> {
     static PARSED: LazyLock<Document> =
         LazyLock::new(|| serde_json::from_str(&openapi_json()).expect("a test validates the OpenAPI document"));
     let method = if *method == Method::HEAD { "get".to_owned() } else { method.as_str().to_lowercase() };

@@ -10,13 +10,13 @@ use super::failure::{Class, Failure};
 use super::types::{Operation, Problem};
 
 /// The content type of a problem.
-pub const PROBLEM_JSON: &str = "application/problem+json";
+pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 
 /// A response extension with the code of a failure, for the audit of denied requests.
 #[derive(Clone)]
-pub struct ErrorCode(pub String);
+pub(crate) struct ErrorCode(pub String);
 
-pub type ApiResult<T> = Result<T, ApiError>;
+pub(crate) type ApiResult<T> = Result<T, ApiError>;
 
 /// A failure as an HTTP response.
 pub struct ApiError(pub Failure);
@@ -47,19 +47,19 @@ impl IntoResponse for ApiError {
 }
 
 /// JSON with the revision of its object as ETag.
-pub struct Tagged<T> {
+pub(crate) struct Tagged<T> {
     pub status: StatusCode,
     pub revision: u64,
     pub body: T,
 }
 
 impl<T> Tagged<T> {
-    pub fn ok(revision: u64, body: T) -> Self {
+    pub(crate) fn ok(revision: u64, body: T) -> Self {
         Tagged { status: StatusCode::OK, revision, body }
     }
 
     /// 201, or 200 when it was a dry run.
-    pub fn created(dry_run: bool, revision: u64, body: T) -> Self {
+    pub(crate) fn created(dry_run: bool, revision: u64, body: T) -> Self {
         Tagged { status: if dry_run { StatusCode::OK } else { StatusCode::CREATED }, revision, body }
     }
 }
@@ -75,7 +75,7 @@ impl<T: Serialize> IntoResponse for Tagged<T> {
 }
 
 /// A 202 response with the operation and its URL in `Location`.
-pub struct Accepted(pub Operation);
+pub(crate) struct Accepted(pub Operation);
 
 impl IntoResponse for Accepted {
     fn into_response(self) -> Response {
@@ -89,7 +89,7 @@ impl IntoResponse for Accepted {
 }
 
 /// The plan of a dry run, or the operation that applies it.
-pub struct Deployed(pub DeployOutcome);
+pub(crate) struct Deployed(pub DeployOutcome);
 
 impl IntoResponse for Deployed {
     fn into_response(self) -> Response {

@@ -4,7 +4,7 @@
 //!
 //! Other tenants' resources are reported as not found.
 
-pub mod roles;
+pub(crate) mod roles;
 mod table;
 
 use fabric::model::{MachineOptions, Name};
@@ -37,7 +37,7 @@ const SERVICE_SCOPED_FIELDS: [&str; 18] = [
     "workdir",
 ];
 
-pub fn require_operator(caller: &Caller) -> Result<(), Failure> {
+pub(crate) fn require_operator(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator => Ok(()),
         _ => Err(Failure::denied(format!("{} is not an operator", caller.subject)).hint(OPERATOR_HINT)),
@@ -46,7 +46,11 @@ pub fn require_operator(caller: &Caller) -> Result<(), Failure> {
 
 /// Only operators may grant capabilities and devices, which reach beyond a machine's namespaces. Other callers may keep
 /// those that the machine already has.
-pub fn check_privileges(caller: &Caller, current: &MachineOptions, desired: &MachineOptions) -> Result<(), Failure> {
+pub(crate) fn check_privileges(
+    caller: &Caller,
+    current: &MachineOptions,
+    desired: &MachineOptions,
+) -> Result<(), Failure> {
     let is_new = (&current.cap_add, &current.devices) != (&desired.cap_add, &desired.devices);
     if caller.rights == Rights::Operator || !is_new || !desired.is_privileged() {
         return Ok(());
@@ -56,7 +60,7 @@ pub fn check_privileges(caller: &Caller, current: &MachineOptions, desired: &Mac
 }
 
 /// Only operators and root on any node may choose a node. Tenants must not learn which nodes exist.
-pub fn check_node_choice(caller: &Caller, is_named: bool) -> Result<(), Failure> {
+pub(crate) fn check_node_choice(caller: &Caller, is_named: bool) -> Result<(), Failure> {
     if !is_named || !matches!(caller.rights, Rights::Tenant(_)) {
         return Ok(());
     }
@@ -64,7 +68,7 @@ pub fn check_node_choice(caller: &Caller, is_named: bool) -> Result<(), Failure>
 }
 
 /// Allows operators and root on any node.
-pub fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
+pub(crate) fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator | Rights::Node(_) => Ok(()),
         Rights::Tenant(_) => {
@@ -74,12 +78,12 @@ pub fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
 }
 
 /// Only operators and local root may control this daemon.
-pub fn check_daemon_access(caller: &Caller) -> Result<(), Failure> {
+pub(crate) fn check_daemon_access(caller: &Caller) -> Result<(), Failure> {
     check_cluster_read(caller)
 }
 
 /// Only operators and root on `node` may modify that node.
-pub async fn check_node_write(cluster: &dyn ClusterBackend, caller: &Caller, node: &str) -> Result<(), Failure> {
+pub(crate) async fn check_node_write(cluster: &dyn ClusterBackend, caller: &Caller, node: &str) -> Result<(), Failure> {
     let Rights::Node(own) = caller.rights else { return require_operator(caller) };
     let read = Read { caller: caller.clone(), linearizable: false };
     if cluster.node(&read, node).await?.item.record.id == own {
@@ -89,7 +93,7 @@ pub async fn check_node_write(cluster: &dyn ClusterBackend, caller: &Caller, nod
 }
 
 /// Allows operators and tokens of any tenant, but not root on a worker.
-pub fn check_any_tenant(caller: &Caller) -> Result<(), Failure> {
+pub(crate) fn check_any_tenant(caller: &Caller) -> Result<(), Failure> {
     if matches!(caller.rights, Rights::Tenant(_)) { Ok(()) } else { require_operator(caller) }
 }
 
@@ -97,7 +101,7 @@ pub fn check_any_tenant(caller: &Caller) -> Result<(), Failure> {
 ///
 /// # Errors
 /// `denied` for root on a worker. Other callers get `not-found`, as if the tenant did not exist.
-pub fn check_tenant(auth: &dyn AuthBackend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
+pub(crate) fn check_tenant(auth: &dyn AuthBackend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
     match &caller.rights {
         Rights::Operator => Ok(()),
         Rights::Tenant(root) if root == tenant || auth.is_below(tenant, root) => Ok(()),
@@ -113,7 +117,7 @@ pub fn check_tenant(auth: &dyn AuthBackend, caller: &Caller, tenant: &Name) -> R
 ///
 /// # Errors
 /// `not-found`, as if the resource did not exist.
-pub fn check_resource(
+pub(crate) fn check_resource(
     auth: &dyn AuthBackend,
     caller: &Caller,
     tenant: &Name,
@@ -130,7 +134,10 @@ pub fn check_resource(
 }
 
 /// Restricts a service-scoped token to the fields that affect only its service.
-pub fn check_service_fields<'a>(caller: &Caller, mut changed: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
+pub(crate) fn check_service_fields<'a>(
+    caller: &Caller,
+    mut changed: impl Iterator<Item = &'a String>,
+) -> Result<(), Failure> {
     match changed.find(|field| !caller.services.is_empty() && !SERVICE_SCOPED_FIELDS.contains(&field.as_str())) {
         None => Ok(()),
         Some(field) => {

@@ -34,7 +34,7 @@ async fn no_such_method(request: Request) -> ApiError {
     Failure { class: Class::Method, refusal: Box::new(refusal) }.into()
 }
 
-pub fn router(shared: Shared) -> Router {
+pub(crate) fn router(shared: Shared) -> Router {
     static ROUTES: OnceLock<Router<Shared>> = OnceLock::new();
     let routes = ROUTES.get_or_init(|| {
         table().route(OPENAPI_PATH, get(document)).method_not_allowed_fallback(no_such_method).fallback(no_such_path)

@@ -11,14 +11,14 @@ use super::handlers::{
 
 macro_rules! routes {
     ($($path:literal => $($method:ident($module:ident::$handler:ident)),+;)+) => {
-        pub fn table() -> Router<Shared> {
+        pub(crate) fn table() -> Router<Shared> {
             let routes = [$(($path, MethodRouter::new()$(.$method($module::$handler))+)),+];
             routes.into_iter().fold(Router::new(), |router, (path, methods)| router.route(path, methods))
         }
 
         /// The handlers' OpenAPI annotations. Panics if a method or path differs from the table.
         #[cfg(test)]
-        pub fn annotations() -> utoipa::openapi::OpenApi {
+        pub(crate) fn annotations() -> utoipa::openapi::OpenApi {
             use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
             let routes: &[fn() -> UtoipaMethodRouter<Shared>] = &[$($(|| {
                 let route = utoipa_axum::routes!($module::$handler);

@@ -38,7 +38,7 @@ struct ServiceApi {
 }
 
 /// Serves one connection until it ends.
-pub async fn serve<S>(backends: Arc<Backends>, resolve_token: TokenResolver, stream: S)
+pub(crate) async fn serve<S>(backends: Arc<Backends>, resolve_token: TokenResolver, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use crate::backend::SessionId;
 use crate::limits::{SESSION_CODE_TTL, SESSION_TTL, SESSIONS_MAX};
 
-pub const SESSION_PATH: &str = "/v1/session";
-pub const CODE_PREFIX: &str = "sncode1-";
+pub(crate) const SESSION_PATH: &str = "/v1/session";
+pub(crate) const CODE_PREFIX: &str = "sncode1-";
 /// The header with the key of a session.
 const KEY_HEADER: &str = "smartnode-session";
 const KEY_PREFIX: &str = "key-";
@@ -80,7 +80,7 @@ fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
 }
 
 /// Extracts the session key. For WebSockets it is in the protocol list, the only header that browsers let a page set.
-pub fn extract_key(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn extract_key(headers: &HeaderMap) -> Option<&str> {
     let header = headers.get(KEY_HEADER).or_else(|| headers.get(SEC_WEBSOCKET_PROTOCOL))?;
     header.to_str().ok()?.split(',').map(str::trim).find(|word| word.starts_with(KEY_PREFIX))
 }

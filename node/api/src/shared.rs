@@ -17,10 +17,10 @@ use crate::sessions::Sessions;
 use crate::types::parse_name;
 
 /// The tenant name and resource name from a URL path.
-pub type ResourcePath = (String, String);
+pub(crate) type ResourcePath = (String, String);
 
 /// Error message for long-running work that is aborted because the caller lost access.
-pub const ACCESS_REVOKED: &str = "the token of this request is over, or has another role by now";
+pub(crate) const ACCESS_REVOKED: &str = "the token of this request is over, or has another role by now";
 
 /// One of the limited slots for long-lived streams.
 pub struct StreamSlot {

@@ -15,14 +15,14 @@ use fabric::model::{MachineState, NO_EXECUTABLE};
 
 /// Paces the checks of one request. Create it before the first check, so that no change is missed.
 #[derive(Debug)]
-pub struct Waiter {
+pub(crate) struct Waiter {
     deadline: tokio::time::Instant,
     changes: watch::Receiver<u64>,
 }
 
 impl Waiter {
     /// `timeout` bounds the total wait.
-    pub fn new(backends: &Backends, timeout: Duration) -> Self {
+    pub(crate) fn new(backends: &Backends, timeout: Duration) -> Self {
         let mut changes = backends.changes.clone();
         changes.mark_unchanged();
         Waiter { deadline: tokio::time::Instant::now() + timeout, changes }
@@ -32,7 +32,7 @@ impl Waiter {
     ///
     /// # Errors
     /// `timeout` at the deadline, with `reason` describing the current state.
-    pub async fn wait(&mut self, reason: &str) -> Result<(), Failure> {
+    pub(crate) async fn wait(&mut self, reason: &str) -> Result<(), Failure> {
         let now = tokio::time::Instant::now();
         if now >= self.deadline {
             let hint = "nothing was undone: ask again, or look at the events";
@@ -50,7 +50,7 @@ impl Waiter {
 
 /// The state of a machine that a client waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AwaitedState {
+pub(crate) enum AwaitedState {
     /// The process is running in the current epoch.
     Running,
     /// Running, and stays up or passes its health check.
@@ -78,7 +78,7 @@ impl std::str::FromStr for AwaitedState {
 ///
 /// # Errors
 /// `conflict` if it will not reach that state without intervention.
-pub fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Result<Option<String>, Failure> {
+pub(crate) fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Result<Option<String>, Failure> {
     let view = &current.item;
     let name = &view.record.name;
     let epoch = view.record.placement.map(|placement| placement.epoch);
@@ -148,11 +148,11 @@ pub fn machine_pending(awaited: AwaitedState, current: &One<MachineView>) -> Res
 }
 
 /// Whether a lookup failed because the machine no longer exists.
-pub fn is_gone<T>(result: &Result<T, Failure>) -> bool {
+pub(crate) fn is_gone<T>(result: &Result<T, Failure>) -> bool {
     matches!(result, Err(failure) if failure.class == Class::NotFound)
 }
 
 /// Describes an operation's progress, or returns `None` if it has finished.
-pub fn operation_pending(view: &OperationView) -> Option<String> {
+pub(crate) fn operation_pending(view: &OperationView) -> Option<String> {
     (view.state == OperationState::Running).then(|| format!("{} of {} is at {}", view.kind, view.subject, view.phase))
 }

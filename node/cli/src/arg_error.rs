@@ -5,7 +5,7 @@ use smartnode_api_types::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use smartnode_settings::units::ParseValueError;
 
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub enum ArgError {
+pub(crate) enum ArgError {
     /// The value does not have the described form.
     #[error("expected {0}")]
     Expected(&'static str),

@@ -41,7 +41,7 @@ const EQUIVALENTS: [(&str, &str); 20] = [
 ];
 
 /// Parses a command line, including `argv[0]`. A request for help is also returned as an error.
-pub fn parse(line: &[OsString]) -> Result<ArgMatches, Error> {
+pub(crate) fn parse(line: &[OsString]) -> Result<ArgMatches, Error> {
     let error = match Cli::command().try_get_matches_from(line) {
         Err(error) if error.use_stderr() => error,
         result => return result,

@@ -119,7 +119,7 @@ async fn list_denied(global: &Global, node: Option<String>, caller: Option<Strin
     Ok(())
 }
 
-pub async fn run(global: &Global, command: AuditCommand) -> Result<()> {
+pub(crate) async fn run(global: &Global, command: AuditCommand) -> Result<()> {
     if let AuditCommand::Denied { node, caller, last } = command {
         return list_denied(global, node, caller, last).await;
     }

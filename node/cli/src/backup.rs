@@ -54,7 +54,7 @@ pub struct BackupArgs {
 
 /// A backup of a cluster.
 #[derive(Debug, Args)]
-pub struct SourceArgs {
+pub(crate) struct SourceArgs {
     /// File that smartnode backup has written
     #[arg(value_name = "FILE", required_unless_present = "from", conflicts_with = "from")]
     file: Option<PathBuf>,
@@ -83,7 +83,7 @@ pub struct RestoreArgs {
     node: NodeArgs,
 }
 
-pub async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
     let request = CreateBackup { images: args.images };
     let Some(name) = args.file.clone() else { return targets::run(session, args.images, args.place).await };
     if name == Path::new("-") {
@@ -204,7 +204,7 @@ fn first_line(path: &Path) -> Result<String, CliError> {
     Ok(line)
 }
 
-pub async fn restore(global: &Global, args: RestoreArgs, restore: Restore) -> Result<(), CliError> {
+pub(crate) async fn restore(global: &Global, args: RestoreArgs, restore: Restore) -> Result<(), CliError> {
     let source = args.source.open(global.quiet).await?;
     let open = || source.read();
     let check_only = args.check || global.dry_run;
@@ -241,7 +241,7 @@ pub async fn restore(global: &Global, args: RestoreArgs, restore: Restore) -> Re
 }
 
 /// A backup that can be read several times, each time from its beginning.
-pub enum Source {
+pub(crate) enum Source {
     /// An encrypted file, with the keys that may decrypt it.
     Encrypted(PathBuf, Vec<Box<dyn Identity>>),
     /// A backup extracted from a repository, already decrypted, in an unnamed file.
@@ -250,7 +250,7 @@ pub enum Source {
 
 impl Source {
     /// Opens the backup at its beginning.
-    pub fn read(&self) -> Result<Box<dyn Read>, CliError> {
+    pub(crate) fn read(&self) -> Result<Box<dyn Read>, CliError> {
         match self {
             Source::Encrypted(file, keys) => decrypt(file, keys),
             Source::Unpacked(file) => Ok(targets::reopen(file)?),
@@ -260,7 +260,7 @@ impl Source {
 
 impl SourceArgs {
     /// Opens the backup, and asks for a passphrase if necessary.
-    pub async fn open(&self, quiet: bool) -> Result<Source, CliError> {
+    pub(crate) async fn open(&self, quiet: bool) -> Result<Source, CliError> {
         match (&self.file, &self.place.from) {
             (Some(file), _) => Ok(Source::Encrypted(file.clone(), keys(file, self)?)),
             (None, Some(from)) => Ok(Source::Unpacked(self.place.extract(from, quiet).await?)),

@@ -107,7 +107,7 @@ async fn retire(session: &mut Session, force: bool) -> Result<CaStatus> {
 }
 
 /// Runs `ca`. Fails with `timeout` if a node that is up does not install the change.
-pub async fn run(session: &mut Session, command: CaCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: CaCommand) -> Result<()> {
     let is_preview = session.global.dry_run && !matches!(command, CaCommand::Status { .. });
     let status: CaStatus = match command {
         CaCommand::Status { pem: true } => {

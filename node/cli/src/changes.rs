@@ -6,48 +6,48 @@ use smartnode_settings::units::{self, ParseValueError};
 
 /// A new value, or `none` to clear the current one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OrNone<T>(pub Option<T>);
+pub(crate) struct OrNone<T>(pub Option<T>);
 
 /// Parses `none`, or delegates to `parse`.
-pub fn or_none<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrNone<T>, E> {
+pub(crate) fn or_none<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrNone<T>, E> {
     if text == "none" { Ok(OrNone(None)) } else { parse(text).map(|value| OrNone(Some(value))) }
 }
 
 /// A number of cores, or `none`.
-pub fn cores(text: &str) -> Result<OrNone<u32>, ParseValueError> {
+pub(crate) fn cores(text: &str) -> Result<OrNone<u32>, ParseValueError> {
     or_none(text, units::cpu_millis)
 }
 
 /// A size, or `none`.
-pub fn size(text: &str) -> Result<OrNone<u64>, ParseValueError> {
+pub(crate) fn size(text: &str) -> Result<OrNone<u64>, ParseValueError> {
     or_none(text, units::size)
 }
 
 /// A domain, or `none`.
-pub fn domain(text: &str) -> Result<OrNone<String>, ParseValueError> {
+pub(crate) fn domain(text: &str) -> Result<OrNone<String>, ParseValueError> {
     or_none(text, units::domain)
 }
 
 /// A list that replaces the current one; `None` if no item was given.
-pub fn list<T: Serialize>(items: Vec<OrNone<T>>) -> Option<Value> {
+pub(crate) fn list<T: Serialize>(items: Vec<OrNone<T>>) -> Option<Value> {
     (!items.is_empty()).then(|| json!(items.into_iter().filter_map(|item| item.0).collect::<Vec<_>>()))
 }
 
 /// A merge patch that sets and removes map entries.
-pub fn entries(set: Vec<(String, String)>, removed: Vec<String>) -> Option<Value> {
+pub(crate) fn entries(set: Vec<(String, String)>, removed: Vec<String>) -> Option<Value> {
     let removed = removed.into_iter().map(|key| (key, Value::Null));
     let all: Map<String, Value> = removed.chain(set.into_iter().map(|(key, value)| (key, value.into()))).collect();
     (!all.is_empty()).then_some(Value::Object(all))
 }
 
 /// Parses JSON. Anything else is a string, so quotes are not needed.
-pub fn value(text: &str) -> Value {
+pub(crate) fn value(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| text.into())
 }
 
 /// Summarizes a change. `fields` holds groups of changed fields, each with a phrase for how it is applied; `extra`
 /// describes further effects.
-pub fn summary(name: &str, fields: [(&[String], &str); 2], extra: Option<&str>, dry_run: bool) -> String {
+pub(crate) fn summary(name: &str, fields: [(&[String], &str); 2], extra: Option<&str>, dry_run: bool) -> String {
     let flag_name = |field: &String| field.trim_end_matches("_millis").trim_end_matches("_bytes").replace('_', "-");
     let join = |fields: &[String]| fields.iter().map(flag_name).collect::<Vec<_>>().join(", ");
     let changed = fields.into_iter().filter(|(fields, _)| !fields.is_empty());

@@ -51,14 +51,14 @@ pub struct StatusArgs {
     pub check: bool,
 }
 
-pub fn version(output: Output) -> Result<()> {
+pub(crate) fn version(output: Output) -> Result<()> {
     let version = Version::current();
     output::object(output, &version, &version.version, || {
         format!("smartnode {} (API {}, wire protocol {})\n", version.version, version.api, version.protocol)
     })
 }
 
-pub async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
+pub(crate) async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
     let tolerance = args.wait_tolerance.map(|wanted| format!("wait_tolerance={wanted}"));
     let healthy = (args.check && session.global.wait).then(|| "wait_well=true".to_owned());
     let waits: Vec<String> = tolerance.into_iter().chain(healthy).collect();
@@ -94,7 +94,7 @@ fn check_failure(status: &Status) -> Option<String> {
 
 /// The problem that blocks an upgrade, if any. Host load is ignored: any tenant can raise it, and so does the upgrade
 /// itself.
-pub fn upgrade_blocker(mut status: Status) -> Option<String> {
+pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     let listed = status.alerts.len();
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
         alerts.retain(|alert| alert.code != "overload");
@@ -201,7 +201,7 @@ async fn wait_until_gone(session: &mut Session, process: Option<DaemonProcess>) 
     }
 }
 
-pub async fn stop(session: &mut Session, args: StopArgs) -> Result<()> {
+pub(crate) async fn stop(session: &mut Session, args: StopArgs) -> Result<()> {
     let process = session.daemon_process().await;
     let body = StopNode { absence_ms: args.absence.as_millis() as u64 };
     session.write_only(Method::POST, "/v1/self/stop", &body).await?;
@@ -265,7 +265,7 @@ fn losses_text(operation: &Operation) -> String {
     message
 }
 
-pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
+pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let is_last = is_last(&status);
     let node: ItemResponse<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&status.node))).await?;

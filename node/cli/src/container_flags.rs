@@ -138,7 +138,7 @@ pub enum OnFailure {
 }
 
 /// Parses a restart policy, also by its name in docker.
-pub fn restart(text: &str) -> Result<Restart, ArgError> {
+pub(crate) fn restart(text: &str) -> Result<Restart, ArgError> {
     match text {
         "always" | "unless-stopped" => Ok(Restart::Always),
         "on-failure" => Ok(Restart::OnFailure),

@@ -4,8 +4,8 @@
 //! Each context is a table of `contexts.toml` in the user's configuration directory, or was saved by a login
 //! ([`saved`]). Flags and their environment variables override it.
 
-pub mod endpoints;
-pub mod saved;
+pub(crate) mod endpoints;
+pub(crate) mod saved;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,12 +22,12 @@ const FILE: &str = "contexts.toml";
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The `ca` value that selects the system trust store instead of a file.
-pub const SYSTEM_CAS: &str = "system";
+pub(crate) const SYSTEM_CAS: &str = "system";
 
 /// A table of `contexts.toml`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Context {
+pub(crate) struct Context {
     /// URL of the admin port.
     pub admin: Option<String>,
     /// Other URLs of the same cluster, tried in order when `admin` is unavailable.
@@ -41,7 +41,7 @@ pub struct Context {
 }
 
 /// The directory with this user's contexts.
-pub fn directory() -> Result<PathBuf, CliError> {
+pub(crate) fn directory() -> Result<PathBuf, CliError> {
     let from_env = std::env::var_os("XDG_CONFIG_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
     let directory = from_env.or_else(|| Some(text::home()?.join(".config")));
     let directory = directory.map(|directory| directory.join("smartnode"));
@@ -65,7 +65,7 @@ fn invalid(path: &Path, error: &dyn std::error::Error) -> CliError {
 }
 
 /// All contexts of this user by name.
-pub fn all(directory: &Path) -> Result<BTreeMap<String, Context>, CliError> {
+pub(crate) fn all(directory: &Path) -> Result<BTreeMap<String, Context>, CliError> {
     let path = directory.join(FILE);
     let mut all = match text::read(&path, FILE_BYTES_MAX) {
         Ok(text) => text::parse::<BTreeMap<String, Context>>(&text).map_err(|error| invalid(&path, &error))?,
@@ -80,7 +80,7 @@ pub fn all(directory: &Path) -> Result<BTreeMap<String, Context>, CliError> {
 }
 
 /// The current context, unless a flag selects a node or this host is a cluster member itself.
-pub fn current(global: &Global) -> Option<String> {
+pub(crate) fn current(global: &Global) -> Option<String> {
     if global.admin.is_some() || global.place.data_dir.is_some() || global.place.config.is_some() {
         return None;
     }
@@ -92,7 +92,7 @@ pub fn current(global: &Global) -> Option<String> {
 ///
 /// # Errors
 /// `usage` if the context does not exist or the file is invalid.
-pub fn apply(global: Global) -> Result<Global, CliError> {
+pub(crate) fn apply(global: Global) -> Result<Global, CliError> {
     let Some(name) = global.context.clone().or_else(|| current(&global)) else { return Ok(global) };
     let directory = directory()?;
     if let Some((path, text)) = saved::read(&directory, &name)? {
@@ -112,7 +112,7 @@ pub fn apply(global: Global) -> Result<Global, CliError> {
 ///
 /// # Errors
 /// `usage` when the context has fallback addresses.
-pub fn require_single_address(global: &Global) -> Result<(), CliError> {
+pub(crate) fn require_single_address(global: &Global) -> Result<(), CliError> {
     let (Some(admin), [_, ..]) = (&global.admin, &global.fallbacks[..]) else { return Ok(()) };
     Err(CliError::new(Exit::Usage, "this command acts on one node, but the context has several addresses")
         .hint(format!("select the node, for example: --context NAME --admin {admin}")))

@@ -71,7 +71,7 @@ impl Location {
     }
 }
 
-pub async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
     let CopyArgs { from, to, follow_link: follow, archive: owners } = args;
     match (Location::parse(&from), Location::parse(&to)) {
         (Location::Machine { .. }, Location::Machine { .. }) => {
@@ -198,7 +198,7 @@ async fn copy_in(session: &mut Session, name: &str, files: &CopyFiles, from: Loc
 
 /// Sends the local file or directory at the absolute `path` to a machine. `follow` dereferences a link at `path`.
 /// `wanted` limits the copy to these archive entry names.
-pub async fn send(
+pub(crate) async fn send(
     session: &mut Session,
     name: &str,
     files: &CopyFiles,

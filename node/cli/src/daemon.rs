@@ -68,7 +68,7 @@ pub struct DaemonLaunch {
 
 /// Flags of every command that starts a daemon.
 #[derive(Debug, Args)]
-pub struct RunArgs {
+pub(crate) struct RunArgs {
     #[command(flatten)]
     node: NodeArgs,
     /// Run in the background; return when the node is ready
@@ -136,7 +136,11 @@ impl JoinArgs {
 }
 
 /// `init`, `join` and `start`.
-pub fn run(global: &Global, run: DaemonLaunch, daemon: fn(NodeOptions, Start) -> BoxFuture<Result<()>>) -> Result<()> {
+pub(crate) fn run(
+    global: &Global,
+    run: DaemonLaunch,
+    daemon: fn(NodeOptions, Start) -> BoxFuture<Result<()>>,
+) -> Result<()> {
     let options = NodeOptions::resolve(&global.place, run.node)?;
     if run.detach {
         return detach(global, &options, &run.start);

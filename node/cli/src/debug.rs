@@ -105,7 +105,7 @@ impl Bundle {
     }
 }
 
-pub async fn run(global: &Global, command: DebugCommand) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, command: DebugCommand) -> Result<(), CliError> {
     let DebugCommand::Bundle { file } = command;
     let now_s = output::now_ms() / 1000;
     let file = file.unwrap_or_else(|| format!("smartnode-debug-{now_s}.tar.gz").into());

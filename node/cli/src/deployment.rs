@@ -32,7 +32,7 @@ impl From<OperationError> for CliError {
 }
 
 /// Turns the error of a node that predates projects and apps into an upgrade hint.
-pub fn explain_old_node(failure: Failure) -> Failure {
+pub(crate) fn explain_old_node(failure: Failure) -> Failure {
     match failure.refusal.code.as_str() {
         "no-such-path" => {
             Failure::new(fabric::codes::FEATURE_LEVEL, "the node that was asked runs smartnode 0.3 or earlier")
@@ -43,7 +43,7 @@ pub fn explain_old_node(failure: Failure) -> Failure {
 }
 
 /// Sends a request as a dry run and returns its plan.
-pub async fn plan(
+pub(crate) async fn plan(
     session: &Session,
     method: Method,
     path: &str,
@@ -54,7 +54,7 @@ pub async fn plan(
 
 /// Starts an operation and prints its notes until it finishes. `status_command` is suggested to the user if waiting is
 /// cut short.
-pub async fn execute(
+pub(crate) async fn execute(
     session: &mut Session,
     (method, path): (Method, &str),
     body: &impl Serialize,

@@ -46,7 +46,7 @@ pub enum DiskCommand {
 }
 
 /// Parses `machine create --on-loss`.
-pub fn on_loss(text: &str) -> Result<OnLoss, ArgError> {
+pub(crate) fn on_loss(text: &str) -> Result<OnLoss, ArgError> {
     match text {
         "restart" => Ok(OnLoss::Restart),
         "wait" => Ok(OnLoss::Wait),
@@ -55,7 +55,7 @@ pub fn on_loss(text: &str) -> Result<OnLoss, ArgError> {
 }
 
 /// A note for a machine's state column, about its pending deletion or its old disk.
-pub fn state_note(machine: &Machine, now_ms: u64) -> Option<String> {
+pub(crate) fn state_note(machine: &Machine, now_ms: u64) -> Option<String> {
     if machine.desired == Desired::Deleted {
         // In all other states the output has this reason already.
         return machine.waiting.clone().filter(|_| machine.status.state == MachineState::Running);
@@ -83,7 +83,7 @@ impl Row for Disk {
     }
 }
 
-pub async fn run(session: &mut Session, command: DiskCommand) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, command: DiskCommand) -> Result<(), CliError> {
     let output = session.global.output;
     match command {
         DiskCommand::List => list(session).await,

@@ -20,7 +20,7 @@ use super::{
 };
 
 /// Runs a command. Returns its exit code: 0, or that of the process run by `exec`.
-pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
+pub(crate) fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
     if cli.global.dry_run {
         check_dry_run(&cli.command)?;
     }
@@ -71,7 +71,7 @@ pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
 }
 
 /// Refuses `--dry-run` for commands without a dry run, since they would change something.
-pub fn check_dry_run(command: &Command) -> Result<(), CliError> {
+pub(crate) fn check_dry_run(command: &Command) -> Result<(), CliError> {
     let name = match command {
         Command::Init(_) => "init",
         Command::Join(_) => "join",
@@ -98,7 +98,7 @@ pub fn check_dry_run(command: &Command) -> Result<(), CliError> {
 }
 
 /// Whether a command is a single request to the ledger, which recognizes a repeated request by its key.
-pub fn supports_idempotency_key(command: &Command) -> bool {
+pub(crate) fn supports_idempotency_key(command: &Command) -> bool {
     match command {
         Command::Token(command) => !matches!(command, TokenCommand::List(_)),
         Command::Member(command) => !matches!(command, MemberCommand::List(_)),
@@ -131,7 +131,7 @@ pub fn supports_idempotency_key(command: &Command) -> bool {
 }
 
 /// Runs a future on the current thread.
-pub fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
+pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -143,7 +143,7 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T,
 }
 
 /// Runs a command that talks to a node.
-pub async fn run_client(mut session: Session, command: Command) -> Result<u8, CliError> {
+pub(crate) async fn run_client(mut session: Session, command: Command) -> Result<u8, CliError> {
     let session = &mut session;
     if matches!(command, Command::Stop(_) | Command::Leave(_) | Command::Recover(_)) {
         super::context::require_single_address(&session.global)?;

@@ -50,7 +50,7 @@ impl Row for OwnedDomain {
     }
 }
 
-pub async fn run(session: &mut Session, command: DomainCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: DomainCommand) -> Result<()> {
     let (output, path) = (session.global.output, session.tenant_path("owned-domains"));
     match command {
         DomainCommand::Add { name } => {

@@ -10,7 +10,7 @@ use smartnode_settings::units::{self, ParseValueError};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Parses `K=V`, or `K` for the value that the variable has in this process.
-pub fn variable(text: &str) -> Result<(String, String), ParseValueError> {
+pub(crate) fn variable(text: &str) -> Result<(String, String), ParseValueError> {
     match std::env::var(text) {
         Ok(value) if !text.contains('=') => Ok((text.to_owned(), value)),
         _ => units::key_value(text),
@@ -25,7 +25,7 @@ fn parse_file(text: &str) -> Result<Vec<(String, String)>, ParseValueError> {
 }
 
 /// Collects the variables of a machine. The command line overrides files, and later files override earlier ones.
-pub fn collect(files: &[PathBuf], flags: Vec<(String, String)>) -> Result<BTreeMap<String, String>> {
+pub(crate) fn collect(files: &[PathBuf], flags: Vec<(String, String)>) -> Result<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for path in files {
         let read_error = |why: &dyn std::error::Error| {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use smartnode_settings::error::{CliError, Exit};
 
 /// Builds a `cannot VERB PATH` error with the matching exit code.
-pub fn file_error(verb: &str, path: &Path, error: &io::Error) -> CliError {
+pub(crate) fn file_error(verb: &str, path: &Path, error: &io::Error) -> CliError {
     let exit = match error.kind() {
         io::ErrorKind::NotFound => Exit::NotFound,
         io::ErrorKind::PermissionDenied => Exit::Denied,
@@ -19,14 +19,14 @@ pub fn file_error(verb: &str, path: &Path, error: &io::Error) -> CliError {
 }
 
 /// A temporary file that is renamed when it is complete, and removed otherwise.
-pub struct AtomicFile {
+pub(crate) struct AtomicFile {
     path: PathBuf,
     target: PathBuf,
 }
 
 impl AtomicFile {
     /// Creates a temporary file that will be renamed to `target`.
-    pub fn create(target: &Path, mode: u32) -> Result<(Self, File), CliError> {
+    pub(crate) fn create(target: &Path, mode: u32) -> Result<(Self, File), CliError> {
         let mut path = target.to_owned().into_os_string();
         path.push(format!(".{}.tmp", std::process::id()));
         let guard = AtomicFile { path: path.into(), target: target.to_owned() };
@@ -38,7 +38,7 @@ impl AtomicFile {
     }
 
     /// Syncs the file to the disk, and renames it.
-    pub fn commit(self, file: &File) -> Result<(), CliError> {
+    pub(crate) fn commit(self, file: &File) -> Result<(), CliError> {
         let renamed = file.sync_all().and_then(|()| fs::rename(&self.path, &self.target));
         renamed.map_err(|error| file_error("write", &self.target, &error))
     }

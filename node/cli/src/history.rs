@@ -46,7 +46,7 @@ fn rows(name: &str, history: &History) -> Vec<Vec<String>> {
 }
 
 /// Prints the history of these machines, or the tenant's total if `names` is empty.
-pub async fn run(session: &mut Session, names: &[String], since: Duration) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, names: &[String], since: Duration) -> Result<()> {
     let mut targets: Vec<_> = names.iter().map(|name| (name.clone(), format!("machines/{}/", segment(name)))).collect();
     if targets.is_empty() {
         targets.push((session.global.tenant().to_owned(), String::new()));

@@ -22,11 +22,11 @@ use smartnode_api_types::types::{
 use smartnode_settings::error::Result;
 use smartnode_storage::registry::Reference;
 
-pub use self::archive::import;
-pub use self::login::for_image;
+pub(crate) use self::archive::import;
+pub(crate) use self::login::for_image;
 use self::lookup::image_path;
-pub use self::lookup::{find, short_reference};
-pub use self::pull::{PullPolicy, ensure_image, pull_again};
+pub(crate) use self::lookup::{find, short_reference};
+pub(crate) use self::pull::{PullPolicy, ensure_image, pull_again};
 use super::flags::{ListArgs, PlainListArgs};
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
@@ -144,7 +144,7 @@ impl Row for Image {
     }
 }
 
-pub async fn run(session: &mut Session, command: ImageCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<()> {
     match command {
         ImageCommand::Pull { reference, name, platform } => {
             match pull::run(session, &reference, name, platform).await? {

@@ -119,7 +119,7 @@ impl Row for Certificate {
     }
 }
 
-pub async fn run(session: &mut Session, command: IngressCommand) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, command: IngressCommand) -> Result<(), CliError> {
     if let IngressCommand::Update { domain, login } = command {
         let (login, who) =
             if login == "none" { (IngressLogin::None, "everybody") } else { (IngressLogin::Members, "members alone") };
@@ -131,7 +131,7 @@ pub async fn run(session: &mut Session, command: IngressCommand) -> Result<(), C
     output::list(session.global.output, &list_all::<Domain>(session, &path, &list_query(&ListArgs::default())).await?)
 }
 
-pub async fn certificate(session: &mut Session, command: CertificateCommand) -> Result<(), CliError> {
+pub(crate) async fn certificate(session: &mut Session, command: CertificateCommand) -> Result<(), CliError> {
     let output = session.global.output;
     let path = |session: &Session, domain: &str| session.tenant_path(&format!("certificates/{}", segment(domain)));
     match command {

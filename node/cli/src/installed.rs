@@ -4,18 +4,18 @@
 use std::path::{Path, PathBuf};
 
 /// Directories where `unit install` and packages put units. systemd uses the first unit that it finds.
-pub const UNIT_DIRS: [&str; 2] = ["/etc/systemd/system", "/usr/lib/systemd/system"];
+pub(crate) const UNIT_DIRS: [&str; 2] = ["/etc/systemd/system", "/usr/lib/systemd/system"];
 
 /// A unit file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unit {
+pub(crate) struct Unit {
     pub path: PathBuf,
     /// The binary that the unit starts; `None` if it is masked.
     pub binary: Option<PathBuf>,
 }
 
 /// The binary in a unit's last `ExecStart=`.
-pub fn exec_start_binary(text: &str) -> Option<&Path> {
+pub(crate) fn exec_start_binary(text: &str) -> Option<&Path> {
     let command = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart=")).next_back()?;
     let command = command.trim_start_matches(['@', '-', ':', '+', '!', ' ']);
     let binary = match command.strip_prefix('"') {
@@ -27,13 +27,13 @@ pub fn exec_start_binary(text: &str) -> Option<&Path> {
 
 /// Whether the packaged unit equals the one that `unit install` would write, so that nothing needs writing. An
 /// `existing` unit overrides the packaged one and is updated instead.
-pub fn is_packaged(wanted: &str, existing: Option<&str>, packaged: &str) -> bool {
+pub(crate) fn is_packaged(wanted: &str, existing: Option<&str>, packaged: &str) -> bool {
     existing.is_none() && packaged == wanted
 }
 
 /// Lists the reasons why the host would not use `this` binary, each with a fix. `units` are in systemd's search order;
 /// `first_in_path` is the binary that a shell finds.
-pub fn conflicts(this: &Path, units: &[Unit], first_in_path: Option<&Path>) -> Vec<String> {
+pub(crate) fn conflicts(this: &Path, units: &[Unit], first_in_path: Option<&Path>) -> Vec<String> {
     let mut found = vec![];
     if let Some((used, hidden)) = units.split_first()
         && used.binary.as_deref() != Some(this)

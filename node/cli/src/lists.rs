@@ -10,13 +10,13 @@ use super::flags::ListArgs;
 use super::session::Session;
 
 /// The query parameters of a list.
-pub fn list_query(args: &ListArgs) -> String {
+pub(crate) fn list_query(args: &ListArgs) -> String {
     let labels: String = args.labels.iter().map(|label| format!("&label={}", segment(label))).collect();
     format!("limit={API_LIST_MAX}{labels}")
 }
 
 /// Requests all pages of a list.
-pub async fn list_all<T: DeserializeOwned>(session: &mut Session, path: &str, query: &str) -> Result<List<T>> {
+pub(crate) async fn list_all<T: DeserializeOwned>(session: &mut Session, path: &str, query: &str) -> Result<List<T>> {
     let mut all: List<T> = session.client.get(&format!("{path}?{query}")).await?;
     while let Some(cursor) = all.next_cursor.take() {
         let page: List<T> = session.client.get(&format!("{path}?{query}&cursor={}", segment(&cursor))).await?;

@@ -5,7 +5,7 @@
 //! logger, such as panics and messages of libraries. Its size is checked when the next line is written.
 #![expect(clippy::disallowed_methods, reason = "writes the process's own log, which no seam covers")]
 
-pub mod dedup;
+pub(crate) mod dedup;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -18,13 +18,13 @@ use smartnode_settings::config::{LOG_FILE, LOG_FILE_OLD};
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// Opens the log for appending.
-pub fn open(path: &Path) -> io::Result<File> {
+pub(crate) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
 /// Writes to the log, and rotates it when it is full.
 #[derive(Debug)]
-pub struct LogFile {
+pub(crate) struct LogFile {
     path: PathBuf,
     old: PathBuf,
     file: File,
@@ -40,7 +40,7 @@ fn redirect_stdio(file: &File) -> io::Result<()> {
 
 impl LogFile {
     /// Opens the log in `data_dir`, and redirects the process's stdout and stderr to it.
-    pub fn for_process(data_dir: &Path) -> io::Result<Self> {
+    pub(crate) fn for_process(data_dir: &Path) -> io::Result<Self> {
         Self::new(data_dir, LOG_BYTES_MAX, redirect_stdio)
     }
 

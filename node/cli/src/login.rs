@@ -98,7 +98,7 @@ fn default_name(address: &Address) -> String {
     name.trim_matches('-').to_owned()
 }
 
-pub async fn run(global: &Global, command: ContextCommand) -> Result<()> {
+pub(crate) async fn run(global: &Global, command: ContextCommand) -> Result<()> {
     match command {
         ContextCommand::Login(args) => login(global, args).await,
         ContextCommand::List => {

@@ -1,8 +1,8 @@
 //! `machine list`, `inspect`, `start`, `stop`, `restart`, `delete` and `firewall`. The other verbs have their own
 //! modules.
 
-pub mod create;
-pub mod guest;
+pub(crate) mod create;
+pub(crate) mod guest;
 
 use clap::{Args, Subcommand};
 use fabric::human;
@@ -189,7 +189,7 @@ fn truncate(why: &str) -> String {
 }
 
 /// Published ports in the syntax of the command line; `-` without any.
-pub fn ports(spec: &MachineSpec) -> String {
+pub(crate) fn ports(spec: &MachineSpec) -> String {
     let ports: Vec<String> = spec.publish.iter().map(ToString::to_string).collect();
     if ports.is_empty() { "-".into() } else { ports.join(", ") }
 }
@@ -206,7 +206,7 @@ fn path(session: &Session, name: &str, suffix: &str) -> String {
 }
 
 /// Returns the exit code, which for `exec` is the remote command's.
-pub async fn run(session: &mut Session, command: MachineCommand) -> Result<u8> {
+pub(crate) async fn run(session: &mut Session, command: MachineCommand) -> Result<u8> {
     match command {
         MachineCommand::Create(args) => {
             let CreateArgs { name, image, flags, command } = *args;
@@ -260,7 +260,7 @@ fn print(session: &Session, machine: &Machine) -> Result<()> {
     output::object(session.global.output, machine, &machine.name, || format!("{}\n", machine.name))
 }
 
-pub async fn list(session: &mut Session, args: MachineListArgs) -> Result<()> {
+pub(crate) async fn list(session: &mut Session, args: MachineListArgs) -> Result<()> {
     let mut query = list_query(&args.list);
     if let Some(state) = args.state {
         query.push_str(&format!("&state={}", format!("{state:?}").to_lowercase()));

@@ -62,7 +62,7 @@ fn member_path(name: &str) -> String {
     format!("members/{}", segment(name))
 }
 
-pub async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
     let output = session.global.output;
     match command {
         MemberCommand::Add { name, role } => {
@@ -86,20 +86,20 @@ pub async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
     }
 }
 
-pub async fn whoami(session: &mut Session) -> Result<()> {
+pub(crate) async fn whoami(session: &mut Session) -> Result<()> {
     let me: WhoAmI = session.client.get("/v1/whoami").await?;
     output::object(session.global.output, &me, &me.subject, || format!("{}\n", describe_caller(&me)))
 }
 
 /// Describes the caller in one line.
-pub fn describe_caller(me: &WhoAmI) -> String {
+pub(crate) fn describe_caller(me: &WhoAmI) -> String {
     let role = me.role.map_or_else(|| "root of a worker".to_owned(), |role| AccessRole::from(role).to_string());
     let scope = me.tenant.as_ref().map_or_else(String::new, |tenant| format!(" in tenant {tenant}"));
     format!("{}: {role}{scope}", me.subject)
 }
 
 /// `can-i`. Returns the exit code.
-pub async fn can_i(session: &mut Session, CanIArgs { verb, resource }: CanIArgs) -> Result<u8> {
+pub(crate) async fn can_i(session: &mut Session, CanIArgs { verb, resource }: CanIArgs) -> Result<u8> {
     let tenant =
         session.global.tenant.as_ref().map_or_else(String::new, |tenant| format!("&tenant={}", segment(tenant)));
     let path = format!("/v1/whoami/can?verb={}&resource={}{tenant}", segment(&verb), segment(&resource));

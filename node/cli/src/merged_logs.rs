@@ -28,7 +28,7 @@ type MachineLine = (String, LogLine);
 
 /// Selects the lines of each machine, and their format.
 #[derive(Debug, Default)]
-pub struct LogSelection {
+pub(crate) struct LogSelection {
     /// Keep printing new lines, including those of machines that start later.
     pub follow: bool,
     /// Whether to print the time before each line.
@@ -53,7 +53,7 @@ impl LogSelection {
 
 /// Prints the logs of several machines. `machines` returns their current names, and is called repeatedly when
 /// following. An unreadable log is reported, and the others continue.
-pub async fn print_logs(
+pub(crate) async fn print_logs(
     session: &mut Session,
     selection: &LogSelection,
     mut machines: impl AsyncFnMut(&mut Session) -> Result<Vec<String>>,

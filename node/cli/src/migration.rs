@@ -32,7 +32,7 @@ pub struct MoveArgs {
 }
 
 /// `machine move`.
-pub async fn run(session: &mut Session, args: MoveArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, args: MoveArgs) -> Result<(), CliError> {
     let path = session.tenant_path(&format!("machines/{}/move", segment(&args.name)));
     if args.cancel {
         let machine: Machine = session.write(Method::DELETE, &path, &json!({})).await?;
@@ -45,13 +45,13 @@ pub async fn run(session: &mut Session, args: MoveArgs) -> Result<(), CliError> 
 }
 
 /// `node balance`.
-pub async fn balance(session: &mut Session) -> Result<(), CliError> {
+pub(crate) async fn balance(session: &mut Session) -> Result<(), CliError> {
     let operation: Operation = session.write(Method::POST, "/v1/balance", &json!({})).await?;
     finish(session, operation).await
 }
 
 /// Follows an operation that moves machines if the user waits for it. Prints its id or, after a dry run, the plan.
-pub async fn finish(session: &mut Session, operation: Operation) -> Result<(), CliError> {
+pub(crate) async fn finish(session: &mut Session, operation: Operation) -> Result<(), CliError> {
     let operation = if session.should_wait() { session.follow(operation).await? } else { operation };
     let dry_run = session.global.dry_run;
     // Machines that share volumes move together, so list them all.

@@ -148,7 +148,7 @@ impl Row for Network {
     }
 }
 
-pub async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), CliError> {
     let output = session.global.output;
     let path = |session: &Session, name: &str| session.tenant_path(&format!("networks/{}", segment(name)));
     match command {

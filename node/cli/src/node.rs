@@ -115,7 +115,7 @@ async fn update(session: &mut Session, args: UpdateArgs) -> Result<(), CliError>
 }
 
 /// Prints a warning if removing the node ends a tenant's isolation.
-pub fn warn_of_removal(session: &Session, node: &Node) {
+pub(crate) fn warn_of_removal(session: &Session, node: &Node) {
     node.removal_warning.iter().for_each(|warning| session.info(&format!("warning: {warning}")));
 }
 
@@ -219,7 +219,7 @@ fn maintenance(node: &Node) -> String {
 const LISTED_MAX: usize = 8;
 
 /// Lists volumes: `volume default/a`, or `volumes default/a, default/b and 3 more`.
-pub fn format_volumes(names: &[String]) -> String {
+pub(crate) fn format_volumes(names: &[String]) -> String {
     let (listed, more) = names.split_at(names.len().min(LISTED_MAX));
     let kind = if names.len() == 1 { "volume" } else { "volumes" };
     match more.len() {
@@ -241,7 +241,7 @@ fn path(node: &str, suffix: &str) -> String {
     format!("/v1/nodes/{}{suffix}", segment(node))
 }
 
-pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliError> {
     let output = session.global.output;
     let empty_body = json!({});
     match command {

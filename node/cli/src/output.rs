@@ -11,7 +11,7 @@ use smartnode_settings::escape;
 use super::flags::Output;
 
 /// A type that can be printed as a row of a table, or by its name.
-pub trait Row {
+pub(crate) trait Row {
     /// Titles of the columns.
     const COLUMNS: &'static [&'static str];
     /// The name, which `-o name` prints.
@@ -20,36 +20,36 @@ pub trait Row {
 }
 
 /// Printed with responses from a worker.
-pub const WORKER_NOTE: &str = "this node is a worker and knows only its own part of the cluster";
+pub(crate) const WORKER_NOTE: &str = "this node is a worker and knows only its own part of the cluster";
 
 /// The wall clock, for computing ages.
-pub fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     KernelClock.wall().as_millis() as u64
 }
 
 /// Writes text to stdout. On a terminal, control characters are escaped. A closed pipe is not an error.
-pub fn print(text: &str) -> Result<(), CliError> {
+pub(crate) fn print(text: &str) -> Result<(), CliError> {
     try_print(text).map(drop)
 }
 
 /// Like [`print`], for streaming output: returns false once the reader has closed the pipe.
-pub fn try_print(text: &str) -> Result<bool, CliError> {
+pub(crate) fn try_print(text: &str) -> Result<bool, CliError> {
     let out = anstream::stdout().lock();
     if out.is_terminal() { try_write(out, escape::coloured(text)) } else { try_write(out, text) }
 }
 
 /// Like [`try_print`], for a machine's output: files and pipes receive it unchanged.
-pub fn write_log(out: impl Write + IsTerminal, text: &str) -> Result<bool, CliError> {
+pub(crate) fn write_log(out: impl Write + IsTerminal, text: &str) -> Result<bool, CliError> {
     if out.is_terminal() { try_write(out, escape::coloured(text)) } else { try_write(out, text) }
 }
 
 /// Writes a line to stderr, with control characters escaped.
-pub fn diagnostic(text: &str) {
+pub(crate) fn diagnostic(text: &str) {
     let _ = writeln!(anstream::stderr(), "{}", escape::plain(text));
 }
 
 /// Like [`try_print`], for any output stream, and without escaping.
-pub fn try_write(mut out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, CliError> {
+pub(crate) fn try_write(mut out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, CliError> {
     match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
@@ -58,7 +58,7 @@ pub fn try_write(mut out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, Cl
 }
 
 /// Puts each text on its own line.
-pub fn lines(texts: &[String]) -> String {
+pub(crate) fn lines(texts: &[String]) -> String {
     texts.iter().map(|text| format!("{text}\n")).collect()
 }
 
@@ -72,12 +72,12 @@ fn structured<T: Serialize>(output: Output, value: &T) -> Result<String, CliErro
 }
 
 /// One document of a YAML stream, so that a reader can process it at once.
-pub fn document<T: Serialize>(value: &T) -> String {
+pub(crate) fn document<T: Serialize>(value: &T) -> String {
     format!("---\n{}", serde_saphyr::to_string(value).unwrap_or_default())
 }
 
 /// Prints one object. `table` produces the human-readable form.
-pub fn object<T: Serialize>(
+pub(crate) fn object<T: Serialize>(
     output: Output,
     value: &T,
     name: &str,
@@ -91,7 +91,7 @@ pub fn object<T: Serialize>(
 }
 
 /// Prints one object with all its fields. The human-readable form is YAML.
-pub fn inspect<T: Serialize>(output: Output, value: &T, name: &str) -> Result<(), CliError> {
+pub(crate) fn inspect<T: Serialize>(output: Output, value: &T, name: &str) -> Result<(), CliError> {
     match output {
         Output::Name => print(&format!("{name}\n")),
         Output::Table => print(&structured(Output::Yaml, value)?),
@@ -100,7 +100,7 @@ pub fn inspect<T: Serialize>(output: Output, value: &T, name: &str) -> Result<()
 }
 
 /// Prints a list. Notes on missing items go to stderr.
-pub fn list<T: Row + Serialize>(output: Output, list: &List<T>) -> Result<(), CliError> {
+pub(crate) fn list<T: Row + Serialize>(output: Output, list: &List<T>) -> Result<(), CliError> {
     match output {
         Output::Table => {
             let now_ms = now_ms();
@@ -122,7 +122,7 @@ pub fn list<T: Row + Serialize>(output: Output, list: &List<T>) -> Result<(), Cl
 
 /// Formats a table: columns are left-aligned and separated by two spaces, titles are in capitals. Control characters
 /// are escaped, since they could disturb the terminal.
-pub fn table(columns: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn table(columns: &[&str], rows: &[Vec<String>]) -> String {
     let clean = |text: &str| -> String {
         text.chars()
             .flat_map(|c| if c.is_control() { c.escape_default().collect::<Vec<_>>() } else { vec![c] })

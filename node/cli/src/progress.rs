@@ -8,14 +8,14 @@ use indicatif::{ProgressBar, ProgressStyle};
 use smartnode_api_types::types::{Operation, OperationState};
 
 /// A progress indicator on stderr. Cleared when dropped.
-pub struct Progress {
+pub(crate) struct Progress {
     bar: Option<ProgressBar>,
     quiet: bool,
     last: RefCell<String>,
 }
 
 impl Progress {
-    pub fn new(quiet: bool) -> Self {
+    pub(crate) fn new(quiet: bool) -> Self {
         let bar = (!quiet && std::io::stderr().is_terminal()).then(|| {
             let bar = ProgressBar::new_spinner();
             let style = ProgressStyle::with_template("{spinner} {msg} ({elapsed})");
@@ -26,7 +26,7 @@ impl Progress {
         Progress { bar, quiet, last: RefCell::default() }
     }
 
-    pub fn update(&self, message: &str) {
+    pub(crate) fn update(&self, message: &str) {
         let message = &smartnode_settings::escape::plain(smartnode_deploy::wait_reason(message));
         let last = self.last.replace(message.to_owned());
         match &self.bar {
@@ -36,7 +36,7 @@ impl Progress {
         }
     }
 
-    pub fn operation(&self, operation: &Operation) {
+    pub(crate) fn operation(&self, operation: &Operation) {
         let percent = operation.progress_permille / 10;
         let span = |ms| fabric::human::duration(Duration::from_millis(ms));
         let outage = operation.predicted_outage_ms.map(|ms| format!(", outage about {}", span(ms))).unwrap_or_default();

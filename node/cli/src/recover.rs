@@ -25,7 +25,7 @@ pub struct RecoverArgs {
 }
 
 /// `recover`: shows the state from which the ledger would continue, and asks for confirmation.
-pub async fn run(session: &mut Session, args: RecoverArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, args: RecoverArgs) -> Result<(), CliError> {
     if !args.quorum_lost {
         return Err(CliError::new(Exit::Usage, "this is for a lost majority of voters, and may lose changes")
             .hint("nodes that are only down: start them; nodes that never come back: add --quorum-lost"));

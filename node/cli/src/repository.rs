@@ -48,13 +48,13 @@ const KEY_FILE_BYTES_MAX: u64 = 4096;
 const PIPE_BYTES: usize = 1 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of backups that a schedule retains by default.
-pub const DEFAULT_KEEP: u32 = 7;
+pub(crate) const DEFAULT_KEEP: u32 = 7;
 /// The default backup interval.
-pub const DAY_MS: u64 = 86_400_000;
+pub(crate) const DAY_MS: u64 = 86_400_000;
 
 /// What opens backups.
 #[derive(Debug, Args)]
-pub struct AccessArgs {
+pub(crate) struct AccessArgs {
     /// File of the secret key that the backups are encrypted to; to make one: smartnode volume backups key PATH
     #[arg(long, env = "SMARTNODE_BACKUP_KEY", value_name = "PATH", value_parser = text::path())]
     key: Option<PathBuf>,
@@ -68,10 +68,10 @@ pub struct AccessArgs {
 
 /// The interval between backups; `None` disables the schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BackupInterval(pub Option<Duration>);
+pub(crate) struct BackupInterval(pub Option<Duration>);
 
 /// Parses the time between two backups, or `never`.
-pub fn every(text: &str) -> Result<BackupInterval, units::ParseValueError> {
+pub(crate) fn every(text: &str) -> Result<BackupInterval, units::ParseValueError> {
     match text {
         "never" => Ok(BackupInterval(None)),
         text => units::duration(text).map(|every| BackupInterval(Some(every))),
@@ -137,7 +137,7 @@ pub struct RestoreArgs {
 }
 
 /// Parses the time of the wanted backup.
-pub fn time_arg(text: &str) -> Result<TimeArg, ArgError> {
+pub(crate) fn time_arg(text: &str) -> Result<TimeArg, ArgError> {
     text.parse::<TimeArg>()
         .map_err(|()| ArgError::Expected("a time such as 2026-01-31T12:00:00Z, or an age such as 2d"))
 }
@@ -167,13 +167,13 @@ pub enum BackupsCommand {
     },
 }
 
-pub fn repository_error(error: impl Into<RepoError>) -> CliError {
+pub(crate) fn repository_error(error: impl Into<RepoError>) -> CliError {
     Refusal::from(error.into()).into()
 }
 
 impl AccessArgs {
     /// Reads the secret key. A file that other users can read is refused, as ssh does with keys.
-    pub fn key(&self) -> Result<BackupKey, CliError> {
+    pub(crate) fn key(&self) -> Result<BackupKey, CliError> {
         let path = self.key.as_deref().ok_or_else(|| {
             CliError::new(Exit::Usage, "backups are encrypted, and no key is named")
                 .hint("name its file: --key PATH; to make one: smartnode volume backups key PATH")
@@ -189,7 +189,7 @@ impl AccessArgs {
     }
 
     /// Builds the backup target for a URL or directory, with the user's credentials if it needs any.
-    pub fn target(&self, location: &str) -> Result<StoreConfig, CliError> {
+    pub(crate) fn target(&self, location: &str) -> Result<StoreConfig, CliError> {
         let is_bucket = location.starts_with("s3://");
         let (endpoint, region) = (self.endpoint.clone(), self.region.clone());
         let login = if is_bucket { login::find().map_err(repository_error)? } else { None };
@@ -199,7 +199,7 @@ impl AccessArgs {
 }
 
 /// Converts a target for storage in a schedule. Rejects temporary credentials.
-pub fn for_schedule(target: StoreConfig, key: &BackupKey) -> Result<BackupTarget, CliError> {
+pub(crate) fn for_schedule(target: StoreConfig, key: &BackupKey) -> Result<BackupTarget, CliError> {
     let target = for_nodes(target, key);
     if target.session_token.is_some() {
         let message = "these credentials are good for a while only, and a schedule needs others";
@@ -209,7 +209,7 @@ pub fn for_schedule(target: StoreConfig, key: &BackupKey) -> Result<BackupTarget
 }
 
 /// The host's clock and entropy source.
-pub fn host_env() -> BackupEnv {
+pub(crate) fn host_env() -> BackupEnv {
     BackupEnv { clock: Arc::new(KernelClock), entropy: Arc::new(KernelEntropy) }
 }
 
@@ -234,7 +234,7 @@ fn shell_argv(command: Option<String>) -> Vec<String> {
     command.map_or_else(Vec::new, |command| vec!["/bin/sh".to_owned(), "-c".to_owned(), command])
 }
 
-pub async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
+pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
     let BackupArgs { name, to, every, keep, before, after, group, access } = args;
     let (before, after) = (shell_argv(before), shell_argv(after));
     let path = session.tenant_path(&format!("volumes/{}", segment(&name)));
@@ -390,7 +390,7 @@ async fn with_progress<T>(quiet: bool, label: &str, permille: &AtomicU64, work: 
     }
 }
 
-pub async fn backups(global: &Global, command: BackupsCommand) -> Result<(), CliError> {
+pub(crate) async fn backups(global: &Global, command: BackupsCommand) -> Result<(), CliError> {
     match command {
         BackupsCommand::List(args) => {
             let items = list_backups(global, &args, (&args.access.key()?, true))
@@ -558,7 +558,7 @@ fn filter_by_tenant(
         .hint(format!("to restore another tenant's data, add {}", options.join(" or "))))
 }
 
-pub async fn restore(session: &mut Session, args: RestoreArgs) -> Result<(), CliError> {
+pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<(), CliError> {
     let RestoreArgs { name, from, at, copies, group } = args;
     let key = Arc::new(from.access.key()?);
     let at_ms = at.map(|at| at.at_ms(output::now_ms()));

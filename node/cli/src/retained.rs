@@ -69,7 +69,7 @@ fn reason(code: &str) -> &str {
 
 /// Warns about retained volume content on a node that is about to be removed. An unreachable node has none that could
 /// be restored.
-pub async fn warn_before_removal(session: &mut Session, node: &str) {
+pub(crate) async fn warn_before_removal(session: &mut Session, node: &str) {
     let Ok(retained) = list_all::<RetainedVolume>(session, "/v1/kept-volumes", "").await else { return };
     for retained in retained.items.iter().filter(|retained| retained.node == node) {
         let RetainedVolume { id, volume, reason, .. } = retained;
@@ -99,7 +99,7 @@ impl Row for RetainedVolume {
     }
 }
 
-pub async fn run(session: &mut Session, command: RetainedCommand) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, command: RetainedCommand) -> Result<(), CliError> {
     match command {
         RetainedCommand::List => list(session).await,
         RetainedCommand::Restore { id, to } => {
@@ -162,7 +162,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     output::list(output, &retained)
 }
 
-pub async fn move_volume(session: &mut Session, name: &str, to: Option<String>) -> Result<(), CliError> {
+pub(crate) async fn move_volume(session: &mut Session, name: &str, to: Option<String>) -> Result<(), CliError> {
     let path = session.tenant_path(&format!("volumes/{}/move", segment(name)));
     let operation: Operation = session.write(Method::POST, &path, &MoveVolume { to }).await?;
     let operation = if session.should_wait() { session.follow(operation).await? } else { operation };

@@ -54,7 +54,7 @@ fn generate_name(image: &str, key: Option<&str>) -> String {
 }
 
 /// Returns the exit code, which with `--like` is the remote command's.
-pub async fn run(session: &mut Session, args: RunArgs) -> Result<u8, CliError> {
+pub(crate) async fn run(session: &mut Session, args: RunArgs) -> Result<u8, CliError> {
     if let Some(service) = args.once.like {
         let name = args.name.unwrap_or_else(|| generate_name(&format!("{service}-run"), None));
         return once::run(session, &service, &name, (args.flags, args.argv), args.once.detach).await;

@@ -30,7 +30,7 @@ fn size(text: &str) -> Result<u64, units::ParseValueError> {
 }
 
 /// `logs --search`, with the parameters of its request.
-pub async fn search(session: &mut Session, params: [(&str, Option<String>); 5]) -> Result<()> {
+pub(crate) async fn search(session: &mut Session, params: [(&str, Option<String>); 5]) -> Result<()> {
     let query: Vec<String> =
         params.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", segment(&value?)))).collect();
     let found: LogMatches = session.client.get(&format!("{}?{}", session.tenant_path("logs"), query.join("&"))).await?;
@@ -55,7 +55,7 @@ pub async fn search(session: &mut Session, params: [(&str, Option<String>); 5]) 
     Ok(())
 }
 
-pub async fn retention(session: &mut Session, RetentionArgs { size, length }: RetentionArgs) -> Result<()> {
+pub(crate) async fn retention(session: &mut Session, RetentionArgs { size, length }: RetentionArgs) -> Result<()> {
     let path = session.tenant_path("log-retention");
     let mut policy: LogRetention = session.client.get(&path).await?;
     if size.is_some() || length.is_some() {

@@ -64,7 +64,7 @@ pub struct SecretArg {
     file: Option<String>,
 }
 
-pub fn parse_arg(text: &str) -> std::result::Result<SecretArg, ArgError> {
+pub(crate) fn parse_arg(text: &str) -> std::result::Result<SecretArg, ArgError> {
     let (name, file) = match text.split_once('=') {
         Some((name, file)) => (name, Some(file.to_owned()).filter(|file| !file.is_empty())),
         None => (text, None),
@@ -119,7 +119,7 @@ impl SecretFlags {
 }
 
 /// Builds the `secrets` field for a new machine's spec.
-pub async fn for_spec(session: &mut Session, input: &[SecretArg]) -> Result<BTreeMap<String, String>> {
+pub(crate) async fn for_spec(session: &mut Session, input: &[SecretArg]) -> Result<BTreeMap<String, String>> {
     let mut secrets = BTreeMap::new();
     for input in input {
         if let Some(used) = versioned_ref(session, input).await? {
@@ -145,20 +145,20 @@ fn path(session: &Session, name: &str) -> String {
     session.tenant_path(&format!("secrets/{}", segment(name)))
 }
 
-pub async fn get(session: &mut Session, name: &str) -> Result<Secret> {
+pub(crate) async fn get(session: &mut Session, name: &str) -> Result<Secret> {
     Ok(session.client.get::<ItemResponse<Secret>>(&path(session, name)).await?.item)
 }
 
-pub async fn set(session: &mut Session, name: &str, value: &SetSecret) -> Result<Secret> {
+pub(crate) async fn set(session: &mut Session, name: &str, value: &SetSecret) -> Result<Secret> {
     session.write(Method::PUT, &path(session, name), value).await
 }
 
-pub async fn delete(session: &mut Session, name: &str) -> Result<()> {
+pub(crate) async fn delete(session: &mut Session, name: &str) -> Result<()> {
     session.write_only(Method::DELETE, &path(session, name), &json!({})).await
 }
 
 /// All secrets of the tenant.
-pub async fn list(session: &mut Session) -> Result<smartnode_api_types::types::List<Secret>> {
+pub(crate) async fn list(session: &mut Session) -> Result<smartnode_api_types::types::List<Secret>> {
     let path = session.tenant_path("secrets");
     list_all::<Secret>(session, &path, &list_query(&ListArgs::default())).await
 }
@@ -186,7 +186,7 @@ impl Row for Secret {
     }
 }
 
-pub async fn run(session: &mut Session, command: SecretCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: SecretCommand) -> Result<()> {
     let output = session.global.output;
     match command {
         SecretCommand::Set { name, file } => {

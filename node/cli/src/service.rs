@@ -13,7 +13,7 @@ use smartnode_api_types::types::{
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 
-pub use self::args::ServiceCommand;
+pub(crate) use self::args::ServiceCommand;
 use self::args::{CreateServiceArgs, ScaleArgs, UpdateServiceArgs};
 use super::changes::summary;
 use super::image::{self, PullPolicy};
@@ -95,7 +95,7 @@ fn path(session: &Session, name: &str, suffix: &str) -> String {
     session.tenant_path(&format!("services/{}{suffix}", segment(name)))
 }
 
-pub async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
     match command {
         ServiceCommand::Create(args) => create(session, *args).await,
         ServiceCommand::List(args) => {

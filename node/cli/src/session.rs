@@ -26,7 +26,7 @@ use super::stdin::read_stdin_line;
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
 const CA_FILE_BYTES_MAX: u64 = 64 * 1024;
 /// The operator token's file in a node's data directory.
-pub const TOKEN_FILE: &str = "admin.token";
+pub(crate) const TOKEN_FILE: &str = "admin.token";
 
 pub struct Session {
     pub global: Global,
@@ -45,7 +45,7 @@ const CONTAINER_SECRETS_DIR: &str = "/run/secrets";
 
 /// Reads the token from `--token-file`. Like ssh with keys, rejects a file that other users can read. Also rejects an
 /// empty file, and a token passed in place of the path.
-pub fn read_token_file(path: &Path) -> Result<String, CliError> {
+pub(crate) fn read_token_file(path: &Path) -> Result<String, CliError> {
     use std::os::unix::fs::MetadataExt;
     if fabric::token::contains_token(&path.to_string_lossy()) {
         return Err(CliError::new(Exit::Usage, "--token-file takes the name of a file, and got a token")
@@ -65,18 +65,18 @@ pub fn read_token_file(path: &Path) -> Result<String, CliError> {
 }
 
 /// The local node's operator token, if this user can read it.
-pub fn local_token(data_dir: &Path) -> Option<String> {
+pub(crate) fn local_token(data_dir: &Path) -> Option<String> {
     read_token(&data_dir.join(TOKEN_FILE)).ok().filter(|token| !token.is_empty())
 }
 
 /// Whether a daemon holds the data directory's lock. False if this user cannot open the lock file.
-pub fn is_locked(data_dir: &Path) -> bool {
+pub(crate) fn is_locked(data_dir: &Path) -> bool {
     let Ok(file) = std::fs::File::open(data_dir.join(LOCK_FILE)) else { return false };
     nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockSharedNonblock).is_err()
 }
 
 /// The CAs in a file.
-pub fn read_ca_file(path: &Path) -> Result<Trust, CliError> {
+pub(crate) fn read_ca_file(path: &Path) -> Result<Trust, CliError> {
     const HINT: &str = "copy ca.pem from a node's data directory, and pass it with --ca; \
                         for a reverse proxy, use --ca system, and SSL_CERT_FILE for a company CA";
     let text = text::read(path, CA_FILE_BYTES_MAX).map_err(|error| {

@@ -122,7 +122,7 @@ impl Row for Sink {
 }
 
 /// The query parameter for `--tenant`, if set.
-pub fn tenant_query(session: &Session) -> String {
+pub(crate) fn tenant_query(session: &Session) -> String {
     session.global.tenant.as_deref().map(|tenant| format!("tenant={}", segment(tenant))).unwrap_or_default()
 }
 
@@ -155,7 +155,7 @@ async fn test(session: &mut Session, name: &str) -> Result<()> {
     session.report_done(&format!("sink {name} has got the test"))
 }
 
-pub async fn run(session: &mut Session, command: SinkCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: SinkCommand) -> Result<()> {
     let output = session.global.output;
     match command {
         SinkCommand::Create(CreateSinkArgs { name, address, format, topics, kinds, commands }) => {
@@ -216,7 +216,7 @@ fn table(Alarms { items, count, mutes }: &Alarms) -> String {
     text
 }
 
-pub async fn alarm(session: &mut Session, command: AlarmCommand) -> Result<()> {
+pub(crate) async fn alarm(session: &mut Session, command: AlarmCommand) -> Result<()> {
     let (what, length, why) = match command {
         AlarmCommand::List => {
             let alarms: Alarms = session.client.get(&api_path(session, "alarms")).await?;

@@ -14,7 +14,7 @@ use smartnode_api_types::types::{Grant, Sso};
 use smartnode_settings::config::text;
 use smartnode_settings::error::Result;
 
-pub use self::flows::{Flow, log_in};
+pub(crate) use self::flows::{Flow, log_in};
 use super::files::file_error;
 use super::output;
 use super::session::Session;
@@ -100,7 +100,7 @@ async fn set(session: &mut Session, args: SetSsoArgs) -> Result<()> {
     })
 }
 
-pub async fn run(session: &mut Session, command: SsoCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: SsoCommand) -> Result<()> {
     match command {
         SsoCommand::Set(args) => set(session, args).await,
         SsoCommand::Show => {

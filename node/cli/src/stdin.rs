@@ -11,14 +11,14 @@ use smartnode_settings::error::CliError;
 const LINE_BYTES_MAX: u64 = 4096;
 
 /// Reads the first line, without its line end.
-pub fn line(from: impl BufRead) -> io::Result<String> {
+pub(crate) fn line(from: impl BufRead) -> io::Result<String> {
     let mut line = String::new();
     io::Read::take(from, LINE_BYTES_MAX).read_line(&mut line)?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Prompts for a line with terminal echo turned off.
-pub fn prompt_hidden(question: &str) -> io::Result<String> {
+pub(crate) fn prompt_hidden(question: &str) -> io::Result<String> {
     let stdin = io::stdin();
     let original = tcgetattr(&stdin)?;
     let mut hidden = original.clone();
@@ -31,13 +31,13 @@ pub fn prompt_hidden(question: &str) -> io::Result<String> {
     input
 }
 
-pub fn read_stdin_line() -> Result<String, CliError> {
+pub(crate) fn read_stdin_line() -> Result<String, CliError> {
     Ok(line(io::stdin().lock())?.trim().to_owned())
 }
 
 /// Reads a join token from standard input. In a pipe it may be split into several lines, but at a terminal it is one
 /// line.
-pub fn read_join_token() -> Result<String, CliError> {
+pub(crate) fn read_join_token() -> Result<String, CliError> {
     let mut token = text::clean_pasted(&read_stdin_line()?);
     while !io::stdin().is_terminal() && matches!(token.parse::<JoinToken>(), Err(TokenError::Length(_))) {
         let more = text::clean_pasted(&read_stdin_line()?);

@@ -52,13 +52,13 @@ pub struct LogsArgs {
 }
 
 /// Validates a time but keeps it as text, since the node interprets it with its own clock.
-pub fn time_arg(text: &str) -> Result<String, ArgError> {
+pub(crate) fn time_arg(text: &str) -> Result<String, ArgError> {
     let invalid = |()| ArgError::Expected("a duration such as 10m, or a time such as 2026-01-31T12:00:00Z");
     text.parse::<TimeArg>().map(|_| text.to_owned()).map_err(invalid)
 }
 
 /// Formats a timestamp in UTC.
-pub fn format_timestamp(at_ms: u64) -> String {
+pub(crate) fn format_timestamp(at_ms: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(i64::try_from(at_ms).unwrap_or(0)).unwrap_or_default();
     format!("{time:.3}")
 }
@@ -90,7 +90,7 @@ enum StreamEnd {
 }
 
 /// `events`. With `--follow` it reconnects after a lost connection, and continues after the last event.
-pub async fn events(session: &mut Session, args: EventsArgs) -> Result<()> {
+pub(crate) async fn events(session: &mut Session, args: EventsArgs) -> Result<()> {
     let mut cursor = args.since;
     let tenant = session.global.tenant.as_deref().map(|tenant| format!("&tenant={}", segment(tenant)));
     let path = format!("/v1/events?follow={}{}", args.follow, tenant.unwrap_or_default());
@@ -140,7 +140,7 @@ async fn read_events(
     }
 }
 
-pub async fn logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<()> {
+pub(crate) async fn logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<()> {
     let tail = args.tail.map(|lines| ("tail", lines.to_string()));
     let bounds = [("since", args.since), ("until", args.until)].map(|(key, time)| Some((key, time?)));
     let params: String =
@@ -150,7 +150,7 @@ pub async fn logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<(
 }
 
 /// Prints a log until it ends. The machine's stderr goes to this process's stderr.
-pub async fn print_log(client: &mut Client, path: &str, output: Output, timestamps: bool) -> Result<()> {
+pub(crate) async fn print_log(client: &mut Client, path: &str, output: Output, timestamps: bool) -> Result<()> {
     let mut lines = client.lines(path, None).await?;
     // Whether stdout and stderr are each in the middle of a line: very long lines arrive in chunks.
     let mut mid_line = [false; 2];
@@ -182,7 +182,7 @@ pub async fn print_log(client: &mut Client, path: &str, output: Output, timestam
 }
 
 /// `machine forward`. Runs until it is interrupted.
-pub async fn forward(session: &mut Session, path: &str, name: &str, (local, port): (u16, u16)) -> Result<()> {
+pub(crate) async fn forward(session: &mut Session, path: &str, name: &str, (local, port): (u16, u16)) -> Result<()> {
     let listener = TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
         CliError::new(Exit::Conflict, format!("cannot listen on 127.0.0.1:{local}: {error}"))
             .hint(format!("use any free port: smartnode machine forward {name} 0:{port}"))

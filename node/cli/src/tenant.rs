@@ -194,7 +194,7 @@ fn path(name: &str) -> String {
     format!("/v1/tenants/{}", segment(name))
 }
 
-pub async fn run(session: &mut Session, command: TenantCommand) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result<(), CliError> {
     let output = session.global.output;
     match command {
         TenantCommand::Create { name, parent, limits } => {

@@ -27,7 +27,7 @@ const DETACH_KEYS: [u8; 2] = [16, 17];
 /// Maximum input bytes per frame.
 const INPUT_BYTES: usize = 16 * 1024;
 /// A node that sends nothing for this long is considered lost. Nodes send a heartbeat every [`EXEC_HEARTBEAT`].
-pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4 * EXEC_HEARTBEAT.as_secs());
+pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4 * EXEC_HEARTBEAT.as_secs());
 /// How long a detaching client waits for the node to close the stream.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -58,7 +58,7 @@ pub struct ExecArgs {
 }
 
 /// `machine exec`: forwards stdin, stdout and stderr, and returns the command's exit code.
-pub async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u8> {
+pub(crate) async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u8> {
     // A process with a terminal does not see the EOF of a pipe or file, and would wait for more input.
     let has_terminal = args.tty && io::stdin().is_terminal();
     if args.tty && !has_terminal {
@@ -87,7 +87,7 @@ pub async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u
 }
 
 /// Converts the error for a rejected session. Adds an upgrade hint if an older node did not recognize a field or path.
-pub fn explain_old_node(failure: Failure) -> CliError {
+pub(crate) fn explain_old_node(failure: Failure) -> CliError {
     let refusal = &failure.refusal;
     let is_unknown = match refusal.code.as_str() {
         "unknown-field" | "no-such-path" => true,
@@ -102,7 +102,7 @@ pub fn explain_old_node(failure: Failure) -> CliError {
 }
 
 /// `machine console`: attaches to the input and output of the machine's main process.
-pub async fn console(session: &mut Session, path: &str) -> Result<()> {
+pub(crate) async fn console(session: &mut Session, path: &str) -> Result<()> {
     let mut stream = session.client.upgrade(path, &serde_json::json!({})).await.map_err(explain_old_node)?;
     let first = timeout(HEARTBEAT_TIMEOUT, ExecFrame::read(&mut stream))
         .await
@@ -133,24 +133,24 @@ fn report_detached(session: &Session, exit_code: Option<u8>) {
     }
 }
 
-pub fn connection_lost(error: io::Error) -> CliError {
+pub(crate) fn connection_lost(error: io::Error) -> CliError {
     Failure::unreachable(format!("lost the connection to the machine: {error}")).into()
 }
 
-pub fn heartbeat_lost() -> CliError {
+pub(crate) fn heartbeat_lost() -> CliError {
     let message =
         format!("lost the connection to the machine: nothing has come from its node for {HEARTBEAT_TIMEOUT:?}");
     Failure::unreachable(message).into()
 }
 
 /// Keeps the terminal in raw mode. Restores its settings on drop.
-pub struct RawMode {
+pub(crate) struct RawMode {
     original: Termios,
 }
 
 impl RawMode {
     /// Switches to raw mode. Returns none if standard input is not a terminal.
-    pub fn enable() -> Option<Self> {
+    pub(crate) fn enable() -> Option<Self> {
         let stdin = io::stdin();
         let original = tcgetattr(&stdin).ok().filter(|_| stdin.is_terminal())?;
         let mut raw = original.clone();
@@ -232,7 +232,7 @@ where
 }
 
 /// Waits for a signal that would otherwise kill this process before it could restore the terminal or clean up.
-pub async fn termination_signal() {
+pub(crate) async fn termination_signal() {
     let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [mut terminated, mut hung_up, mut interrupted] = kinds.map(|kind| signal(kind).ok());
     tokio::select! {

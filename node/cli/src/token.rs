@@ -59,7 +59,7 @@ fn role(text: &str) -> Result<TokenRole, ArgError> {
     }
 }
 
-pub fn node_role(text: &str) -> Result<Role, ArgError> {
+pub(crate) fn node_role(text: &str) -> Result<Role, ArgError> {
     if let Ok(TokenRole::Node(role)) = role(text) {
         Ok(role)
     } else {
@@ -200,7 +200,7 @@ impl Row for ApiToken {
     }
 }
 
-pub async fn run(session: &mut Session, command: TokenCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create(args) if args.api => create_api(session, args).await,
         TokenCommand::Create(args) => create(session, &args.join_request()?).await,

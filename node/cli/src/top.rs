@@ -113,7 +113,7 @@ fn usages(machines: &[Machine], before: &BTreeMap<String, u64>, elapsed: Duratio
 }
 
 /// `machine top`. Runs until it is interrupted, or until the reader closes the pipe.
-pub async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
     if let Some(since) = args.since {
         return super::history::run(session, &args.names, since).await;
     }

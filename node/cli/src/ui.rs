@@ -79,7 +79,7 @@ fn write_redirect_page(link: &str) -> std::io::Result<PathBuf> {
 }
 
 /// The command that opens the user's browser, if any.
-pub fn browser_command() -> Option<std::ffi::OsString> {
+pub(crate) fn browser_command() -> Option<std::ffi::OsString> {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let desktop_default = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into());
     std::env::var_os("BROWSER").or(desktop_default)
@@ -108,7 +108,7 @@ async fn serve_tunnel(listener: TcpListener, node: Client) -> Result<()> {
     }
 }
 
-pub async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
     let issued = session.client.send(Method::POST, "/v1/session/codes", &serde_json::json!({})).await;
     let issued: SessionCode = issued.map_err(|failure| match failure.class {
         Class::NotFound => CliError::new(Exit::Conflict, "the console needs smartnode 0.4 on the node that was asked")

@@ -128,7 +128,7 @@ fn packaged(directory: &Path) -> Option<(PathBuf, String)> {
     (directory == Path::new(UNIT_DIRS[0])).then_some((path, text))
 }
 
-pub fn run(command: UnitCommand, global: &Global) -> Result<(), CliError> {
+pub(crate) fn run(command: UnitCommand, global: &Global) -> Result<(), CliError> {
     match command {
         UnitCommand::Install(args) => install(global, &args.unit_dir),
         UnitCommand::Uninstall(args) => uninstall(global, &args.unit_dir),

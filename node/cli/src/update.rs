@@ -160,7 +160,7 @@ async fn fetch_image(session: &mut Session, path: &str, body: &mut UpdateMachine
     Ok(true)
 }
 
-pub async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliError> {
     let (name, secrets) = (args.name.clone(), std::mem::take(&mut args.secrets));
     let (path, mut body) = (session.tenant_path(&format!("machines/{}", segment(&name))), args.body());
     if body == UpdateMachine::default() && secrets == SecretFlags::default() {

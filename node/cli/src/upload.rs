@@ -21,7 +21,7 @@ use super::session::Session;
 const BATCH_SIZE: usize = 8;
 
 /// Uploads `content` and returns the digests of its chunks. `label` names it in progress messages.
-pub async fn upload(session: &Session, label: &str, content: impl Read + Send + 'static) -> Result<Vec<String>> {
+pub(crate) async fn upload(session: &Session, label: &str, content: impl Read + Send + 'static) -> Result<Vec<String>> {
     let (sender, mut chunks) = mpsc::channel(BATCH_SIZE);
     tokio::task::spawn_blocking(move || {
         let max = UPLOAD_CHUNK_BYTES_MAX;

@@ -1,7 +1,7 @@
 //! `volume create`, `list`, `inspect`, `grow`, `copies`, `clone` and `delete`; `snapshot create`, `list`, `restore` and
 //! `delete`. Backups are in [`super::repository`], and retained content in [`super::retained`].
 
-pub mod destructive;
+pub(crate) mod destructive;
 mod group;
 mod repair;
 
@@ -234,7 +234,7 @@ impl DiskFlags {
 }
 
 /// Warns about mounted volumes that `--copies` did not cover, such as those that already existed.
-pub async fn warn_uncopied(session: &mut Session, mounts: &[String], copies: u32) {
+pub(crate) async fn warn_uncopied(session: &mut Session, mounts: &[String], copies: u32) {
     if copies == 0 {
         return;
     }
@@ -382,7 +382,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create { name, size, outside, copies, every } => {
             let new = CreateVolume::named(name);
@@ -415,7 +415,7 @@ pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), Cl
     }
 }
 
-pub async fn snapshot(session: &mut Session, command: SnapshotCommand) -> Result<(), CliError> {
+pub(crate) async fn snapshot(session: &mut Session, command: SnapshotCommand) -> Result<(), CliError> {
     match command {
         SnapshotCommand::Create { volume, name, group } => {
             create(session, CreateVolume { of: Some(volume), snapshot: true, group, ..CreateVolume::named(name) }).await

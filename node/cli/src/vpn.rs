@@ -157,7 +157,7 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
     Ok(())
 }
 
-pub async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
     let path = session.tenant_path("vpn-clients");
     match command {
         VpnCommand::Create(args) => create(session, args).await,

@@ -20,7 +20,7 @@ const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// API errors. If the machine does not stay up, the error includes the end of its log.
-pub async fn wait(session: &mut Session, name: &str, wanted: &str) -> Result<Option<Machine>> {
+pub(crate) async fn wait(session: &mut Session, name: &str, wanted: &str) -> Result<Option<Machine>> {
     let machine = wait_quietly(session, name, wanted).await?;
     machine.iter().for_each(|machine| warn_if_unhealthy(session, machine));
     Ok(machine)
@@ -38,7 +38,7 @@ async fn wait_quietly(session: &mut Session, name: &str, wanted: &str) -> Result
 }
 
 /// Reports the problem of a running machine, if it has one.
-pub fn warn_if_unhealthy(session: &Session, machine: &Machine) {
+pub(crate) fn warn_if_unhealthy(session: &Session, machine: &Machine) {
     if let Some(reason) = machine.status.reason.as_ref().filter(|_| machine.status.state == MachineState::Running) {
         session.info(&format!("{} is running, with a problem: {reason}", machine.name));
     }
@@ -55,7 +55,7 @@ async fn with_log(session: &mut Session, path: &str, mut error: CliError) -> Cli
 }
 
 /// The last log lines of the machine at `path`, indented; empty if there are none.
-pub async fn last_lines(client: &mut Client, path: &str) -> String {
+pub(crate) async fn last_lines(client: &mut Client, path: &str) -> String {
     let Ok(mut lines) = client.lines(&format!("{path}/logs?tail={LAST_LINES}"), None).await else {
         return String::new();
     };
@@ -71,7 +71,7 @@ pub async fn last_lines(client: &mut Client, path: &str) -> String {
 /// The last output of a failing new machine. A failed update removes such machines and their logs, so the output is
 /// captured while the command waits.
 #[derive(Debug, Default)]
-pub struct LastOutput {
+pub(crate) struct LastOutput {
     /// Name of the machine, and its last lines.
     captured: Option<(String, String)>,
 }
@@ -79,7 +79,7 @@ pub struct LastOutput {
 impl LastOutput {
     /// Captures the output of a failing machine created by the update. `path` is the tenant's machine collection, and
     /// `template` the service's current template.
-    pub async fn capture(
+    pub(crate) async fn capture(
         &mut self,
         client: &mut Client,
         path: &str,
@@ -102,7 +102,7 @@ impl LastOutput {
     }
 
     /// Appends the output to the error of a failed wait.
-    pub fn add_to(&self, mut error: CliError) -> CliError {
+    pub(crate) fn add_to(&self, mut error: CliError) -> CliError {
         if let (Some((name, lines)), Exit::Failed | Exit::Conflict | Exit::Timeout) = (&self.captured, error.exit) {
             error.cause.push_str(&format!("\n\nThe last lines of the log of {name}:{lines}"));
         }
@@ -114,7 +114,7 @@ impl LastOutput {
 ///
 /// # Errors
 /// API errors. If new machines fail, the error includes the last output of one.
-pub async fn wait_for_service<T: DeserializeOwned>(
+pub(crate) async fn wait_for_service<T: DeserializeOwned>(
     session: &mut Session,
     name: &str,
     status_command: &str,
@@ -137,7 +137,7 @@ pub async fn wait_for_service<T: DeserializeOwned>(
 
 /// Waits until a machine has restarted. The state `running` is not enough, since the old process also runs until it is
 /// stopped.
-pub async fn wait_for_restart(session: &mut Session, before: &Machine) -> Result<Machine> {
+pub(crate) async fn wait_for_restart(session: &mut Session, before: &Machine) -> Result<Machine> {
     let run_id = |machine: &Machine| (machine.status.pid, machine.status.started_ms);
     let deadline = Instant::now() + session.global.timeout;
     loop {

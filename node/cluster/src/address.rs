@@ -4,7 +4,7 @@
 //! derives it from the routes to its peers, at startup and while running, since a host's address may change at any
 //! time. Peers learn a new address first through membership, and then reconnect.
 
-pub mod tracking;
+pub(crate) mod tracking;
 
 use std::cmp::Reverse;
 use std::fmt;

@@ -24,11 +24,11 @@ use crate::starting::{Starting, started};
 /// Maximum number of peer addresses sent to a joining node.
 const PEERS_MAX: usize = 16;
 /// Like [`ISSUE`], for the new CA of a rotation.
-pub const ISSUE_NEWEST: Kind = 396;
+pub(crate) const ISSUE_NEWEST: Kind = 396;
 
 /// Selects the signing CA during a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Issuer {
+pub(crate) enum Issuer {
     /// The CA that every node trusts already.
     Oldest,
     /// The CA that remains afterwards.
@@ -127,7 +127,7 @@ pub async fn tombstone(cluster: &Cluster, node: NodeId) -> Result<Tombstone, Ref
 }
 
 /// A new certificate of an admitted node, if this one holds the CA key.
-pub fn sign(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Option<IssueResponseV1> {
+pub(crate) fn sign(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Option<IssueResponseV1> {
     Some(sign_with(cluster, &ca_key(cluster, issuer)?, node))
 }
 
@@ -140,7 +140,11 @@ pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> Iss
 ///
 /// # Errors
 /// Fails if the key is not admitted or this node has no CA key.
-pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn serve_issue(
+    starting: Starting<Cluster>,
+    issuer: Issuer,
+    body: Vec<u8>,
+) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let request: IssueRequestV1 = super::rpc::read(&body)?;
     let id = NodeId::from_public_key(&request.public_key);
@@ -161,7 +165,7 @@ pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<
 ///
 /// # Errors
 /// Fails if the peer is not authorized or this node has no CA key.
-pub async fn serve_revoke(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn serve_revoke(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let request: RevokeRequestV1 = super::rpc::read(&body)?;
     if peer.role != Role::Voter && peer.id != request.node {
@@ -180,7 +184,7 @@ fn ca_key(cluster: &Cluster, issuer: Issuer) -> Option<CaKey> {
 }
 
 /// The signing key of a CA; `None` if the replica lacks it.
-pub fn key_of(ca: &CaRecord) -> Option<CaKey> {
+pub(crate) fn key_of(ca: &CaRecord) -> Option<CaKey> {
     CaKey::from_parts(ca.cert_der.clone(), ca.key_pkcs8.as_ref()?).ok()
 }
 
@@ -188,7 +192,7 @@ pub fn key_of(ca: &CaRecord) -> Option<CaKey> {
 ///
 /// # Errors
 /// While the node starts.
-pub async fn tombstones(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn tombstones(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let trust = cluster.trust().read().expect("no holder of this lock panics");
     let tombstones = trust.tombstones().values().cloned().collect();

@@ -44,7 +44,7 @@ fn relayed(cluster: &Cluster) -> Vec<(NodeId, NodeId)> {
 }
 
 /// Runs until the node stops.
-pub async fn run(cluster: Cluster, host: Arc<dyn Host>) {
+pub(crate) async fn run(cluster: Cluster, host: Arc<dyn Host>) {
     let (mut anchors, mut attempt) = (Vec::<DataPath>::new(), 0);
     loop {
         let supplements = cluster.gossip().supplements();

@@ -13,7 +13,7 @@ use crate::rpc;
 use crate::starting::{Starting, started};
 
 /// Requests a node's wall clock time.
-pub const CLOCK: Kind = 340;
+pub(crate) const CLOCK: Kind = 340;
 /// With three peers, one wrong clock is outvoted.
 const PEERS_MAX: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ pub struct ClockResponseV1 {
 records!(ClockResponseV1 = (395, 1));
 
 /// Serves [`CLOCK`].
-pub async fn serve(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn serve(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
     let wall_ms = started(&starting)?.now_ms();
     Ok(wire::encode(&ClockResponseV1 { wall_ms }))
 }

@@ -16,7 +16,7 @@
 //! No other node can force a daemon out of the cluster: responses are signed with the node's key and cover the
 //! requester's incarnation.
 
-pub mod detector;
+pub(crate) mod detector;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -75,7 +75,7 @@ pub struct IncarnationV1 {
     /// False until the startup check has passed.
     pub is_active: bool,
 }
-pub type Incarnation = IncarnationV1;
+pub(crate) type Incarnation = IncarnationV1;
 
 /// The response to [`IDENTIFY`] and the request of [`DEPOSIT`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use crate::rpc;
 use crate::starting::{Starting, started};
 
 /// Requests the nodes that a voter presumes to be booting.
-pub const BOOTING_NODES: Kind = 392;
+pub(crate) const BOOTING_NODES: Kind = 392;
 /// The feature level from which voters serve [`BOOTING_NODES`].
 const BOOTING_NODES_LEVEL: u32 = 5;
 /// Time that a primary has to return after a cold start.
@@ -45,7 +45,7 @@ pub fn is_booting(cluster: &Cluster, node: NodeId) -> bool {
 }
 
 /// Maintains [`Cluster::booting`]. Returns when the node stops.
-pub async fn run(cluster: Cluster) {
+pub(crate) async fn run(cluster: Cluster) {
     tokio::select! {
         biased;
         () = cluster.shutdown().cancelled() => {}
@@ -86,7 +86,7 @@ async fn query_voters(cluster: &Cluster) -> Vec<BootingNodesV1> {
 }
 
 /// Serves [`BOOTING_NODES`].
-pub fn register(router: &mut Router, starting: &Starting<Cluster>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Cluster>) {
     let starting = starting.clone();
     router.on(BOOTING_NODES, move |peer, _| serve(starting.clone(), peer));
 }

@@ -2,7 +2,7 @@
 //!
 //! An operation's ID starts with bytes of its node's ID, so that any node can route requests for it ([`remote`]).
 
-pub mod remote;
+pub(crate) mod remote;
 mod tenants;
 
 use std::collections::BTreeMap;

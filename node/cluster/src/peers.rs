@@ -40,7 +40,7 @@ fn peers_to_save(admitted: &[(NodeId, SocketAddr)], mut active: BTreeMap<NodeId,
 }
 
 /// Contacts admitted nodes that are missing from membership and saves the peer list, until shutdown.
-pub async fn persist_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: ClusterFile) {
+pub(crate) async fn persist_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: ClusterFile) {
     let mut dirty = false;
     loop {
         let advertise = cluster.advertise().to_string();

@@ -16,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Renews this node's certificate when a third of its validity remains.
-pub async fn renew_certificate(identity: Arc<Identity>) {
+pub(crate) async fn renew_certificate(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
     loop {
         let (current, now) = (identity.credentials().clone(), cluster.clock().wall());

@@ -46,7 +46,7 @@ pub struct InstallCaV1 {
 records!(InstallCaV1 = (639, 1));
 
 /// Serves the leader's requests.
-pub fn register(router: &mut Router, identity: &Starting<Identity>) {
+pub(crate) fn register(router: &mut Router, identity: &Starting<Identity>) {
     let identity = identity.clone();
     router.on(INSTALL_CA, move |peer, body| install(identity.clone(), peer, body));
 }
@@ -71,7 +71,7 @@ async fn install(identity: Starting<Identity>, peer: Peer, body: Vec<u8>) -> Res
 }
 
 /// Updates pending nodes whenever this node leads, until it stops.
-pub async fn run(cluster: Cluster) {
+pub(crate) async fn run(cluster: Cluster) {
     let work = async {
         let mut logged = Vec::new();
         loop {

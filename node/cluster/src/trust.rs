@@ -18,7 +18,7 @@ const TRUST_PEERS_MAX: usize = 3;
 
 /// Merges tombstones from the ledger and from peers whose set differs, so that a removed node is disconnected as soon
 /// as either source reports it.
-pub async fn sync_tombstones(identity: Arc<Identity>) {
+pub(crate) async fn sync_tombstones(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
     let (mut ledger, mut gossip) = (cluster.ledger().changed(), cluster.gossip().changed());
     let (mut applied, mut last_peer) = (u64::MAX, None);

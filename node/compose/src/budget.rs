@@ -13,13 +13,13 @@ pub const TEXT_BYTES_MAX: usize = 2 << 20;
 /// Limit for the estimated memory of a resolved project, and of its plan.
 const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// Estimated memory of a key or value, without its text.
-pub const VALUE_BYTES: usize = 112;
+pub(crate) const VALUE_BYTES: usize = 112;
 /// Estimated memory of a small mapping: one B-tree node.
-pub const MAP_BYTES: usize = 1_024;
+pub(crate) const MAP_BYTES: usize = 1_024;
 
 /// The size of a value with all nested values.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Size {
+pub(crate) struct Size {
     pub values: usize,
     pub depth: usize,
     pub text_bytes: usize,
@@ -28,14 +28,14 @@ pub struct Size {
 
 /// The bytes used so far. They are never returned, which also limits repeated work.
 #[derive(Debug, Default)]
-pub struct Budget {
+pub(crate) struct Budget {
     expanded_bytes: Cell<usize>,
     memory_bytes: Cell<usize>,
 }
 
 impl Budget {
     /// Fails if a limit has been exceeded.
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         within_limit("variables and references expand to at least", self.expanded_bytes.get(), TEXT_BYTES_MAX)?;
         within_limit("the expanded project needs at least", self.memory_bytes.get(), MEMORY_BYTES_MAX)
     }
@@ -45,20 +45,20 @@ impl Budget {
     }
 
     /// Charges memory.
-    pub fn charge(&self, bytes: usize) -> Result<()> {
+    pub(crate) fn charge(&self, bytes: usize) -> Result<()> {
         self.check()?;
         self.memory_bytes.update(|used| used.saturating_add(bytes));
         self.check()
     }
 
     /// Charges a copy of a value.
-    pub fn copy(&self, size: Size) -> Result<()> {
+    pub(crate) fn copy(&self, size: Size) -> Result<()> {
         self.expanded_bytes.update(|used| used + size.text_bytes);
         self.charge(size.memory_bytes)
     }
 
     /// Looks up a variable and charges its value. Returns `None` if the budget was already exhausted.
-    pub fn substitute(&self, lookup: impl FnOnce() -> Option<String>) -> Option<String> {
+    pub(crate) fn substitute(&self, lookup: impl FnOnce() -> Option<String>) -> Option<String> {
         if self.is_exhausted() {
             return None;
         }

@@ -187,7 +187,7 @@ impl Node {
 ///
 /// # Errors
 /// The first mistake in the YAML, or a value that compose files may not have.
-pub fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>> {
+pub(crate) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>> {
     let options = granit_parser::options! {
         emit_comments: false,
         flow_nesting_limit: DEPTH_MAX,

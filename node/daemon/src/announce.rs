@@ -6,8 +6,8 @@ use std::time::Duration;
 use fabric::model::{Capacity, Labels, NodeRecord};
 use raft_store::command::{Actor, Command, LabelPatch, NodePatch};
 use raft_store::ledger::LedgerError;
-use smartnode_machines::lease::Lease;
-use smartnode_member::cluster::{Cluster, pause};
+use smartnode_agent::Lease;
+use smartnode_cluster::{Cluster, pause};
 use smartnode_settings::dir::ClusterFile;
 
 const ANNOUNCE_RETRY: Duration = Duration::from_secs(2);
@@ -16,7 +16,7 @@ const REFUSED_RETRY: Duration = Duration::from_secs(60);
 
 /// Zone and labels that the operator gave at this node's start. None means no change.
 #[derive(Debug, Clone, Default)]
-pub struct DeclaredSettings {
+pub(crate) struct DeclaredSettings {
     /// Failure domain.
     pub zone: Option<String>,
     /// The complete set of labels.
@@ -25,7 +25,7 @@ pub struct DeclaredSettings {
 
 impl DeclaredSettings {
     /// Stores the settings in the node's file for its next start.
-    pub fn save_to(&self, file: &mut ClusterFile) {
+    pub(crate) fn save_to(&self, file: &mut ClusterFile) {
         self.zone.iter().for_each(|zone| file.zone.clone_from(zone));
         self.labels.iter().for_each(|labels| file.labels.clone_from(labels));
     }
@@ -58,20 +58,21 @@ impl DeclaredSettings {
 
 /// After each start, reports to the ledger that this node is back, with its address, capacity, zone and labels. Then
 /// reports every address change.
-pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut declared: DeclaredSettings) {
-    let (mut renewals, mut addresses) = (lease.subscribe(), cluster.advertise.subscribe());
+pub(crate) async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut declared: DeclaredSettings) {
+    let (mut renewals, mut addresses) = (lease.subscribe(), cluster.advertise().subscribe());
     let mut logged = BTreeSet::new();
     loop {
         let mut refused = false;
         let address = addresses.borrow_and_update().to_string();
         // A replica from before the restart may lack the absence that this node announced last.
-        let current = cluster.ledger.linearizable().await.is_ok();
-        let record = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned());
+        let current = cluster.ledger().linearizable().await.is_ok();
+        let record = cluster.ledger().read(|state| state.nodes.get(&cluster.me()).cloned());
         if let Some(record) = record.filter(|_| current) {
             let mut done = true;
             for patch in declared.changes(&record, address, offered) {
-                let update = Command::UpdateNode { node: cluster.me, patch: Box::new(patch), expected_revision: None };
-                match cluster.ledger.write(Actor::fabric(cluster.me), None, update).await {
+                let update =
+                    Command::UpdateNode { node: cluster.me(), patch: Box::new(patch), expected_revision: None };
+                match cluster.ledger().write(Actor::fabric(cluster.me()), None, update).await {
                     Ok(_) => {}
                     Err(LedgerError::Refused(refusal)) if refusal.code == raft_store::codes::DENIED => {
                         if logged.insert(refusal.message.clone()) {
@@ -97,7 +98,7 @@ pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut dec
                     declared = DeclaredSettings::default();
                     tokio::select! {
                         biased;
-                        () = cluster.shutdown.cancelled() => return,
+                        () = cluster.shutdown().cancelled() => return,
                         changed = addresses.changed() => if changed.is_err() { return },
                     }
                     continue;
@@ -110,7 +111,7 @@ pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut dec
         // The node may have lacked only its lease, so a renewal ends the pause.
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             changed = renewals.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(ANNOUNCE_RETRY) => {}
         }

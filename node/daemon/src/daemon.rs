@@ -6,9 +6,7 @@ mod admin;
 mod hand_over;
 mod power;
 
-use std::fs::OpenOptions;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,38 +14,32 @@ use std::time::Duration;
 use fabric::human;
 use fabric::identity::{CERTIFICATE_FILE, IdentityError, KEY_FILE};
 use fabric::limits::ABSENCE_DEFAULT;
-use fabric::model::{Capacity, Name, Pressure, Subnet};
+use fabric::model::{Capacity, Pressure, Subnet};
 use fabric::rpc::BoxFuture;
 use fabric::seams::{Clock, Disk, Seams, real};
 use fabric::token::JoinToken;
 use fabric::transport::join::JoinError;
 use netvirt::plane::Plane;
-use nix::fcntl::{Flock, FlockArg};
-use raft_store::limits::FEATURE_LEVEL;
-use smartnode_api::failure::{Class, Failure};
+use smartnode_agent::Agent;
 use smartnode_api::{AdminPort, PortError};
-use smartnode_backend::{NodeBackend, local_token};
-use smartnode_machines::context::Context;
-use smartnode_machines::migration::marker;
-use smartnode_member::bootstrap::{self, BootstrapError, MemberOptions};
-use smartnode_member::host::{Host, ThisHost, Usage};
-use smartnode_member::rpc::IMAGE;
-use smartnode_member::start::{NodeConfig, StartError};
-use smartnode_member::{address, clones};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_cluster::bootstrap::{self, BootstrapError, local_node, lock_data_dir};
+use smartnode_cluster::rpc::IMAGE;
+use smartnode_cluster::{Host, NodeConfig, StartError, ThisHost, Usage, cloned_error, initial_address};
+use smartnode_migration::Migrator;
+use smartnode_network::{HostPorts, HostSwitches, Overlay};
 use smartnode_runtime::Runtime;
 use smartnode_runtime::absent::NoMachines;
 use smartnode_runtime::container::{ContainerConfig, ContainerRuntime};
 use smartnode_settings::VERSION;
-use smartnode_settings::config::{CA_FILE, LOCK_FILE, NodeOptions, Start};
+use smartnode_settings::config::{CA_FILE, NodeOptions, Start};
 use smartnode_settings::dir::{ClusterFile, DirError};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::images::service::ImageStore;
 use smartnode_storage::space::DiskSpace;
 use smartnode_storage::transfer::HostLayers;
 use smartnode_storage::volumes::HostVolumes;
-use smartnode_traffic::overlay::HostSwitches;
-use smartnode_traffic::overlay::driver::Overlay;
-use smartnode_traffic::publish::HostPorts;
+use smartnode_tenancy::{ADMIN_TOKEN_FILE, ensure_admin_token};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::power::Shutdown;
@@ -84,12 +76,12 @@ fn with_disk_full_hint(error: CliError, data_dir: &Path) -> CliError {
 
 async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     let seams = real::seams(&options.data_dir).map_err(|error| CliError::unusable(&options.data_dir, &error))?;
-    let lock = retry_while_busy(|| lock(&options.data_dir)).await?;
+    let lock = retry_while_busy(|| lock_data_dir(&options.data_dir)).await?;
     check_not_removed(&seams, &options)?;
     let host = ThisHost::new(&options.data_dir)
         .with_core_millis(options.core_millis)
         .with_excluded_memory(options.keep_memory);
-    smartnode_machines::disk_space::before_start(&host);
+    smartnode_agent::release_reserve_if_full(&host);
     // Check the ports before joining: a node that cannot listen must not be admitted.
     retry_while_busy(|| try_ports(&options)).await?;
     let certificate = admin::load_certificate(&options)?;
@@ -97,11 +89,9 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     become_member(&seams, &host, &options, start).await?;
     check_name_unchanged(&seams, &options)?;
     save_options(&seams, &options)?;
-    local_token::ensure(&*seams.disk, &*seams.entropy)
-        .map_err(|error| CliError::unusable(&options.data_dir, &error))?;
+    ensure_admin_token(&*seams.disk, &*seams.entropy).map_err(|error| CliError::unusable(&options.data_dir, &error))?;
 
-    let me =
-        smartnode_member::start::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
+    let me = smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
     let parts = parts(&options, host, me, seams.clock.clone())?;
     let config = NodeConfig {
         version: VERSION,
@@ -117,9 +107,9 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     if let Err(error) = node.identity.export_cas() {
         tracing::warn!(%error, "the file {CA_FILE} for clients on other hosts could not be written");
     }
-    let port = admin::port_config(&options, &node.context().cluster.transport, certificate);
-    let backend = node.backend();
-    let served = AdminPort::start(port, Arc::new(backend.clone())).await;
+    let port = admin::port_config(&options, node.cluster().transport(), certificate);
+    let migrator = node.migrator().clone();
+    let served = AdminPort::start(port, node.backends()).await;
     let admin = match served {
         Ok(admin) => admin,
         Err(error) => {
@@ -127,12 +117,12 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
             return Err(port_in_use(&error));
         }
     };
-    let context = node.context().clone();
-    tracing::info!(node = %context.cluster.name, id = %context.cluster.me.short(), address = %context.cluster.advertise, "ready");
+    let agent = node.agent().clone();
+    tracing::info!(node = %agent.cluster().name(), id = %agent.cluster().me().short(), address = %agent.cluster().advertise(), "ready");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
-    let ingress = smartnode_traffic::ingress::driver::start(node.traffic(), options.ingress, acme, trusted);
-    let outcome = wait_for_stop(&context, &backend, options.reboot_absence).await;
+    let ingress = node.components.ingress.start(options.ingress, acme, trusted);
+    let outcome = wait_for_stop(&agent, &migrator, options.reboot_absence).await;
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     if let Some(ingress) = ingress {
         ingress.stop().await;
@@ -140,10 +130,10 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     admin.stop().await;
     node.stop().await;
     let outcome = outcome?;
-    if outcome != StopReason::Requested || context.purge_on_exit.get().is_some() {
-        stop_all_machines(&*context.hosting.runtime).await;
+    if outcome != StopReason::Requested || migrator.purge_on_exit().is_some() {
+        stop_all_machines(&**agent.runtime()).await;
     }
-    let outcome = clean_up(&context, &options.data_dir, outcome);
+    let outcome = clean_up(&agent, &migrator, &options.data_dir, outcome);
     drop(lock);
     outcome
 }
@@ -189,26 +179,26 @@ async fn stop_all_machines(runtime: &dyn Runtime) {
 }
 
 /// Purges or marks the data of a node that is no longer a member.
-fn clean_up(context: &Context, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
-    match (reason, context.purge_on_exit.get()) {
+fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
+    match (reason, migrator.purge_on_exit()) {
         (_, Some(true)) => {
-            netvirt::switch::remove_all(context.cluster.me);
+            netvirt::switch::remove_all(agent.cluster().me());
             super::purge::purge(data_dir);
             Ok(())
         }
         (_, Some(false)) => {
-            netvirt::switch::remove_all(context.cluster.me);
-            mark_removed(&*context.seams.disk);
+            netvirt::switch::remove_all(agent.cluster().me());
+            mark_removed(&*agent.cluster().seams().disk);
             Ok(())
         }
         (StopReason::Removed, None) => {
-            netvirt::switch::remove_all(context.cluster.me);
-            mark_removed(&*context.seams.disk);
+            netvirt::switch::remove_all(agent.cluster().me());
+            mark_removed(&*agent.cluster().seams().disk);
             Err(expelled("this node was removed from the cluster, its peers say", data_dir))
         }
         (StopReason::Cloned(other), None) => {
-            netvirt::switch::remove_all(context.cluster.me);
-            Err(clones::cloned_error(other, data_dir))
+            netvirt::switch::remove_all(agent.cluster().me());
+            Err(cloned_error(other, data_dir))
         }
         (StopReason::Requested, None) => Ok(()),
     }
@@ -228,25 +218,25 @@ fn mark_removed(disk: &dyn Disk) {
 /// Waits for a stop request from a signal or the admin port, and prepares for it. Fails if the ledger halts: such a
 /// voter must not stay alive in membership, or others would count on it.
 async fn wait_for_stop(
-    context: &Arc<Context>,
-    backend: &NodeBackend,
+    agent: &Arc<Agent>,
+    migrator: &Arc<Migrator>,
     reboot_absence: Duration,
 ) -> Result<StopReason, CliError> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let watchdog = watchdog(context.clone());
-    let reopening = hand_over::reopen(context.cluster.clone());
+    let watchdog = watchdog(agent.clone());
+    let reopening = hand_over::reopen(agent.cluster().clone());
     let shutdown = tokio::select! {
         biased;
-        other = context.cluster.clone_detector.replaced() => return Ok(StopReason::Cloned(other.address)),
-        () = context.cluster.shutdown.cancelled() => return Ok(StopReason::Requested),
-        reason = context.cluster.ledger.halted() => {
+        other = agent.cluster().clone_detector().replaced() => return Ok(StopReason::Cloned(other.address)),
+        () = agent.cluster().shutdown().cancelled() => return Ok(StopReason::Requested),
+        reason = agent.cluster().ledger().halted() => {
             let stopped = CliError::new(Exit::Failed, format!("the ledger of this node has stopped: {reason}"))
                 .hint("machines go on; mend the cause, then: smartnode start");
-            return Err(CliError { is_disk_full: context.cluster.ledger.is_disk_full(), ..stopped });
+            return Err(CliError { is_disk_full: agent.cluster().ledger().is_disk_full(), ..stopped });
         }
-        () = context.cluster.transport.wait_removed() => {
+        () = agent.cluster().transport().wait_removed() => {
             // A leaving node is expelled shortly before its daemon receives the stop request.
-            let left = tokio::time::timeout(LEAVE_GRACE, context.cluster.shutdown.cancelled()).await;
+            let left = tokio::time::timeout(LEAVE_GRACE, agent.cluster().shutdown().cancelled()).await;
             return Ok(if left.is_ok() { StopReason::Requested } else { StopReason::Removed });
         }
         _ = terminate.recv() => power::reason().await,
@@ -255,8 +245,8 @@ async fn wait_for_stop(
     };
     tokio::select! {
         biased;
-        () = context.cluster.shutdown.cancelled() => {}
-        () = prepare_for(shutdown, context, backend, reboot_absence, reopening) => {}
+        () = agent.cluster().shutdown().cancelled() => {}
+        () = prepare_for(shutdown, agent, migrator, reboot_absence, reopening) => {}
     }
     Ok(StopReason::Requested)
 }
@@ -264,40 +254,40 @@ async fn wait_for_stop(
 /// Prepares the machines of this node for the absence of its daemon or host.
 async fn prepare_for(
     shutdown: Shutdown,
-    context: &Context,
-    backend: &NodeBackend,
+    agent: &Agent,
+    migrator: &Arc<Migrator>,
     reboot_absence: Duration,
     reopening: hand_over::Reopening,
 ) {
     match shutdown {
         Shutdown::Daemon => {
             tracing::info!("told to stop; machines go on");
-            announce(context, ABSENCE_DEFAULT, ANNOUNCE_TIMEOUT).await;
+            announce(agent, ABSENCE_DEFAULT, ANNOUNCE_TIMEOUT).await;
         }
         Shutdown::Reboot => {
             let absence = human::duration(reboot_absence);
             tracing::info!("the host reboots: no other node takes its machines over for {absence}");
-            hand_over::hold_all(context);
-            announce(context, reboot_absence, REBOOT_ANNOUNCE_TIMEOUT).await;
+            hand_over::hold_all(agent);
+            announce(agent, reboot_absence, REBOOT_ANNOUNCE_TIMEOUT).await;
         }
-        Shutdown::PowerOff => hand_over::hand_over(context, backend, reopening).await,
+        Shutdown::PowerOff => hand_over::hand_over(agent, migrator, reopening).await,
     }
 }
 
 /// Announces an absence. Stopping is safe even if that fails: a cluster without a leader cannot take machines over either.
-async fn announce(context: &Context, absence: Duration, timeout: Duration) {
-    if !matches!(tokio::time::timeout(timeout, context.lease.begin_absence(absence)).await, Ok(Ok(()))) {
+async fn announce(agent: &Agent, absence: Duration, timeout: Duration) {
+    if !matches!(tokio::time::timeout(timeout, agent.lease().begin_absence(absence)).await, Ok(Ok(()))) {
         tracing::warn!("the absence could not be announced");
     }
 }
 
 /// Pings the systemd watchdog if it is enabled. Never returns.
-async fn watchdog(context: Arc<Context>) {
+async fn watchdog(agent: Arc<Agent>) {
     if let Some(interval) = sd_notify::watchdog_enabled() {
         loop {
             tokio::time::sleep(interval / 2).await;
             // Blocks if the node is stuck, so that systemd gets no ping.
-            let _ = context.cluster.ledger.status();
+            let _ = agent.cluster().ledger().status();
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
         }
     }
@@ -331,32 +321,9 @@ async fn become_member(seams: &Seams, host: &ThisHost, options: &NodeOptions, st
     }
 }
 
-pub(super) fn local_node(options: &NodeOptions, advertise: SocketAddr) -> Result<MemberOptions, CliError> {
-    let name = match &options.name {
-        Some(name) => name.clone(),
-        None => host_name()?,
-    };
-    Ok(MemberOptions {
-        name,
-        advertise,
-        zone: options.zone.clone().unwrap_or_default(),
-        labels: options.labels.clone().unwrap_or_default(),
-        feature_level: FEATURE_LEVEL,
-    })
-}
-
-/// The host's name up to its first dot, lower-case.
-fn host_name() -> Result<Name, CliError> {
-    let name = nix::unistd::gethostname().map_err(std::io::Error::from)?;
-    let name = name.to_string_lossy().split('.').next().unwrap_or_default().to_lowercase();
-    name.parse().map_err(|error| {
-        CliError::of(Exit::Usage, &error).hint("the host's name is no node name: give one with --name")
-    })
-}
-
 /// The address at which peers reach this node, as far as it is known at the start.
 fn advertise(options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
-    address::initial(&real::HostUdp, options, peer)
+    initial_address(&real::HostUdp, options, peer)
 }
 
 async fn resolve(peers: &[String]) -> Result<Vec<SocketAddr>, CliError> {
@@ -385,8 +352,8 @@ fn parts(
 ) -> Result<HostServices, CliError> {
     let data = options.data_dir.clone();
     let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(HostSwitches::new(node)));
-    let plugs = Arc::new(overlay.clone());
-    let opened = ContainerRuntime::open(ContainerConfig { data: data.clone(), node, exe: None, plugs });
+    let networks = Arc::new(overlay.clone());
+    let opened = ContainerRuntime::open(ContainerConfig { data: data.clone(), node, exe: None, networks });
     let (runtime, host): (Arc<dyn Runtime>, Arc<dyn Host>) = match opened {
         Ok(runtime) => (Arc::new(runtime), Arc::new(host)),
         Err(error) => {
@@ -405,7 +372,7 @@ fn parts(
         layers: Arc::new(HostLayers::new(layer, data.join("staging"), clock)),
         volumes: Arc::new(volumes.with_protected_path(options.admin_socket.clone())),
         ports: Arc::new(HostPorts),
-        sink_transport: Arc::new(smartnode_outward::HostSinkTransport),
+        sink_transport: Arc::new(smartnode_telemetry::HostSinkTransport),
         overlay,
         runtime,
         images: Box::new(move |transport| match ImageStore::open(&images, transport, IMAGE) {
@@ -456,15 +423,8 @@ fn try_ports(options: &NodeOptions) -> Result<(), CliError> {
     Ok(())
 }
 
-pub(super) fn lock(data_dir: &Path) -> Result<Flock<std::fs::File>, CliError> {
-    let path = data_dir.join(LOCK_FILE);
-    let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
-    let file = opened.map_err(|error| CliError::unusable(data_dir, &error))?;
-    Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| CliError::in_use(data_dir))
-}
-
 /// Files of the data directory that give access to the cluster or to this node.
-const SECRETS: [&str; 2] = [KEY_FILE, local_token::FILE];
+const SECRETS: [&str; 2] = [KEY_FILE, ADMIN_TOKEN_FILE];
 
 /// Refuses secrets that other users can read, as ssh does, since they may have been read already.
 fn check_secret_modes(data_dir: &Path) -> Result<(), CliError> {
@@ -558,7 +518,7 @@ fn bad_data() -> Exit {
 fn start_error(error: &StartError, data_dir: &Path) -> CliError {
     match error {
         StartError::NotMember => not_member(error),
-        StartError::Cloned { other } => clones::cloned_error(*other, data_dir),
+        StartError::Cloned { other } => cloned_error(*other, data_dir),
         StartError::Transport(_) => {
             CliError::of(Exit::Conflict, error).hint(PORT_HINT)
         }
@@ -578,7 +538,7 @@ fn start_error(error: &StartError, data_dir: &Path) -> CliError {
         StartError::Moves { file, .. } => CliError::of(bad_data(), error).hint(format!(
             "when no machine that was moving {} this node is its any more (on another one: smartnode machine list), \
              rm {} and: smartnode start",
-            if *file == marker::IN { "to" } else { "from" },
+            if *file == smartnode_agent::MOVES_IN_FILE { "to" } else { "from" },
             data_dir.join(file).display()
         )),
         StartError::Bootstrap(_) => CliError::of(Exit::Unreachable, error).hint("run the same command again"),
@@ -653,6 +613,9 @@ fn bootstrap_error(error: &BootstrapError, data_dir: &Path) -> CliError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::OpenOptions;
+    use std::os::unix::fs::OpenOptionsExt;
+
     use smartnode_settings::config::{NodeArgs, PathArgs};
 
     /// The options of a node whose data directory is `data`, and its seams.
@@ -663,12 +626,12 @@ mod tests {
 
     /// A member's cluster file.
     fn member_file() -> ClusterFile {
-        let local = MemberOptions {
+        let local = bootstrap::MemberOptions {
             name: "n1".parse().unwrap(),
             advertise: ([127, 0, 0, 1], 7420).into(),
             zone: "z".into(),
             labels: Default::default(),
-            feature_level: FEATURE_LEVEL,
+            feature_level: raft_store::limits::FEATURE_LEVEL,
         };
         local.file(fabric::ids::ClusterId([1; 16]))
     }

@@ -9,8 +9,7 @@ use fabric::ids::{MachineId, MoveId, VolumeId};
 use fabric::membership::BOOT_FILE;
 use fabric::removal::remove_tree;
 use raft_store::ledger;
-use smartnode_machines::migration::marker;
-use smartnode_member::host::RESERVE_FILE;
+use smartnode_cluster::RESERVE_FILE;
 use smartnode_settings::config::{CA_FILE, LOCK_FILE, LOG_FILE, LOG_FILE_OLD, SOCKET_FILE};
 use smartnode_storage::images;
 use smartnode_storage::logs;
@@ -23,26 +22,26 @@ const FILES: &[&str] = &[
     BOOT_FILE,
     smartnode_settings::dir::FILE,
     smartnode_settings::dir::HOST_FILE,
-    smartnode_backend::local_token::FILE,
+    smartnode_tenancy::ADMIN_TOKEN_FILE,
     RESERVE_FILE,
     CA_FILE,
     SOCKET_FILE,
     LOG_FILE,
     LOG_FILE_OLD,
-    marker::IN,
-    marker::OUT,
-    marker::DONE,
-    marker::GIVEN_UP,
-    smartnode_backend::denials::FILE,
+    smartnode_agent::MOVES_IN_FILE,
+    smartnode_agent::MOVES_OUT_FILE,
+    smartnode_agent::MOVES_DONE_FILE,
+    smartnode_agent::MOVES_GIVEN_UP_FILE,
+    smartnode_telemetry::DENIALS_FILE,
     smartnode_kv::FILE,
-    smartnode_machines::usage::FILE,
+    smartnode_telemetry::USAGE_FILE,
 ];
 
 /// A subdirectory, and a predicate for the entries that belong to the node.
 type Directory = (&'static str, fn(&str) -> bool);
 
 const DIRECTORIES: &[Directory] = &[
-    (smartnode_backend::audit::DIRECTORY, |name| smartnode_backend::audit::FILES.contains(&name)),
+    (smartnode_telemetry::AUDIT_DIRECTORY, |name| smartnode_telemetry::AUDIT_FILES.contains(&name)),
     ("images", |name| images::store::DIRECTORIES.contains(&name)),
     (logs::DIRECTORY, |name| logs::tenant_of(name).is_some() || name.ends_with(".json")),
     ("machines", |name| leading_id(name).parse::<MachineId>().is_ok()),
@@ -59,7 +58,7 @@ fn leading_id(name: &str) -> &str {
 
 /// Removes a node's data, its lock last, and the directory if it is then empty. Returns the names of the remaining
 /// entries.
-pub fn purge(data_dir: &Path) -> Vec<String> {
+pub(crate) fn purge(data_dir: &Path) -> Vec<String> {
     let log_error = |path: &Path, result: io::Result<()>| match result {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(path = %path.display(), %error, "was not removed");

@@ -1,16 +1,16 @@
 //! Gossips the state and the resources of this node.
 
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use fabric::gossip::Supplement;
 use fabric::model::{Capacity, HostFacts, MachineState, NodeState};
-use smartnode_machines::hosting::Hosting;
-use smartnode_member::cluster::{Cluster, GOSSIPED_IMAGES_MAX, pause};
-use smartnode_member::status_details;
+use smartnode_agent::Agent;
+use smartnode_cluster::{Cluster, GOSSIPED_IMAGES_MAX, pause, status_details};
 use smartnode_runtime::Observed;
 use smartnode_storage::space::usable_bytes;
-use smartnode_tend::alerts::local::{self, DowntimeTracker};
+use smartnode_telemetry::{ALERTS_LEVEL, DowntimeTracker, Telemetry};
 
 /// Interval for checking the node's state. Changes are gossiped immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,38 +19,39 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const USAGE_POLLS: u32 = 10;
 
 /// Gossips this node's state.
-pub async fn run(cluster: Cluster, hosting: Hosting) {
+pub(crate) async fn run(agent: Arc<Agent>, telemetry: Arc<Telemetry>) {
+    let cluster = agent.cluster();
     let (mut last, mut polls, mut pressure) = (None, 0, None);
     let mut downtime = DowntimeTracker::default();
     loop {
-        let observed = hosting.runtime.list().await.unwrap_or_default();
-        local::check(&cluster, &hosting, &observed, &mut downtime);
-        let current = node_state(&cluster, &hosting, &observed);
+        let observed = agent.runtime().list().await.unwrap_or_default();
+        telemetry.check_local(&observed, &mut downtime);
+        let current = node_state(cluster, &agent, &observed);
         polls += 1;
         if polls >= USAGE_POLLS || last.as_ref().is_none_or(|last| !eq_ignoring_usage(last, &current)) {
-            cluster.gossip.publish(current.clone());
-            (last, polls, pressure) = (Some(current), 0, hosting.host.pressure());
+            cluster.gossip().publish(current.clone());
+            (last, polls, pressure) = (Some(current), 0, agent.host().pressure());
         }
-        cluster.gossip.publish_supplement(Supplement {
+        cluster.gossip().publish_supplement(Supplement {
             unready: status_details::unready(&observed),
             pressure,
-            condition: local::gossiped_condition(&cluster, &hosting),
-            host: facts(&cluster, &hosting),
+            condition: telemetry.gossiped_condition(),
+            host: facts(cluster, &agent),
         });
-        if !pause(&cluster, POLL_INTERVAL).await {
+        if !pause(cluster, POLL_INTERVAL).await {
             return;
         }
     }
 }
 
 /// The facts of this host, once all nodes can read them.
-fn facts(cluster: &Cluster, hosting: &Hosting) -> HostFacts {
-    if cluster.ledger.read(|state| state.settings.feature_level < local::ALERTS_LEVEL) {
+fn facts(cluster: &Cluster, agent: &Agent) -> HostFacts {
+    if cluster.ledger().read(|state| state.settings.feature_level < ALERTS_LEVEL) {
         return HostFacts::default();
     }
-    let (kernel, is_reboot_due) = hosting.host.kernel();
-    let hypervisor = if let Poll::Ready(found) = hosting.host.hypervisor() { found } else { None };
-    HostFacts { kernel, is_reboot_due, nat: cluster.advertise.nat(), hypervisor }
+    let (kernel, is_reboot_due) = agent.host().kernel();
+    let hypervisor = if let Poll::Ready(found) = agent.host().hypervisor() { found } else { None };
+    HostFacts { kernel, is_reboot_due, nat: cluster.advertise().nat(), hypervisor }
 }
 
 /// Whether two states differ only in constantly changing values: host load and ledger index.
@@ -69,9 +70,9 @@ fn eq_ignoring_usage(last: &NodeState, current: &NodeState) -> bool {
     steady == *last
 }
 
-fn node_state(cluster: &Cluster, hosting: &Hosting, observed: &[Observed]) -> NodeState {
-    let ledger = cluster.ledger.status();
-    let usage = hosting.host.usage();
+fn node_state(cluster: &Cluster, agent: &Agent, observed: &[Observed]) -> NodeState {
+    let ledger = cluster.ledger().status();
+    let usage = agent.host().usage();
     let mut machines = [0; 4];
     for machine in observed {
         let at = match machine.status.state {
@@ -82,23 +83,23 @@ fn node_state(cluster: &Cluster, hosting: &Hosting, observed: &[Observed]) -> No
         };
         machines[at] += 1;
     }
-    let mut images = hosting.images.held();
+    let mut images = agent.images().store().held();
     images.truncate(GOSSIPED_IMAGES_MAX);
-    let mut free: Capacity = cluster.ledger.read(|state| state.free_capacity(cluster.me));
+    let mut free: Capacity = cluster.ledger().read(|state| state.free_capacity(cluster.me()));
     // The free disk space is for images. Zero means that the node starts no machines.
-    free.disk_bytes = match hosting.host.disk() {
-        _ if hosting.disk_space.borrow().full => 0,
+    free.disk_bytes = match agent.host().disk() {
+        _ if agent.disk_space().full => 0,
         Some(disk) => usable_bytes(disk).max(1),
         None => free.disk_bytes,
     };
-    let tombstones = cluster.trust.read().expect("no holder of this lock panics").digest();
+    let tombstones = cluster.trust().read().expect("no holder of this lock panics").digest();
     NodeState {
-        node: cluster.me,
+        node: cluster.me(),
         sequence: 0, // gossip numbers its statements
-        address: cluster.advertise.for_gossip(),
-        host_addresses: hosting.host.addresses(),
-        version: cluster.version.to_owned(),
-        capacity: hosting.offered,
+        address: cluster.advertise().for_gossip(),
+        host_addresses: agent.host().addresses(),
+        version: cluster.version().to_owned(),
+        capacity: agent.offered(),
         free,
         memory_available_bytes: usage.memory_available_bytes,
         load_millis: usage.load_millis,

@@ -13,46 +13,70 @@ use fabric::transport::{Handlers, StreamRouter, Transport};
 use netvirt::plane::{Paths, Plane};
 use raft_store::ledger::{GossipHints, Ledger, Registration};
 use raft_store::limits::feature_level_of;
-use smartnode_backend::{NodeBackend, chunks, history, service_api, usage};
-use smartnode_machines::context::Context;
-use smartnode_machines::{cleanup, disks, images, logs, migration, operations, secrets, serving, sessions, volumes};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::identity::Identity;
-use smartnode_member::rpc::*;
-use smartnode_member::starting::Starting;
-use smartnode_member::{admission, clock};
-use smartnode_traffic::{context as traffic, ingress, kv, overlay, publish};
+use smartnode_agent::Agent;
+use smartnode_cluster::{Cluster, Identity, Requests, Starting, admit, renew};
+use smartnode_deploy::Deployer;
+use smartnode_images::ImageService;
+use smartnode_ingress::Ingress;
+use smartnode_kv_service::KvService;
+use smartnode_migration::Migrator;
+use smartnode_network::Network;
+use smartnode_secrets::Secrets;
+use smartnode_services::ServiceController;
+use smartnode_telemetry::Telemetry;
+use smartnode_volumes::VolumeManager;
 use tokio::sync::{mpsc, watch};
+
+use crate::components::Components;
 
 /// The parts of a node that serve requests of peers. They are set when the node has started.
 #[derive(Clone, Default)]
-pub struct ServerParts {
-    pub member: Starting<Cluster>,
-    pub identity: Starting<Identity>,
-    machines: Starting<Context>,
-    traffic: Starting<traffic::Context>,
-    backend: Starting<NodeBackend>,
+pub(crate) struct ServerParts {
+    pub cluster: Starting<Cluster>,
+    identity: Starting<Identity>,
+    requests: Starting<Requests>,
+    secrets: Starting<Secrets>,
+    images: Starting<ImageService>,
+    agent: Starting<Agent>,
+    volumes: Starting<VolumeManager>,
+    migrator: Starting<Migrator>,
+    network: Starting<Network>,
+    kv: Starting<KvService>,
+    ingress: Starting<Ingress>,
+    services: Starting<ServiceController>,
+    deployer: Starting<Deployer>,
+    telemetry: Starting<Telemetry>,
 }
 
 impl ServerParts {
     /// Sets all parts, so that peers are served from now on.
-    pub fn set(&self, machines: &Arc<Context>, traffic: &Arc<traffic::Context>, backend: &NodeBackend) {
-        let _ = self.backend.set(Arc::new(backend.clone()));
-        let _ = self.traffic.set(traffic.clone());
-        let _ = self.machines.set(machines.clone());
-        let _ = self.member.set(Arc::new(machines.cluster.clone()));
+    pub(crate) fn set(&self, components: &Components, identity: &Arc<Identity>) {
+        let _ = self.identity.set(identity.clone());
+        let _ = self.secrets.set(components.secrets.clone());
+        let _ = self.images.set(components.images.clone());
+        let _ = self.agent.set(components.agent.clone());
+        let _ = self.volumes.set(components.volumes.clone());
+        let _ = self.migrator.set(components.migrator.clone());
+        let _ = self.network.set(components.network.clone());
+        let _ = self.kv.set(components.kv.clone());
+        let _ = self.ingress.set(components.ingress.clone());
+        let _ = self.services.set(components.services.clone());
+        let _ = self.deployer.set(components.deployer.clone());
+        let _ = self.telemetry.set(components.telemetry.clone());
+        let _ = self.requests.set(components.requests.clone());
+        let _ = self.cluster.set(Arc::new(components.requests.cluster().clone()));
     }
 }
 
 /// The ledger's view of other nodes, from membership and gossip.
-pub struct LiveNodes {
+pub(crate) struct LiveNodes {
     me: NodeId,
     membership: Membership,
     gossip: Gossip,
 }
 
 impl LiveNodes {
-    pub fn new(me: NodeId, membership: Membership, gossip: Gossip) -> Self {
+    pub(crate) fn new(me: NodeId, membership: Membership, gossip: Gossip) -> Self {
         LiveNodes { me, membership, gossip }
     }
 }
@@ -100,35 +124,21 @@ impl GossipHints for LiveNodes {
 
 /// The transport for membership and gossip, which hold it as long as the node runs. The overlay reaches other nodes by
 /// a weak reference to it.
-pub fn link(transport: &Transport, plane: &Plane) -> Arc<Transport> {
+pub(crate) fn link(transport: &Transport, plane: &Plane) -> Arc<Transport> {
     let link = Arc::new(transport.clone());
     let paths: Arc<dyn Paths> = link.clone();
     plane.connect(Arc::downgrade(&paths));
     link
 }
 
-/// The task that reconciles this node's overlay networks with the ledger.
-pub fn overlay(traffic: &Arc<traffic::Context>) -> impl Future<Output = ()> + Send + 'static {
-    let (cluster, runtime) = (traffic.cluster.clone(), traffic.hosting.runtime.clone());
-    let (member, host, gossip) = (cluster.clone(), traffic.hosting.host.clone(), cluster.gossip.clone());
-    let mut cache = smartnode_member::host::AddressCache::default();
-    let nodes = move || member.node_addresses_with(cache.get(member.clock.boottime(), || host.addresses()));
-    let (me, members) = (cluster.me, cluster.membership.members());
-    let is_unready = move |node: NodeId, machine| {
-        let is_up = node == me || members.borrow().get(&node).is_some_and(|member| member.is_active());
-        !is_up || gossip.supplements().is_unready(node, machine)
-    };
-    traffic.overlay.clone().run(cluster.ledger.clone(), runtime, nodes, is_unready, cluster.shutdown.clone())
-}
-
 /// Increments a counter on every change that a client could be waiting for.
-pub async fn fan_in(context: Arc<Context>, changes: watch::Sender<u64>) {
-    let (mut ledger, mut members) = (context.cluster.ledger.changed(), context.cluster.membership.members());
-    let (mut operations, mut runtime) = (context.operations.watch(), context.hosting.runtime.watch());
+pub(crate) async fn fan_in(agent: Arc<Agent>, changes: watch::Sender<u64>) {
+    let (mut ledger, mut members) = (agent.cluster().ledger().changed(), agent.cluster().membership().members());
+    let (mut operations, mut runtime) = (agent.requests().operations().watch(), agent.runtime().watch());
     loop {
         let changed = tokio::select! {
             biased;
-            () = context.cluster.shutdown.cancelled() => return,
+            () = agent.cluster().shutdown().cancelled() => return,
             changed = ledger.changed() => changed,
             changed = members.changed() => changed,
             changed = operations.changed() => changed,
@@ -142,62 +152,32 @@ pub async fn fan_in(context: Arc<Context>, changes: watch::Sender<u64>) {
 }
 
 /// Registers all RPC and stream handlers.
-pub fn handlers(servers: &ServerParts, plane: &Plane) -> (Handlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
+pub(crate) fn handlers(
+    servers: &ServerParts,
+    plane: &Plane,
+) -> (Handlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
     let mut router = Router::default();
     let registration = Ledger::register(&mut router);
-    let ServerParts { member, identity, machines, traffic, backend } = servers;
-    smartnode_member::rotation::register(&mut router, identity);
-    smartnode_member::cold_start::register(&mut router, member);
-    disks::register(&mut router, machines);
-    smartnode_machines::data_age::register(&mut router, machines);
-    operations::remote::register(&mut router, machines);
-    migration::destination::register(&mut router, machines);
-    ingress::register(&mut router, traffic);
-    publish::conflicts::register(&mut router, traffic);
-    kv::register(&mut router, traffic);
-    secrets::register(&mut router, machines);
-    chunks::register(&mut router, backend);
-    smartnode_backend::denials::register(&mut router, backend);
-    history::register(&mut router, backend);
-    usage::register(&mut router, backend);
-    logs::retention::register(&mut router, machines);
-    let handle = machines.clone();
-    router.on(STATUS, move |peer, body| serving::status(handle.clone(), peer, body));
-    let handle = machines.clone();
-    router.on(IMAGE_REFS, move |_, body| cleanup::driver::serve_image_refs(handle.clone(), body));
-    let handle = member.clone();
-    router.on(TOMBSTONES, move |_, _| admission::tombstones(handle.clone()));
-    for (kind, issuer) in [(ISSUE, admission::Issuer::Oldest), (admission::ISSUE_NEWEST, admission::Issuer::Newest)] {
-        let handle = member.clone();
-        router.on(kind, move |_, body| admission::serve_issue(handle.clone(), issuer, body));
-    }
-    let handle = member.clone();
-    router.on(REVOKE, move |peer, body| admission::serve_revoke(handle.clone(), peer, body));
-    let handle = member.clone();
-    router.on(clock::CLOCK, move |_, _| clock::serve(handle.clone()));
-    let handle = traffic.clone();
-    router.on(NETWORK, move |peer, body| overlay::report::network(handle.clone(), peer, body));
-
     let mut streams = StreamRouter::default();
-    images::register(&mut router, &mut streams, machines);
-    serving::register(&mut streams, machines);
-    sessions::register(&mut streams, machines);
-    volumes::serve::register(&mut router, &mut streams, machines);
-    let handle = machines.clone();
-    streams.on(LAYER, move |request| migration::incoming::serve(handle.clone(), request));
-    let handle = machines.clone();
-    streams.on(MEMORY, move |request| migration::live_incoming::serve(handle.clone(), request));
-    let handle = machines.clone();
-    streams.on(MOVE, move |request| migration::driver::serve(handle.clone(), request));
-    let handle = backend.clone();
-    streams.on(service_api::GUEST, move |request| service_api::serve_forwarded(handle.clone(), request));
+    smartnode_cluster::register(&mut router, &servers.cluster, &servers.identity, &servers.requests);
+    smartnode_secrets::register(&mut router, &mut streams, &servers.secrets);
+    smartnode_images::register(&mut router, &mut streams, &servers.images);
+    smartnode_agent::register(&mut router, &mut streams, &servers.agent);
+    smartnode_volumes::register(&mut router, &mut streams, &servers.volumes);
+    smartnode_migration::register(&mut router, &mut streams, &servers.migrator);
+    smartnode_network::register(&mut router, &mut streams, &servers.network);
+    smartnode_kv_service::register(&mut router, &mut streams, &servers.kv);
+    smartnode_ingress::register(&mut router, &mut streams, &servers.ingress);
+    smartnode_services::register(&mut router, &mut streams, &servers.services);
+    smartnode_deploy::register(&mut router, &mut streams, &servers.deployer);
+    smartnode_telemetry::register(&mut router, &mut streams, &servers.telemetry);
     let gossip_rx = fabric::gossip::messages(&mut streams);
-    let (admitting, renewing) = (member.clone(), member.clone());
+    let (admitting, renewing) = (servers.cluster.clone(), servers.cluster.clone());
     let handlers = Handlers {
         router,
         streams,
-        join: Some(Arc::new(move |request, from| Box::pin(admission::admit(admitting.clone(), request, from)))),
-        renew: Some(Arc::new(move |peer, request| Box::pin(admission::renew(renewing.clone(), peer, request)))),
+        join: Some(Arc::new(move |request, from| Box::pin(admit(admitting.clone(), request, from)))),
+        renew: Some(Arc::new(move |peer, request| Box::pin(renew(renewing.clone(), peer, request)))),
         data: Some(Arc::new(plane.clone())),
     };
     (handlers, registration, gossip_rx)

@@ -27,7 +27,7 @@ use tokio_util::io::StreamReader;
 use crate::deployer::Deployer;
 
 /// Stores a chunk on a voter, or fetches one from it.
-pub const CHUNK: Kind = 376;
+pub(crate) const CHUNK: Kind = 376;
 /// The directory of all chunks, in the data directory.
 const DIRECTORY: &str = "uploads";
 /// Interval for removing old chunks.
@@ -62,7 +62,7 @@ async fn serve(starting: Starting<Deployer>, peer: Peer, body: Vec<u8>) -> std::
 }
 
 /// Removes old chunks until the node stops.
-pub async fn sweep(deployer: Arc<Deployer>) {
+pub(crate) async fn sweep(deployer: Arc<Deployer>) {
     let Some(root) = deployer.uploads_root() else { return };
     while deployer.cluster.shutdown().run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
         let retention =

@@ -24,14 +24,14 @@ const WAIT_STEP: Duration = Duration::from_secs(1);
 
 /// An API client for one deployment, within one tenant.
 #[derive(Clone, Copy)]
-pub struct DeployJob<'a> {
+pub(crate) struct DeployJob<'a> {
     pub context: &'a dyn DeployContext,
     /// Timeout for each wait.
     pub timeout: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum Kind {
+pub(crate) enum Kind {
     Domain,
     Image,
     Machine,
@@ -43,7 +43,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Kind::Domain => "domain",
             Kind::Image => "image",
@@ -58,7 +58,7 @@ impl Kind {
 }
 
 /// A tenant's resource as the API returns it, or a subset of its fields.
-pub trait Resource: DeserializeOwned {
+pub(crate) trait Resource: DeserializeOwned {
     const KIND: Kind;
 }
 
@@ -78,7 +78,7 @@ resources!(
 /// A write to a service with only some fields of its spec. The API validates them, and names invalid ones in its error.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub enum ServiceWrite {
+pub(crate) enum ServiceWrite {
     Create {
         name: String,
         spec: Value,
@@ -107,12 +107,12 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
 }
 
 /// Converts part of a spec to JSON, for use in a merge patch.
-pub fn to_json(value: &impl Serialize) -> Value {
+pub(crate) fn to_json(value: &impl Serialize) -> Value {
     serde_json::to_value(value).expect("specs have only string keys")
 }
 
 /// Maps `not-found` to `None`.
-pub fn optional<T>(result: Result<T>) -> Result<Option<T>> {
+pub(crate) fn optional<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(failure) if failure.class == Class::NotFound => Ok(None),
         result => result.map(Some),
@@ -129,25 +129,25 @@ fn with_dry_run(path: String, dry_run: bool) -> String {
 }
 
 impl DeployJob<'_> {
-    pub fn note(&self, message: impl Into<String>) {
+    pub(crate) fn note(&self, message: impl Into<String>) {
         self.context.note(message.into());
     }
 
-    pub async fn inspect<T: Resource>(&self, name: &str) -> Result<T> {
+    pub(crate) async fn inspect<T: Resource>(&self, name: &str) -> Result<T> {
         Ok(self.get::<ItemResponse<T>>(&self.item_path(T::KIND, name)).await?.item)
     }
 
     /// Gets a resource, or `None` if it does not exist.
-    pub async fn find<T: Resource>(&self, name: &str) -> Result<Option<T>> {
+    pub(crate) async fn find<T: Resource>(&self, name: &str) -> Result<Option<T>> {
         optional(self.inspect(name).await)
     }
 
-    pub async fn exists(&self, kind: Kind, name: &str) -> Result<bool> {
+    pub(crate) async fn exists(&self, kind: Kind, name: &str) -> Result<bool> {
         Ok(optional(self.get::<IgnoredAny>(&self.item_path(kind, name)).await)?.is_some())
     }
 
     /// Lists all resources of a kind, optionally filtered by label.
-    pub async fn list<T: Resource>(&self, label: Option<&str>) -> Result<Vec<T>> {
+    pub(crate) async fn list<T: Resource>(&self, label: Option<&str>) -> Result<Vec<T>> {
         let label = label.map(|label| format!("&label={}", segment(label))).unwrap_or_default();
         let first = format!("{}?limit={API_LIST_MAX}{label}", self.list_path(T::KIND));
         let (mut items, mut path) = (Vec::new(), first.clone());
@@ -160,26 +160,26 @@ impl DeployJob<'_> {
     }
 
     /// Deletes a resource. Returns false if it did not exist.
-    pub async fn delete(&self, kind: Kind, name: &str) -> Result<bool> {
+    pub(crate) async fn delete(&self, kind: Kind, name: &str) -> Result<bool> {
         Ok(optional(self.write(Method::DELETE, &self.item_path(kind, name), &EmptyBody {}).await)?.is_some())
     }
 
-    pub async fn tenant(&self) -> Result<Tenant> {
+    pub(crate) async fn tenant(&self) -> Result<Tenant> {
         Ok(self.get::<ItemResponse<Tenant>>(&format!("/v1/tenants/{}", self.context.tenant())).await?.item)
     }
 
     /// The images with this name or registry reference.
-    pub async fn images_by_reference(&self, reference: &str) -> Result<Vec<Image>> {
+    pub(crate) async fn images_by_reference(&self, reference: &str) -> Result<Vec<Image>> {
         let path = format!("{}?reference={}", self.list_path(Kind::Image), segment(reference));
         Ok(self.get::<List<Image>>(&path).await?.items)
     }
 
-    pub async fn pull_image(&self, name: &str, request: &PullImage) -> Result<Operation> {
+    pub(crate) async fn pull_image(&self, name: &str, request: &PullImage) -> Result<Operation> {
         self.send(Method::POST, &(self.item_path(Kind::Image, name) + "/pull"), request).await
     }
 
     /// Waits briefly for an operation to finish, and returns its current state.
-    pub async fn poll_operation(&self, operation: &Operation) -> Result<Operation> {
+    pub(crate) async fn poll_operation(&self, operation: &Operation) -> Result<Operation> {
         let path = format!("/v1/operations/{}", operation.id);
         match self.get(&format!("{path}?wait=done&timeout_ms=200")).await {
             Err(failure) if failure.class == Class::Timeout => self.get(&path).await,
@@ -187,27 +187,32 @@ impl DeployJob<'_> {
         }
     }
 
-    pub async fn create_network(&self, request: &CreateNetwork, dry_run: bool) -> Result<Network> {
+    pub(crate) async fn create_network(&self, request: &CreateNetwork, dry_run: bool) -> Result<Network> {
         self.send(Method::POST, &with_dry_run(self.list_path(Kind::Network), dry_run), request).await
     }
 
-    pub async fn set_secret(&self, name: &str, request: &SetSecret, dry_run: bool) -> Result<Secret> {
+    pub(crate) async fn set_secret(&self, name: &str, request: &SetSecret, dry_run: bool) -> Result<Secret> {
         self.send(Method::PUT, &format!("{}?dry_run={dry_run}", self.item_path(Kind::Secret, name)), request).await
     }
 
-    pub async fn create_volume(&self, request: &CreateVolume) -> Result<Volume> {
+    pub(crate) async fn create_volume(&self, request: &CreateVolume) -> Result<Volume> {
         self.send(Method::POST, &self.list_path(Kind::Volume), request).await
     }
 
-    pub async fn update_volume(&self, name: &str, request: &UpdateVolume) -> Result<Volume> {
+    pub(crate) async fn update_volume(&self, name: &str, request: &UpdateVolume) -> Result<Volume> {
         self.send(Method::PATCH, &self.item_path(Kind::Volume, name), request).await
     }
 
-    pub async fn create_service(&self, request: &CreateService) -> Result<()> {
+    pub(crate) async fn create_service(&self, request: &CreateService) -> Result<()> {
         self.write(Method::POST, &self.list_path(Kind::Service), request).await
     }
 
-    pub async fn write_service(&self, name: &str, request: &ServiceWrite, dry_run: bool) -> Result<ServiceChanges> {
+    pub(crate) async fn write_service(
+        &self,
+        name: &str,
+        request: &ServiceWrite,
+        dry_run: bool,
+    ) -> Result<ServiceChanges> {
         let (method, path) = match request {
             ServiceWrite::Create { .. } => (Method::POST, self.list_path(Kind::Service)),
             ServiceWrite::Update { .. } => (Method::PATCH, self.item_path(Kind::Service, name)),
@@ -216,39 +221,39 @@ impl DeployJob<'_> {
         Ok(self.send::<ServiceWriteResponse>(method, &with_dry_run(path, dry_run), request).await?.changes)
     }
 
-    pub async fn wait_ready(&self, service: &str) -> Result<()> {
+    pub(crate) async fn wait_ready(&self, service: &str) -> Result<()> {
         self.wait_for(&(self.item_path(Kind::Service, service) + "?wait=ready")).await
     }
 
-    pub async fn create_machine(&self, request: &CreateMachine) -> Result<()> {
+    pub(crate) async fn create_machine(&self, request: &CreateMachine) -> Result<()> {
         self.write(Method::POST, &self.list_path(Kind::Machine), request).await
     }
 
-    pub async fn set_machine_image(&self, name: &str, image: &str) -> Result<()> {
+    pub(crate) async fn set_machine_image(&self, name: &str, image: &str) -> Result<()> {
         let request = UpdateMachine { spec: [("image".to_owned(), image.into())].into(), ..UpdateMachine::default() };
         self.write(Method::PATCH, &self.item_path(Kind::Machine, name), &request).await
     }
 
-    pub async fn start_machine(&self, name: &str) -> Result<()> {
+    pub(crate) async fn start_machine(&self, name: &str) -> Result<()> {
         self.write(Method::POST, &(self.item_path(Kind::Machine, name) + "/start"), &EmptyBody {}).await
     }
 
-    pub async fn restart_machine(&self, name: &str) -> Result<()> {
+    pub(crate) async fn restart_machine(&self, name: &str) -> Result<()> {
         self.write(Method::POST, &(self.item_path(Kind::Machine, name) + "/restart"), &EmptyBody {}).await
     }
 
-    pub async fn tail_log(&self, machine: &str, lines: u64) -> Result<Vec<LogLine>> {
+    pub(crate) async fn tail_log(&self, machine: &str, lines: u64) -> Result<Vec<LogLine>> {
         let path = format!("{}/logs?tail={lines}", self.item_path(Kind::Machine, machine));
         let log = self.context.request(Method::GET, &path, Bytes::new()).await?;
         Ok(log.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect())
     }
 
-    pub async fn wait_running(&self, machine: &str) -> Result<()> {
+    pub(crate) async fn wait_running(&self, machine: &str) -> Result<()> {
         self.wait_for(&(self.item_path(Kind::Machine, machine) + "?wait=running")).await
     }
 
     /// Waits until a machine that was deleted is gone.
-    pub async fn wait_gone(&self, machine: &str) -> Result<()> {
+    pub(crate) async fn wait_gone(&self, machine: &str) -> Result<()> {
         self.wait_for(&(self.item_path(Kind::Machine, machine) + "?wait=gone")).await
     }
 

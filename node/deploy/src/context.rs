@@ -11,16 +11,16 @@ use smartnode_api_types::backend::{Method, Result};
 
 /// The feature level that adds deployment requests in the ledger, per-machine volumes and host names, and the built-in
 /// app engine.
-pub const DEPLOY_LEVEL: u32 = 4;
+pub(crate) const DEPLOY_LEVEL: u32 = 4;
 /// The feature level from which the ledger records the origins of volumes, and machines can mount subpaths.
-pub const ORIGIN_LEVEL: u32 = 5;
+pub(crate) const ORIGIN_LEVEL: u32 = 5;
 
 /// The compose volume names or folders that map to one volume, by project.
-pub type Claims = BTreeMap<String, BTreeSet<String>>;
+pub(crate) type Claims = BTreeMap<String, BTreeSet<String>>;
 
 /// A file of an image, with its content as uploaded chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageFile {
+pub(crate) struct ImageFile {
     /// Absolute path.
     pub path: String,
     pub mode: u32,
@@ -30,7 +30,7 @@ pub struct ImageFile {
 
 /// The node's services for a deployment by one caller in one tenant.
 #[async_trait]
-pub trait DeployContext: Send + Sync {
+pub(crate) trait DeployContext: Send + Sync {
     fn tenant(&self) -> &Name;
     /// The cluster's feature level.
     fn level(&self) -> u32;

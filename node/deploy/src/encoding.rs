@@ -14,7 +14,7 @@ use smartnode_api_types::failure::Failure;
 const UNPACKED_BYTES_MAX: u64 = 64 << 20;
 
 /// Serializes and compresses a value for the ledger. The output is deterministic.
-pub fn pack(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn pack(value: &impl Serialize) -> Vec<u8> {
     let mut packed = DeflateEncoder::new(Vec::new(), Compression::default());
     // In-memory serialization and writes cannot fail.
     let _ = packed.write_all(&serde_json::to_vec(value).unwrap_or_default());
@@ -25,7 +25,7 @@ pub fn pack(value: &impl Serialize) -> Vec<u8> {
 ///
 /// # Errors
 /// If a later smartnode version wrote the data.
-pub fn unpack<T: DeserializeOwned>(packed: &[u8]) -> Result<T> {
+pub(crate) fn unpack<T: DeserializeOwned>(packed: &[u8]) -> Result<T> {
     let unreadable =
         |error: &dyn std::error::Error| Failure::internal(format!("this node cannot read the order: {error}"));
     let mut text = Vec::new();

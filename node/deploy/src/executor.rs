@@ -330,7 +330,7 @@ impl Deployer {
 }
 
 /// Takes over the deployments assigned to this node when their executors fail. Returns when the node stops.
-pub async fn supervise(deployer: Arc<Deployer>) {
+pub(crate) async fn supervise(deployer: Arc<Deployer>) {
     let (cluster, mut missed) = (&deployer.cluster, BTreeMap::<(OperationId, u64), u32>::new());
     while cluster.shutdown().run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
         let running: Vec<(DeploymentKey, StoredRequest)> = cluster.ledger().read(|state| {

@@ -37,7 +37,7 @@ const STDERR_BYTES_MAX: usize = 4096;
 const MANIFEST_PART_BYTES: usize = 200 << 10;
 
 /// Runs deployment steps on this node for one caller and tenant.
-pub struct NodeDeployContext<'a> {
+pub(crate) struct NodeDeployContext<'a> {
     deployer: &'a Deployer,
     api: Arc<dyn LocalApi>,
     caller: Caller,
@@ -47,12 +47,12 @@ pub struct NodeDeployContext<'a> {
 }
 
 /// Whether the ledger is only temporarily unavailable.
-pub fn is_transient(failure: &Failure) -> bool {
+pub(crate) fn is_transient(failure: &Failure) -> bool {
     matches!(failure.refusal.code.as_str(), "no-leader" | "no-quorum" | "not-ready")
 }
 
 impl<'a> NodeDeployContext<'a> {
-    pub fn new(
+    pub(crate) fn new(
         deployer: &'a Deployer,
         caller: &Caller,
         tenant: &Name,

@@ -12,7 +12,7 @@ const LINES: u64 = 10;
 const LINE_CHARS_MAX: usize = 1_000;
 
 /// The last lines of a machine's log, each on an indented line of its own; empty if there are none.
-pub async fn last_lines(job: &DeployJob<'_>, machine: &str) -> String {
+pub(crate) async fn last_lines(job: &DeployJob<'_>, machine: &str) -> String {
     let lines = job.tail_log(machine, LINES).await.unwrap_or_default().into_iter();
     lines.map(|line| format!("\n  {}", line.text.chars().take(LINE_CHARS_MAX).collect::<String>())).collect()
 }
@@ -20,11 +20,17 @@ pub async fn last_lines(job: &DeployJob<'_>, machine: &str) -> String {
 /// The last output of a failing new machine. A failed update deletes such machines and their logs, so the output is
 /// read while the operation waits.
 #[derive(Debug, Default)]
-pub struct LastOutput(Option<(String, String)>);
+pub(crate) struct LastOutput(Option<(String, String)>);
 
 impl LastOutput {
     /// Reads the output of a failing machine that the update created. `template` is the service's current template.
-    pub async fn read(&mut self, job: &DeployJob<'_>, rollout: &Rollout, template: u64, machines: &[ServiceMachine]) {
+    pub(crate) async fn read(
+        &mut self,
+        job: &DeployJob<'_>,
+        rollout: &Rollout,
+        template: u64,
+        machines: &[ServiceMachine],
+    ) {
         let Some(machine) = machines.iter().find(|machine| machine.fails_update(rollout, template)) else { return };
         let lines = last_lines(job, &machine.name).await;
         if !lines.is_empty() {
@@ -33,7 +39,7 @@ impl LastOutput {
     }
 
     /// Appends the output to a failure's message.
-    pub fn add_to(&self, mut failure: Failure) -> Failure {
+    pub(crate) fn add_to(&self, mut failure: Failure) -> Failure {
         if let Some((name, lines)) = &self.0 {
             failure.refusal.message.push_str(&format!("\n\n{LAST_LINES}the log of {name}:{lines}"));
         }

@@ -13,7 +13,7 @@ use crate::{app, project};
 /// A requested change to a project or an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum DeploymentRequest {
+pub(crate) enum DeploymentRequest {
     /// Deploys a version of a project.
     Up(project::Up),
     /// Takes a project down.
@@ -23,7 +23,7 @@ pub enum DeploymentRequest {
 
 /// A validated request and its plan.
 #[derive(Debug)]
-pub struct PreparedDeployment {
+pub(crate) struct PreparedDeployment {
     pub plan: DeploymentPlan,
     /// The operation kind.
     pub kind: &'static str,
@@ -38,14 +38,14 @@ pub struct PreparedDeployment {
 }
 
 impl PreparedDeployment {
-    pub fn new(kind: &'static str, request: DeploymentRequest, plan: DeploymentPlan) -> Self {
+    pub(crate) fn new(kind: &'static str, request: DeploymentRequest, plan: DeploymentPlan) -> Self {
         PreparedDeployment { plan, kind, request, version: 0, spec: Vec::new(), logins: BTreeMap::new() }
     }
 }
 
 impl DeploymentRequest {
     /// Runs the remaining steps for the project or app `name`. `spec` is the packed spec of its version.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         job: &DeployJob<'_>,
         name: &str,

@@ -24,7 +24,7 @@ struct Counts {
 
 /// Counts the connections of all clients. Clones share it.
 #[derive(Debug, Default, Clone)]
-pub struct Clients(Arc<Mutex<Counts>>);
+pub(crate) struct Clients(Arc<Mutex<Counts>>);
 
 /// The address by which a client is counted: for IPv6 its /64 network, since a host may use any address there.
 fn client_key(address: IpAddr) -> IpAddr {
@@ -41,12 +41,12 @@ impl Clients {
 
     /// Admits a connection, which counts until it is dropped. None when this client, or all clients together, have too
     /// many.
-    pub fn admit(&self, address: IpAddr) -> Option<ClientConnection> {
+    pub(crate) fn admit(&self, address: IpAddr) -> Option<ClientConnection> {
         self.admit_up_to(CLIENT_CONNECTIONS_MAX, address)
     }
 
     /// Like [`Self::admit`], but without the per-client limit, since a proxy serves many clients.
-    pub fn admit_proxy(&self, address: IpAddr) -> Option<ClientConnection> {
+    pub(crate) fn admit_proxy(&self, address: IpAddr) -> Option<ClientConnection> {
         self.admit_up_to(CONNECTIONS_MAX, address)
     }
 
@@ -66,7 +66,7 @@ impl Clients {
 }
 
 /// Limits each client's login requests, which are anonymous and cause work on a voter.
-pub struct LoginRate(RateLimiter<IpAddr>);
+pub(crate) struct LoginRate(RateLimiter<IpAddr>);
 
 impl Default for LoginRate {
     fn default() -> Self {
@@ -76,13 +76,13 @@ impl Default for LoginRate {
 
 impl LoginRate {
     /// Counts a request. Returns false if it exceeds the rate.
-    pub fn admit(&self, address: IpAddr) -> bool {
+    pub(crate) fn admit(&self, address: IpAddr) -> bool {
         self.0.reserve(&client_key(address), LOGINS_PER_SECOND, tokio::time::Instant::now()).is_some()
     }
 }
 
 #[derive(Debug)]
-pub struct ClientConnection {
+pub(crate) struct ClientConnection {
     clients: Clients,
     key: IpAddr,
     pub address: IpAddr,
@@ -91,7 +91,7 @@ pub struct ClientConnection {
 
 impl ClientConnection {
     /// Admits a request, which counts until it is dropped. `None` if the client has too many in flight.
-    pub fn admit_request(&self) -> Option<PendingRequest> {
+    pub(crate) fn admit_request(&self) -> Option<PendingRequest> {
         let pending = PendingRequest(self.requests.clone());
         (pending.0.fetch_add(1, Ordering::Relaxed) < CLIENT_REQUESTS_MAX).then_some(pending)
     }
@@ -111,7 +111,7 @@ impl Drop for ClientConnection {
 
 /// A request that is waiting for its response.
 #[derive(Debug)]
-pub struct PendingRequest(Arc<AtomicUsize>);
+pub(crate) struct PendingRequest(Arc<AtomicUsize>);
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {

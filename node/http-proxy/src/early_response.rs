@@ -11,14 +11,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// After a write error, discards further writes until the read side reaches EOF.
 #[derive(Debug)]
-pub struct EarlyResponseStream<S> {
+pub(crate) struct EarlyResponseStream<S> {
     stream: S,
     write_failed: bool,
     read_done: bool,
 }
 
 impl<S> EarlyResponseStream<S> {
-    pub fn new(stream: S) -> Self {
+    pub(crate) fn new(stream: S) -> Self {
         EarlyResponseStream { stream, write_failed: false, read_done: false }
     }
 

@@ -41,7 +41,7 @@ const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 /// The default HTTPS port, which URLs omit.
 const HTTPS_PORT: u16 = 443;
 
-pub struct Gateway {
+pub(crate) struct Gateway {
     pub(crate) upstreams: Arc<dyn Upstreams>,
     pub(crate) tables: watch::Receiver<Arc<Table>>,
     pub(crate) trusted: TrustedProxies,
@@ -134,7 +134,7 @@ struct UpstreamResponse {
 
 impl Gateway {
     /// Handles a request received over `scheme`.
-    pub async fn respond(
+    pub(crate) async fn respond(
         &self,
         conn: &Arc<ClientConnection>,
         scheme: &'static str,
@@ -148,12 +148,12 @@ impl Gateway {
         let Some(vhost) = table.hosts.get(&url.host) else {
             return respond_early(request, pages::page(StatusCode::NOT_FOUND));
         };
-        let answer = match self.caller(conn, scheme, table.https, request.headers()) {
+        let response = match self.caller(conn, scheme, table.https, request.headers()) {
             Some(caller) => self.serve(caller, &url, vhost, request).await,
             None => respond_early(request, pages::page(StatusCode::TOO_MANY_REQUESTS)),
         };
-        vhost.metrics.record(answer.status().as_u16(), start.elapsed());
-        answer
+        vhost.metrics.record(response.status().as_u16(), start.elapsed());
+        response
     }
 
     async fn serve(

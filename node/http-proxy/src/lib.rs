@@ -55,5 +55,5 @@ pub trait Upstreams: Send + Sync + 'static {
     async fn wake(&self, host: &str, path: &str);
 
     /// Checks the credentials presented at a login-protected host.
-    async fn auth_check(&self, tenant: &str, host: &str, knock: login::AuthCheckV1) -> login::AuthVerdictV1;
+    async fn auth_check(&self, tenant: &str, host: &str, check: login::AuthCheckV1) -> login::AuthVerdictV1;
 }

@@ -23,7 +23,7 @@ fn explanation(status: StatusCode) -> &'static str {
 }
 
 /// An uncacheable plain-text response.
-pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Reply> {
+pub(crate) fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Reply> {
     let mut response = Response::new(Reply::Text(Some(body.into())));
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -33,7 +33,7 @@ pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Reply> {
 }
 
 /// The page of a status.
-pub fn page(status: StatusCode) -> Response<Reply> {
+pub(crate) fn page(status: StatusCode) -> Response<Reply> {
     let mut response = text(status, format!("{status}\n\n{}\n", explanation(status)));
     if [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status) {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
@@ -42,7 +42,7 @@ pub fn page(status: StatusCode) -> Response<Reply> {
 }
 
 /// A permanent redirect: 301 for safe methods, otherwise 308, which preserves the method.
-pub fn redirect(is_safe: bool, location: &str) -> Response<Reply> {
+pub(crate) fn redirect(is_safe: bool, location: &str) -> Response<Reply> {
     let Ok(location) = HeaderValue::from_str(location) else { return page(StatusCode::BAD_REQUEST) };
     let status = if is_safe { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
     let mut response = text(status, "");
@@ -51,7 +51,7 @@ pub fn redirect(is_safe: bool, location: &str) -> Response<Reply> {
 }
 
 /// A temporary redirect (303).
-pub fn see_other(location: &str) -> Response<Reply> {
+pub(crate) fn see_other(location: &str) -> Response<Reply> {
     let mut response = redirect(true, location);
     if response.status().is_redirection() {
         *response.status_mut() = StatusCode::SEE_OTHER;
@@ -60,6 +60,6 @@ pub fn see_other(location: &str) -> Response<Reply> {
 }
 
 /// The response to an ACME challenge.
-pub fn challenge(body: String) -> Response<Reply> {
+pub(crate) fn challenge(body: String) -> Response<Reply> {
     text(StatusCode::OK, body)
 }

@@ -13,7 +13,7 @@ use crate::limits::{IDLE_MAX, IDLE_PER_PORT_MAX};
 use crate::table::MachinePort;
 
 /// The ingress end of a connection to a machine.
-pub type Sender = SendRequest<Upload>;
+pub(crate) type Sender = SendRequest<Upload>;
 
 #[derive(Debug)]
 struct Idle {
@@ -23,7 +23,7 @@ struct Idle {
 
 /// Idle connections by destination. The one that was used last is used next.
 #[derive(Debug, Default, Clone)]
-pub struct Pool(Arc<Mutex<BTreeMap<MachinePort, Vec<Idle>>>>);
+pub(crate) struct Pool(Arc<Mutex<BTreeMap<MachinePort, Vec<Idle>>>>);
 
 impl Pool {
     fn idle(&self) -> MutexGuard<'_, BTreeMap<MachinePort, Vec<Idle>>> {
@@ -31,7 +31,7 @@ impl Pool {
     }
 
     /// Takes a connection that has been idle for at most `max_idle`.
-    pub fn take(&self, endpoint: MachinePort, max_idle: Duration) -> Option<Sender> {
+    pub(crate) fn take(&self, endpoint: MachinePort, max_idle: Duration) -> Option<Sender> {
         let mut all = self.idle();
         let idle = all.get_mut(&endpoint)?;
         while let Some(Idle { sender, since }) = idle.pop() {
@@ -48,7 +48,7 @@ impl Pool {
     }
 
     /// Keeps a connection for the next request.
-    pub fn put(&self, endpoint: MachinePort, sender: Sender) {
+    pub(crate) fn put(&self, endpoint: MachinePort, sender: Sender) {
         let mut all = self.idle();
         let idle = all.entry(endpoint).or_default();
         if idle.len() < IDLE_PER_PORT_MAX {
@@ -57,7 +57,7 @@ impl Pool {
     }
 
     /// Closes connections to machines that are gone, and those that were idle for too long.
-    pub fn prune(&self, exists: impl Fn(&MachinePort) -> bool) {
+    pub(crate) fn prune(&self, exists: impl Fn(&MachinePort) -> bool) {
         self.idle().retain(|endpoint, idle| {
             idle.retain(|idle| idle.since.elapsed() < IDLE_MAX && !idle.sender.is_closed());
             !idle.is_empty() && exists(endpoint)
@@ -66,7 +66,7 @@ impl Pool {
 }
 
 /// A connection borrowed from the pool while it carries a response.
-pub struct PooledConnection {
+pub(crate) struct PooledConnection {
     pub pool: Pool,
     pub endpoint: MachinePort,
     pub sender: Sender,
@@ -82,7 +82,7 @@ impl fmt::Debug for PooledConnection {
 
 impl PooledConnection {
     /// Returns the connection to the pool, unless the machine responded before reading the whole request.
-    pub fn release(self) {
+    pub(crate) fn release(self) {
         if self.progress.has_ended() && !self.sender.is_closed() {
             self.pool.put(self.endpoint, self.sender);
         }

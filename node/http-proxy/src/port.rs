@@ -44,7 +44,7 @@ pub enum Scheme {
 
 /// The ingress server. Ports are opened individually with [`Self::listen`].
 #[derive(Clone)]
-pub struct Ingress {
+pub struct Proxy {
     gateway: Arc<Gateway>,
     pub(crate) clients: Clients,
     tls: TlsAcceptor,
@@ -59,7 +59,7 @@ pub struct ListenerHandle {
     _guard: DropGuard,
 }
 
-impl Ingress {
+impl Proxy {
     /// Creates an ingress that routes by the latest table and accepts forwarding headers from `trusted` proxies.
     ///
     /// # Errors
@@ -89,7 +89,7 @@ impl Ingress {
             stop: stop.clone(),
         };
         let tls = TlsAcceptor::from(Arc::new(config));
-        Ok(Ingress { gateway: Arc::new(gateway), clients, tls, stop, tasks })
+        Ok(Proxy { gateway: Arc::new(gateway), clients, tls, stop, tasks })
     }
 
     /// Opens a port.

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use crate::certificates::Certificate;
 use crate::forwarded::TrustedProxies;
 use crate::limits::CLIENT_CONNECTIONS_MAX;
-use crate::port::{Ingress, ListenerHandle, Scheme};
+use crate::port::{ListenerHandle, Proxy, Scheme};
 use crate::table::{MachinePort, Table, Target, VirtualHost};
 use crate::{Duplex, Upstreams};
 
@@ -115,7 +115,7 @@ async fn machine(mut stream: DuplexStream, number: usize, behavior: Behavior) {
 struct World {
     machines: Arc<Machines>,
     tables: watch::Sender<Arc<Table>>,
-    ingress: Ingress,
+    ingress: Proxy,
     http: ListenerHandle,
 }
 
@@ -138,7 +138,7 @@ fn world_behind(behaviors: &[Behavior], proxies: &[&str]) -> World {
     let table = Table { hosts: [(HOST.to_owned(), vhost)].into(), https: None };
     let (tables, table_rx) = watch::channel(Arc::new(table));
     let trusted = proxies.iter().map(|proxy| proxy.parse().unwrap()).collect();
-    let ingress = Ingress::new(machines.clone(), table_rx, TrustedProxies(trusted)).unwrap();
+    let ingress = Proxy::new(machines.clone(), table_rx, TrustedProxies(trusted)).unwrap();
     let http = ingress.listen("127.0.0.1:0".parse().unwrap(), Scheme::Http).unwrap();
     World { machines, tables, ingress, http }
 }

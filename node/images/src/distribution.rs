@@ -26,11 +26,11 @@ use tokio_util::io::ReaderStream;
 use crate::service::ImageService;
 
 /// Queries which of the given images a node stores. Uses the same messages as `IMAGE_REFS`.
-pub const STORED: Kind = 315;
+pub(crate) const STORED: Kind = 315;
 /// Has a node fetch the first image in the header. The stream closes on success and carries the error on failure.
-pub const PREFETCH: Kind = 358;
+pub(crate) const PREFETCH: Kind = 358;
 /// Streams the archive of the first image in the header.
-pub const ARCHIVE: Kind = 359;
+pub(crate) const ARCHIVE: Kind = 359;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long fetching an image may take: enough for the largest one.
@@ -45,10 +45,10 @@ const CHUNK_BYTES: usize = 64 << 10;
 const PIPE_BYTES: usize = 4 * CHUNK_BYTES;
 
 /// An archive that is being read. If it is cut short, it ends with an error.
-pub type Archive = BoxStream<'static, io::Result<Bytes>>;
+pub(crate) type Archive = BoxStream<'static, io::Result<Bytes>>;
 
 /// Registers the image RPC handlers.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
+pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     let handle = starting.clone();
     router.on(STORED, move |peer, body| serve_stored(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -143,7 +143,7 @@ impl ImageService {
 }
 
 /// The nodes that store each image, and the nodes that did not respond.
-pub async fn copies(
+pub(crate) async fn copies(
     service: &ImageService,
     images: &BTreeSet<Digest>,
 ) -> (BTreeMap<Digest, BTreeSet<NodeId>>, Vec<NodeId>) {
@@ -180,7 +180,7 @@ pub async fn copies(
 }
 
 /// An image as an archive, written by a node that has it.
-pub async fn archive(service: &ImageService, digest: Digest) -> Result<Archive, Refusal> {
+pub(crate) async fn archive(service: &ImageService, digest: Digest) -> Result<Archive, Refusal> {
     if service.store.held().contains(&digest) {
         return Ok(archive_of(service.store.clone(), digest));
     }

@@ -45,7 +45,7 @@ pub async fn filter_referenced(cluster: &Cluster, images: Vec<Digest>) -> Result
 ///
 /// # Errors
 /// `not-ready` when this node cannot read the ledger linearizably now, or is a worker itself.
-pub async fn serve_image_refs(starting: Starting<ImageService>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn serve_image_refs(starting: Starting<ImageService>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let service = started(&starting)?;
     let request: ImageRefsRequestV1 = rpc::read(&body)?;
     let not_ready = |_| Refusal::new("not-ready", "this node cannot read the ledger now");

@@ -37,7 +37,7 @@ fn should_store(nodes: &BTreeSet<NodeId>, me: NodeId, image: Digest) -> bool {
 }
 
 /// Fetches the images assigned to this node, one at a time.
-pub async fn run(service: Arc<ImageService>) {
+pub(crate) async fn run(service: Arc<ImageService>) {
     let cluster = &service.cluster;
     let mut ledger = cluster.ledger().changed();
     let mut stored: BTreeSet<Digest> = BTreeSet::new();

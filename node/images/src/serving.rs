@@ -46,7 +46,7 @@ async fn denied_images(cluster: &Cluster, peer: Peer) -> BTreeSet<Digest> {
 }
 
 /// Serves `IMAGE`.
-pub async fn serve_image(starting: Starting<ImageService>, request: StreamRequest) {
+pub(crate) async fn serve_image(starting: Starting<ImageService>, request: StreamRequest) {
     match started(&starting) {
         Ok(service) => {
             let peer = request.peer;

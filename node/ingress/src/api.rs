@@ -9,13 +9,14 @@ use fabric::model::{self, Desired, Name};
 use fabric::wire;
 use raft_store::command::{self, CertificateCommand, Command, IngressCommand, Outcome};
 use raft_store::state::{CertificateRecord, State};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{Certificate, Domain, DomainMachine, PutCertificate};
-use smartnode_door::certificates;
-use smartnode_traffic::ingress::rates::{RATES, Rates};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{Certificate, Domain, DomainMachine, PutCertificate};
+use smartnode_cluster::unexpected;
+use smartnode_http_proxy::certificates;
 
-use super::{NodeBackend, unexpected};
+use crate::handle::Ingress;
+use crate::rates::{RATES, Rates};
 
 type MachineOnNode = (NodeId, MachineId);
 
@@ -61,12 +62,12 @@ fn domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bo
     domains
 }
 
-impl NodeBackend {
+impl Ingress {
     /// Request rates summed over all ingress nodes. `None` if no ingress is running or no voter responds.
-    async fn rates(&self) -> Option<Rates> {
-        let (status, me) = (self.cluster.ledger.status(), self.cluster.me);
+    async fn total_rates(&self) -> Option<Rates> {
+        let (status, me) = (self.cluster.ledger().status(), self.cluster.me());
         if status.voters.contains(&me) || status.standbys.contains(&me) {
-            return self.traffic.ingress.rates.total();
+            return self.rates.total();
         }
         let response = self.cluster.call_voters::<Rates>(RATES, wire::encode(&Rates::default())).await;
         response.ok().filter(|rates| rates.has_data)
@@ -81,23 +82,23 @@ impl NodeBackend {
     ) -> Result<Outcome> {
         let (tenant, domain, expected_revision) = (tenant.clone(), domain.to_owned(), write.if_revision);
         let action = IngressCommand::Certificate { tenant, domain, command: action, expected_revision };
-        self.write(write, Command::Ingress { command: Box::new(action) }).await
+        self.requests.write(write, Command::Ingress { command: Box::new(action) }).await
     }
 }
 
 #[async_trait]
-impl IngressBackend for NodeBackend {
+impl IngressBackend for Ingress {
     async fn list_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Domain>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let (active, supplements) = (self.cluster.membership.active(), self.cluster.gossip.supplements());
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let (active, supplements) = (self.cluster.membership().active(), self.cluster.gossip().supplements());
         let is_ready = |(node, machine): &MachineOnNode| {
-            (*node == self.cluster.me || active.contains_key(node)) && !supplements.is_unready(*node, *machine)
+            (*node == self.cluster.me() || active.contains_key(node)) && !supplements.is_unready(*node, *machine)
         };
-        let all = self.cluster.ledger.read(|state| domains(state, tenant, is_ready));
-        let mut page = self.page(query, all.into_iter());
+        let all = self.cluster.ledger().read(|state| domains(state, tenant, is_ready));
+        let mut page = self.requests.page(query, all.into_iter());
         if !page.items.is_empty()
-            && let Some(rates) = self.rates().await
+            && let Some(rates) = self.total_rates().await
         {
             let rate = |domain: &str| rates.of_host(domain) as f64 / 1000.0;
             page.items.iter_mut().for_each(|domain| domain.requests_per_second = Some(rate(&domain.domain)));
@@ -106,13 +107,13 @@ impl IngressBackend for NodeBackend {
     }
 
     async fn list_certificates(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Certificate>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let all = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let all = self.cluster.ledger().read(|state| {
             let own = state.certificates.values().filter(|record| record.tenant == *tenant);
             own.map(|record| (record.domain.clone(), certificate_view(record))).collect::<Vec<_>>()
         });
-        Ok(self.page(query, all.into_iter()))
+        Ok(self.requests.page(query, all.into_iter()))
     }
 
     /// Certificates that could not be used are refused here, since the ledger does not parse them.
@@ -123,7 +124,7 @@ impl IngressBackend for NodeBackend {
         domain: &str,
         upload: PutCertificate,
     ) -> Result<Certificate> {
-        self.check_certificate_tenant(&write.caller, tenant, domain)?;
+        self.tenancy.check_certificate_tenant(&write.caller, tenant, domain)?;
         let PutCertificate { chain, key } = upload;
         let parsed = certificates::Certificate::read(&chain, &key).map_err(|error| {
             Failure::new("invalid", format!("this certificate cannot be used: {}", with_causes(&error)))

@@ -10,25 +10,29 @@ use fabric::rpc::{Kind, Refusal, Router};
 use fabric::shares::Shares;
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_door::login::{AuthCheckV1, AuthVerdictV1, IdentityV1};
-use smartnode_member::rpc;
+use smartnode_cluster::rpc;
+use smartnode_cluster::{Starting, started};
+use smartnode_http_proxy::login::{AuthCheckV1, AuthVerdictV1, IdentityV1};
 use tokio::time::Instant;
 
 use super::sessions::decide;
-use crate::context::{Context, Starting, started};
+use crate::handle::Ingress;
 
 /// Sends an authentication check to a voter.
 const AUTH_CHECK: Kind = 380;
-/// How long a cached session is trusted: normally, and while no voter responds.
-const CACHE_TTL: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
+/// How long a cached session is trusted.
+const CACHE_TTL: Duration = Duration::from_secs(5);
+/// Replaces [`CACHE_TTL`] while no voter responds.
+const OUTAGE_CACHE_TTL: Duration = Duration::from_secs(60);
 /// Maximum cached sessions.
 const CACHE_MAX: usize = 10_000;
-/// Maximum concurrent checks: in total, and per tenant.
-const CHECKS_MAX: [usize; 2] = [128, 16];
+/// Maximum concurrent checks.
+const CHECKS_MAX: usize = 128;
+const TENANT_CHECKS_MAX: usize = 16;
 /// How long a check waits for a permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Request for [`AUTH_CHECK`]: tenant, host and the presented credentials.
+/// Request for `AUTH_CHECK`: tenant, host and the presented credentials.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct AuthCheckRequestV1(Name, String, AuthCheckV1);
 
@@ -38,42 +42,42 @@ pub struct AuthCheckResponseV1(AuthVerdictV1);
 records!(AuthCheckRequestV1 = (587, 1), AuthCheckResponseV1 = (588, 1));
 
 /// Serves [`AUTH_CHECK`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Ingress>) {
     let here = starting.clone();
     router.on(AUTH_CHECK, move |_, body| serve(here.clone(), body));
 }
 
-async fn serve(starting: Starting, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Ingress>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let AuthCheckRequestV1(tenant, host, check) = rpc::read(&body)?;
     Ok(wire::encode(&AuthCheckResponseV1(decide(&*started(&starting)?, &tenant, &host, check).await?)))
 }
 
 /// Runs the authentication checks of one ingress.
-pub struct Authenticator {
-    context: Arc<Context>,
+pub(crate) struct Authenticator {
+    ingress: Arc<Ingress>,
     cache: Mutex<BTreeMap<Digest, (Instant, IdentityV1)>>,
     permits: Arc<Shares<Name>>,
 }
 
 impl Authenticator {
-    pub fn new(context: Arc<Context>) -> Self {
-        Authenticator { context, cache: Mutex::default(), permits: Shares::new(CHECKS_MAX[0], CHECKS_MAX[1]) }
+    pub(crate) fn new(ingress: Arc<Ingress>) -> Self {
+        Authenticator { ingress, cache: Mutex::default(), permits: Shares::new(CHECKS_MAX, TENANT_CHECKS_MAX) }
     }
 
     async fn check_uncached(&self, tenant: &str, host: &str, check: AuthCheckV1) -> Option<AuthVerdictV1> {
         let tenant: Name = tenant.parse().ok()?;
         let _permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.wait(&tenant)).await.ok()?;
-        if let Ok(verdict) = decide(&self.context, &tenant, host, check.clone()).await {
+        if let Ok(verdict) = decide(&self.ingress, &tenant, host, check.clone()).await {
             return Some(verdict);
         }
         let response = self
-            .context
+            .ingress
             .cluster
             .call_voters(AUTH_CHECK, wire::encode(&AuthCheckRequestV1(tenant, host.to_owned(), check)));
         response.await.ok().map(|AuthCheckResponseV1(verdict)| verdict)
     }
 
-    pub async fn verdict(&self, tenant: &str, host: &str, check: AuthCheckV1) -> AuthVerdictV1 {
+    pub(crate) async fn verdict(&self, tenant: &str, host: &str, check: AuthCheckV1) -> AuthVerdictV1 {
         let AuthCheckV1::Session(cookie) = &check else {
             return self.check_uncached(tenant, host, check).await.unwrap_or(AuthVerdictV1::Unavailable);
         };
@@ -86,11 +90,11 @@ impl Authenticator {
                 .filter(|(at, _)| at.elapsed() < age)
                 .map(|(_, identity)| AuthVerdictV1::Allow(identity.clone()))
         };
-        if let Some(verdict) = cached(CACHE_TTL[0]) {
+        if let Some(verdict) = cached(CACHE_TTL) {
             return verdict;
         }
         let Some(verdict) = self.check_uncached(tenant, host, check).await else {
-            return cached(CACHE_TTL[1]).unwrap_or(AuthVerdictV1::Unavailable);
+            return cached(OUTAGE_CACHE_TTL).unwrap_or(AuthVerdictV1::Unavailable);
         };
         let mut cache = cache();
         cache.remove(&key);

@@ -12,10 +12,10 @@ use fabric::model::{PortKind, Role, Subnet};
 use raft_store::command::{Command, TenantPolicyCommand};
 use raft_store::feed::IngressView;
 use raft_store::ledger::Ledger;
-use smartnode_door::forwarded::TrustedProxies;
-use smartnode_door::port::{Ingress, ListenerHandle, Scheme};
-use smartnode_door::table::{MachinePort, Table};
-use smartnode_member::cluster::{Cluster, pause};
+use smartnode_cluster::{Cluster, pause};
+use smartnode_http_proxy::forwarded::TrustedProxies;
+use smartnode_http_proxy::port::{ListenerHandle, Proxy, Scheme};
+use smartnode_http_proxy::table::{MachinePort, Table};
 use smartnode_settings::ingress::{Acme, IngressPorts};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 use super::auth::Authenticator;
 use super::routes::TableBuilder;
 use super::upstreams::NodeUpstreams;
-use super::{orders, rates};
-use crate::context::Context;
+use super::{acme, rates};
+use crate::handle::Ingress;
 
 /// Interval for checking health and published ports.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,12 +39,12 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub struct IngressHandle {
+pub struct RunningIngress {
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl IngressHandle {
+impl RunningIngress {
     /// Stops the ingress, waiting briefly for requests in flight.
     pub async fn stop(self) {
         self.stop.cancel();
@@ -53,30 +53,32 @@ impl IngressHandle {
     }
 }
 
-/// Starts the ingress if it is enabled. Forwarding headers are accepted from the `trusted` proxies.
-pub fn start(
-    context: &Arc<Context>,
-    setting: IngressPorts,
-    acme: Option<Acme>,
-    trusted: Vec<Subnet>,
-) -> Option<IngressHandle> {
-    tokio::spawn(record_ports(context.cluster.clone(), setting.0.into_iter().flatten().collect()));
-    let ports = setting.0?;
-    let stop = CancellationToken::new();
-    let task = tokio::spawn(run(context.clone(), ports, acme, TrustedProxies(trusted), stop.clone()));
-    Some(IngressHandle { stop, task })
+impl Ingress {
+    /// Starts the ingress if it is enabled. Forwarding headers are accepted from the `trusted` proxies.
+    pub fn start(
+        self: &Arc<Self>,
+        setting: IngressPorts,
+        acme: Option<Acme>,
+        trusted: Vec<Subnet>,
+    ) -> Option<RunningIngress> {
+        tokio::spawn(record_ports(self.cluster.clone(), setting.0.into_iter().flatten().collect()));
+        let ports = setting.0?;
+        let stop = CancellationToken::new();
+        let task = tokio::spawn(run(self.clone(), ports, acme, TrustedProxies(trusted), stop.clone()));
+        Some(RunningIngress { stop, task })
+    }
 }
 
 /// Records this node's ingress ports in the ledger, or that it has none, so that tokens cannot publish them.
 async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
     let (node, command) = (
-        cluster.me,
-        Command::Wall(Box::new(TenantPolicyCommand::IngressPorts { node: cluster.me, ports: ports.clone() })),
+        cluster.me(),
+        Command::TenantPolicy(Box::new(TenantPolicyCommand::IngressPorts { node: cluster.me(), ports: ports.clone() })),
     );
     loop {
-        let is_fresh = cluster.ledger.linearizable().await.is_ok();
+        let is_fresh = cluster.ledger().linearizable().await.is_ok();
         let (level, current) = cluster
-            .ledger
+            .ledger()
             .read(|it| (it.settings.feature_level, it.settings.extension.ingress_ports.get(&node).cloned()));
         let is_recorded = is_fresh && current.unwrap_or_default() == ports;
         if is_recorded
@@ -89,39 +91,32 @@ async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
 }
 
 async fn run(
-    context: Arc<Context>,
+    ingress: Arc<Ingress>,
     ports: [u16; 2],
     acme: Option<Acme>,
     trusted: TrustedProxies,
     stop: CancellationToken,
 ) {
     let (tables, table_rx) = watch::channel(Arc::<Table>::default());
-    let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
     let upstreams =
-        NodeUpstreams { cluster, hosting, waking: Mutex::default(), auth: Authenticator::new(context.clone()) };
-    let ingress = match Ingress::new(Arc::new(upstreams), table_rx.clone(), trusted) {
-        Ok(ingress) => ingress,
+        NodeUpstreams { ingress: ingress.clone(), waking: Mutex::default(), auth: Authenticator::new(ingress.clone()) };
+    let proxy = match Proxy::new(Arc::new(upstreams), table_rx.clone(), trusted) {
+        Ok(proxy) => proxy,
         Err(error) => return tracing::error!(reason = with_causes(&error), "this node cannot be a front door"),
     };
     let (config_tx, config) = watch::channel(Arc::<IngressView>::default());
-    let mut controller = Controller {
-        context: &context,
-        ingress: &ingress,
-        ports,
-        tables,
-        config: config.clone(),
-        state: State::default(),
-    };
+    let mut controller =
+        Controller { ingress: &ingress, proxy: &proxy, ports, tables, config: config.clone(), state: State::default() };
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
         () = controller.run() => {}
-        () = watch_config(&context.cluster.ledger, &config_tx) => {}
-        () = rates::run(&context.cluster, &context.ingress.rates, table_rx) => {}
-        () = order_certificates(&context.cluster, acme, config) => {}
+        () = watch_config(ingress.cluster.ledger(), &config_tx) => {}
+        () = rates::run(&ingress.cluster, &ingress.rates, table_rx) => {}
+        () = order_certificates(&ingress.cluster, acme, config) => {}
     }
     drop(controller);
-    ingress.stop().await;
+    proxy.stop().await;
 }
 
 /// Watches the routes and certificates in the ledger.
@@ -136,7 +131,7 @@ async fn watch_config(ledger: &Ledger, config_tx: &watch::Sender<Arc<IngressView
 async fn order_certificates(cluster: &Cluster, acme: Option<Acme>, config: watch::Receiver<Arc<IngressView>>) {
     match acme {
         // Workers get no private keys from the ledger.
-        Some(acme) if cluster.role == Role::Voter => orders::run(cluster.clone(), acme, config).await,
+        Some(acme) if cluster.role() == Role::Voter => acme::run(cluster.clone(), acme, config).await,
         _ => std::future::pending().await,
     }
 }
@@ -157,8 +152,8 @@ struct State {
 }
 
 struct Controller<'a> {
-    context: &'a Context,
     ingress: &'a Ingress,
+    proxy: &'a Proxy,
     ports: [u16; 2],
     tables: watch::Sender<Arc<Table>>,
     config: watch::Receiver<Arc<IngressView>>,
@@ -186,7 +181,7 @@ impl Controller<'_> {
             }
             // A connection to a draining machine may have become idle since the last pass. The machine keeps running
             // while it has any connection.
-            self.ingress.prune(|endpoint| self.state.endpoints.contains(endpoint));
+            self.proxy.prune(|endpoint| self.state.endpoints.contains(endpoint));
             tokio::select! {
                 biased;
                 Ok(()) = self.config.changed() => {}
@@ -197,10 +192,10 @@ impl Controller<'_> {
 
     /// The route targets that are ready.
     fn ready(&self, config: &IngressView) -> BTreeSet<(NodeId, MachineId)> {
-        let cluster = &self.context.cluster;
-        let (active, supplements) = (cluster.membership.active(), cluster.gossip.supplements());
+        let cluster = &self.ingress.cluster;
+        let (active, supplements) = (cluster.membership().active(), cluster.gossip().supplements());
         let placed = config.routes.iter().filter_map(|route| Some((route.node?, route.machine)));
-        let is_up = |node: NodeId| node == cluster.me || active.contains_key(&node);
+        let is_up = |node: NodeId| node == cluster.me() || active.contains_key(&node);
         placed.filter(|(node, machine)| is_up(*node) && !supplements.is_unready(*node, *machine)).collect()
     }
 
@@ -212,15 +207,15 @@ impl Controller<'_> {
     fn rebuild_table(&mut self) {
         let State { routes, config, ready, https, endpoints, .. } = &mut self.state;
         let is_ready = |node, machine| ready.contains(&(node, machine));
-        let now = (self.context.cluster.now_ms(), *https);
-        let table = routes.build(config, &self.context.ingress.metrics, now, is_ready);
+        let now = (self.ingress.cluster.now_ms(), *https);
+        let table = routes.build(config, &self.ingress.metrics, now, is_ready);
         *endpoints = table.endpoints().collect();
         self.tables.send_replace(Arc::new(table));
     }
 
     /// Opens the ingress ports, and closes any that a machine publishes.
     fn open_ports(&mut self) {
-        let published = self.context.cluster.ledger.published_ports();
+        let published = self.ingress.cluster.ledger().published_ports();
         let mut closed = BTreeMap::new();
         for (port, scheme) in self.ports.into_iter().zip([Scheme::Http, Scheme::Https]) {
             if published.iter().any(|one| (one.kind.host_protocol(), one.port.host_port) == (PortKind::Tcp, port)) {
@@ -231,7 +226,7 @@ impl Controller<'_> {
             if self.state.open.contains_key(&port) {
                 continue;
             }
-            match self.ingress.listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), scheme) {
+            match self.proxy.listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), scheme) {
                 Ok(listening) => {
                     tracing::info!(port, "the front door is open");
                     self.state.open.insert(port, listening);
@@ -245,10 +240,10 @@ impl Controller<'_> {
     /// Reports once why a port is closed.
     fn report_closed(&mut self, closed: BTreeMap<u16, String>) {
         for (_, reason) in closed.iter().filter(|(port, reason)| self.state.closed.get(*port) != Some(*reason)) {
-            let name = self.context.cluster.name.to_string();
+            let name = self.ingress.cluster.name().to_string();
             let message = format!("{name} is no front door there: {reason}");
             tracing::warn!("{message}");
-            self.context.cluster.events.record(NewEvent {
+            self.ingress.cluster.events().record(NewEvent {
                 kind: "front-door-closed",
                 subject: name,
                 message,

@@ -1,36 +1,33 @@
 //! Ingress: nodes that accept HTTP and HTTPS for machines on all nodes, and route requests by domain and path.
 //!
-//! The ledger stores the routes and certificates. [`routes`] builds a routing table from them and is pure. [`driver`]
-//! maintains the table and the ports, leaving closed any port that a machine publishes. [`rates`] reports request
-//! rates, [`orders`] renews certificates, and [`waking`] starts services that have scaled to zero. The HTTP proxy
-//! itself is in the package `node/door`.
+//! The ledger stores the routes and certificates. Start with `routes`, which builds a routing table from them and is
+//! pure. `driver` maintains the table and the ports, leaving closed any port that a machine publishes. `rates` reports
+//! request rates, and `acme` renews certificates. The HTTP proxy itself is in the package `node/http-proxy`.
+//!
+//! Only services behind the ingress can scale to zero: the ingress counts requests and holds one until a machine has
+//! started (`scale_from_zero`). Connections to published ports or within a network would be refused.
 
-pub mod auth;
-pub mod driver;
-pub mod orders;
-pub mod rates;
-pub mod routes;
-pub mod sessions;
-pub mod upstreams;
-pub mod waking;
+mod acme;
+mod api;
+mod auth;
+mod driver;
+mod handle;
+mod rates;
+mod routes;
+mod scale_from_zero;
+mod sessions;
+mod upstreams;
+mod wiring;
 
-use fabric::rpc::Router;
-use smartnode_door::metrics::IngressMetrics;
+pub use driver::RunningIngress;
+pub use handle::Ingress;
+pub use rates::{RateReports, Rates};
+pub use smartnode_http_proxy::metrics::IngressMetrics;
+pub use wiring::register;
 
-use crate::context::Starting;
-
-/// Ingress statistics. Every node has them, whether or not it runs an ingress.
-#[derive(Debug, Default)]
-pub struct IngressStats {
-    /// Request rates of all ingress nodes.
-    pub rates: rates::RateReports,
-    /// Metrics of the local ingress.
-    pub metrics: IngressMetrics,
-}
-
-/// Registers the RPCs that other ingress nodes call.
-pub fn register(router: &mut Router, starting: &Starting) {
-    auth::register(router, starting);
-    rates::register(router, starting);
-    waking::register(router, starting);
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::auth::{AuthCheckRequestV1, AuthCheckResponseV1};
+    pub use crate::rates::RatesV1;
+    pub use crate::scale_from_zero::WakeRequestV1;
 }

@@ -11,16 +11,17 @@ use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
 use fabric::{records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_door::table::{Table, Target};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_cluster::Cluster;
+use smartnode_cluster::rpc;
+use smartnode_cluster::{Starting, started};
+use smartnode_http_proxy::table::{Table, Target};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::context::{Starting, started};
+use crate::handle::Ingress;
 
 /// Reports an ingress node's request rates to a voter or standby. The response holds the sum over all ingress nodes.
-pub const RATES: Kind = 335;
+pub(crate) const RATES: Kind = 335;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(16);
@@ -110,7 +111,7 @@ fn sum_by_key<K: Ord>(rates: impl Iterator<Item = (K, u64)>) -> Vec<(K, u64)> {
 
 /// Converts counters to rates.
 #[derive(Debug)]
-pub struct RateMeter<K> {
+pub(crate) struct RateMeter<K> {
     since: Instant,
     counts: BTreeMap<K, u64>,
 }
@@ -123,7 +124,7 @@ impl<K: Ord + Clone> Default for RateMeter<K> {
 
 impl<K: Ord + Clone> RateMeter<K> {
     /// The increase per 1,000 seconds since the last call, for the counters that increased.
-    pub fn sample(&mut self, counts: BTreeMap<K, u64>) -> Vec<(K, u64)> {
+    pub(crate) fn sample(&mut self, counts: BTreeMap<K, u64>) -> Vec<(K, u64)> {
         let millis = self.since.elapsed().as_millis().max(1) as u64;
         let increase = counts.iter().filter_map(|(key, count)| {
             let before = self.counts.get(key).copied().unwrap_or(0);
@@ -137,15 +138,15 @@ impl<K: Ord + Clone> RateMeter<K> {
 }
 
 /// Serves [`RATES`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Ingress>) {
     let here = starting.clone();
     router.on(RATES, move |peer, body| serve(here.clone(), peer, body));
 }
 
-async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Ingress>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let rates: Rates = rpc::read(&body)?;
-    let context = started(&starting)?;
-    let reports = &context.ingress.rates;
+    let ingress = started(&starting)?;
+    let reports = &ingress.rates;
     if peer.role == Role::Worker {
         reports.record(peer.id, rates.usage_only());
         return Ok(wire::encode(&Rates::default()));
@@ -155,7 +156,7 @@ async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>,
 }
 
 /// Reports the local request rates for as long as the ingress runs.
-pub async fn run(cluster: &Cluster, reports: &RateReports, tables: watch::Receiver<Arc<Table>>) {
+pub(crate) async fn run(cluster: &Cluster, reports: &RateReports, tables: watch::Receiver<Arc<Table>>) {
     let (mut machines, mut hosts) = (RateMeter::default(), RateMeter::default());
     loop {
         sleep(REPORT_INTERVAL).await;
@@ -172,11 +173,11 @@ pub async fn run(cluster: &Cluster, reports: &RateReports, tables: watch::Receiv
 
 /// Sends the local rates to all voters and standbys.
 async fn broadcast(cluster: &Cluster, reports: &RateReports, rates: Rates) {
-    reports.record(cluster.me, rates.clone());
-    let (status, body) = (cluster.ledger.status(), wire::encode(&rates));
-    let members = status.voters.iter().chain(&status.standbys).filter(|member| **member != cluster.me);
+    reports.record(cluster.me(), rates.clone());
+    let (status, body) = (cluster.ledger().status(), wire::encode(&rates));
+    let members = status.voters.iter().chain(&status.standbys).filter(|member| **member != cluster.me());
     // A node that misses this report soon gets the next one.
-    join_all(members.map(|member| cluster.transport.call(*member, RATES, body.clone(), RPC_TIMEOUT))).await;
+    join_all(members.map(|member| cluster.transport().call(*member, RATES, body.clone(), RPC_TIMEOUT))).await;
 }
 
 #[cfg(test)]

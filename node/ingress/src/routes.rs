@@ -8,14 +8,14 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
 use raft_store::feed::{IngressRoute, IngressView, LoginV1};
 use raft_store::state::CertificateRecord;
-use smartnode_door::certificates::Certificate;
-use smartnode_door::load::Load;
-use smartnode_door::metrics::IngressMetrics;
-use smartnode_door::table::{MachinePort, Table, Target, VirtualHost};
+use smartnode_http_proxy::certificates::Certificate;
+use smartnode_http_proxy::load::Load;
+use smartnode_http_proxy::metrics::IngressMetrics;
+use smartnode_http_proxy::table::{MachinePort, Table, Target, VirtualHost};
 
 /// State that outlives a table.
 #[derive(Default)]
-pub struct TableBuilder {
+pub(crate) struct TableBuilder {
     loads: BTreeMap<MachineId, Arc<Load>>,
     /// Parsed certificates by tenant and domain, with their record's revision. `None` if the certificate is unusable.
     certificates: BTreeMap<(Name, String), (u64, Option<Certificate>)>,
@@ -23,7 +23,7 @@ pub struct TableBuilder {
 
 impl TableBuilder {
     /// Builds the table for the time `now_ms`.
-    pub fn build(
+    pub(crate) fn build(
         &mut self,
         config: &IngressView,
         metrics: &IngressMetrics,
@@ -99,7 +99,7 @@ impl TableBuilder {
 }
 
 /// Finds a domain's record in a list sorted in ledger order.
-pub fn find<'a>(
+pub(crate) fn find<'a>(
     records: &'a [Arc<CertificateRecord>],
     (tenant, domain): &(Name, String),
 ) -> Option<&'a CertificateRecord> {

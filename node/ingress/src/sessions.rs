@@ -13,18 +13,15 @@ use raft_store::command::{Grant, Provider};
 use raft_store::state::State;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smartnode_door::login::{
+use smartnode_http_proxy::login::{
     AuthCheckV1, AuthVerdictV1, CALLBACK, IdentityV1, PENDING_SECONDS, SESSION_SECONDS, VERSION_PREFIX,
 };
-use smartnode_machines::secrets::policies;
-use smartnode_outward::oidc::{self, LoginError, Person, Registration};
+use smartnode_secrets::{decrypt_policy, encrypt_policy};
+use smartnode_tenancy::oidc::{self, LoginError, Person};
+use smartnode_tenancy::{LOGIN_LEVEL, grants, no_grant, registration};
 
-use crate::context::Context;
+use crate::handle::Ingress;
 
-/// Encryption label for the OIDC client secret.
-pub const CLIENT_SECRET: &str = raft_store::state::encryption::PROVIDER_LABEL;
-/// From this feature level on, every node understands versioned cookies, refusal reasons and device codes with PKCE.
-pub const LOGIN_LEVEL: u32 = 5;
 /// Size limit for the groups in a session cookie: browsers limit cookies to 4 KiB.
 const GROUPS_BYTES_MAX: usize = 1_500;
 /// A replica that may be staler than this rejects all logins, as it rejects all API tokens.
@@ -38,39 +35,6 @@ enum Cookie {
     Token([u8; 8]),
     /// Issuer, subject and name; email address; groups.
     Person([String; 3], Option<String>, Vec<String>),
-}
-
-/// The cluster's OIDC client registration.
-///
-/// # Errors
-/// Fails if the client has a secret and this node lacks the key to decrypt it.
-pub fn registration(state: &State, provider: &Provider) -> Result<Registration, Refusal> {
-    let secret =
-        if provider.sealed.is_empty() { None } else { policies::decrypt(state, CLIENT_SECRET, &provider.sealed)? };
-    let Provider { issuer, client_id, scopes, groups_claim, .. } = provider.clone();
-    Ok(Registration {
-        issuer,
-        client_id,
-        secret: secret.and_then(|bytes| String::from_utf8(bytes).ok()),
-        scopes,
-        groups_claim,
-    })
-}
-
-/// The grants that match a user, in configured order.
-pub fn grants<'a>(provider: &'a Provider, person: &'a Person) -> impl Iterator<Item = &'a Grant> {
-    provider.grants.iter().filter(|grant| match grant.group.strip_prefix("email:") {
-        Some(address) => person.email.as_ref().is_some_and(|email| email.eq_ignore_ascii_case(address)),
-        None => person.groups.contains(&grant.group),
-    })
-}
-
-/// Logs a login that matches no grant, and returns the reason for the user.
-pub fn no_grant(person: &Person, tenant: Option<&Name>) -> String {
-    let scope = tenant.map(|tenant| format!(" for tenant {tenant}")).unwrap_or_default();
-    let reason = format!("no grant matches{scope}: {}", person.claims_summary);
-    tracing::info!(subject = ?person.subject, %reason, "refused an SSO login");
-    reason
 }
 
 /// The current identity behind a session cookie in a tenant. `None` if its token or grant no longer exists.
@@ -114,14 +78,14 @@ fn identity(state: &State, tenant: &Name, cookie: Cookie, now_ms: u64) -> Option
 
 /// Encrypts and decrypts the cookies of one host.
 struct CookieJar<'a> {
-    context: &'a Context,
+    ingress: &'a Ingress,
     label: String,
     now_ms: u64,
 }
 
 impl CookieJar<'_> {
     fn is_upgraded(&self) -> bool {
-        self.context.cluster.ledger.read(|state| state.settings.feature_level >= LOGIN_LEVEL)
+        self.ingress.cluster.ledger().read(|state| state.settings.feature_level >= LOGIN_LEVEL)
     }
 
     fn deny(&self, reason: String, return_to: String) -> AuthVerdictV1 {
@@ -143,23 +107,23 @@ impl CookieJar<'_> {
         let prefix = if self.is_upgraded() { VERSION_PREFIX } else { "" };
         let purpose = format!("{prefix}{}", self.label);
         let sealed = self
-            .context
+            .ingress
             .cluster
-            .ledger
-            .read(|state| policies::encrypt(state, &purpose, plain, &*self.context.entropy))?;
+            .ledger()
+            .read(|state| encrypt_policy(state, &purpose, plain, &*self.ingress.cluster.seams().entropy))?;
         Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(sealed)))
     }
 
     fn open<T: DeserializeOwned>(&self, text: &str) -> Result<Option<T>, Refusal> {
         let (prefix, text) = text.strip_prefix(VERSION_PREFIX).map_or(("", text), |rest| (VERSION_PREFIX, rest));
         let (purpose, sealed) = (format!("{prefix}{}", self.label), URL_SAFE_NO_PAD.decode(text).unwrap_or_default());
-        let plain = self.context.cluster.ledger.read(|state| policies::decrypt(state, &purpose, &sealed))?;
+        let plain = self.ingress.cluster.ledger().read(|state| decrypt_policy(state, &purpose, &sealed))?;
         let parsed = plain.and_then(|plain| serde_json::from_slice::<(u64, T)>(&plain).ok());
         Ok(parsed.filter(|(until_ms, _)| *until_ms > self.now_ms).map(|(_, cookie)| cookie))
     }
 
     fn identity(&self, tenant: &Name, cookie: Option<Cookie>) -> Option<IdentityV1> {
-        self.context.cluster.ledger.read(|state| identity(state, tenant, cookie?, self.now_ms))
+        self.ingress.cluster.ledger().read(|state| identity(state, tenant, cookie?, self.now_ms))
     }
 
     /// Issues the session cookie if it grants access.
@@ -187,13 +151,13 @@ fn session_cookie(provider: &Provider, mut person: Person) -> Cookie {
 ///
 /// # Errors
 /// `not-ready` if this node cannot decide.
-pub async fn decide(
-    context: &Context,
+pub(crate) async fn decide(
+    ingress: &Ingress,
     tenant: &Name,
     host: &str,
     check: AuthCheckV1,
 ) -> Result<AuthVerdictV1, Refusal> {
-    let ledger = &context.cluster.ledger;
+    let ledger = ingress.cluster.ledger();
     let (created_ms, provider) = ledger.read(|state| {
         let created_ms = state.domain_login(tenant, host).and(state.tenants.get(tenant)).map(|it| it.created_ms);
         (created_ms, state.provider().map(|provider| (provider.clone(), registration(state, provider))))
@@ -203,8 +167,8 @@ pub async fn decide(
         .filter(|_| is_current)
         .ok_or_else(|| Refusal::new("not-ready", "this node does not know that login"))?;
     let (jar, oidc) = (
-        CookieJar { context, label: format!("pass {tenant} {created_ms} {host}"), now_ms: ledger.now_ms() },
-        &context.oidc,
+        CookieJar { ingress, label: format!("pass {tenant} {created_ms} {host}"), now_ms: ledger.now_ms() },
+        &ingress.oidc,
     );
     Ok(match (check, provider) {
         (AuthCheckV1::Session(text), _) => {
@@ -219,7 +183,8 @@ pub async fn decide(
         }
         (_, None) => AuthVerdictV1::Form,
         (AuthCheckV1::Begin(origin, return_to), Some((_, client))) => {
-            let (verifier, redirect) = (oidc::verifier(random_bytes(&*context.entropy)), format!("{origin}{CALLBACK}"));
+            let (verifier, redirect) =
+                (oidc::verifier(random_bytes(&*ingress.cluster.seams().entropy)), format!("{origin}{CALLBACK}"));
             let pending =
                 jar.seal(&Cookie::Pending([verifier.clone(), redirect.clone(), return_to.clone()]), PENDING_SECONDS)?;
             oidc.begin(&client?, &redirect, &verifier)

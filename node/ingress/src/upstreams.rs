@@ -2,31 +2,29 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::rpc::Kind;
 use fabric::transport::Class;
 use fabric::wire;
-use smartnode_door::login::{AuthCheckV1, AuthVerdictV1};
-use smartnode_door::table::MachinePort;
-use smartnode_door::{Duplex, Upstreams};
-use smartnode_machines::hosting::Hosting;
-use smartnode_machines::ports::{EXPOSED, READY_TIMEOUT, connect, connect_when_ready};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc::{CONNECT, CONNECT_WHEN_READY, ConnectRequestV1};
+use smartnode_agent::{EXPOSED, READY_TIMEOUT};
+use smartnode_cluster::rpc::{CONNECT, CONNECT_WHEN_READY, ConnectRequestV1};
+use smartnode_http_proxy::login::{AuthCheckV1, AuthVerdictV1};
+use smartnode_http_proxy::table::MachinePort;
+use smartnode_http_proxy::{Duplex, Upstreams};
 
 use super::auth::Authenticator;
-use super::waking;
+use super::scale_from_zero;
+use crate::handle::Ingress;
 
 /// How long another node may take to connect to its machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connects from this node to all machines.
-pub struct NodeUpstreams {
-    pub cluster: Cluster,
-    pub hosting: Hosting,
+pub(crate) struct NodeUpstreams {
+    pub ingress: Arc<Ingress>,
     /// Hosts and paths for which machines are being started.
     pub waking: Mutex<BTreeSet<(String, String)>>,
     /// Checks requests to login-protected domains.
@@ -41,7 +39,7 @@ impl NodeUpstreams {
     /// Opens a stream to a machine of another node.
     async fn open(&self, target: MachinePort, kind: Kind, timeout: Duration) -> io::Result<Box<dyn Duplex>> {
         let header = wire::encode(&ConnectRequestV1 { machine: target.machine, port: target.port.unwrap_or(EXPOSED) });
-        let opened = self.cluster.transport.open(target.node, Class::Published, kind, header, timeout).await;
+        let opened = self.ingress.cluster.transport().open(target.node, Class::Published, kind, header, timeout).await;
         Ok(Box::new(opened.map_err(io::Error::other)?))
     }
 }
@@ -49,32 +47,32 @@ impl NodeUpstreams {
 #[async_trait]
 impl Upstreams for NodeUpstreams {
     async fn connect(&self, target: MachinePort) -> io::Result<Box<dyn Duplex>> {
-        if target.node != self.cluster.me {
+        if target.node != self.ingress.cluster.me() {
             return self.open(target, CONNECT, CONNECT_TIMEOUT).await;
         }
         let port = target.port.unwrap_or(EXPOSED);
-        let stream = connect(&self.cluster, &self.hosting, target.machine, port).await.map_err(io::Error::other)?;
+        let stream = self.ingress.agent.connect_port(target.machine, port).await.map_err(io::Error::other)?;
         Ok(Box::new(stream))
     }
 
     async fn connect_when_ready(&self, target: MachinePort) -> io::Result<Box<dyn Duplex>> {
-        if target.node != self.cluster.me {
+        if target.node != self.ingress.cluster.me() {
             return self.open(target, CONNECT_WHEN_READY, READY_TIMEOUT + CONNECT_TIMEOUT).await;
         }
         let port = target.port.unwrap_or(EXPOSED);
-        let stream = connect_when_ready(&self.cluster, &self.hosting, target.machine, port).await;
+        let stream = self.ingress.agent.connect_when_ready(target.machine, port).await;
         Ok(Box::new(stream.map_err(io::Error::other)?))
     }
 
-    async fn auth_check(&self, tenant: &str, host: &str, knock: AuthCheckV1) -> AuthVerdictV1 {
-        self.auth.verdict(tenant, host, knock).await
+    async fn auth_check(&self, tenant: &str, host: &str, check: AuthCheckV1) -> AuthVerdictV1 {
+        self.auth.verdict(tenant, host, check).await
     }
 
     async fn wake(&self, host: &str, path: &str) {
         let target = (host.to_owned(), path.to_owned());
         // Requests that come meanwhile wait for the same machine.
         if self.waking().insert(target.clone()) {
-            waking::wake(&self.cluster, &self.hosting, host, path).await;
+            scale_from_zero::wake(&self.ingress, host, path).await;
             self.waking().remove(&target);
         }
     }

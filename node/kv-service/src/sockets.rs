@@ -18,8 +18,7 @@ use smartnode_kv::http::{KvHandler, serve};
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::request;
-use crate::context::Context;
+use crate::service::{KvService, execute};
 
 /// Tenant and name of a store.
 type Store = (Name, Name);
@@ -33,9 +32,9 @@ struct Socket {
 }
 
 /// The store of each local machine that uses one.
-fn wanted(context: &Context) -> BTreeMap<MachineId, Store> {
-    let me = context.cluster.me;
-    context.cluster.ledger.read(|state| {
+fn wanted(service: &KvService) -> BTreeMap<MachineId, Store> {
+    let me = service.cluster.me();
+    service.cluster.ledger().read(|state| {
         let named = state.machines_on(me).filter_map(|machine| {
             let name = machine.spec.options.kv.parse().ok()?;
             Some((machine.id, (machine.tenant.clone(), name)))
@@ -44,14 +43,14 @@ fn wanted(context: &Context) -> BTreeMap<MachineId, Store> {
     })
 }
 
-fn handler(context: Arc<Context>, (tenant, name): Store) -> KvHandler {
+fn handler(service: Arc<KvService>, (tenant, name): Store) -> KvHandler {
     Arc::new(move |message| {
-        let (context, tenant, name) = (context.clone(), tenant.clone(), name.clone());
-        Box::pin(async move { request(&context, &tenant, &name, message).await })
+        let (service, tenant, name) = (service.clone(), tenant.clone(), name.clone());
+        Box::pin(async move { execute(&service, &tenant, &name, message).await })
     })
 }
 
-fn open(context: &Arc<Context>, dir: &Path, store: Store) -> io::Result<Socket> {
+fn open(service: &Arc<KvService>, dir: &Path, store: Store) -> io::Result<Socket> {
     let path = dir.join(KV_SOCKET);
     // Remove any stale socket left by an earlier daemon.
     let _ = fs::remove_file(&path);
@@ -63,7 +62,7 @@ fn open(context: &Arc<Context>, dir: &Path, store: Store) -> io::Result<Socket> 
     fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     let inode = fs::metadata(&path)?.ino();
-    let serving = tokio::spawn(serve(listener, handler(context.clone(), store.clone())));
+    let serving = tokio::spawn(serve(listener, handler(service.clone(), store.clone())));
     Ok(Socket { store, path, inode, _serving: AbortOnDropHandle::new(serving) })
 }
 
@@ -75,18 +74,18 @@ impl Socket {
 }
 
 /// Keeps a socket in each machine that names a store, until the node stops.
-pub async fn run(context: Arc<Context>) {
-    let (mut ledger, mut machines) = (context.cluster.ledger.changed(), context.hosting.runtime.watch());
+pub(crate) async fn run(service: Arc<KvService>) {
+    let (mut ledger, mut machines) = (service.cluster.ledger().changed(), service.runtime.watch());
     let mut sockets: BTreeMap<MachineId, Socket> = BTreeMap::new();
     loop {
-        let wanted = wanted(&context);
+        let wanted = wanted(&service);
         sockets.retain(|id, socket| wanted.get(id) == Some(&socket.store) && socket.is_current());
         for (id, store) in wanted {
             if sockets.contains_key(&id) {
                 continue;
             }
-            let Some(dir) = context.hosting.runtime.sockets(id) else { continue };
-            match open(&context, &dir, store) {
+            let Some(dir) = service.runtime.sockets(id) else { continue };
+            match open(&service, &dir, store) {
                 Ok(socket) => drop(sockets.insert(id, socket)),
                 Err(error) => tracing::warn!(machine = %id.short(), %error, "a machine has no key-value store"),
             }

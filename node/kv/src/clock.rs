@@ -24,19 +24,19 @@ impl StampV1 {
 
 /// One node's clock.
 #[derive(Debug, Default)]
-pub struct HybridClock {
+pub(crate) struct HybridClock {
     last: u64,
 }
 
 impl HybridClock {
     /// Returns a time later than `after` and than every time that this clock has returned or observed.
-    pub fn tick(&mut self, now_ms: u64, after: u64) -> u64 {
+    pub(crate) fn tick(&mut self, now_ms: u64, after: u64) -> u64 {
         self.last = (now_ms << COUNT_BITS).max(self.last.max(after).saturating_add(1));
         self.last
     }
 
     /// Records another node's write, so that subsequent local writes get later times.
-    pub fn observe(&mut self, time: u64) {
+    pub(crate) fn observe(&mut self, time: u64) {
         self.last = self.last.max(time);
     }
 }

@@ -26,7 +26,7 @@ pub struct RangeV1 {
 }
 
 /// A key's contribution to its range's checksum.
-pub fn key_hash(key: &str, stamp: StampV1) -> u64 {
+pub(crate) fn key_hash(key: &str, stamp: StampV1) -> u64 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&stamp.time.to_le_bytes()).update(&stamp.node.to_le_bytes()).update(key.as_bytes());
     let mut first = [0; 8];
@@ -36,7 +36,7 @@ pub fn key_hash(key: &str, stamp: StampV1) -> u64 {
 
 /// Divides sorted keys into ranges of `keys_each` keys.
 #[derive(Debug)]
-pub struct RangeBuilder {
+pub(crate) struct RangeBuilder {
     keys_each: u64,
     keys: u64,
     sum: u64,
@@ -44,12 +44,12 @@ pub struct RangeBuilder {
 }
 
 impl RangeBuilder {
-    pub fn new(keys_each: u64) -> Self {
+    pub(crate) fn new(keys_each: u64) -> Self {
         RangeBuilder { keys_each, keys: 0, sum: 0, done: Vec::new() }
     }
 
     /// Adds the next key in sorted order.
-    pub fn add(&mut self, key: &str, stamp: StampV1) {
+    pub(crate) fn add(&mut self, key: &str, stamp: StampV1) {
         self.sum = self.sum.wrapping_add(key_hash(key, stamp));
         self.keys += 1;
         if self.keys >= self.keys_each {
@@ -59,7 +59,7 @@ impl RangeBuilder {
     }
 
     /// Returns the ranges; the last one has no end.
-    pub fn finish(mut self) -> Vec<RangeV1> {
+    pub(crate) fn finish(mut self) -> Vec<RangeV1> {
         self.done.push(RangeV1 { until: None, sum: self.sum });
         self.done
     }
@@ -67,19 +67,19 @@ impl RangeBuilder {
 
 /// Computes local checksums over another node's ranges.
 #[derive(Debug)]
-pub struct RangeSums<'a> {
+pub(crate) struct RangeSums<'a> {
     ranges: &'a [RangeV1],
     sums: Vec<u64>,
     at: usize,
 }
 
 impl<'a> RangeSums<'a> {
-    pub fn new(ranges: &'a [RangeV1]) -> Self {
+    pub(crate) fn new(ranges: &'a [RangeV1]) -> Self {
         RangeSums { ranges, sums: vec![0; ranges.len()], at: 0 }
     }
 
     /// Adds the next key in sorted order.
-    pub fn add(&mut self, key: &str, stamp: StampV1) {
+    pub(crate) fn add(&mut self, key: &str, stamp: StampV1) {
         let ends_before = |range: &RangeV1| range.until.as_deref().is_some_and(|until| until < key);
         while self.ranges.get(self.at).is_some_and(ends_before) {
             self.at += 1;
@@ -90,7 +90,7 @@ impl<'a> RangeSums<'a> {
     }
 
     /// The indexes of the ranges that differ.
-    pub fn differing(self) -> Vec<u32> {
+    pub(crate) fn differing(self) -> Vec<u32> {
         let pairs = self.ranges.iter().zip(self.sums).zip(0..);
         pairs.filter(|((range, sum), _)| range.sum != *sum).map(|(_, at)| at).collect()
     }
@@ -98,7 +98,7 @@ impl<'a> RangeSums<'a> {
 
 /// A key whose last write is not the same on two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Difference<'a> {
+pub(crate) enum Difference<'a> {
     /// This node has the later write, or the only one.
     Ours(&'a str),
     /// The other node has the later write, or the only one.
@@ -106,7 +106,7 @@ pub enum Difference<'a> {
 }
 
 /// Compares keys one by one. Both lists are in the order of their keys, and so are the differences.
-pub fn differences<'a>(ours: &'a [KeyVersionV1], theirs: &'a [KeyVersionV1]) -> Vec<Difference<'a>> {
+pub(crate) fn differences<'a>(ours: &'a [KeyVersionV1], theirs: &'a [KeyVersionV1]) -> Vec<Difference<'a>> {
     let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
     let mut found = Vec::new();
     loop {

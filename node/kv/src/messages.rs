@@ -10,11 +10,11 @@ use crate::digest::{KeyVersionV1, RangeV1};
 use crate::entry::{EntryV1, HeadV1};
 
 /// Sends entries to be merged; the response is empty.
-pub const PUSH: Kind = 342;
+pub(crate) const PUSH: Kind = 342;
 /// Compares checksums, of stores or of ranges of keys.
-pub const COMPARE: Kind = 343;
+pub(crate) const COMPARE: Kind = 343;
 /// Compares keys one by one.
-pub const EXCHANGE: Kind = 344;
+pub(crate) const EXCHANGE: Kind = 344;
 
 /// The request of [`PUSH`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ records!(
 ///
 /// # Errors
 /// `garbled` if the frame is not a valid message of this type.
-pub fn read<T: Record>(frame: &[u8]) -> Result<T, Refusal>
+pub(crate) fn read<T: Record>(frame: &[u8]) -> Result<T, Refusal>
 where
     T::Archived: Readable<T>,
 {

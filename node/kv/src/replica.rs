@@ -79,12 +79,22 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+#[derive(Debug, thiserror::Error)]
+enum StorageError {
+    #[error(transparent)]
+    Database(redb::Error),
+    #[error("a page is damaged")]
+    DamagedPage,
+    #[error("a write was lost")]
+    WriteLost,
+}
+
 /// Runs disk access without blocking other tasks of this thread. redb panics over some damaged files: that becomes an
 /// error, too.
-fn run_blocking<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, String> {
+fn run_blocking<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, StorageError> {
     let work = || match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(done) => done.map_err(|error| error.to_string()),
-        Err(_) => Err("a page is damaged".to_owned()),
+        Ok(done) => done.map_err(StorageError::Database),
+        Err(_) => Err(StorageError::DamagedPage),
     };
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -92,7 +102,7 @@ fn run_blocking<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, S
     }
 }
 
-fn storage_error(cause: &str) -> Refusal {
+fn storage_error(cause: &StorageError) -> Refusal {
     Refusal::new(NOT_READY, format!("the file {FILE} of this node cannot be used: {cause}")).hint(
         "if it is damaged: stop the node, remove the file, and start the node; it is filled from the other voters",
     )
@@ -255,7 +265,7 @@ impl Replica {
             self.write(waiting, &mut clock);
         }
         drop(clock);
-        written.await.unwrap_or_else(|_| Err(storage_error("a write was lost")))
+        written.await.unwrap_or_else(|_| Err(storage_error(&StorageError::WriteLost)))
     }
 
     fn write(&self, waiting: Vec<QueuedWrite>, clock: &mut HybridClock) {

@@ -50,7 +50,7 @@ type Result<T> = std::result::Result<T, Error>;
 
 /// A key that this node writes or deletes.
 #[derive(Debug)]
-pub struct Change {
+pub(crate) struct Change {
     pub store: String,
     pub key: String,
     /// `None` deletes the key.
@@ -62,17 +62,17 @@ pub struct Change {
 }
 
 #[derive(Debug)]
-pub enum Write {
+pub(crate) enum Write {
     Local(Change),
     Replicated(PushV1),
 }
 
 /// For a local write, holds the entry to replicate.
-pub type WriteResult = std::result::Result<Option<EntryV1>, Refusal>;
+pub(crate) type WriteResult = std::result::Result<Option<EntryV1>, Refusal>;
 
 /// Node and time of a write.
 #[derive(Debug, Clone, Copy)]
-pub struct WriteOrigin {
+pub(crate) struct WriteOrigin {
     /// The first bytes of the node's id.
     pub node: u64,
     /// Unix milliseconds.
@@ -81,7 +81,7 @@ pub struct WriteOrigin {
     pub confirmed_ms: u64,
 }
 
-pub struct Storage {
+pub(crate) struct Storage {
     database: Database,
 }
 
@@ -304,7 +304,7 @@ fn prepare(database: &Database) -> Result<()> {
 
 impl Storage {
     /// Opens the database, creating it if necessary.
-    pub fn open(disk: &dyn Disk) -> Result<Self> {
+    pub(crate) fn open(disk: &dyn Disk) -> Result<Self> {
         if !disk.exists(FILE)? {
             return Ok(Storage { database: open_database(disk, FILE, CACHE_BYTES, prepare)? });
         }
@@ -321,12 +321,12 @@ impl Storage {
     }
 
     /// Reads a key; none when it has no value.
-    pub fn get(&self, store: &str, key: &str, now_ms: u64) -> Result<Option<EntryV1>> {
+    pub(crate) fn get(&self, store: &str, key: &str, now_ms: u64) -> Result<Option<EntryV1>> {
         Ok(self.read_tables()?.entry(store, key)?.filter(|entry| entry.head.is_live(now_ms)))
     }
 
     /// Reads as many of the given keys as fit in one message.
-    pub fn entries(&self, store: &str, keys: &[String]) -> Result<Vec<EntryV1>> {
+    pub(crate) fn entries(&self, store: &str, keys: &[String]) -> Result<Vec<EntryV1>> {
         let read_tables = self.read_tables()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for key in keys {
@@ -342,7 +342,14 @@ impl Storage {
     }
 
     /// Lists live keys in order.
-    pub fn list(&self, store: &str, prefix: &str, after: Option<&str>, limit: u32, now_ms: u64) -> Result<PageV1> {
+    pub(crate) fn list(
+        &self,
+        store: &str,
+        prefix: &str,
+        after: Option<&str>,
+        limit: u32,
+        now_ms: u64,
+    ) -> Result<PageV1> {
         let begin = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
@@ -368,7 +375,7 @@ impl Storage {
     }
 
     /// The checksum of each store.
-    pub fn sums(&self) -> Result<Vec<StoreSumV1>> {
+    pub(crate) fn sums(&self) -> Result<Vec<StoreSumV1>> {
         let stores = self.database.begin_read()?.open_table(STORES)?;
         let mut sums = Vec::new();
         for item in stores.iter()? {
@@ -379,7 +386,7 @@ impl Storage {
     }
 
     /// All keys of a store, in ranges.
-    pub fn ranges(&self, store: &str) -> Result<Vec<RangeV1>> {
+    pub(crate) fn ranges(&self, store: &str) -> Result<Vec<RangeV1>> {
         let totals = self.database.begin_read()?.open_table(STORES)?.get(store)?.map(|totals| totals.value());
         let keys = totals.map_or(0, |(keys, ..)| keys);
         let mut ranges = RangeBuilder::new((keys / RANGES_MAX + 1).max(EXCHANGE_KEYS_MAX as u64));
@@ -391,7 +398,7 @@ impl Storage {
     }
 
     /// The indexes of the ranges in which this replica differs.
-    pub fn differing(&self, store: &str, ranges: &[RangeV1]) -> Result<Vec<u32>> {
+    pub(crate) fn differing(&self, store: &str, ranges: &[RangeV1]) -> Result<Vec<u32>> {
         let mut sums = RangeSums::new(ranges);
         self.read_tables()?.scan(store, (Bound::Unbounded, None), |key, head| {
             sums.add(key, head.stamp);
@@ -401,12 +408,12 @@ impl Storage {
     }
 
     /// The next batch of keys in `(after, until]` to compare one by one.
-    pub fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<KeyVersionV1>> {
+    pub(crate) fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<KeyVersionV1>> {
         self.read_tables()?.marks(store, after, until)
     }
 
     /// Compares keys one by one with those of another node.
-    pub fn exchange(&self, request: &ExchangeRequestV1) -> Result<ExchangeResponseV1> {
+    pub(crate) fn exchange(&self, request: &ExchangeRequestV1) -> Result<ExchangeResponseV1> {
         let read_tables = self.read_tables()?;
         let ours = read_tables.marks(&request.store, request.after.as_deref(), request.until.as_deref())?;
         // There may be more keys than one request compares. The next request resumes after the last key.
@@ -433,7 +440,12 @@ impl Storage {
     }
 
     /// Applies all writes in one transaction, which is durable on return.
-    pub fn write(&self, writes: Vec<Write>, origin: WriteOrigin, clock: &mut HybridClock) -> Result<Vec<WriteResult>> {
+    pub(crate) fn write(
+        &self,
+        writes: Vec<Write>,
+        origin: WriteOrigin,
+        clock: &mut HybridClock,
+    ) -> Result<Vec<WriteResult>> {
         let transaction = self.database.begin_write()?;
         let mut tables = Tables::open(&transaction)?;
         let mut written = Vec::with_capacity(writes.len());
@@ -455,7 +467,7 @@ impl Storage {
     }
 
     /// Removes expired values and tombstones.
-    pub fn purge_expired(&self, now_ms: u64) -> Result<()> {
+    pub(crate) fn purge_expired(&self, now_ms: u64) -> Result<()> {
         loop {
             let table = self.database.begin_read()?.open_table(DUE)?;
             let mut due = Vec::new();
@@ -484,7 +496,7 @@ impl Storage {
     }
 
     /// Removes keys without leaving tombstones.
-    pub fn drop_where(&self, should_drop: impl Fn(&str, &HeadV1) -> bool) -> Result<()> {
+    pub(crate) fn drop_where(&self, should_drop: impl Fn(&str, &HeadV1) -> bool) -> Result<()> {
         let mut last = (String::new(), String::new());
         loop {
             let begin = Bound::Excluded((last.0.as_str(), last.1.as_str()));
@@ -518,12 +530,12 @@ impl Storage {
     }
 
     /// When this replica was last complete, in Unix milliseconds; 0 for never.
-    pub fn complete_ms(&self) -> Result<u64> {
+    pub(crate) fn complete_ms(&self) -> Result<u64> {
         let meta = self.database.begin_read()?.open_table(META)?;
         Ok(meta.get(KEY_COMPLETE)?.map_or(0, |ms| ms.value()))
     }
 
-    pub fn set_complete_ms(&self, ms: u64) -> Result<()> {
+    pub(crate) fn set_complete_ms(&self, ms: u64) -> Result<()> {
         let transaction = self.database.begin_write()?;
         transaction.open_table(META)?.insert(KEY_COMPLETE, ms)?;
         Ok(transaction.commit()?)

@@ -32,7 +32,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// imbalanced pool. Machines for which `stay` is true do not move.
 ///
 /// The shared nodes and each tenant's dedicated nodes are separate pools, since no machine can move between them.
-pub async fn plan(
+pub(crate) async fn plan(
     migrator: &Migrator,
     stay: impl Fn(&State, MachineId) -> bool,
 ) -> (Vec<Eviction>, BTreeMap<NodeId, u64>) {
@@ -84,7 +84,7 @@ fn is_in_pool(state: &State, machine: &MachineRecord) -> bool {
 }
 
 /// Balances the nodes while operators have enabled that, and this node is the leader. Returns when the node stops.
-pub async fn run(migrator: Arc<Migrator>) {
+pub(crate) async fn run(migrator: Arc<Migrator>) {
     tokio::select! {
         biased;
         () = migrator.cluster.shutdown().cancelled() => {}

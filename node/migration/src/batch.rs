@@ -37,7 +37,7 @@ const LISTED_MAX: usize = 8;
 
 /// A machine that is to leave a node.
 #[derive(Debug, Clone)]
-pub struct Eviction {
+pub(crate) struct Eviction {
     pub record: MachineRecord,
     pub from: NodeId,
     /// `None` chooses the destination when the move starts.
@@ -59,14 +59,14 @@ pub fn move_groups<'a>(state: &'a State, machines: impl Iterator<Item = &'a Mach
 }
 
 /// Serializes the choice of destinations, so that each move sees the previous one's reservation.
-pub type PlacementLock = Mutex<()>;
+pub(crate) type PlacementLock = Mutex<()>;
 
 /// Moves all machines and remaining volumes off a node, unless the drain is cancelled. `begin_index` is the drain's
 /// ledger index.
 ///
 /// # Errors
 /// Lists the machines and volumes that did not move, or `cancelled`.
-pub async fn drain(
+pub(crate) async fn drain(
     migrator: &Arc<Migrator>,
     node: NodeId,
     begin_index: u64,
@@ -99,7 +99,7 @@ pub async fn drain(
 ///
 /// # Errors
 /// As [`drain`].
-pub async fn relocate(migrator: &Arc<Migrator>, nodes: &[NodeId], progress: &Progress) -> Result<(), Refusal> {
+pub(crate) async fn relocate(migrator: &Arc<Migrator>, nodes: &[NodeId], progress: &Progress) -> Result<(), Refusal> {
     let (mut machines, mut failed_volumes) = (Vec::new(), Vec::new());
     for &from in nodes {
         let groups = migrator.cluster.ledger().read(|state| move_groups(state, state.misplaced_machines(from)));
@@ -139,7 +139,7 @@ fn drain_result(moved: Result<(), Refusal>, failed_volumes: Vec<(String, Refusal
 }
 
 /// Like [`move_all`], but starts no more moves once `cancel` completes.
-pub async fn move_all_until(
+pub(crate) async fn move_all_until(
     migrator: &Arc<Migrator>,
     machines: Vec<Eviction>,
     progress: &Progress,
@@ -167,7 +167,11 @@ async fn cancel_on(
 }
 
 /// Moves the machines, a few at a time. Errors are as for [`drain`].
-pub async fn move_all(migrator: &Arc<Migrator>, machines: Vec<Eviction>, progress: &Progress) -> Result<(), Refusal> {
+pub(crate) async fn move_all(
+    migrator: &Arc<Migrator>,
+    machines: Vec<Eviction>,
+    progress: &Progress,
+) -> Result<(), Refusal> {
     let (count, placement_lock, deadline) =
         (machines.len(), PlacementLock::default(), Instant::now() + DELETION_TIMEOUT);
     progress.phase("moving", 0);
@@ -218,7 +222,7 @@ async fn move_with_retries(
 }
 
 /// Moves one machine as its own operation, which is cancelled with `parent`. Failures are also listed in `parent`.
-pub async fn move_one(
+pub(crate) async fn move_one(
     migrator: &Arc<Migrator>,
     machine: &Eviction,
     placement_lock: &PlacementLock,

@@ -7,7 +7,7 @@ use smartnode_runtime::Observed;
 
 /// The ledger's decision about a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// Neither SWITCH nor ABORT is committed.
     Open,
     /// The destination owns the machine.
@@ -18,7 +18,7 @@ pub enum Verdict {
 
 /// Reads the verdict on the move `id` of the source `me`, which owned the machine at `epoch`, from a record that is known
 /// to be current.
-pub fn verdict(record: Option<&MachineRecord>, me: NodeId, id: MoveId, epoch: u64) -> Verdict {
+pub(crate) fn verdict(record: Option<&MachineRecord>, me: NodeId, id: MoveId, epoch: u64) -> Verdict {
     let Some(placement) = record.and_then(|record| record.placement) else {
         return Verdict::Switched; // gone or taken away: it is not the source's any more
     };
@@ -33,7 +33,7 @@ pub fn verdict(record: Option<&MachineRecord>, me: NodeId, id: MoveId, epoch: u6
 
 /// Whether the record proves that the machine was moved away by the SWITCH of the source `me`, which owned it at
 /// `epoch` and had announced a move. (A takeover also names the former owner, but the machine gets a new disk.)
-pub fn moved_away(record: Option<&MachineRecord>, me: NodeId, epoch: u64) -> bool {
+pub(crate) fn moved_away(record: Option<&MachineRecord>, me: NodeId, epoch: u64) -> bool {
     let placement = record.and_then(|record| record.placement);
     placement.is_some_and(|placement| {
         let from_here = placement.previous.is_some_and(|previous| (previous.node, previous.epoch) == (me, epoch));
@@ -43,13 +43,13 @@ pub fn moved_away(record: Option<&MachineRecord>, me: NodeId, epoch: u64) -> boo
 
 /// Of the announced moves without a driver, returns those without a marker, for which no SWITCH can have been proposed.
 /// A move with a marker is settled by its own driver.
-pub fn stale_reservations(reserved: Vec<MarkerV1>, markers: &[MarkerV1]) -> Vec<MarkerV1> {
+pub(crate) fn stale_reservations(reserved: Vec<MarkerV1>, markers: &[MarkerV1]) -> Vec<MarkerV1> {
     reserved.into_iter().filter(|open| markers.iter().all(|saved| saved.machine != open.machine)).collect()
 }
 
 /// Where a machine's disk is after a move to this node that is not confirmed yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskLocation {
+pub(crate) enum DiskLocation {
     /// Received from the source and ready to be adopted.
     Staged,
     /// Already adopted, or this node is the source of the move.
@@ -62,7 +62,7 @@ pub enum DiskLocation {
 /// that move's layer is prepared, and `local` is the epoch of the disk in place, if any.
 ///
 /// The destination owns the machine at the marker's epoch + 1; a disk from an earlier epoch is an old copy.
-pub fn locate_disk(marker: Option<&MarkerV1>, ready: bool, local: Option<u64>, epoch: u64) -> DiskLocation {
+pub(crate) fn locate_disk(marker: Option<&MarkerV1>, ready: bool, local: Option<u64>, epoch: u64) -> DiskLocation {
     match (marker, local) {
         (Some(marker), _) if ready && local.is_none_or(|local| local <= marker.epoch + 1) => DiskLocation::Staged,
         (_, Some(local)) if local == epoch => DiskLocation::InPlace,
@@ -75,7 +75,7 @@ pub fn locate_disk(marker: Option<&MarkerV1>, ready: bool, local: Option<u64>, e
 /// Whether the local disk is from an earlier epoch, because the machine was reassigned here and is not prepared yet.
 /// Such a disk must not be sent. A disk with a damaged launch record has an unknown epoch, and counts as current if
 /// this node has confirmed the placement.
-pub fn has_stale_disk(observed: &[Observed], machine: MachineId, placement: &Placement) -> bool {
+pub(crate) fn has_stale_disk(observed: &[Observed], machine: MachineId, placement: &Placement) -> bool {
     let is_current = |observed: &Observed| observed.image.is_none() && placement.confirmed;
     observed.iter().any(|observed| observed.id == machine && observed.epoch < placement.epoch && !is_current(observed))
 }

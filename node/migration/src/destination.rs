@@ -22,7 +22,7 @@ use crate::migrator::Migrator;
 use crate::outage::Forecast;
 
 /// Requests a move estimate from a machine's owner.
-pub const ESTIMATE_MOVE: Kind = 346;
+pub(crate) const ESTIMATE_MOVE: Kind = 346;
 /// How long measuring a disk for a prediction may take.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -70,7 +70,7 @@ impl PlannedUsage {
 ///
 /// # Errors
 /// Lists all obstacles if no node qualifies.
-pub fn choose(
+pub(crate) fn choose(
     cluster: &Cluster,
     record: &MachineRecord,
     owner: NodeId,
@@ -166,7 +166,7 @@ fn with_waiting(cluster: &Cluster, record: &MachineRecord, spec: &MachineSpec) -
 ///
 /// # Errors
 /// As [`choose`]; `not-found` if the machine has left `node`.
-pub async fn find_node(migrator: &Migrator, record: &MachineRecord, node: NodeId) -> Result<NodeId, Refusal> {
+pub(crate) async fn find_node(migrator: &Migrator, record: &MachineRecord, node: NodeId) -> Result<NodeId, Refusal> {
     if migrator.cluster.role() == Role::Worker {
         let request = wire::encode(&FindNodeRequestV1 { machine: record.id });
         return Ok(migrator.cluster.call_voters::<FindNodeResponseV1>(FIND_NODE, request).await?.node);
@@ -188,7 +188,7 @@ async fn find_node_local(migrator: &Migrator, machine: MachineId, node: NodeId) 
 }
 
 /// Serves [`FIND_NODE`] and [`ESTIMATE_MOVE`].
-pub fn register(router: &mut Router, starting: &Starting<Migrator>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Migrator>) {
     let handle = starting.clone();
     router.on(FIND_NODE, move |peer, body| serve_find_node(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -245,7 +245,7 @@ async fn volume_bytes(migrator: &Migrator, used: &[VolumeRecord], to: NodeId) ->
 ///
 /// # Errors
 /// Fails if the owner is unreachable or cannot reach the destination.
-pub async fn dry_run(
+pub(crate) async fn dry_run(
     migrator: &Migrator,
     record: &MachineRecord,
     (owner, to): (NodeId, NodeId),
@@ -328,7 +328,7 @@ fn to_api(Check { name, passed, message }: Check) -> MoveCheck {
 }
 
 /// The description of a move, with only its machine and its source.
-pub fn describe(record: &MachineRecord, from: String) -> MachineMove {
+pub(crate) fn describe(record: &MachineRecord, from: String) -> MachineMove {
     MachineMove { tenant: record.tenant.to_string(), machine: record.name.to_string(), from, ..MachineMove::default() }
 }
 

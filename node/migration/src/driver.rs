@@ -43,7 +43,7 @@ const ABORTED: &str = "aborted";
 
 /// Parameters of a move.
 #[derive(Debug, Clone, Copy)]
-pub struct MoveParams {
+pub(crate) struct MoveParams {
     pub to: NodeId,
     /// The client's key in its scope: repeated requests with one key move the machine once.
     pub key: Option<IdempotencyKey>,
@@ -100,7 +100,7 @@ records!(MoveRequestV1 = (372, 1), MoveProgressV1 = (373, 1));
 ///
 /// # Errors
 /// On failure the machine stays on its source, unless the error reports an unknown outcome.
-pub async fn execute(
+pub(crate) async fn execute(
     migrator: &Arc<Migrator>,
     record: &MachineRecord,
     params: MoveParams,
@@ -217,7 +217,7 @@ async fn forward_to_owner(
 }
 
 /// Serves [`MOVE`]: this node is the owner.
-pub async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
+pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
     let prepared = async {
         rpc::require_voter(request.peer)?;
         let migrator = started(&starting)?;
@@ -620,7 +620,7 @@ async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> 
 /// Aborts announced moves of local machines that have neither a driver nor a marker, because an earlier daemon died
 /// before proposing SWITCH. Repeats until shutdown, since the replica is stale at startup. The machines keep running
 /// meanwhile: without a marker, no SWITCH was proposed.
-pub async fn clear_reservations(migrator: Arc<Migrator>) {
+pub(crate) async fn clear_reservations(migrator: Arc<Migrator>) {
     let scan = async {
         loop {
             tokio::time::sleep(RESERVATION_SCAN_INTERVAL).await;

@@ -6,26 +6,26 @@ use fabric::model::Name;
 use fabric::rpc::Refusal;
 
 /// How long the source waits for the machine to run at its destination before it reports a time-out.
-pub const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The message for a move that ended with ABORT.
-pub const ABORTED_MESSAGE: &str = "the move was given up; the machine stays where it was";
+pub(crate) const ABORTED_MESSAGE: &str = "the move was given up; the machine stays where it was";
 /// Appended when the machine failed to start at the destination.
-pub const NOT_STARTED: &str = "since it did not start at the new place";
+pub(crate) const NOT_STARTED: &str = "since it did not start at the new place";
 
 /// This node is stopping before the move's outcome is known.
-pub fn unknown_outcome(name: &Name) -> Refusal {
+pub(crate) fn unknown_outcome(name: &Name) -> Refusal {
     Refusal::new("not-ready", "this node stops: how the move ended is unknown")
         .hint(format!("smartnode machine inspect {name}"))
 }
 
 /// The machine was switched over and does not run within [`RUNNING_TIMEOUT`].
-pub fn not_running_yet(name: &Name) -> Refusal {
+pub(crate) fn not_running_yet(name: &Name) -> Refusal {
     Refusal::timeout("the destination", RUNNING_TIMEOUT)
         .hint(format!("it owns the machine now: smartnode machine inspect {name}"))
 }
 
 /// Whether a move was rolled back because the machine failed to start at its destination. Owners send the code
 /// `aborted` for every rollback, so only the message identifies this cause.
-pub fn is_start_failure(refusal: &Refusal) -> bool {
+pub(crate) fn is_start_failure(refusal: &Refusal) -> bool {
     refusal.message.contains(NOT_STARTED)
 }

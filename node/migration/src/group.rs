@@ -20,7 +20,7 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Local machines that move together. Ledger commands name the first one.
 #[derive(Debug, Clone)]
-pub struct MoveGroup {
+pub(crate) struct MoveGroup {
     pub machines: Vec<MachineRecord>,
     /// One per machine, in the same order.
     pub markers: Vec<MarkerV1>,
@@ -28,7 +28,7 @@ pub struct MoveGroup {
 
 impl MoveGroup {
     /// All machines must be placed. `id` is the announced move's ID.
-    pub fn new(machines: Vec<MachineRecord>, id: MoveId) -> Self {
+    pub(crate) fn new(machines: Vec<MachineRecord>, id: MoveId) -> Self {
         let first = machines.first().map(|machine| machine.id).unwrap_or_default();
         let marker = |machine: &MachineRecord| {
             let epoch = machine.placement.map_or(machine.epoch, |placement| placement.epoch);
@@ -47,7 +47,7 @@ fn is_shared_with_deleted(state: &State, record: &MachineRecord) -> bool {
 }
 
 /// The machines that move with this one, which comes first.
-pub fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineRecord> {
+pub(crate) fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineRecord> {
     cluster.ledger().read(|state| {
         let group = state.migration_group(record);
         group.machines().iter().map(|machine| (*machine).clone()).collect()
@@ -58,7 +58,7 @@ pub fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineRecord> 
 ///
 /// # Errors
 /// Fails if another move or a long action holds one of them.
-pub async fn lock_group(
+pub(crate) async fn lock_group(
     migrator: &Migrator,
     record: &MachineRecord,
 ) -> Result<(Vec<MachineRecord>, Vec<MachineGuard>), Refusal> {
@@ -82,7 +82,7 @@ pub async fn lock_group(
 
 /// Whether the ledger moves exactly these machines, in these epochs. A machine placed here at the last moment would not
 /// be stopped. An aborted move always matches.
-pub fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
+pub(crate) fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
     let Some(first) = markers.first() else { return true };
     let announced: Vec<MarkerV1> = cluster.ledger().read(|state| {
         let included = state.machines_on(cluster.me()).filter_map(|machine| {

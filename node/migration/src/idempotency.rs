@@ -12,7 +12,7 @@ use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 use crate::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
 
 /// Waits for the outcome of the move requested with `key`. `None` if the ledger has no such move or cannot be read.
-pub async fn await_outcome(
+pub(crate) async fn await_outcome(
     cluster: &Cluster,
     record: &MachineRecord,
     key: IdempotencyKey,

@@ -19,7 +19,7 @@ use crate::migrator::Migrator;
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a stream that carries a machine's layer.
-pub async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
+pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
     let peer = request.peer.id;
     let Ok(migrator) = started(&starting) else { return };
     let Ok(mut stream) = request.accept().await else { return };
@@ -85,7 +85,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
 ///
 /// # Errors
 /// When the disk should be here and is not: starting without it would lose acknowledged data.
-pub async fn adopt(migrator: &Migrator, record: &MachineRecord, launch: &Launch) -> Result<(), Refusal> {
+pub(crate) async fn adopt(migrator: &Migrator, record: &MachineRecord, launch: &Launch) -> Result<(), Refusal> {
     let Some(placement) = record.placement else { return Ok(()) };
     let was_moved = placement.previous.is_some_and(|previous| previous.node != migrator.cluster.me());
     if placement.fresh {
@@ -145,14 +145,14 @@ pub async fn adopt(migrator: &Migrator, record: &MachineRecord, launch: &Launch)
 
 /// Removes the markers of moves that brought a machine here, once the ledger has confirmed it in this epoch. Doing so
 /// only then also keeps it out of the outage. After an error, garbage collection removes them.
-pub fn clear_markers(migrator: &Migrator, machine: MachineId, epoch: u64) -> Result<(), Refusal> {
+pub(crate) fn clear_markers(migrator: &Migrator, machine: MachineId, epoch: u64) -> Result<(), Refusal> {
     let markers = migrator.agent.markers().incoming.load().map_err(storage_error)?;
     let mut past = markers.into_iter().filter(|marker| marker.machine == machine && marker.epoch < epoch);
     past.try_for_each(|marker| remove_marker(migrator, marker))
 }
 
 /// The monitor command that resumes the guest of the last incoming move. Fails if there is no marker.
-pub fn run_command(migrator: &Migrator, machine: MachineId) -> Result<String, Refusal> {
+pub(crate) fn run_command(migrator: &Migrator, machine: MachineId) -> Result<String, Refusal> {
     let marker = migrator
         .agent
         .markers()

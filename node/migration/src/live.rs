@@ -24,11 +24,11 @@ use tokio::time::{Instant, timeout};
 use crate::migrator::Migrator;
 
 /// Error code of a destination that can only take the machine with a reboot.
-pub const NEEDS_REBOOT: &str = "unsupported";
+pub(crate) const NEEDS_REBOOT: &str = "unsupported";
 /// Idle timeout for the monitor and the stream while the guest runs.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the whole memory transfer.
-pub const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How long the destination may take to start QEMU, which it packs for its first guest.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const CHUNK_BYTES: usize = 256 << 10;
@@ -47,7 +47,7 @@ pub struct MemoryRequestV1 {
 records!(MemoryRequestV1 = (594, 1));
 
 /// Why a guest cannot migrate live between two hosts. QEMU does not reject a different CPU; the guest would hang.
-pub fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &Hypervisor) -> Option<String> {
+pub(crate) fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &Hypervisor) -> Option<String> {
     let vendor = |it: &Hypervisor| it.processor.split(' ').next().map(str::to_owned);
     if from.has_kvm != to.has_kvm {
         Some(format!("it runs by {}, and would by {}", from.accelerator(), to.accelerator()))
@@ -61,7 +61,7 @@ pub fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &Hypervi
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemoryProgress {
+pub(crate) enum MemoryProgress {
     /// Bytes still to send while the guest runs.
     Remaining(u64),
     /// The guest has been paused since this time.
@@ -69,7 +69,7 @@ pub enum MemoryProgress {
 }
 
 /// A guest whose destination QEMU is waiting. Until the machine is frozen, dropping this resumes the guest.
-pub struct OutgoingGuest {
+pub(crate) struct OutgoingGuest {
     control: BufReader<Box<dyn Duplex>>,
     memory: Box<dyn Duplex>,
     stream: Stream,
@@ -80,7 +80,10 @@ fn transfer_error(error: io::Error) -> Refusal {
 }
 
 /// Copies until EOF.
-pub async fn copy_stream(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+pub(crate) async fn copy_stream(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         match timeout(IDLE_TIMEOUT, from.read(&mut buffer)).await?? {
@@ -91,7 +94,7 @@ pub async fn copy_stream(from: &mut (impl AsyncRead + Unpin), to: &mut (impl Asy
 }
 
 /// Whether a machine runs with no stop or restart pending. Otherwise its destination could only power it off.
-pub async fn should_keep_running(migrator: &Migrator, machine: MachineId) -> bool {
+pub(crate) async fn should_keep_running(migrator: &Migrator, machine: MachineId) -> bool {
     let Ok(status) = migrator.agent.runtime().status(machine).await else { return false };
     let is_desired = |now: &MachineRecord| now.desired == Desired::Running && now.restarts <= status.requested_restarts;
     status.state == MachineState::Running
@@ -100,7 +103,7 @@ pub async fn should_keep_running(migrator: &Migrator, machine: MachineId) -> boo
 
 impl OutgoingGuest {
     /// Has the destination start a QEMU. `None` if the machine is not a running VM, or must reboot there.
-    pub async fn open(
+    pub(crate) async fn open(
         migrator: &Migrator,
         record: &MachineRecord,
         marker: MarkerV1,
@@ -127,7 +130,7 @@ impl OutgoingGuest {
     }
 
     /// Sends the memory. Returns, with the guest paused, once the destination has all of it.
-    pub async fn send(&mut self, progress: &watch::Sender<MemoryProgress>) -> Result<(), Refusal> {
+    pub(crate) async fn send(&mut self, progress: &watch::Sender<MemoryProgress>) -> Result<(), Refusal> {
         let OutgoingGuest { control, memory, stream: Stream { reader, writer } } = self;
         let track = async {
             control.write_all(format!("{}\n", protocol::GO).as_bytes()).await?;

@@ -21,7 +21,7 @@ use crate::migrator::Migrator;
 type Control = BufReader<Box<dyn Duplex>>;
 
 /// Serves a stream that carries a guest's memory.
-pub async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
+pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) {
     let prepared = async {
         let (migrator, header) = (started(&starting)?, rpc::read::<MemoryRequestV1>(&request.header)?);
         let record = migrator.cluster.ledger().read(|state| announced(state, &header, migrator.cluster.me()).cloned());

@@ -12,11 +12,11 @@ const DEFAULT_OVERHEAD: Duration = Duration::from_millis(50);
 /// Round trips of the final sync of a nearly unchanged disk: file list, request for missing data, and completion.
 const ROUND_TRIPS: u32 = 4;
 /// How long a move with a limit waits for its machine to write less.
-pub const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A predicted outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Forecast {
+pub(crate) struct Forecast {
     /// Sending the machine's last changes.
     pub sync: Duration,
     /// Stop, switch and start. Taken from the last move, since it mostly depends on the application.
@@ -25,7 +25,7 @@ pub struct Forecast {
 
 /// The next step after a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SyncDecision {
+pub(crate) enum SyncDecision {
     /// Stop the machine, and send the rest.
     Stop,
     /// Keep the machine running and sync again.
@@ -36,28 +36,28 @@ pub enum SyncDecision {
 
 impl Forecast {
     /// `sync` is the time to send the last changes. The overhead is predicted from past moves.
-    pub fn new(sync: Duration, past: &[PastMove]) -> Self {
+    pub(crate) fn new(sync: Duration, past: &[PastMove]) -> Self {
         let measured = past.iter().rev().find_map(|entry| Some(entry.outage_ms?.saturating_sub(entry.sync_ms)));
         Forecast { sync, overhead: measured.map_or(DEFAULT_OVERHEAD, Duration::from_millis) }
     }
 
     /// The forecast before anything was sent, from the round-trip time.
-    pub fn initial(rtt: Duration, past: &[PastMove]) -> Self {
+    pub(crate) fn initial(rtt: Duration, past: &[PastMove]) -> Self {
         let last = past.iter().rev().find(|entry| entry.outage_ms.is_some());
         let sync = last.map_or(Duration::ZERO, |entry| Duration::from_millis(entry.sync_ms));
         Forecast::new(sync.max(rtt * ROUND_TRIPS), past)
     }
 
-    pub fn total(&self) -> Duration {
+    pub(crate) fn total(&self) -> Duration {
         self.sync + self.overhead
     }
 
-    pub fn total_ms(&self) -> u64 {
+    pub(crate) fn total_ms(&self) -> u64 {
         self.total().as_millis() as u64
     }
 
     /// The next step, if the machine may be down for `limit` and has been synced for `waited`.
-    pub fn next(&self, limit: Option<Duration>, waited: Duration) -> SyncDecision {
+    pub(crate) fn next(&self, limit: Option<Duration>, waited: Duration) -> SyncDecision {
         match limit {
             Some(limit) if self.overhead >= limit => SyncDecision::GiveUp,
             Some(limit) if self.total() > limit && waited >= CONVERGE_TIMEOUT => SyncDecision::GiveUp,
@@ -67,7 +67,7 @@ impl Forecast {
     }
 
     /// Why a move with this limit was given up.
-    pub fn too_long(&self, limit: Duration) -> Refusal {
+    pub(crate) fn too_long(&self, limit: Duration) -> Refusal {
         let [total, limit, sync, overhead] = [self.total(), limit, self.sync, self.overhead].map(duration);
         let message = format!(
             "it would be down for about {total}, and may be for {limit}: sending its last changes takes {sync}, its stop and \
@@ -78,7 +78,7 @@ impl Forecast {
 }
 
 /// Rejects a limit that the machine's stop and start alone would exceed.
-pub fn check_limit(limit: Option<Duration>, past: &[PastMove]) -> Result<(), Refusal> {
+pub(crate) fn check_limit(limit: Option<Duration>, past: &[PastMove]) -> Result<(), Refusal> {
     let least = Forecast::new(Duration::ZERO, past);
     match limit.filter(|limit| least.next(Some(*limit), Duration::ZERO) == SyncDecision::GiveUp) {
         Some(limit) => Err(least.too_long(limit)),

@@ -36,7 +36,7 @@ use crate::migrator::Migrator;
 use crate::outage::{Forecast, SyncDecision};
 
 /// How long a peer may take to open a stream.
-pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stop grace period of a moving machine.
 const GRACE: Duration = Duration::from_secs(10);
 /// Delay between syncs of a machine that writes too much to be stopped.
@@ -55,7 +55,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Machines that were stopped, with all of their data at their destination.
 #[derive(Debug, Clone)]
-pub struct Stopped {
+pub(crate) struct Stopped {
     /// When their stop began.
     pub since: Instant,
     /// How long sending their last changes took.
@@ -68,7 +68,7 @@ pub struct Stopped {
 
 /// Parameters of the transfer.
 #[derive(Debug, Clone, Copy)]
-pub struct TransferParams {
+pub(crate) struct TransferParams {
     pub to: NodeId,
     /// For how long the machines may be down.
     pub max_outage: Option<Duration>,
@@ -181,7 +181,7 @@ async fn open_layer(
 
 /// Sends all data of these machines, stopping them for the last part. Writes their markers before the stop; the caller
 /// may then propose SWITCH, and removes the markers.
-pub async fn send_all(
+pub(crate) async fn send_all(
     migrator: &Arc<Migrator>,
     group: &MoveGroup,
     params: TransferParams,

@@ -1,0 +1,25 @@
+//! Machine networking on a node: overlay networks, published ports and the VPN gateway.
+//!
+//! [`Network`] runs a task for each of them and implements their admin API. Start with `overlay/plan.rs`, which derives
+//! the required networks from the ledger. `netvirt` forwards the frames. The simulator replaces [`Switches`] and [`Ports`].
+
+mod api;
+mod error;
+mod handle;
+mod overlay;
+mod publish;
+mod vpn;
+mod wiring;
+
+pub use error::NetworkError;
+pub use handle::{Network, NetworkParts};
+pub use overlay::driver::Overlay;
+pub use overlay::guests::GuestConnection;
+pub use overlay::{HostSwitches, Switch, Switches};
+pub use publish::{Connect, HostPorts, ListenAddr, OpenPort, Ports};
+pub use wiring::register;
+
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::publish::conflicts::{PortConflictRequestV1, PortConflictResponseV1};
+}

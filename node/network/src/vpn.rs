@@ -3,7 +3,7 @@
 //! previous gateway is down.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IoSlice;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use netvirt::vpn::nic::{self, NicAction};
 use netvirt::vpn::{Key, PACKET_BYTES_MAX, TunnelAction, Tunnels};
 use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind};
 use raft_store::state::State;
-use smartnode_machines::secrets::keys::derive_keys;
-use smartnode_member::cluster::{Cluster, pause, wait_for_ledger};
+use smartnode_cluster::{Cluster, pause, wait_for_ledger};
+use smartnode_secrets::derive_keys;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -37,12 +37,12 @@ const QUEUE_MAX: usize = 256;
 const SOCKET_BYTES: usize = 4 << 20;
 
 /// The VPN address of a node with the given fabric address.
-pub fn gateway_address(fabric: SocketAddr) -> SocketAddr {
+pub(crate) fn gateway_address(fabric: SocketAddr) -> SocketAddr {
     SocketAddr::new(fabric.ip(), fabric.port().saturating_add(PORT_OFFSET))
 }
 
 /// The private key of a gateway, or with `None` the one that all share. A node without the CA's key has none.
-pub fn private_key(state: &State, gateway: Option<NodeId>) -> Option<Key> {
+pub(crate) fn private_key(state: &State, gateway: Option<NodeId>) -> Option<Key> {
     derive_keys(state, "smartnode vpn key v1", gateway.as_ref().map_or(&[], |node| &node.0)).pop()
 }
 
@@ -86,9 +86,9 @@ async fn read_port(
         let (port, tap) = match overlay.admit(client.vni, client.id).await {
             Ok((port, tap)) => (port, Arc::new(tap)),
             Err(reason) => {
-                reason
-                    .iter()
-                    .for_each(|reason| tracing::warn!(client = client.record.name, reason, "a VPN client has no port"));
+                reason.iter().for_each(|reason| {
+                    tracing::warn!(client = client.record.name, reason = reason.to_string(), "a VPN client has no port")
+                });
                 sleep(if reason.is_some() { RETRY_DELAY } else { TICK / 5 }).await;
                 continue;
             }
@@ -157,7 +157,7 @@ async fn take_over(cluster: Cluster, key: Key, client: VpnClient) -> Key {
 /// Serves clients until this node has none, or until the retirement of a CA changes `gateway_key`.
 async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels, gateway_key: Option<Key>) {
     let ((queue, mut outgoing), mut buffer) = (mpsc::channel(QUEUE_MAX), vec![0; PACKET_BYTES_MAX + 1]);
-    let (mut changes, mut ticks, start) = (cluster.ledger.changed(), interval(TICK), Instant::now());
+    let (mut changes, mut ticks, start) = (cluster.ledger().changed(), interval(TICK), Instant::now());
     let (mut clients, mut takeovers, mut pending) = (BTreeMap::new(), JoinSet::new(), BTreeSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     changes.mark_changed();
@@ -181,22 +181,22 @@ async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels
         }
         if changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
-            if cluster.ledger.read(|state| private_key(state, None)) != gateway_key {
+            if cluster.ledger().read(|state| private_key(state, None)) != gateway_key {
                 return;
             }
-            clients = cluster.ledger.read(|state| clients_of(state, cluster.me));
-            tunnels.set(&clients.iter().map(|(key, client)| (*key, client.gateway == cluster.me)).collect());
-            output.reconcile(cluster.me, &clients, &queue);
+            clients = cluster.ledger().read(|state| clients_of(state, cluster.me()));
+            tunnels.set(&clients.iter().map(|(key, client)| (*key, client.gateway == cluster.me())).collect());
+            output.reconcile(cluster.me(), &clients, &queue);
         }
         if clients.is_empty() {
             return;
         }
-        let (now, alive) = (start.elapsed(), cluster.membership.active());
+        let (now, alive) = (start.elapsed(), cluster.membership().active());
         tunnels.tick(now, &mut |out| output.deliver(out));
         while let Some(Ok(key)) = takeovers.try_join_next() {
             pending.remove(&key);
         }
-        for (key, client) in clients.iter().filter(|(_, client)| client.gateway != cluster.me) {
+        for (key, client) in clients.iter().filter(|(_, client)| client.gateway != cluster.me()) {
             let is_orphaned =
                 cluster.has_settled() && !alive.contains_key(&client.gateway) && tunnels.can_reach(key, now);
             if (is_orphaned || tunnels.has_recent_traffic(key, now)) && pending.insert(*key) {
@@ -206,34 +206,47 @@ async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels
     }
 }
 
-fn open(cluster: &Cluster) -> Result<(UdpSocket, Tunnels), String> {
-    let keys = cluster.ledger.read(|state| Some((private_key(state, None)?, private_key(state, Some(cluster.me))?)));
-    let (main, own) = keys.ok_or("it has no replica of the ledger, and so no keys")?;
-    let at = gateway_address(cluster.transport.local_addr().map_err(|error| error.to_string())?);
-    let socket = netvirt::vpn::bind(at, SOCKET_BYTES).map_err(|error| format!("cannot listen on {at}: {error}"))?;
+#[derive(Debug, thiserror::Error)]
+enum GatewayError {
+    #[error("it has no replica of the ledger, and so no keys")]
+    NoKeys,
+    #[error(transparent)]
+    LocalAddress(io::Error),
+    #[error("cannot listen on {address}: {error}")]
+    Listen { address: SocketAddr, error: io::Error },
+}
+
+fn open(cluster: &Cluster) -> Result<(UdpSocket, Tunnels), GatewayError> {
+    let keys =
+        cluster.ledger().read(|state| Some((private_key(state, None)?, private_key(state, Some(cluster.me()))?)));
+    let (main, own) = keys.ok_or(GatewayError::NoKeys)?;
+    let address = gateway_address(cluster.transport().local_addr().map_err(GatewayError::LocalAddress)?);
+    let socket = netvirt::vpn::bind(address, SOCKET_BYTES).map_err(|error| GatewayError::Listen { address, error })?;
     Ok((socket, Tunnels::new(main, own)))
 }
 
 /// Serves VPN clients whenever this node has some, until it stops.
-pub async fn run(cluster: Cluster, overlay: Overlay) {
+pub(crate) async fn run(cluster: Cluster, overlay: Overlay) {
     let is_gateway = |state: &State| {
-        state.policies_of(PolicyKind::Client).any(|it| it.client().is_some_and(|it| it.gateways.contains(&cluster.me)))
+        state
+            .policies_of(PolicyKind::Client)
+            .any(|it| it.client().is_some_and(|it| it.gateways.contains(&cluster.me())))
     };
     let serving = async {
         loop {
             wait_for_ledger(&cluster, is_gateway).await;
-            let key = cluster.ledger.read(|state| private_key(state, None));
+            let key = cluster.ledger().read(|state| private_key(state, None));
             match open(&cluster) {
                 Ok((socket, tunnels)) => {
                     let output = TunnelOutput { socket, overlay: overlay.clone(), active: BTreeMap::new() };
                     serve(&cluster, output, tunnels, key).await;
                 }
                 Err(reason) => {
-                    tracing::warn!(reason, "this node serves no VPN clients; it is tried again");
+                    tracing::warn!(reason = reason.to_string(), "this node serves no VPN clients; it is tried again");
                     pause(&cluster, RETRY_DELAY).await;
                 }
             }
         }
     };
-    cluster.shutdown.run_until_cancelled(serving).await;
+    cluster.shutdown().run_until_cancelled(serving).await;
 }

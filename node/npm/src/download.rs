@@ -17,7 +17,7 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 const TARBALL_BYTES_MAX: u64 = 64 << 20;
 
 /// If npm is installed and fails, there is no fallback: it would bypass the user's mirror.
-pub fn download(package: &Package, scratch: &Path) -> Result<Vec<u8>, InstallError> {
+pub(crate) fn download(package: &Package, scratch: &Path) -> Result<Vec<u8>, InstallError> {
     let mut npm = Command::new("npm");
     npm.args(["pack", "--ignore-scripts", "--prefer-offline", "--no-update-notifier", "--loglevel=error"]);
     match npm.arg(package.spec()).current_dir(scratch).output() {

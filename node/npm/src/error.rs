@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
-pub enum InstallError {
+pub(crate) enum InstallError {
     #[error("failed to access {}: {cause}", .path.display())]
     Io { path: PathBuf, cause: io::Error },
     #[error("invalid {}: expected lockfile version 3 with a version and an integrity hash for each package", .path.display())]
@@ -17,6 +17,6 @@ pub enum InstallError {
     Integrity { package: String, expected: String, found: String },
 }
 
-pub fn io_error(path: &Path) -> impl FnOnce(io::Error) -> InstallError + '_ {
+pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> InstallError + '_ {
     move |cause| InstallError::Io { path: path.to_owned(), cause }
 }

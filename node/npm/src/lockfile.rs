@@ -10,28 +10,28 @@ use serde_json::Value;
 
 use crate::error::{InstallError, io_error};
 
-pub struct Package {
+pub(crate) struct Package {
     pub name: String,
     pub version: String,
     pub integrity: String,
 }
 
 impl Package {
-    pub fn spec(&self) -> String {
+    pub(crate) fn spec(&self) -> String {
         format!("{}@{}", self.name, self.version)
     }
 
     /// The name of the file that `npm pack` writes.
-    pub fn file_name(&self) -> String {
+    pub(crate) fn file_name(&self) -> String {
         format!("{}-{}.tgz", self.name.trim_start_matches('@').replace('/', "-"), self.version)
     }
 
-    pub fn url(&self, registry: &str) -> String {
+    pub(crate) fn url(&self, registry: &str) -> String {
         let unscoped = self.name.rsplit('/').next().unwrap_or_default();
         format!("{}/{}/-/{unscoped}-{}.tgz", registry.trim_end_matches('/'), self.name, self.version)
     }
 
-    pub fn verify(&self, tarball: &[u8]) -> Result<(), InstallError> {
+    pub(crate) fn verify(&self, tarball: &[u8]) -> Result<(), InstallError> {
         let found = integrity(tarball);
         if found != self.integrity {
             return Err(InstallError::Integrity { package: self.spec(), expected: self.integrity.clone(), found });
@@ -40,11 +40,11 @@ impl Package {
     }
 }
 
-pub fn integrity(tarball: &[u8]) -> String {
+pub(crate) fn integrity(tarball: &[u8]) -> String {
     format!("sha512-{}", STANDARD.encode(digest::digest(&digest::SHA512, tarball)))
 }
 
-pub fn read(path: &Path) -> Result<Vec<Package>, InstallError> {
+pub(crate) fn read(path: &Path) -> Result<Vec<Package>, InstallError> {
     let text = fs::read_to_string(path).map_err(io_error(path))?;
     parse(&text).ok_or_else(|| InstallError::Lockfile { path: path.to_owned() })
 }

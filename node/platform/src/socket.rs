@@ -43,7 +43,7 @@ pub(crate) struct SocketHandle {
 
 impl SocketHandle {
     /// Sends a message. If too many bytes are queued already, the websocket is closed instead, and this returns false.
-    pub fn try_send(&self, message: Message) -> bool {
+    pub(crate) fn try_send(&self, message: Message) -> bool {
         if self.is_closed.get() {
             return true;
         }
@@ -56,7 +56,7 @@ impl SocketHandle {
     }
 
     /// Closes the websocket. Further calls have no effect.
-    pub fn close(&self, code: u16, reason: &str) {
+    pub(crate) fn close(&self, code: u16, reason: &str) {
         if !self.is_closed.replace(true) {
             self.send(close_frame(code.into(), reason));
         }

@@ -55,7 +55,7 @@ fn has_stores(state: &State, kv: &Replica) -> bool {
 ///
 /// # Errors
 /// Fails if this node has only part of the ledger.
-pub async fn create(backups: &ClusterBackups, images: bool) -> Result<BoxStream<'static, Vec<u8>>, Failure> {
+pub(crate) async fn create(backups: &ClusterBackups, images: bool) -> Result<BoxStream<'static, Vec<u8>>, Failure> {
     let (cluster, kv) = (backups.requests.cluster(), &backups.kv);
     // Without a quorum, back up the local replica as it is: that is when a backup is needed most.
     let current = cluster.ledger().linearizable().await.is_ok();

@@ -27,7 +27,12 @@ fn resolve_node(cluster: &Cluster, text: &str) -> Result<NodeId, Failure> {
 ///
 /// # Errors
 /// Fails if a majority may still exist or another node must do the recovery.
-pub async fn recover(cluster: &Cluster, actor: Actor, dead: &[String], dry_run: bool) -> Result<Recovery, Failure> {
+pub(crate) async fn recover(
+    cluster: &Cluster,
+    actor: Actor,
+    dead: &[String],
+    dry_run: bool,
+) -> Result<Recovery, Failure> {
     let dead_ids = dead.iter().map(|text| resolve_node(cluster, text)).collect::<Result<BTreeSet<_>, _>>()?;
     // The names are read first, since the recovered ledger does not have them any more.
     let dead = dead_ids.iter().map(|node| cluster.node_name(*node)).collect();

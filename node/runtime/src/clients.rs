@@ -32,7 +32,7 @@ const RESPONSE_BYTES: usize = 1_024;
 
 /// nftables rules that mark UDP replies, using a set of recent clients. Set entries outlive the node's own record of a
 /// UDP client. The rules can be reloaded at any time.
-pub const UDP_REPLY_RULES: &str = "
+pub(crate) const UDP_REPLY_RULES: &str = "
 add table inet smartnode-clients
 add set inet smartnode-clients v4 { type ipv4_addr . inet_service; size 65535; flags dynamic, timeout; timeout 130s; }
 add set inet smartnode-clients v6 { type ipv6_addr . inet_service; size 65535; flags dynamic, timeout; timeout 130s; }
@@ -46,7 +46,7 @@ add rule inet smartnode-clients answers ip6 daddr . udp dport @v6 meta mark set 
 ";
 
 /// The client address to present to a machine; `None` if it is meaningless in another network.
-pub fn routable(client: SocketAddr) -> Option<SocketAddr> {
+pub(crate) fn routable(client: SocketAddr) -> Option<SocketAddr> {
     let ip = client.ip().to_canonical();
     let is_link_local = match ip {
         IpAddr::V4(_) => false,
@@ -57,7 +57,7 @@ pub fn routable(client: SocketAddr) -> Option<SocketAddr> {
 }
 
 /// Binds a socket in a machine's network to a client's address, using another port if the client's is taken.
-pub fn bind_as(fd: &impl AsFd, client: SocketAddr) -> io::Result<()> {
+pub(crate) fn bind_as(fd: &impl AsFd, client: SocketAddr) -> io::Result<()> {
     setsockopt(fd, sockopt::Mark, &MARK)?;
     // This option of IPv4 holds for IPv6, too.
     setsockopt(fd, sockopt::IpTransparent, &true)?;
@@ -72,7 +72,7 @@ pub fn bind_as(fd: &impl AsFd, client: SocketAddr) -> io::Result<()> {
 }
 
 /// Sets up return routing for client addresses in the calling thread's network namespace. Idempotent.
-pub fn add_return_routes() -> io::Result<()> {
+pub(crate) fn add_return_routes() -> io::Result<()> {
     let set = |name: &str| std::fs::write(format!("/proc/sys/net/{name}"), "1");
     // The route needs the interface.
     sys::loopback_up()?;
@@ -93,7 +93,7 @@ pub fn add_return_routes() -> io::Result<()> {
 
 /// Adds return routing for UDP servers that listen only on 127.0.0.1: the kernel refuses to send from there to other
 /// addresses before it checks any mark.
-pub fn add_loopback_rule() -> io::Result<()> {
+pub(crate) fn add_loopback_rule() -> io::Result<()> {
     let mut rule = rule(AddressFamily::Inet);
     rule.header.src_len = 8;
     rule.attributes.push(RuleAttribute::Source([127, 0, 0, 0].into()));

@@ -6,7 +6,7 @@
 //! machine's user namespace, and `--security-opt no-new-privileges` disables them.
 #![expect(clippy::disallowed_methods, reason = "writes /proc/self, which is the kernel and not the data directory")]
 
-pub mod identity;
+pub(crate) mod identity;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -285,7 +285,7 @@ fn limit_resources(requested: &[String], is_restricted: bool) -> io::Result<()> 
 
 /// Makes the kernel kill a process, and those that it starts later, before the fabric when the host is out of memory. `process`
 /// is its name below `/proc`. Must be called as root of the host: then the machine cannot lower the value again (`proc(5)`).
-pub fn raise_oom_score(process: impl std::fmt::Display) {
+pub(crate) fn raise_oom_score(process: impl std::fmt::Display) {
     let file = format!("/proc/{process}/oom_score_adj");
     let current = std::fs::read_to_string(&file).ok().and_then(|text| text.trim().parse::<i32>().ok()).unwrap_or(0);
     if current < OOM_SCORE_ADJ {
@@ -295,7 +295,7 @@ pub fn raise_oom_score(process: impl std::fmt::Display) {
 
 /// Irreversibly confines this process and the binary that it will execute, and switches to `user`. The caller must be
 /// root of its user namespace, with all capabilities there.
-pub fn confine(options: &MachineOptions, user: &Identity) -> io::Result<()> {
+pub(crate) fn confine(options: &MachineOptions, user: &Identity) -> io::Result<()> {
     let context = |what: &'static str| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
     limit_resources(&options.ulimits, options.guarded).map_err(context("resource limits"))?;
     if options.guarded {

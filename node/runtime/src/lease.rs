@@ -10,11 +10,11 @@ use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN};
 use super::limits::FREEZE_POLL_INTERVAL;
 
 /// Status reason for an exclusive machine that did not start because its lease had expired.
-pub const LEASE_OVER: &str = "its lease is over";
+pub(crate) const LEASE_OVER: &str = "its lease is over";
 
 /// Progress of a freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Freeze {
+pub(crate) enum Freeze {
     NotRequested,
     /// Some process may still be running.
     Requested,
@@ -24,7 +24,7 @@ pub enum Freeze {
 
 /// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaseAction {
+pub(crate) enum LeaseAction {
     /// Nothing to do until this time.
     Wait(Duration),
     Freeze,
@@ -35,7 +35,7 @@ pub enum LeaseAction {
 }
 
 /// Decides at `now` for a machine whose lease ends at `deadline` (both on `CLOCK_BOOTTIME`).
-pub fn decide(now: Duration, deadline: Duration, freeze: Freeze) -> LeaseAction {
+pub(crate) fn decide(now: Duration, deadline: Duration, freeze: Freeze) -> LeaseAction {
     let freeze_at = deadline.saturating_sub(LEASE_FREEZE_MARGIN);
     let kill_at = deadline.saturating_sub(LEASE_KILL_MARGIN);
     match freeze {
@@ -48,7 +48,7 @@ pub fn decide(now: Duration, deadline: Duration, freeze: Freeze) -> LeaseAction 
 }
 
 /// Whether a machine may (re)start at `now`: never in the time in which it would have to be frozen.
-pub fn may_start(now: Duration, deadline: Duration) -> bool {
+pub(crate) fn may_start(now: Duration, deadline: Duration) -> bool {
     now < deadline.saturating_sub(LEASE_FREEZE_MARGIN)
 }
 

@@ -10,7 +10,7 @@ use crate::limits::{NAMES_BYTES_MAX, UIDS_PER_MACHINE};
 
 /// Shifts a layer's file owners to another machine's user ids, which start at `base`. Starts over after an
 /// interruption.
-pub fn shift_owners(upper: &Path, base: u32) -> io::Result<()> {
+pub(crate) fn shift_owners(upper: &Path, base: u32) -> io::Result<()> {
     if fs::symlink_metadata(upper)?.uid() == base {
         return Ok(());
     }

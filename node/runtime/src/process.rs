@@ -42,7 +42,7 @@ impl std::fmt::Display for Process {
 }
 
 /// Start and end address of this process's argument strings.
-pub fn argv_range() -> Option<(usize, usize)> {
+pub(crate) fn argv_range() -> Option<(usize, usize)> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     let mut addresses = fields(&stat)?.skip(45).map(|field| field.parse().ok());
     Some((addresses.next()??, addresses.next()??))

@@ -17,7 +17,7 @@ use super::record::nanos;
 
 /// A request from the daemon to a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Request {
+pub(crate) enum Request {
     /// One status line.
     Status,
     /// A status line now and at every change.
@@ -66,7 +66,7 @@ pub enum Request {
 
 /// The response to an invalid request line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BadRequest {
+pub(crate) enum BadRequest {
     /// This version has no request of that name.
     Unknown(String),
     Malformed(String),
@@ -173,7 +173,7 @@ impl FromStr for Request {
 
 /// The status of a machine, as its supervisor sends it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StatusLine {
+pub(crate) struct StatusLine {
     /// State, ignoring freezes.
     pub state: MachineState,
     /// Host PID of the machine's PID 1.
@@ -202,7 +202,7 @@ pub struct StatusLine {
 
 impl StatusLine {
     /// The status of a machine without running processes.
-    pub fn down(state: MachineState, reason: Option<String>) -> Self {
+    pub(crate) fn down(state: MachineState, reason: Option<String>) -> Self {
         StatusLine {
             state,
             pid: None,
@@ -221,7 +221,7 @@ impl StatusLine {
     }
 
     /// The state as users see it: a frozen machine is not shown as running.
-    pub fn display_state(&self) -> MachineState {
+    pub(crate) fn display_state(&self) -> MachineState {
         let frozen = self.frozen.by_lease || self.frozen.by_request;
         match self.state {
             MachineState::Running | MachineState::Restarting | MachineState::Preparing if frozen => {
@@ -290,7 +290,7 @@ impl fmt::Display for StatusLine {
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ParseStatusError {
+pub(crate) enum ParseStatusError {
     #[error("{line:?} is no status")]
     NotStatus { line: String },
     #[error("{key}={value} is no number")]
@@ -338,7 +338,7 @@ impl FromStr for StatusLine {
 }
 
 /// Replaces control characters and truncates `text` to fit a protocol line.
-pub fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     let mut out = String::new();
     for c in text.chars().map(|c| if c.is_control() { ' ' } else { c }) {
         if out.len() + c.len_utf8() > REASON_BYTES_MAX {

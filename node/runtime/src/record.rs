@@ -40,46 +40,46 @@ use super::Launch;
 use super::limits::{UID_BASE_FIRST, UID_RANGES, UIDS_PER_MACHINE};
 
 /// File of the launch record.
-pub const LAUNCH: &str = "launch";
+pub(crate) const LAUNCH: &str = "launch";
 /// The launch record for the supervisor. It need not survive a power failure.
-pub const START: &str = "start";
+pub(crate) const START: &str = "start";
 /// Directory of the writable layer.
-pub const UPPER: &str = "upper";
+pub(crate) const UPPER: &str = "upper";
 /// Overlayfs's work directory.
-pub const WORK: &str = "work";
+pub(crate) const WORK: &str = "work";
 /// Mount point of the image.
-pub const LOWER: &str = "lower";
+pub(crate) const LOWER: &str = "lower";
 /// Mount point of the engine image, which contains the node binary.
-pub const ENGINE: &str = "engine";
+pub(crate) const ENGINE: &str = "engine";
 /// Mount point of the whole root.
-pub const MERGED: &str = "merged";
+pub(crate) const MERGED: &str = "merged";
 /// Mount point of the host's devices that the machine may use.
-pub const DEVICES: &str = "devices";
+pub(crate) const DEVICES: &str = "devices";
 /// Mount point of the root disk volume.
-pub const DISK: &str = "disk";
+pub(crate) const DISK: &str = "disk";
 /// Mount point of the other volumes.
-pub const VOLUMES: &str = "volumes";
+pub(crate) const VOLUMES: &str = "volumes";
 /// Directory with sockets of the node, which the machine sees.
-pub const SOCKETS: &str = "node";
+pub(crate) const SOCKETS: &str = "node";
 /// History of recent runs.
-pub const RUNS: &str = "runs";
+pub(crate) const RUNS: &str = "runs";
 /// Current log file.
-pub const LOG: &str = "log";
+pub(crate) const LOG: &str = "log";
 /// Previous log file.
-pub const LOG_OLD: &str = "log.1";
+pub(crate) const LOG_OLD: &str = "log.1";
 /// Control socket.
-pub const SOCKET: &str = "supervisor.sock";
+pub(crate) const SOCKET: &str = "supervisor.sock";
 /// Pid and start time of the supervisor.
-pub const PID: &str = "supervisor.pid";
+pub(crate) const PID: &str = "supervisor.pid";
 /// Standard error of the supervisor.
-pub const ERRORS: &str = "supervisor.err";
+pub(crate) const ERRORS: &str = "supervisor.err";
 /// The last status.
-pub const FINAL_STATUS: &str = "ended";
+pub(crate) const FINAL_STATUS: &str = "ended";
 /// See [`is_unused`].
-pub const UNUSED: &str = "unused";
+pub(crate) const UNUSED: &str = "unused";
 
 /// Atomically and durably replaces a file in a machine's directory.
-pub fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.tmp"));
     let mut file = fs::File::create(&temporary)?;
     file.write_all(content)?;
@@ -92,12 +92,12 @@ pub fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
 ///
 /// The [`UNUSED`] marker names the supervisor that wrote it, because older supervisors run machines without removing
 /// it.
-pub fn is_unused(dir: &Path) -> bool {
+pub(crate) fn is_unused(dir: &Path) -> bool {
     fs::read(dir.join(UNUSED)).is_ok_and(|writer| writer == fs::read(dir.join(PID)).unwrap_or_default())
 }
 
 /// Durably removes the [`UNUSED`] marker. Must be called before the first write to the disk.
-pub fn mark_used(dir: &Path) -> io::Result<()> {
+pub(crate) fn mark_used(dir: &Path) -> io::Result<()> {
     match fs::remove_file(dir.join(UNUSED)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
@@ -130,7 +130,7 @@ pub struct LaunchRecordV1 {
     /// Lease deadline in nanoseconds on `CLOCK_BOOTTIME`, for an exclusive machine.
     pub lease_deadline_ns: Option<u64>,
 }
-pub type LaunchRecord = LaunchRecordV1;
+pub(crate) type LaunchRecord = LaunchRecordV1;
 
 impl Extensible for LaunchRecordV1 {
     type Extension = MachineOptions;
@@ -240,7 +240,7 @@ impl LaunchRecord {
 }
 
 /// Derived only from the machine ID, so that files in a writable layer keep their owners across moves.
-pub fn uid_base(id: MachineId) -> u32 {
+pub(crate) fn uid_base(id: MachineId) -> u32 {
     let hash = blake3::hash(&id.0);
     let word = u32::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1], hash.as_bytes()[2], hash.as_bytes()[3]]);
     UID_BASE_FIRST + (word % UID_RANGES) * UIDS_PER_MACHINE
@@ -262,7 +262,7 @@ fn search_domains(text: &str) -> Vec<&str> {
 }
 
 /// A time on `CLOCK_BOOTTIME` as the record and the control protocol write it.
-pub fn nanos(time: Duration) -> u64 {
+pub(crate) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 

@@ -7,13 +7,13 @@
 
 mod cgroupfs;
 mod external;
-pub mod files;
+pub(crate) mod files;
 mod injected;
 mod nested;
 mod subpath;
-pub mod sysctl;
+pub(crate) mod sysctl;
 mod system_mounts;
-pub mod volumes;
+pub(crate) mod volumes;
 
 use std::ffi::{CStr, CString};
 use std::fs;
@@ -46,7 +46,7 @@ fn nix_context<T>(step: impl std::fmt::Display, result: nix::Result<T>) -> io::R
 }
 
 /// Gives the calling process its own mount namespace. Host mounts propagate into it, but not back.
-pub fn unshare_mounts() -> io::Result<()> {
+pub(crate) fn unshare_mounts() -> io::Result<()> {
     nix_context("unshare mounts", nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS))?;
     nix_context(
         "make mounts private",
@@ -61,7 +61,7 @@ pub fn unshare_mounts() -> io::Result<()> {
 ///
 /// # Errors
 /// Fails, among other causes, if the image's file system lacks idmapped mounts.
-pub fn mount_overlay(
+pub(crate) fn mount_overlay(
     image: &CStr,
     engine: Option<&EngineImage>,
     users: &OwnedFd,
@@ -113,7 +113,7 @@ fn mount_image(image: &CStr, users: &OwnedFd, at: &CStr) -> io::Result<()> {
 /// Opens the root of a stopped machine, which keeps it mounted until the descriptor is closed. Unmounting an overlay
 /// syncs the whole host disk, which would delay the release of the machine's volumes and stall other users of the disk.
 /// Returns `None` if the root was never mounted, or is in a volume, which must be released immediately.
-pub fn pin_root(options: &MachineOptions) -> Option<OwnedFd> {
+pub(crate) fn pin_root(options: &MachineOptions) -> Option<OwnedFd> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let root = options.disk().is_none().then(|| nix::fcntl::open(MERGED, flags, Mode::empty()));
     root?.ok()
@@ -122,7 +122,7 @@ pub fn pin_root(options: &MachineOptions) -> Option<OwnedFd> {
 /// Creates nodes for the host devices that the machine may use, as `./devices/<index>`.
 ///
 /// No user of the machine owns these nodes, so even its root has only the requested permissions and cannot change them.
-pub fn create_devices(specs: &[String]) -> io::Result<()> {
+pub(crate) fn create_devices(specs: &[String]) -> io::Result<()> {
     if specs.is_empty() {
         return Ok(());
     }
@@ -150,7 +150,7 @@ pub fn create_devices(specs: &[String]) -> io::Result<()> {
 
 /// The mounts that a machine's pid 1 takes along when it leaves the host's root.
 #[derive(Debug)]
-pub struct Root {
+pub(crate) struct Root {
     /// The machine's root directory.
     tree: OwnedFd,
     /// Devices of the host, each with its path in the machine.
@@ -163,7 +163,7 @@ pub struct Root {
 impl Root {
     /// Adds the main process's terminal as the machine's `/dev/console`. If the terminal has no path on this host, the
     /// process still gets it, but not under that name.
-    pub fn add_console(&mut self, terminal: &OwnedFd) -> io::Result<()> {
+    pub(crate) fn add_console(&mut self, terminal: &OwnedFd) -> io::Result<()> {
         let Ok(name) = nix::unistd::ttyname(terminal) else { return Ok(()) };
         let name = CString::new(name.into_os_string().into_vec())?;
         self.devices.push((CONSOLE.to_owned(), io_context(CONSOLE, sys::clone_mount(&name, false))?));
@@ -175,7 +175,7 @@ impl Root {
 ///
 /// Mounts from the supervisor's namespace are locked, so only a clone can become the root. Must run before the process
 /// changes its user, because only the host's root may traverse the path.
-pub fn open_root(options: &MachineOptions) -> io::Result<Root> {
+pub(crate) fn open_root(options: &MachineOptions) -> io::Result<Root> {
     let devices = options.devices.iter().filter_map(|spec| Device::parse(spec)).enumerate();
     let devices = devices.map(|(number, device)| -> io::Result<(String, OwnedFd)> {
         let node = CString::new(format!("{DEVICES}/{number}"))?;
@@ -192,7 +192,12 @@ pub fn open_root(options: &MachineOptions) -> io::Result<Root> {
 
 /// Makes `root` the root directory, with /proc, /sys and /dev of the calling process's namespaces, and adds the machine's
 /// files and mounts. The process must be the machine's root user, and in the directory where [`open_root`] left it.
-pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_conf: Option<String>) -> io::Result<()> {
+pub(crate) fn enter(
+    root: Root,
+    launch: &LaunchRecord,
+    secrets: &SecretFiles,
+    resolv_conf: Option<String>,
+) -> io::Result<()> {
     let options = &launch.spec.options;
     let parts = SystemMounts::create(options.shm_bytes, options.guarded)?;
     io_context("mount the root", sys::attach(&root.tree, c"."))?;
@@ -229,7 +234,7 @@ pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_co
 }
 
 /// The user namespace of a process.
-pub fn user_namespace(pid: nix::unistd::Pid) -> io::Result<OwnedFd> {
+pub(crate) fn user_namespace(pid: nix::unistd::Pid) -> io::Result<OwnedFd> {
     let file = io_context("user namespace", fs::File::open(format!("/proc/{pid}/ns/user")))?;
     file.as_fd().try_clone_to_owned()
 }

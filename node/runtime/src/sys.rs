@@ -20,13 +20,13 @@ fn owned(result: libc::c_long) -> io::Result<OwnedFd> {
 }
 
 /// Registers a descriptor with tokio's reactor.
-pub fn async_fd(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub(crate) fn async_fd(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: the returned value owns the descriptor, and neither replaces nor closes it before being dropped.
     Ok(unsafe { AsyncFd::register(fd) }?)
 }
 
 /// Forks with `clone3` into new namespaces and, optionally, a cgroup. Returns `None` in the child.
-pub fn fork_into(namespaces: c_int, group: Option<BorrowedFd<'_>>) -> io::Result<Option<Pid>> {
+pub(crate) fn fork_into(namespaces: c_int, group: Option<BorrowedFd<'_>>) -> io::Result<Option<Pid>> {
     const CLONE_INTO_CGROUP: u64 = 1 << 33;
     // SAFETY: all-zero is a valid clone_args.
     let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
@@ -44,7 +44,7 @@ pub fn fork_into(namespaces: c_int, group: Option<BorrowedFd<'_>>) -> io::Result
 }
 
 /// Like [`fork_into`], but the new process is a sibling of the caller and stays in its cgroup.
-pub fn fork_sibling(namespaces: c_int) -> io::Result<Option<Pid>> {
+pub(crate) fn fork_sibling(namespaces: c_int) -> io::Result<Option<Pid>> {
     // SAFETY: all-zero is a valid clone_args.
     let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
     // The exit signal is inherited from the caller (clone(2), CLONE_PARENT).
@@ -56,7 +56,7 @@ pub fn fork_sibling(namespaces: c_int) -> io::Result<Option<Pid>> {
 }
 
 /// A plain fork.
-pub fn fork() -> io::Result<Option<Pid>> {
+pub(crate) fn fork() -> io::Result<Option<Pid>> {
     // SAFETY: only processes with a single thread call this (supervisor, its children, the exec helper).
     match unsafe { nix::unistd::fork() }? {
         nix::unistd::ForkResult::Child => Ok(None),
@@ -65,14 +65,14 @@ pub fn fork() -> io::Result<Option<Pid>> {
 }
 
 /// Exits immediately, without running the parent's exit handlers.
-pub fn exit_now(code: i32) -> ! {
+pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
 /// Whether the wall clock is synchronized. Like `timedatectl(1)`, checks that the kernel's error estimate is below 16
 /// s.
-pub fn clock_is_synced() -> io::Result<bool> {
+pub(crate) fn clock_is_synced() -> io::Result<bool> {
     // SAFETY: all-zero is a valid timex, and makes the call read-only.
     let mut clock: libc::timex = unsafe { std::mem::zeroed() };
     // SAFETY: `clock` outlives the call.
@@ -84,7 +84,7 @@ pub fn clock_is_synced() -> io::Result<bool> {
 const OPEN_TREE_CLONE: c_uint = 1;
 
 /// A detached copy of the mount at `path`, or of the part of it below `path`.
-pub fn clone_mount(path: &CStr, recursive: bool) -> io::Result<OwnedFd> {
+pub(crate) fn clone_mount(path: &CStr, recursive: bool) -> io::Result<OwnedFd> {
     let recursive = if recursive { libc::AT_RECURSIVE as c_uint } else { 0 };
     let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC as c_uint | recursive;
     // SAFETY: `path` is a C string that outlives the call.
@@ -92,14 +92,14 @@ pub fn clone_mount(path: &CStr, recursive: bool) -> io::Result<OwnedFd> {
 }
 
 /// A detached bind mount of an open directory.
-pub fn clone_directory(directory: &OwnedFd) -> io::Result<OwnedFd> {
+pub(crate) fn clone_directory(directory: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = OPEN_TREE_CLONE | (libc::O_CLOEXEC | libc::AT_EMPTY_PATH) as c_uint;
     // SAFETY: the descriptor is open, and the path is a static C string.
     owned(unsafe { libc::syscall(libc::SYS_open_tree, directory.as_raw_fd(), c"".as_ptr(), flags) })
 }
 
 /// Attaches a detached mount at `path`.
-pub fn attach(mount: &OwnedFd, path: &CStr) -> io::Result<()> {
+pub(crate) fn attach(mount: &OwnedFd, path: &CStr) -> io::Result<()> {
     const MOVE_MOUNT_F_EMPTY_PATH: c_uint = 4;
     // SAFETY: both strings are C strings that outlive the call, the descriptor is open.
     check(unsafe {
@@ -116,16 +116,16 @@ pub fn attach(mount: &OwnedFd, path: &CStr) -> io::Result<()> {
 }
 
 /// Mount attributes.
-pub mod attr {
-    pub const RDONLY: u64 = 1;
+pub(crate) mod attr {
+    pub(crate) const RDONLY: u64 = 1;
     /// Set-user-id has no effect.
-    pub const NOSUID: u64 = 2;
+    pub(crate) const NOSUID: u64 = 2;
     /// Device nodes cannot be opened.
-    pub const NODEV: u64 = 4;
+    pub(crate) const NODEV: u64 = 4;
     /// Nothing can be executed.
-    pub const NOEXEC: u64 = 8;
+    pub(crate) const NOEXEC: u64 = 8;
     /// Owners are mapped by a user namespace.
-    pub const IDMAP: u64 = 0x0010_0000;
+    pub(crate) const IDMAP: u64 = 0x0010_0000;
 }
 
 #[repr(C)]
@@ -137,7 +137,7 @@ struct MountAttr {
 }
 
 /// Sets attributes of a detached mount; with [`attr::IDMAP`], `users` is the user namespace.
-pub fn set_mount_attr(mount: &OwnedFd, set: u64, users: Option<&OwnedFd>) -> io::Result<()> {
+pub(crate) fn set_mount_attr(mount: &OwnedFd, set: u64, users: Option<&OwnedFd>) -> io::Result<()> {
     let fd = users.map_or(0, |fd| fd.as_raw_fd() as u64);
     let mut args = MountAttr { attr_set: set, attr_clr: 0, propagation: 0, userns_fd: fd };
     // SAFETY: `args` has the kernel's layout and outlives the call, the descriptors are open.
@@ -155,7 +155,7 @@ pub fn set_mount_attr(mount: &OwnedFd, set: u64, users: Option<&OwnedFd>) -> io:
 }
 
 /// Creates a detached mount of a new file system. Errors name the rejected option or step.
-pub fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io::Result<OwnedFd> {
+pub(crate) fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io::Result<OwnedFd> {
     const FSOPEN_CLOEXEC: c_uint = 1;
     const FSMOUNT_CLOEXEC: c_uint = 1;
     const FSCONFIG_SET_FLAG: c_uint = 0;
@@ -186,7 +186,7 @@ pub fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io
 
 /// Closes all descriptors except `keep` (which are renumbered) and stderr, and points stdin and stdout at /dev/null.
 /// Only for a forked child that never returns to its parent's code.
-pub fn keep_only<const N: usize>(keep: [&OwnedFd; N]) -> io::Result<[OwnedFd; N]> {
+pub(crate) fn keep_only<const N: usize>(keep: [&OwnedFd; N]) -> io::Result<[OwnedFd; N]> {
     use nix::fcntl::{FcntlArg, OFlag, fcntl};
     /// Above anything that a supervisor has open.
     const TEMP_FD_BASE: RawFd = 200;
@@ -211,44 +211,44 @@ pub fn keep_only<const N: usize>(keep: [&OwnedFd; N]) -> io::Result<[OwnedFd; N]
 }
 
 /// Closes all descriptors except stdio.
-pub fn close_others() -> io::Result<()> {
+pub(crate) fn close_others() -> io::Result<()> {
     // SAFETY: only called in a forked child that never returns to the code that owns these descriptors.
     check(unsafe { libc::syscall(libc::SYS_close_range, 3 as c_uint, c_uint::MAX, 0) }).map(drop)
 }
 
 /// Marks all descriptors except stdio close-on-exec, including those that the daemon inherited from its parent.
-pub fn close_at_exec() -> io::Result<()> {
+pub(crate) fn close_at_exec() -> io::Result<()> {
     // SAFETY: no pointers, and nothing is closed yet.
     let marked = unsafe { libc::syscall(libc::SYS_close_range, 3 as c_uint, c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
     check(marked).map(drop)
 }
 
 /// Opens a pidfd, which is immune to PID reuse.
-pub fn pidfd(pid: Pid) -> io::Result<OwnedFd> {
+pub(crate) fn pidfd(pid: Pid) -> io::Result<OwnedFd> {
     // SAFETY: no pointers.
     owned(unsafe { libc::syscall(libc::SYS_pidfd_open, pid.as_raw(), 0) })
 }
 
 /// Takes ownership of descriptor 0, the daemon's initial connection.
-pub fn first_connection() -> OwnedFd {
+pub(crate) fn first_connection() -> OwnedFd {
     // SAFETY: called once, at the start of the supervisor, which never uses standard input otherwise.
     unsafe { OwnedFd::from_raw_fd(0) }
 }
 
 /// A timer on `CLOCK_BOOTTIME`, which counts the time that the host was suspended.
 #[derive(Debug)]
-pub struct BootTimer(OwnedFd);
+pub(crate) struct BootTimer(OwnedFd);
 
 impl BootTimer {
     /// A timer that is not armed.
-    pub fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         // SAFETY: no pointers.
         let fd = unsafe { libc::timerfd_create(libc::CLOCK_BOOTTIME, libc::TFD_CLOEXEC | libc::TFD_NONBLOCK) };
         Ok(BootTimer(owned(fd.into())?))
     }
 
     /// Becomes readable at `at`; none disarms.
-    pub fn arm(&self, at: Option<Duration>) -> io::Result<()> {
+    pub(crate) fn arm(&self, at: Option<Duration>) -> io::Result<()> {
         // Zero disarms, so a time at the origin becomes one nanosecond.
         let at = at.map_or(Duration::ZERO, |at| at.max(Duration::from_nanos(1)));
         let value = libc::timespec {
@@ -263,13 +263,13 @@ impl BootTimer {
         check(result.into()).map(drop)
     }
 
-    pub fn fd(&self) -> BorrowedFd<'_> {
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         use std::os::fd::AsFd;
         self.0.as_fd()
     }
 
     /// Consumes the expiration, so that the descriptor is no longer readable.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         let mut count = [0u8; 8];
         let _ = nix::unistd::read(&self.0, &mut count);
     }
@@ -277,7 +277,7 @@ impl BootTimer {
 
 /// Reduces the capability bounding set to the bit mask `keep`, so that no executed binary gains others, whatever its
 /// user.
-pub fn bound_capabilities(keep: u64) -> io::Result<()> {
+pub(crate) fn bound_capabilities(keep: u64) -> io::Result<()> {
     for capability in 0..64 {
         if keep & (1 << capability) == 0 {
             // SAFETY: no pointers.
@@ -294,7 +294,7 @@ pub fn bound_capabilities(keep: u64) -> io::Result<()> {
 }
 
 /// Reduces the capabilities of this process to `keep`. It must have all of those.
-pub fn set_capabilities(keep: u64) -> io::Result<()> {
+pub(crate) fn set_capabilities(keep: u64) -> io::Result<()> {
     #[repr(C)]
     struct Header {
         version: u32,
@@ -318,7 +318,7 @@ pub fn set_capabilities(keep: u64) -> io::Result<()> {
 
 /// Installs a seccomp filter, which is inherited across exec. Requires CAP_SYS_ADMIN in the user namespace, or
 /// `no_new_privs`.
-pub fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
+pub(crate) fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
     let len = u16::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
     // SAFETY: both instruction types have the kernel's layout, and the kernel only reads them during the call.
@@ -327,13 +327,13 @@ pub fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
 }
 
 /// Sends a signal by its number: real-time signals have no names.
-pub fn signal(pid: Pid, number: c_int) -> io::Result<()> {
+pub(crate) fn signal(pid: Pid, number: c_int) -> io::Result<()> {
     // SAFETY: no pointers.
     check(unsafe { libc::kill(pid.as_raw(), number) }.into()).map(drop)
 }
 
 /// Sets the process title by overwriting the argument strings at `start..end`.
-pub fn set_process_title(text: &[u8], (start, end): (usize, usize)) {
+pub(crate) fn set_process_title(text: &[u8], (start, end): (usize, usize)) {
     let length = end.saturating_sub(start);
     let argv = std::ptr::with_exposed_provenance_mut::<u8>(start);
     if argv.is_null() || length == 0 {
@@ -347,7 +347,7 @@ pub fn set_process_title(text: &[u8], (start, end): (usize, usize)) {
 }
 
 /// Sets the loopback interface of the current network namespace up.
-pub fn loopback_up() -> io::Result<()> {
+pub(crate) fn loopback_up() -> io::Result<()> {
     let socket = nix::sys::socket::socket(
         nix::sys::socket::AddressFamily::Inet,
         nix::sys::socket::SockType::Datagram,
@@ -365,7 +365,7 @@ pub fn loopback_up() -> io::Result<()> {
 }
 
 /// Exit code of a `waitpid` status as shells count it: the code, or 128 + signal.
-pub fn exit_code(status: nix::sys::wait::WaitStatus) -> Option<i32> {
+pub(crate) fn exit_code(status: nix::sys::wait::WaitStatus) -> Option<i32> {
     use nix::sys::wait::WaitStatus;
     match status {
         WaitStatus::Exited(_, code) => Some(code),

@@ -23,7 +23,7 @@ const TABLES: [(&str, u64); 5] = [
 ];
 
 /// Raises the limits of the host if they are too low for many machines.
-pub fn raise_host_limits() {
+pub(crate) fn raise_host_limits() {
     for (host, wanted) in INOTIFY_LIMITS.map(|(host, wanted, ..)| (host, wanted)).into_iter().chain(TABLES) {
         let current = fs::read_to_string(host).ok().and_then(|text| text.trim().parse::<u64>().ok());
         if current.is_some_and(|current| current < wanted)
@@ -35,7 +35,7 @@ pub fn raise_host_limits() {
 }
 
 /// Sets the per-machine limits. Must run as root of the machine's user namespace.
-pub fn set_machine_limits() {
+pub(crate) fn set_machine_limits() {
     for (.., machine, max) in INOTIFY_LIMITS {
         // The file is absent from a kernel without inotify, which needs no limit.
         let _ = fs::write(machine, max.to_string());

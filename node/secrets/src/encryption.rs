@@ -203,7 +203,7 @@ fn seal_local(cluster: &Cluster, request: &SealRequestV1) -> Option<SealedV1> {
 }
 
 /// Encrypts a value for the ledger. Fails if no node with the key responds.
-pub async fn seal(cluster: &Cluster, request: &SealRequestV1) -> Result<SealedV1, Refusal> {
+pub(crate) async fn seal(cluster: &Cluster, request: &SealRequestV1) -> Result<SealedV1, Refusal> {
     match seal_local(cluster, request) {
         Some(sealed) => Ok(sealed),
         None => cluster.call_voters(SEAL, wire::encode(request)).await,
@@ -225,7 +225,7 @@ pub fn check_key(cluster: &Cluster) -> Result<(), Refusal> {
 }
 
 /// The values that are encrypted with an earlier key than the newest, by tenant.
-pub fn outdated(state: &State) -> Vec<(Name, SecretRef)> {
+pub(crate) fn outdated(state: &State) -> Vec<(Name, SecretRef)> {
     let newest = state.secret_key();
     let versions = state.secrets.values().flat_map(|secret| {
         let old = secret.versions.iter().filter(|version| version.key != newest);
@@ -238,7 +238,7 @@ pub fn outdated(state: &State) -> Vec<(Name, SecretRef)> {
 }
 
 /// Re-encrypts a value with the newest key. `None` if it was deleted or can no longer be decrypted.
-pub fn reseal(cluster: &Cluster, tenant: &Name, used: &SecretRef) -> Option<Resealed> {
+pub(crate) fn reseal(cluster: &Cluster, tenant: &Name, used: &SecretRef) -> Option<Resealed> {
     let (keys, encrypted) = cluster.ledger().read(|state| {
         let keys = keys_of(state, state.secret_key());
         (keys, EncryptedSecret::lookup(state, tenant, used))

@@ -18,7 +18,7 @@ fn mac(key: &[u8; 32], service: &ServiceRecord) -> blake3::Hash {
 }
 
 /// A service's token. `None` without a CA key.
-pub fn token(state: &State, service: &ServiceRecord) -> Option<String> {
+pub(crate) fn token(state: &State, service: &ServiceRecord) -> Option<String> {
     let keys = keys::derive_keys(state, PURPOSE, &[]);
     Some(format!("{}.{}.{}", service.tenant, service.name, mac(keys.first()?, service)))
 }

@@ -38,7 +38,7 @@ type Key = (Name, Name);
 type Run = (MachineId, u64, Option<u64>);
 
 /// Reconciles services while this node is a voter or standby. Returns when the node stops.
-pub async fn run(controller: Arc<ServiceController>) {
+pub(crate) async fn run(controller: Arc<ServiceController>) {
     let cluster = &controller.cluster;
     let mut changes = cluster.ledger().changed();
     let (mut history, mut next) = (History::default(), Instant::now() + SWEEP_INTERVAL);
@@ -149,7 +149,7 @@ async fn reconcile(controller: &ServiceController, history: &mut History) -> boo
 }
 
 /// The machines that an update must not stop now, according to the ledger, membership and gossip.
-pub fn blocked_replacements(cluster: &Cluster, service: &ServiceRecord) -> BTreeMap<MachineId, Refusal> {
+pub(crate) fn blocked_replacements(cluster: &Cluster, service: &ServiceRecord) -> BTreeMap<MachineId, Refusal> {
     if service.members.values().all(|member| member.template == service.template) {
         return BTreeMap::new();
     }

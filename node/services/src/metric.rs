@@ -9,7 +9,7 @@ use super::scaling::LoadSample;
 
 /// A service's metric, added up over its machines.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct MetricTotal {
+pub(crate) struct MetricTotal {
     /// Sum over the machines that report it, in thousandths.
     pub sum: u64,
     /// Number of machines that report it.
@@ -21,7 +21,7 @@ pub struct MetricTotal {
 impl MetricTotal {
     /// Sums the values that owners report. Draining machines are skipped because they finish their own work, and
     /// unplaced machines because they have no work.
-    pub fn of<'a>(
+    pub(crate) fn of<'a>(
         service: &ServiceRecord,
         machines: impl Iterator<Item = &'a MachineRecord>,
         statuses: &BTreeMap<MachineId, MachineStatus>,
@@ -46,7 +46,7 @@ impl MetricTotal {
     }
 
     /// The metric as an input for the autoscaler.
-    pub fn load_sample(&self, metric: &Metric) -> LoadSample {
+    pub(crate) fn load_sample(&self, metric: &Metric) -> LoadSample {
         LoadSample { total: self.sum, target: metric.target_millis, is_partial: !self.unknown.is_empty() }
     }
 }

@@ -11,7 +11,7 @@ const TOLERANCE_PERCENT: u128 = 10;
 
 /// One kind of load of a service, such as requests, in any unit.
 #[derive(Debug, Clone, Copy)]
-pub struct LoadSample {
+pub(crate) struct LoadSample {
     /// Load of all machines together.
     pub total: u64,
     /// Target for each machine, on average.
@@ -36,7 +36,7 @@ impl LoadSample {
 
 /// Tracks recently needed machine counts. Only counts larger than all later ones are stored.
 #[derive(Debug, Clone, Default)]
-pub struct Autoscaler {
+pub(crate) struct Autoscaler {
     since: Option<Duration>,
     needed: VecDeque<(Duration, u32)>,
 }
@@ -44,7 +44,7 @@ pub struct Autoscaler {
 impl Autoscaler {
     /// Records the current load and returns the new machine count if it should change. The sample that needs the most
     /// machines decides.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         scaling: &Scaling,
         now: Duration,

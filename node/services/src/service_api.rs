@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::handle::ServiceController;
 
 /// An API connection from a machine, forwarded to another node. The header is the tenant that owns the network.
-pub const GUEST: Kind = 367;
+pub(crate) const GUEST: Kind = 367;
 /// Timeout for opening the forwarded stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -72,7 +72,7 @@ async fn handle_connection(controller: Arc<ServiceController>, guest: GuestConne
 }
 
 /// Serves API connections from local machines. Returns when the node stops.
-pub async fn run(controller: Arc<ServiceController>) {
+pub(crate) async fn run(controller: Arc<ServiceController>) {
     let Some(mut incoming) = controller.network.take_guest_connections() else { return };
     let mut tasks = JoinSet::new();
     loop {
@@ -89,7 +89,7 @@ pub async fn run(controller: Arc<ServiceController>) {
 }
 
 /// Serves [`GUEST`].
-pub async fn serve_forwarded(starting: Starting<ServiceController>, request: StreamRequest) {
+pub(crate) async fn serve_forwarded(starting: Starting<ServiceController>, request: StreamRequest) {
     let checked = started(&starting).and_then(|controller| check_key(&controller.cluster).map(|()| controller));
     let tenant = request.header.to_vec();
     if let Some((stream, controller)) = accept(request, checked).await {

@@ -120,7 +120,7 @@ impl AuditBackend for Telemetry {
 }
 
 /// Adds new entries to the files until the node stops.
-pub async fn run_archiver(telemetry: Arc<Telemetry>) {
+pub(crate) async fn run_archiver(telemetry: Arc<Telemetry>) {
     let (Some(directory), mut archived) = (audit_directory(&telemetry.cluster), 0) else { return };
     while pause(&telemetry.cluster, POLL_INTERVAL).await {
         let count = telemetry.cluster.ledger().read(|state| state.settings.audit_count);

@@ -23,7 +23,7 @@ use crate::state::denials::DenialLog;
 /// The log's file in the data directory, with one JSON entry per line.
 pub const FILE: &str = "denied.jsonl";
 /// Requests a node's denied requests.
-pub const DENIALS: Kind = 399;
+pub(crate) const DENIALS: Kind = 399;
 /// The feature level from which all nodes serve [`DENIALS`].
 const DENIALS_LEVEL: u32 = 5;
 /// Bounds both the disk writes that a flood causes and the entries that a crash loses.
@@ -75,7 +75,7 @@ pub(super) fn load(disk: &dyn Disk) -> Mutex<DenialLog> {
 }
 
 /// Saves the log periodically and when the node stops.
-pub async fn persist(telemetry: Arc<Telemetry>) {
+pub(crate) async fn persist(telemetry: Arc<Telemetry>) {
     let (mut is_running, mut has_failed) = (true, false);
     while is_running {
         is_running = pause(&telemetry.cluster, SAVE_INTERVAL).await;
@@ -91,7 +91,7 @@ pub async fn persist(telemetry: Arc<Telemetry>) {
 }
 
 /// Serves [`DENIALS`].
-pub fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
     let starting = starting.clone();
     router.on(DENIALS, move |peer, body| serve(starting.clone(), peer, body));
 }

@@ -23,7 +23,7 @@ use crate::handle::Telemetry;
 use crate::state::history::{Reading, STEP_MS, Span, Subject, UsageValues, add};
 
 /// Requests a node's part of a usage history.
-pub const HISTORY: Kind = 377;
+pub(crate) const HISTORY: Kind = 377;
 /// How long a client waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -53,7 +53,7 @@ fn groups(state: &State, machine: MachineId) -> Vec<Subject> {
 
 /// Takes samples at wall-clock step boundaries, so that all nodes sample at about the same time. Also publishes the
 /// meters to `latest`. Never returns.
-pub async fn sample(telemetry: Arc<Telemetry>, latest: watch::Sender<BTreeMap<MachineId, Meters>>) {
+pub(crate) async fn sample(telemetry: Arc<Telemetry>, latest: watch::Sender<BTreeMap<MachineId, Meters>>) {
     let Telemetry { cluster, runtime, history, ingress, .. } = &*telemetry;
     loop {
         tokio::time::sleep(Duration::from_millis(STEP_MS - cluster.now_ms() % STEP_MS)).await;
@@ -69,7 +69,7 @@ pub async fn sample(telemetry: Arc<Telemetry>, latest: watch::Sender<BTreeMap<Ma
 }
 
 /// Serves [`HISTORY`].
-pub fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
     let here = starting.clone();
     router.on(HISTORY, move |peer, body| serve(here.clone(), peer, body));
 }

@@ -1,95 +1,20 @@
-//! Admin API for members and API tokens, and token authentication.
-//!
-//! Each node checks tokens against its in-memory ledger replica, so a revocation takes effect wherever its entry has
-//! been applied. A node without recent leader contact accepts no tokens. A node outside Raft has only a cached copy,
-//! which it refreshes when a token is presented.
+//! Admin API for members and API tokens.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::TokenId;
-use fabric::model::{AccessRole, Name, Role};
+use fabric::model::{AccessRole, Name};
 use fabric::seams::random_bytes;
 use fabric::token::api::ApiToken;
-use fabric::token::{JoinToken, TokenError};
 use raft_store::command::{AccessCommand, ApiTokenSpec, Command, Outcome};
 use raft_store::state::{ApiTokenRecord, MemberRecord, State};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{self, TenantMember};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{self, TenantMember};
+use smartnode_cluster::token_already_issued;
 
-use super::cluster::token_already_issued;
-use super::{CACHE_AGE_MAX, NodeBackend, REFRESH_TIMEOUT};
-
-/// A node whose replica may be staler than this accepts no API tokens, since they may have been revoked.
-const REPLICA_AGE_MAX: Duration = Duration::from_secs(300);
-/// Maximum age of the cached ledger when a node outside Raft rechecks an open session. Otherwise every check would
-/// fetch the ledger.
-const RECHECK_CACHE_AGE: Duration = Duration::from_secs(10);
-
-const NEW_TOKEN_HINT: &str = "ask its creator for another one";
-
-fn unauthenticated(message: impl Into<String>, hint: &str) -> Failure {
-    Failure::new("unauthenticated", message).hint(hint)
-}
-
-/// The error for text that is not an API token. Recognizes join tokens.
-fn not_a_token(text: &str) -> Failure {
-    match text.parse::<JoinToken>() {
-        Err(TokenError::Prefix | TokenError::Api) => unauthenticated(
-            "this token opens nothing here",
-            "use an API token, the one in <data-dir>/admin.token, or the unix socket as root",
-        ),
-        _ => unauthenticated(
-            "this is a join token: it admits hosts to the cluster, and opens no API",
-            "make an API token: smartnode token create --api",
-        ),
-    }
-}
-
-/// Authenticates a token against `state`. `from` is the client's address.
-fn caller_of(state: &State, token: &ApiToken, from: Option<IpAddr>, now_ms: u64) -> Result<Caller> {
-    let record = state.api_tokens.get(&token.id).filter(|record| token.has_secret(record.secret_hash));
-    let found = record.and_then(|record| Some((record, state.role_of(record)?)));
-    let (record, role) =
-        found.ok_or_else(|| unauthenticated("this token was revoked, or never existed", NEW_TOKEN_HINT))?;
-    if record.expires_ms <= now_ms {
-        return Err(unauthenticated(format!("the time of token {} is over", record.id), NEW_TOKEN_HINT));
-    }
-    let is_allowed = |from: IpAddr| record.from.iter().any(|subnet| subnet.contains(from.to_canonical()));
-    if !record.from.is_empty() && !from.is_some_and(is_allowed) {
-        let source = from.map_or_else(|| "this socket".to_owned(), |from| from.to_canonical().to_string());
-        let message = format!("token {} is not accepted from {source}", record.id);
-        return Err(unauthenticated(message, "use it where it was made for"));
-    }
-    let rights = record.tenant.clone().map_or(Rights::Operator, Rights::Tenant);
-    let subject = subject_of(record);
-    Ok(Caller {
-        role,
-        services: record.services.clone(),
-        token: Some(record.id),
-        from: from.map(|from| from.to_canonical()),
-        ..Caller::new(subject, rights)
-    })
-}
-
-/// Whether the caller's token still grants the same role.
-fn is_still_valid(state: &State, caller: &Caller, now_ms: u64) -> bool {
-    let Some(id) = caller.token else { return true };
-    let record = state.api_tokens.get(&id).filter(|record| record.expires_ms > now_ms);
-    record.and_then(|record| state.role_of(record)) == Some(caller.role)
-}
-
-/// The token holder's name in the audit log.
-fn subject_of(record: &ApiTokenRecord) -> String {
-    let name = record.name.as_ref().map_or_else(String::new, |name| format!(" ({name})"));
-    match (&record.tenant, &record.member) {
-        (Some(tenant), Some(member)) => format!("member {tenant}/{member}"),
-        (Some(tenant), None) => format!("token {tenant}/{}{name}", record.id),
-        (None, _) => format!("token {}{name}", record.id),
-    }
-}
+use crate::handle::Tenancy;
 
 fn member_view(member: &MemberRecord) -> TenantMember {
     TenantMember {
@@ -117,7 +42,7 @@ fn token_view(record: &ApiTokenRecord, role: AccessRole) -> types::ApiToken {
 }
 
 /// The record that the ledger would create for a token.
-fn record_of(spec: ApiTokenSpec, now_ms: u64) -> ApiTokenRecord {
+pub(crate) fn record_of(spec: ApiTokenSpec, now_ms: u64) -> ApiTokenRecord {
     ApiTokenRecord {
         id: spec.id,
         secret_hash: spec.secret_hash,
@@ -143,86 +68,30 @@ fn may_see(state: &State, caller: &Caller, token: &ApiTokenRecord) -> bool {
     }
 }
 
-/// The names that must be redacted from responses to a tenant.
-pub(super) fn hidden_from(state: &State, tenant: &Name) -> HiddenNames {
-    let mut nodes = Vec::new();
-    for node in state.nodes.values() {
-        let host = node.address.rsplit_once(':').map_or("", |(host, _)| host);
-        nodes.extend([node.name.to_string(), node.id.to_string(), node.id.short()]);
-        nodes.extend([node.address.clone(), host.to_owned()]);
-    }
-    // Earlier events and moves name nodes that are gone.
-    nodes.extend(state.former_nodes.values().map(|node| node.name.to_string()));
-    nodes.retain(|name| !name.is_empty());
-    let own = state.tenants.get(tenant);
-    let ancestors = std::iter::successors(own, |child| state.tenants.get(child.parent.as_ref()?)).skip(1);
-    let ancestors = ancestors.take(raft_store::limits::TENANT_DEPTH_MAX).map(|tenant| tenant.name.clone()).collect();
-    HiddenNames { nodes, ancestors }
-}
-
-impl NodeBackend {
-    /// Whether this node may have missed token revocations. A node outside Raft first refreshes its cached ledger if
-    /// that is older than `age`.
-    async fn may_miss_revocations(&self, age: Duration) -> bool {
-        let ledger = &self.cluster.ledger;
-        let _ = tokio::time::timeout(REFRESH_TIMEOUT, ledger.refresh(age)).await;
-        !self.can_verify_tokens() && ledger.linearizable().await.is_err()
-    }
-
-    /// Whether this node has a complete replica that is recent enough to check tokens against.
-    pub(super) fn can_verify_tokens(&self) -> bool {
-        self.cluster.ledger.read(State::initialized) && Duration::from_millis(self.staleness_ms()) <= REPLICA_AGE_MAX
-    }
-
-    pub(super) async fn authenticate_api_token(&self, text: &str, from: Option<IpAddr>) -> Result<Caller> {
-        let token: ApiToken = text.parse().map_err(|_| not_a_token(text))?;
-        if !token.matches_cluster(self.cluster.id) {
-            return Err(unauthenticated("this token is another cluster's", "look at which address you ask"));
-        }
-        if self.cluster.role == Role::Worker {
-            return Err(unauthenticated("this node is a worker, which does not know tokens", "ask a voter"));
-        }
-        if self.may_miss_revocations(CACHE_AGE_MAX).await {
-            let message = "this node is cut off from the others, and cannot know whether your token still holds";
-            return Err(Failure::new("no-leader", message).hint("ask another node"));
-        }
-        let now_ms = self.cluster.ledger.now_ms();
-        self.cluster.ledger.read(|state| caller_of(state, &token, from, now_ms))
-    }
-
-    /// Whether the caller's token still grants the same role, according to this node's replica.
-    pub(super) async fn revalidate_caller(&self, caller: &Caller) -> bool {
-        if caller.token.is_none() {
-            return true;
-        }
-        let is_stale = self.may_miss_revocations(RECHECK_CACHE_AGE).await;
-        let now_ms = self.cluster.ledger.now_ms();
-        !is_stale && self.cluster.ledger.read(|state| is_still_valid(state, caller, now_ms))
-    }
-
+impl Tenancy {
     /// This node's advertised address, formatted for a URL.
-    fn host(&self) -> String {
-        match self.cluster.advertise.current().ip() {
+    fn url_host(&self) -> String {
+        match self.cluster.advertise().current().ip() {
             IpAddr::V4(address) => address.to_string(),
             IpAddr::V6(address) => format!("[{address}]"),
         }
     }
 
     async fn write_access(&self, write: &Write, command: AccessCommand) -> Result<Outcome> {
-        self.write(write, Command::Access(Box::new(command))).await
+        self.requests.write(write, Command::Access(Box::new(command))).await
     }
 }
 
 #[async_trait]
-impl AccessBackend for NodeBackend {
+impl AccessBackend for Tenancy {
     async fn list_members(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<TenantMember>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
         let members: Vec<TenantMember> = self
             .cluster
-            .ledger
+            .ledger()
             .read(|state| state.members.values().filter(|member| member.tenant == *tenant).map(member_view).collect());
-        Ok(self.page(query, members.into_iter().map(|member| (member.name.clone(), member))))
+        Ok(self.requests.page(query, members.into_iter().map(|member| (member.name.clone(), member))))
     }
 
     async fn put_member(&self, write: &Write, tenant: &Name, name: &Name, role: AccessRole) -> Result<TenantMember> {
@@ -230,9 +99,9 @@ impl AccessBackend for NodeBackend {
             .write_access(write, AccessCommand::PutMember { tenant: tenant.clone(), name: name.clone(), role })
             .await?;
         let key = (tenant.clone(), name.clone());
-        let found = self.cluster.ledger.read(|state| state.members.get(&key).cloned());
-        let found = found.map(|record| member_view(&self.cluster.ledger.as_written(&outcome, record)));
-        let created_ms = self.cluster.ledger.now_ms();
+        let found = self.cluster.ledger().read(|state| state.members.get(&key).cloned());
+        let found = found.map(|record| member_view(&self.cluster.ledger().as_written(&outcome, record)));
+        let created_ms = self.cluster.ledger().now_ms();
         // After a dry run there may be no such member, or one with another role.
         let new = TenantMember { name: name.to_string(), role: role.into(), created_ms, revision: 0 };
         Ok(TenantMember { role: role.into(), ..found.unwrap_or(new) })
@@ -249,10 +118,10 @@ impl AccessBackend for NodeBackend {
         query: &Query,
         tenant: Option<&Name>,
     ) -> Result<Page<types::ApiToken>> {
-        self.prepare_read(read).await?;
-        tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
-        let now_ms = self.cluster.ledger.now_ms();
-        let live: Vec<types::ApiToken> = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
+        let now_ms = self.cluster.ledger().now_ms();
+        let live: Vec<types::ApiToken> = self.cluster.ledger().read(|state| {
             let is_listed = |token: &&ApiTokenRecord| {
                 token.expires_ms > now_ms
                     && (tenant.is_none() || token.tenant.as_ref() == tenant)
@@ -261,22 +130,22 @@ impl AccessBackend for NodeBackend {
             let tokens = state.api_tokens.values().filter(is_listed);
             tokens.filter_map(|token| Some(token_view(token, state.role_of(token)?))).collect()
         });
-        Ok(self.page(query, live.into_iter().map(|token| (token.id.clone(), token))))
+        Ok(self.requests.page(query, live.into_iter().map(|token| (token.id.clone(), token))))
     }
 
     async fn api_token(&self, read: &Read, id: TokenId) -> Result<One<types::ApiToken>> {
-        self.prepare_read(read).await?;
-        let found = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        let found = self.cluster.ledger().read(|state| {
             let record = state.api_tokens.get(&id).filter(|record| may_see(state, &read.caller, record))?;
             Some(token_view(record, state.role_of(record)?))
         });
-        found.map(|token| self.one(token)).ok_or_else(|| Failure::not_found("token", id))
+        found.map(|token| self.requests.one(token)).ok_or_else(|| Failure::not_found("token", id))
     }
 
     async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<IssuedApiToken> {
-        let entropy = &*self.context.seams.entropy;
-        let fingerprint = self.newest_ca()?.to_string();
-        let token = ApiToken::new(TokenId(random_bytes(entropy)), random_bytes(entropy), self.cluster.id);
+        let entropy = &*self.cluster.seams().entropy;
+        let fingerprint = self.requests.newest_ca()?.to_string();
+        let token = ApiToken::new(TokenId(random_bytes(entropy)), random_bytes(entropy), self.cluster.id());
         let spec = ApiTokenSpec {
             id: token.id,
             secret_hash: token.secret_hash(),
@@ -290,151 +159,22 @@ impl AccessBackend for NodeBackend {
             created_by: write.caller.subject.clone(),
         };
         let command = Command::Access(Box::new(AccessCommand::CreateToken(spec.clone())));
-        let applied = self.write_at(write, command).await?;
-        let is_recorded = self.cluster.ledger.read(|state| state.api_tokens.contains_key(&token.id));
+        let applied = self.requests.write_at(write, command).await?;
+        let is_recorded = self.cluster.ledger().read(|state| state.api_tokens.contains_key(&token.id));
         // A replayed request returns the ledger entry of the original, which created the token.
         if !is_recorded && applied.outcome != (Outcome::Done { revision: applied.index }) {
             return Err(token_already_issued().into());
         }
         // A dry run creates no record, and a real one may not have reached this node yet.
-        let expected = record_of(spec, self.cluster.ledger.now_ms());
-        let view = self.cluster.ledger.read(|state| {
+        let expected = record_of(spec, self.cluster.ledger().now_ms());
+        let view = self.cluster.ledger().read(|state| {
             let record = state.api_tokens.get(&token.id).unwrap_or(&expected);
             token_view(record, state.role_of(record).unwrap_or(AccessRole::Viewer))
         });
-        Ok(IssuedApiToken { view, token: token.to_string(), fingerprint, host: self.host() })
+        Ok(IssuedApiToken { view, token: token.to_string(), fingerprint, host: self.url_host() })
     }
 
     async fn revoke_api_token(&self, write: &Write, id: TokenId) -> Result<()> {
         self.write_access(write, AccessCommand::RevokeToken { id }).await.map(drop)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use fabric::ids::{ClusterId, NodeId};
-    use fabric::model::{NodeRecord, Quota, TenantRecord};
-    use raft_store::state::FormerNodeRecord;
-    use smartnode_api::failure::Class;
-
-    use super::*;
-
-    const DAY_MS: u64 = 86_400_000;
-
-    fn name(text: &str) -> Name {
-        text.parse().unwrap()
-    }
-
-    /// A ledger with the tenant acme and one token created on day 1.
-    fn with_token(token: &ApiToken, member: Option<&str>, from: &[&str]) -> State {
-        let spec = ApiTokenSpec {
-            id: token.id,
-            secret_hash: token.secret_hash(),
-            tenant: Some(name("acme")),
-            member: member.map(name),
-            role: member.is_none().then_some(AccessRole::Deployer),
-            name: None,
-            services: vec![],
-            from: from.iter().map(|subnet| subnet.parse().unwrap()).collect(),
-            ttl_ms: DAY_MS,
-            created_by: "root@n1".into(),
-        };
-        let mut state = State::default();
-        let record = record_of(spec, DAY_MS);
-        if let Some(member) = member {
-            let key = (name("acme"), name(member));
-            let (tenant, name) = key.clone();
-            let record = MemberRecord { tenant, name, role: AccessRole::Admin, created_ms: 1, revision: 1 };
-            state.members.insert(key, record);
-        }
-        state.api_tokens.insert(record.id, record);
-        state
-    }
-
-    fn token() -> ApiToken {
-        ApiToken::new(TokenId([1; 8]), [2; 20], ClusterId([3; 16]))
-    }
-
-    #[test]
-    fn token_grants_its_role_until_it_expires() {
-        let state = with_token(&token(), None, &[]);
-        let caller = caller_of(&state, &token(), None, DAY_MS + 1).unwrap();
-        assert_eq!((caller.role, caller.rights), (AccessRole::Deployer, Rights::Tenant(name("acme"))));
-        assert_eq!(caller.subject, "token acme/0101010101010101");
-        let message = |state: &State, token: &ApiToken, now_ms| {
-            let failure = caller_of(state, token, None, now_ms).unwrap_err();
-            assert_eq!(failure.class, Class::Unauthenticated);
-            failure.refusal.message
-        };
-        assert!(message(&state, &token(), 2 * DAY_MS).contains("is over"));
-        let forged = ApiToken { secret: [9; 20], ..token() };
-        assert!(message(&state, &forged, DAY_MS).contains("revoked, or never existed"));
-        assert!(message(&State::default(), &token(), DAY_MS).contains("revoked, or never existed"));
-    }
-
-    #[test]
-    fn member_token_uses_the_current_member_role() {
-        let mut state = with_token(&token(), Some("anna"), &[]);
-        let caller = caller_of(&state, &token(), None, DAY_MS).unwrap();
-        assert_eq!((caller.role, caller.subject.as_str()), (AccessRole::Admin, "member acme/anna"));
-        state.members.clear();
-        assert!(caller_of(&state, &token(), None, DAY_MS).is_err());
-    }
-
-    #[test]
-    fn session_ends_on_token_expiry_or_role_change() {
-        let mut state = with_token(&token(), Some("anna"), &[]);
-        let caller = caller_of(&state, &token(), None, DAY_MS).unwrap();
-        assert!(is_still_valid(&state, &caller, 2 * DAY_MS - 1) && !is_still_valid(&state, &caller, 2 * DAY_MS));
-        let (key, _) = state.members.get_min().cloned().unwrap();
-        state.members[&key].role = AccessRole::Viewer;
-        assert!(!is_still_valid(&state, &caller, DAY_MS));
-        assert!(is_still_valid(&State::default(), &Caller::new("root@n1", Rights::Operator), DAY_MS));
-    }
-
-    #[test]
-    fn token_is_accepted_only_from_allowed_subnets() {
-        let state = with_token(&token(), None, &["203.0.113.0/24"]);
-        for (from, is_accepted) in [
-            (Some("203.0.113.9"), true),
-            (Some("::ffff:203.0.113.9"), true),
-            (Some("198.51.100.1"), false),
-            (Some("::1"), false),
-            (None, false),
-        ] {
-            let from = from.map(|from| from.parse().unwrap());
-            assert_eq!(caller_of(&state, &token(), from, DAY_MS).is_ok(), is_accepted, "{from:?}");
-        }
-    }
-
-    #[test]
-    fn nodes_and_ancestors_are_hidden_from_tenants() {
-        let mut state = State::default();
-        for (tenant, parent) in [("corp", None), ("acme", Some("corp")), ("other", None)] {
-            let (tenant, parent) = (name(tenant), parent.map(name));
-            let record =
-                TenantRecord { name: tenant.clone(), parent, quota: Quota::default(), created_ms: 1, revision: 1 };
-            state.tenants.insert(tenant, record);
-        }
-        let (current, removed) = (NodeId([1; 32]), NodeId([2; 32]));
-        let record = NodeRecord {
-            address: "10.0.0.1:7420".into(),
-            ..NodeRecord::new((current, [1; 32]), name("n1"), Role::Voter)
-        };
-        state.nodes.insert(current, record);
-        state.former_nodes.insert(removed, FormerNodeRecord { node: removed, name: name("n2"), removed_ms: 1 });
-        let HiddenNames { nodes, ancestors } = hidden_from(&state, &name("acme"));
-        assert_eq!(ancestors, [name("corp")]);
-        for expected in ["n1", "10.0.0.1:7420", "10.0.0.1", &current.short(), "n2"] {
-            assert!(nodes.iter().any(|hidden| hidden == expected), "{expected}");
-        }
-    }
-
-    #[test]
-    fn join_token_gets_a_specific_error() {
-        let join = JoinToken { id: TokenId([1; 8]), secret: [2; 16], ca: fabric::ids::Digest([3; 32]) }.to_string();
-        let refused = not_a_token(&join).refusal;
-        assert!(refused.message.contains("join token") && !refused.message.contains(&join), "{refused:?}");
-        assert!(not_a_token("0a1b").refusal.message.contains("opens nothing"));
     }
 }

@@ -5,12 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use fabric::model::{DEFAULT_NETWORK, MachineSpec, Name, Subnet};
 use raft_store::codes;
-use raft_store::command::{Command, Outcome};
+use raft_store::command::{Command, Outcome, PolicyCommand, PolicyKey, PolicyKind};
 use raft_store::state::State;
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
 
-use super::NodeBackend;
+use crate::handle::Tenancy;
+
+/// The Ethernet MTU.
+const LAN_MTU: u16 = 1_500;
 
 /// Private subnets, starting with those that other software rarely picks.
 fn candidates() -> impl Iterator<Item = Subnet> {
@@ -34,7 +37,7 @@ fn first_free(
 }
 
 /// Whether a tenant owns nothing but its implicitly created `default` network.
-pub(super) fn has_only_default_network(state: &State, tenant: &Name) -> bool {
+pub(crate) fn has_only_default_network(state: &State, tenant: &Name) -> bool {
     let mut networks = state.networks_of(tenant);
     networks.next().is_some_and(|network| network.name.as_str() == DEFAULT_NETWORK)
         && networks.next().is_none()
@@ -44,21 +47,16 @@ pub(super) fn has_only_default_network(state: &State, tenant: &Name) -> bool {
         && !state.tenants.values().any(|other| other.parent.as_ref() == Some(tenant))
 }
 
-impl NodeBackend {
+impl Tenancy {
     /// Creates the `default` network if the spec needs it, and returns the spec. A dry run creates nothing and removes
     /// the missing network from the spec.
-    pub(super) async fn with_default_network(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        spec: &MachineSpec,
-    ) -> Result<MachineSpec> {
+    pub async fn with_default_network(&self, write: &Write, tenant: &Name, spec: &MachineSpec) -> Result<MachineSpec> {
         let mut spec = spec.clone();
         let Some(index) = spec.networks.iter().position(|it| it.network.as_str() == DEFAULT_NETWORK) else {
             return Ok(spec);
         };
         let name = spec.networks[index].network.clone();
-        if self.cluster.ledger.read(|state| state.network_by_name(tenant, &name).is_some()) {
+        if self.cluster.ledger().read(|state| state.network_by_name(tenant, &name).is_some()) {
             return Ok(spec);
         }
         if write.dry_run {
@@ -75,7 +73,7 @@ impl NodeBackend {
     }
 
     /// Creates a network, choosing a free subnet if none is given. Returns its subnets.
-    pub(super) async fn write_network(
+    pub async fn write_network(
         &self,
         write: &Write,
         tenant: &Name,
@@ -103,7 +101,7 @@ impl NodeBackend {
                 key.0[0] ^= refused.len() as u8;
                 key
             });
-            match self.write(&Write { idempotency, ..write.clone() }, command).await {
+            match self.requests.write(&Write { idempotency, ..write.clone() }, command).await {
                 // The ledger has a network or node address that this node has not seen yet.
                 Err(failure) if is_auto && failure.refusal.code == codes::OVERLAP => refused.extend(subnets),
                 result => return result.map(|outcome| (outcome, subnets)),
@@ -111,12 +109,21 @@ impl NodeBackend {
         }
     }
 
+    /// Creates a network on a LAN. The ledger allows this only for operators.
+    async fn attach_network(&self, write: &Write, tenant: &Name, new: &NewNetwork, interface: &str) -> Result<u64> {
+        let key = PolicyKey::new(PolicyKind::Lan, Some(tenant), new.name.as_str());
+        let (interface, subnets, mtu) = (interface.to_owned(), new.subnets.clone(), new.mtu.unwrap_or(LAN_MTU));
+        self.requests.write_policy(write, PolicyCommand::Attach { key, interface, subnets, mtu }).await
+    }
+
     /// Private subnets for a new network that are free as far as this node knows, and that the ledger has not `refused`.
     fn free_subnets(&self, tenant: &Name, new: &NewNetwork, refused: &[Subnet]) -> Result<Vec<Subnet>> {
-        let mut taken = self.hosting.host.subnets();
+        let mut taken = self.host.subnets();
         taken.extend(refused);
-        self.cluster.ledger.read(|state| taken.extend(state.networks_of(tenant).flat_map(|network| &network.subnets)));
-        let nodes = self.cluster.node_addresses(&*self.hosting.host);
+        self.cluster
+            .ledger()
+            .read(|state| taken.extend(state.networks_of(tenant).flat_map(|network| &network.subnets)));
+        let nodes = self.cluster.node_addresses(&*self.host);
         let addresses = || nodes.trusted.iter().chain(nodes.gossiped.values().flatten());
         let is_host = |subnet: &Subnet| addresses().any(|address| subnet.contains(*address));
         let v6 = new.ipv6.then(|| first_free(candidates_v6(), &taken, is_host));

@@ -1,22 +1,23 @@
 //! Verifies domain ownership through a DNS TXT record or a page on the tenant's web server.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::codes;
 use fabric::ids::Digest;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
+use fabric::rpc::{BoxFuture, Refusal};
 use fabric::seams::random_bytes;
 use raft_store::command::{Command, OwnershipProof, TenantPolicyCommand};
 use raft_store::state::DomainRecord;
-use smartnode_api::backend::{Result, Rights, Write};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{DomainProof, OwnedDomain};
-use smartnode_member::cluster::pause;
+use smartnode_api_types::backend::{Result, Rights, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{DomainProof, OwnedDomain};
+use smartnode_cluster::pause;
 use smartnode_storage::registry::fetch_page;
 use tokio::time::timeout;
 
-use super::NodeBackend;
+use crate::handle::Tenancy;
 
 /// Prefix of the TXT record's name.
 const TXT_PREFIX: &str = "_smartnode";
@@ -26,7 +27,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the leader verifies all domains again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
-pub(super) fn view(record: &DomainRecord) -> OwnedDomain {
+pub(crate) fn view(record: &DomainRecord) -> OwnedDomain {
     let proof = match record.proof {
         OwnershipProof::Granted => DomainProof::Granted,
         OwnershipProof::Dns => DomainProof::Dns,
@@ -44,25 +45,29 @@ enum ProofLookup {
     Unknown,
 }
 
-impl NodeBackend {
+impl Tenancy {
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        vec![Box::pin(reverify_domains(self.clone()))]
+    }
+
     /// The verification token for one tenant and domain in this cluster. It is not secret: only where it is published
     /// matters.
     fn proof_text(&self, tenant: &Name, host: &str) -> String {
         let (cluster, created_ms) =
-            self.cluster.ledger.read(|it| (it.settings.cluster_id, it.tenants.get(tenant).map(|it| it.created_ms)));
+            self.cluster.ledger().read(|it| (it.settings.cluster_id, it.tenants.get(tenant).map(|it| it.created_ms)));
         let digest = Digest::of(format!("{cluster} {tenant} {} {host}", created_ms.unwrap_or(0)).as_bytes());
         format!("smartnode-{}", &digest.to_string()[..32])
     }
 
     async fn find_proof(&self, tenant: &Name, host: &str) -> ProofLookup {
         let (expected, id) =
-            (self.proof_text(tenant, host), u16::from_le_bytes(random_bytes(&*self.context.seams.entropy)));
+            (self.proof_text(tenant, host), u16::from_le_bytes(random_bytes(&*self.cluster.seams().entropy)));
         let records = netvirt::dns::txt::lookup_txt(&format!("{TXT_PREFIX}.{host}"), id).await;
         if records.iter().flatten().any(|text| text.trim() == expected) {
             return ProofLookup::Proof(OwnershipProof::Dns);
         }
-        let (address, reach) = (format!("http://{host}{PAGE_PATH}"), self.tenant_egress(tenant));
-        let page = timeout(PAGE_TIMEOUT, fetch_page(&address, &reach, PAGE_BYTES_MAX)).await.ok().flatten();
+        let (address, egress) = (format!("http://{host}{PAGE_PATH}"), self.images.tenant_egress(tenant));
+        let page = timeout(PAGE_TIMEOUT, fetch_page(&address, &egress, PAGE_BYTES_MAX)).await.ok().flatten();
         // Require an exact match: a page that merely echoes the request proves nothing.
         match page.is_some_and(|page| page.trim_start_matches('\u{feff}').trim() == expected) {
             true => ProofLookup::Proof(OwnershipProof::Http),
@@ -85,14 +90,14 @@ impl NodeBackend {
     }
 
     /// Verifies that the tenant controls a domain, and records the claim. Operators need no proof.
-    pub(super) async fn verify_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain> {
-        let submit = |submit| self.write(write, Command::Wall(Box::new(submit)));
+    pub(crate) async fn verify_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain> {
+        let submit = |command| self.requests.write(write, Command::TenantPolicy(Box::new(command)));
         let existing =
-            || self.cluster.ledger.read(|state| state.domains.get(host).filter(|it| it.tenant == *tenant).cloned());
+            || self.cluster.ledger().read(|state| state.domains.get(host).filter(|it| it.tenant == *tenant).cloned());
         let found = match write.caller.rights {
             Rights::Operator => ProofLookup::Proof(OwnershipProof::Granted),
             _ => {
-                self.cluster.ledger.read(|state| state.check_claim(tenant, host, OwnershipProof::Dns))?;
+                self.cluster.ledger().read(|state| state.check_claim(tenant, host, OwnershipProof::Dns))?;
                 self.find_proof(tenant, host).await
             }
         };
@@ -123,18 +128,18 @@ impl NodeBackend {
 }
 
 /// Periodically verifies all domains while this node is the leader. Returns when the node stops.
-pub async fn watch(backend: NodeBackend) {
-    let cluster = &backend.cluster;
+async fn reverify_domains(tenancy: Arc<Tenancy>) {
+    let cluster = &tenancy.cluster;
     while pause(cluster, RECHECK_INTERVAL).await {
-        let is_leader = cluster.ledger.status().leader == Some(cluster.me);
-        let domains = cluster.ledger.read(|state| state.domains.clone());
+        let is_leader = cluster.ledger().status().leader == Some(cluster.me());
+        let domains = cluster.ledger().read(|state| state.domains.clone());
         for domain in domains.values().filter(|domain| is_leader && domain.proof != OwnershipProof::Granted) {
-            let lookup = cluster.shutdown.run_until_cancelled(backend.find_proof(&domain.tenant, &domain.host));
+            let lookup = cluster.shutdown().run_until_cancelled(tenancy.find_proof(&domain.tenant, &domain.host));
             let (Some(found), tenant, host) = (lookup.await, domain.tenant.clone(), domain.host.clone()) else {
                 return;
             };
-            let is_unchanged = cluster.ledger.read(|state| state.domains.get(&host) == Some(domain));
-            let command = match (backend.has_lapsed(domain, &found).await, domain.lapsed_ms, found) {
+            let is_unchanged = cluster.ledger().read(|state| state.domains.get(&host) == Some(domain));
+            let command = match (tenancy.has_lapsed(domain, &found).await, domain.lapsed_ms, found) {
                 (true, None, _) => TenantPolicyCommand::ProofLost { tenant, host },
                 (false, Some(_), ProofLookup::Proof(proof)) if is_unchanged => {
                     TenantPolicyCommand::Claim { tenant, host, proof }
@@ -142,7 +147,7 @@ pub async fn watch(backend: NodeBackend) {
                 _ => continue,
             };
             // On failure, the next pass reaches the same result and retries.
-            let _ = cluster.submit(Command::Wall(Box::new(command))).await;
+            let _ = cluster.submit(Command::TenantPolicy(Box::new(command))).await;
         }
     }
 }

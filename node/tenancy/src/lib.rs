@@ -1,0 +1,24 @@
+//! Tenants and their users: authentication, members, API tokens, single sign-on, quotas, policies and domain ownership.
+//!
+//! [`Tenancy`] implements the admin API for these. Start with `authentication`, which turns a token into a caller.
+//! The ledger enforces quotas and policies when it applies a command.
+
+mod access;
+mod authentication;
+mod default_network;
+mod domains;
+mod grants;
+mod handle;
+mod local_token;
+mod logins;
+mod policy;
+mod protections;
+mod settings;
+mod tenants;
+
+pub mod http_client;
+pub mod oidc;
+
+pub use grants::{LOGIN_LEVEL, grants, no_grant, registration};
+pub use handle::Tenancy;
+pub use local_token::{ADMIN_TOKEN_FILE, ensure_admin_token};

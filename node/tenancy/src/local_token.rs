@@ -6,20 +6,25 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::seams::{Disk, Entropy, random_bytes};
-use smartnode_api::backend::{Backend, Caller};
 use tokio::time::Instant;
 
 /// The file in the data directory.
-pub const FILE: &str = "admin.token";
+pub const ADMIN_TOKEN_FILE: &str = "admin.token";
 const BYTES: usize = 32;
 /// The file is read again after this time, so that a new token needs no restart and not every request reads the file.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The hash of the token, and when it was read from the file.
 #[derive(Debug, Default)]
-pub struct CachedToken(Mutex<Option<(Instant, blake3::Hash)>>);
+pub(crate) struct CachedToken(Mutex<Option<(Instant, blake3::Hash)>>);
 
 impl CachedToken {
+    /// Whether `token` is this node's admin token.
+    pub(crate) fn matches(&self, disk: &dyn Disk, token: &str) -> bool {
+        // Hashes compare in constant time, whatever the lengths.
+        self.expected(disk).is_some_and(|expected| expected == blake3::hash(token.trim().as_bytes()))
+    }
+
     fn expected(&self, disk: &dyn Disk) -> Option<blake3::Hash> {
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((read_at, hash)) = *cache
@@ -28,7 +33,7 @@ impl CachedToken {
             return Some(hash);
         }
         *cache = None;
-        let content = disk.read(FILE).ok()??;
+        let content = disk.read(ADMIN_TOKEN_FILE).ok()??;
         let expected = std::str::from_utf8(&content).ok()?.trim();
         let hash = (!expected.is_empty()).then(|| blake3::hash(expected.as_bytes()))?;
         *cache = Some((Instant::now(), hash));
@@ -37,22 +42,12 @@ impl CachedToken {
 }
 
 /// Generates the token file unless it already holds a token.
-pub fn ensure(disk: &dyn Disk, entropy: &dyn Entropy) -> std::io::Result<()> {
-    let existing = disk.read(FILE)?;
+pub fn ensure_admin_token(disk: &dyn Disk, entropy: &dyn Entropy) -> std::io::Result<()> {
+    let existing = disk.read(ADMIN_TOKEN_FILE)?;
     if existing.is_some_and(|content| content.len() >= BYTES * 2) {
         return Ok(());
     }
     let secret: [u8; BYTES] = random_bytes(entropy);
     let text: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
-    disk.write(FILE, format!("{text}\n").as_bytes())
-}
-
-/// The caller for `token`, or `None` if it is not this node's admin token.
-pub fn authenticate(disk: &dyn Disk, cache: &CachedToken, backend: &dyn Backend, token: &str) -> Option<Caller> {
-    let expected = cache.expected(disk)?;
-    // Hashes compare in constant time, whatever the lengths.
-    (expected == blake3::hash(token.trim().as_bytes())).then(|| {
-        let root = backend.root();
-        Caller::new(root.subject.replace("root@", "admin-token@"), root.rights)
-    })
+    disk.write(ADMIN_TOKEN_FILE, format!("{text}\n").as_bytes())
 }

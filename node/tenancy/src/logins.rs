@@ -1,24 +1,28 @@
-//! Identity provider settings and admin port logins. A login produces an API token in the ledger, so it can be listed
-//! and revoked, and stays valid while the provider is down.
+//! Identity provider settings and admin port logins.
+//!
+//! A login produces an ordinary API token. Roles, revocation and auditing are therefore implemented once, and a provider
+//! outage locks nobody out.
 
 use async_trait::async_trait;
 use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name, Role};
 use fabric::seams::random_bytes;
 use raft_store::command::{Grant, Policy, PolicyKey, PolicyKind, Provider};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::redact::HIDDEN;
-use smartnode_api::types::{self, BeginLogin, FinishLogin, IngressLogin, LoginResult, PendingLogin, Sso, parse_name};
-use smartnode_door::login::SESSION_SECONDS;
-use smartnode_machines::secrets::policies;
-use smartnode_outward::oidc::{self, LoginError, Person, Registration};
-use smartnode_traffic::ingress::sessions::{CLIENT_SECRET, LOGIN_LEVEL, grants, no_grant, registration};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::redact::HIDDEN;
+use smartnode_api_types::types::{
+    self, BeginLogin, FinishLogin, IngressLogin, LoginResult, PendingLogin, Sso, parse_name,
+};
+use smartnode_secrets::encrypt_policy;
 
-use super::NodeBackend;
+use crate::grants::{CLIENT_SECRET, LOGIN_LEVEL, grants, no_grant, registration};
+use crate::handle::Tenancy;
+use crate::oidc::{self, LoginError, Person, Registration};
 
 /// Maximum login tokens per user. A further login revokes the oldest.
 const TOKENS_MAX: usize = 10;
+const TOKEN_TTL_MS: u64 = 12 * 3_600_000;
 const GRANTS_MAX: usize = 1_000;
 
 fn no_provider() -> Failure {
@@ -51,15 +55,15 @@ fn token_name(person: &Person) -> Option<Name> {
     plain.take(48).collect::<String>().trim_matches('-').parse().ok()
 }
 
-impl NodeBackend {
+impl Tenancy {
     fn configured_provider(&self) -> Result<Provider> {
-        let current = self.cluster.ledger.read(|state| state.provider().cloned());
-        current.filter(|_| self.cluster.role == Role::Voter).ok_or_else(no_provider)
+        let current = self.cluster.ledger().read(|state| state.provider().cloned());
+        current.filter(|_| self.cluster.role() == Role::Voter).ok_or_else(no_provider)
     }
 
     fn provider(&self) -> Result<(Provider, Registration)> {
         let provider = self.configured_provider()?;
-        let client = self.cluster.ledger.read(|state| registration(state, &provider))?;
+        let client = self.cluster.ledger().read(|state| registration(state, &provider))?;
         Ok((provider, client))
     }
 
@@ -67,8 +71,9 @@ impl NodeBackend {
     async fn token_for(&self, provider: &Provider, person: &Person, tenant: Option<String>) -> Result<String> {
         let named = tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?;
         let own = grants(provider, person).find(|grant| named.is_none() || grant.tenant == named);
-        let inherited = grants(provider, person)
-            .find(|grant| named.iter().zip(&grant.tenant).any(|(named, ancestor)| self.is_below(named, ancestor)));
+        let inherited = grants(provider, person).find(|grant| {
+            named.iter().zip(&grant.tenant).any(|(named, ancestor)| self.requests.is_below(named, ancestor))
+        });
         let cluster_wide = grants(provider, person).find(|grant| grant.tenant.is_none());
         let Grant { tenant, role, .. } = own.or(inherited).or(cluster_wide).cloned().ok_or_else(|| {
             Failure::denied(format!("login refused: {}", no_grant(person, named.as_ref())))
@@ -80,7 +85,7 @@ impl NodeBackend {
         // Users can change their name at the provider, so only the ID identifies their tokens.
         let suffix = format!(" ({id})");
         let is_own = |creator: &str| creator.starts_with("sso ") && creator.ends_with(&suffix);
-        let mut earlier: Vec<(u64, TokenId)> = self.cluster.ledger.read(|state| {
+        let mut earlier: Vec<(u64, TokenId)> = self.cluster.ledger().read(|state| {
             state.api_tokens.values().filter(|it| is_own(&it.created_by)).map(|it| (it.revision, it.id)).collect()
         });
         earlier.sort_unstable();
@@ -89,20 +94,20 @@ impl NodeBackend {
             // Another login may have revoked it in the meantime.
             let _ = self.revoke_api_token(&write, id).await;
         }
-        let (services, from, ttl_ms) = (Vec::new(), Vec::new(), SESSION_SECONDS * 1_000);
+        let (services, from, ttl_ms) = (Vec::new(), Vec::new(), TOKEN_TTL_MS);
         let new = NewApiToken { tenant, member: None, role: Some(role), name, services, from, ttl_ms };
         Ok(self.create_api_token(&write, new).await?.token)
     }
 }
 
 #[async_trait]
-impl LoginBackend for NodeBackend {
+impl LoginBackend for Tenancy {
     fn has_sso(&self) -> bool {
         self.configured_provider().is_ok()
     }
 
     async fn sso(&self, read: &Read) -> Result<Sso> {
-        self.prepare_read(read).await?;
+        self.requests.prepare_read(read).await?;
         let Provider { issuer, client_id, sealed, scopes, groups_claim, grants } = self.configured_provider()?;
         let to_api = |it: Grant| types::Grant {
             group: it.group,
@@ -117,9 +122,9 @@ impl LoginBackend for NodeBackend {
     async fn set_sso(&self, write: &Write, sso: Option<Sso>) -> Result<()> {
         let key = PolicyKey::new(PolicyKind::Provider, None, "");
         let Some(Sso { issuer, client_id, client_secret, scopes, groups_claim, grants }) = sso else {
-            return self.set_policy(write, key, None).await;
+            return self.requests.set_policy(write, key, None).await;
         };
-        oidc::safe_url(&issuer).map_err(|rule| Failure::invalid("issuer", &issuer, rule))?;
+        oidc::safe_url(&issuer).map_err(|rule| Failure::invalid("issuer", &issuer, rule.to_string()))?;
         let scopes = scopes.unwrap_or_else(|| "openid profile email".to_owned());
         for (is_wrong, field, rule) in [
             (client_id.is_empty(), "client_id", "the name of the cluster at the provider"),
@@ -131,13 +136,13 @@ impl LoginBackend for NodeBackend {
             }
         }
         let grants = grants.into_iter().map(grant).collect::<Result<Vec<_>>>()?;
-        grants.iter().flat_map(|grant| &grant.tenant).try_for_each(|tenant| self.check_tenant(tenant))?;
+        grants.iter().flat_map(|grant| &grant.tenant).try_for_each(|tenant| self.requests.check_tenant(tenant))?;
         // Grants can be changed while the provider is down. The stored secret is never reused for a different provider.
         let current = self.configured_provider().ok().filter(|current| current.issuer == issuer);
         if current.is_none() {
             self.oidc.check(&issuer).await.map_err(failure)?;
         }
-        let entropy = &*self.context.seams.entropy;
+        let entropy = &*self.cluster.seams().entropy;
         let sealed = match client_secret {
             None => Vec::new(),
             Some(same) if same == HIDDEN => {
@@ -145,21 +150,22 @@ impl LoginBackend for NodeBackend {
             }
             Some(secret) => self
                 .cluster
-                .ledger
-                .read(|state| policies::encrypt(state, CLIENT_SECRET, secret.into_bytes(), entropy))?,
+                .ledger()
+                .read(|state| encrypt_policy(state, CLIENT_SECRET, secret.into_bytes(), entropy))?,
         };
         let groups_claim = groups_claim.unwrap_or_else(|| "groups".to_owned());
-        self.set_policy(
-            write,
-            key,
-            Some(Policy::Provider(Provider { issuer, client_id, sealed, scopes, groups_claim, grants })),
-        )
-        .await
+        self.requests
+            .set_policy(
+                write,
+                key,
+                Some(Policy::Provider(Provider { issuer, client_id, sealed, scopes, groups_claim, grants })),
+            )
+            .await
     }
 
     async fn begin_login(&self, BeginLogin { redirect_uri }: BeginLogin) -> Result<PendingLogin> {
         let (_, client) = self.provider()?;
-        let new_verifier = || oidc::verifier(random_bytes(&*self.context.seams.entropy));
+        let new_verifier = || oidc::verifier(random_bytes(&*self.cluster.seams().entropy));
         let verifier = new_verifier();
         if let Some(redirect) = redirect_uri {
             let url = self.oidc.begin(&client, &redirect, &verifier).await.map_err(failure)?;
@@ -168,7 +174,7 @@ impl LoginBackend for NodeBackend {
             let state = Some(oidc::state(&verifier));
             return Ok(PendingLogin { url, state, verifier, redirect_rejected, ..PendingLogin::default() });
         }
-        let uses_pkce = self.cluster.ledger.read(|state| state.settings.feature_level >= LOGIN_LEVEL);
+        let uses_pkce = self.cluster.ledger().read(|state| state.settings.feature_level >= LOGIN_LEVEL);
         let device = self.oidc.begin_device(&client, uses_pkce.then_some(verifier.as_str())).await.map_err(failure)?;
         Ok(PendingLogin {
             url: device.verification_uri_complete.unwrap_or(device.verification_uri),
@@ -184,7 +190,7 @@ impl LoginBackend for NodeBackend {
         &self,
         FinishLogin { verifier, code, redirect_uri, tenant }: FinishLogin,
     ) -> Result<LoginResult> {
-        let ((provider, client), now_ms) = (self.provider()?, self.cluster.ledger.now_ms());
+        let ((provider, client), now_ms) = (self.provider()?, self.cluster.ledger().now_ms());
         let person = match (code, redirect_uri) {
             (Some(code), Some(redirect)) => self.oidc.finish(&client, [&redirect, &verifier, &code], now_ms).await,
             (None, None) => self.oidc.finish_device(&client, &verifier, now_ms).await,

@@ -22,7 +22,7 @@ use self::claims::Expected;
 pub use self::claims::Person;
 pub use self::error::LoginError;
 use self::error::quoted;
-pub use self::http::safe_url;
+pub(crate) use self::http::safe_url;
 use self::http::{ClientAuth, Http, Request, Response};
 use self::signature::Unverified;
 
@@ -162,8 +162,8 @@ impl Oidc {
     /// # Errors
     /// Fails if the provider is unavailable.
     pub async fn begin(&self, client: &Registration, redirect: &str, verifier: &str) -> Result<String, LoginError> {
-        let mut url =
-            safe_url(&self.endpoints(&client.issuer).await?.authorization_endpoint).map_err(LoginError::Unavailable)?;
+        let mut url = safe_url(&self.endpoints(&client.issuer).await?.authorization_endpoint)
+            .map_err(|error| LoginError::Unavailable(error.to_string()))?;
         url.query_pairs_mut()
             .extend_pairs([("response_type", "code"), ("code_challenge_method", "S256"), ("redirect_uri", redirect)])
             .extend_pairs([("client_id", &client.client_id), ("scope", &client.scopes), ("state", &state(verifier))])

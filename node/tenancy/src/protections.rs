@@ -5,11 +5,11 @@ use fabric::model::{Attachment, Bound, MachineSpec, Name};
 use fabric::rpc::Refusal;
 use raft_store::command::{Policy, PolicyKey, PolicyKind};
 use raft_store::state::{INHERITED_LOGIN_LEVEL, State};
-use smartnode_api::backend::{Caller, Result, Rights, Write};
-use smartnode_api::failure::Failure;
-use smartnode_api::types::IngressLogin;
+use smartnode_api_types::backend::{Caller, Result, Rights, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::IngressLogin;
 
-use super::NodeBackend;
+use crate::handle::Tenancy;
 
 fn can_see(state: &State, caller: &Caller, tenant: &Name) -> bool {
     match &caller.rights {
@@ -79,33 +79,33 @@ fn no_effect(field: &str, reason: &str) -> Failure {
     Refusal::new(codes::INVALID, format!("{field} would have no effect: {reason}")).field(field, "set").into()
 }
 
-impl NodeBackend {
-    pub(super) async fn set_domain_login(
+impl Tenancy {
+    pub(crate) async fn set_domain_login(
         &self,
         write: &Write,
         tenant: &Name,
         host: &str,
         login: IngressLogin,
     ) -> Result<()> {
-        self.cluster.ledger.linearizable().await?;
-        self.check_tenant(tenant)?;
-        let mut state = self.cluster.ledger.read(State::clone);
+        self.cluster.ledger().linearizable().await?;
+        self.requests.check_tenant(tenant)?;
+        let mut state = self.cluster.ledger().read(State::clone);
         let key = PolicyKey::new(PolicyKind::IngressLogin, Some(tenant), host);
         if login == IngressLogin::Members {
             check_login(&state, &write.caller, tenant, host)?;
-            return self.set_policy(write, key, Some(Policy::IngressLogin)).await;
+            return self.requests.set_policy(write, key, Some(Policy::IngressLogin)).await;
         }
         // Deleting comes first. Otherwise the requirements of two tenants would each prevent the other's removal.
         state.policies.remove(&key);
-        match self.set_policy(write, key, None).await {
+        match self.requests.set_policy(write, key, None).await {
             Err(failure) if failure.refusal.code != codes::NOT_FOUND => Err(failure),
             _ => check_no_login(&state, &write.caller, tenant, host),
         }
     }
 
     /// The ingress uses only certificates of the tenant that serves a domain.
-    pub(super) fn check_certificate_tenant(&self, caller: &Caller, tenant: &Name, host: &str) -> Result<()> {
-        let state = self.cluster.ledger.read(State::clone);
+    pub fn check_certificate_tenant(&self, caller: &Caller, tenant: &Name, host: &str) -> Result<()> {
+        let state = self.cluster.ledger().read(State::clone);
         let servers = state.tenants_serving(host);
         match servers.first().filter(|_| !servers.contains(tenant)) {
             Some(server) => Err(wrong_tenant(&state, caller, &format!("domain {host} is served by"), server)),
@@ -114,8 +114,8 @@ impl NodeBackend {
     }
 
     /// Refuses a spec with a protection that has no effect, unless the previous spec had the same one.
-    pub(super) fn check_protections(&self, tenant: &Name, old: Option<&MachineSpec>, new: &MachineSpec) -> Result<()> {
-        let find = |spec| self.cluster.ledger.read(|state| ineffective(state, tenant, spec));
+    pub fn check_protections(&self, tenant: &Name, old: Option<&MachineSpec>, new: &MachineSpec) -> Result<()> {
+        let find = |spec| self.cluster.ledger().read(|state| ineffective(state, tenant, spec));
         let existing = old.filter(|old| old.firewall == new.firewall).and_then(find);
         match find(new).filter(|found| Some(*found) != existing) {
             Some((field, reason)) => Err(no_effect(field, reason)),
@@ -125,7 +125,7 @@ impl NodeBackend {
 }
 
 /// Refuses limits that nodes enforce only for top-level tenants.
-pub(super) fn check_subtenant_limits(limits: &[(Bound, Option<u64>)]) -> Result<()> {
+pub(crate) fn check_subtenant_limits(limits: &[(Bound, Option<u64>)]) -> Result<()> {
     for (bound, field) in [(Bound::Requests, "requests"), (Bound::NodeDiskBytes, "node_disk_bytes")] {
         if limits.iter().any(|(named, limit)| *named == bound && limit.is_some()) {
             return Err(no_effect(field, "this limit applies only to top-level tenants"));

@@ -4,20 +4,20 @@ use async_trait::async_trait;
 use fabric::model::{Limit, Name, TenantRecord};
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::Usage;
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::QuotaUsage;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::QuotaUsage;
 
-use super::NodeBackend;
+use crate::handle::Tenancy;
 
 fn command(action: SettingCommand) -> Command {
     Command::Setting(Box::new(action))
 }
 
 #[async_trait]
-impl SettingBackend for NodeBackend {
+impl SettingBackend for Tenancy {
     fn quota_usage(&self, tenant: &Name) -> QuotaUsage {
-        let usage = self.cluster.ledger.read(|state| state.usage(tenant));
+        let usage = self.cluster.ledger().read(|state| state.usage(tenant));
         let Usage { cpu_millis, memory_bytes, machines, volume_bytes } = usage;
         QuotaUsage { cpu_millis, memory_bytes, machines, volume_bytes }
     }
@@ -25,10 +25,11 @@ impl SettingBackend for NodeBackend {
     async fn limit_tenant(&self, write: &Write, tenant: &Name, limits: Vec<Limit>) -> Result<TenantRecord> {
         let (name, expected_revision) = (tenant.clone(), write.if_revision);
         let outcome = self
+            .requests
             .write(write, command(SettingCommand::Quota { tenant: name, limits: limits.clone(), expected_revision }))
             .await?;
-        let found = self.cluster.ledger.read(|state| state.tenants.get(tenant).cloned());
-        let found = found.map(|record| self.cluster.ledger.as_written(&outcome, record));
+        let found = self.cluster.ledger().read(|state| state.tenants.get(tenant).cloned());
+        let found = found.map(|record| self.cluster.ledger().as_written(&outcome, record));
         let mut record = found.ok_or_else(|| Failure::not_found("tenant", tenant))?;
         // After a dry run the record still has the old limits.
         limits.into_iter().for_each(|limit| record.quota.set(limit));
@@ -36,6 +37,6 @@ impl SettingBackend for NodeBackend {
     }
 
     async fn balance_after(&self, write: &Write, after_ms: Option<u64>) -> Result<()> {
-        self.write(write, command(SettingCommand::Balance { after_ms })).await.map(drop)
+        self.requests.write(write, command(SettingCommand::Balance { after_ms })).await.map(drop)
     }
 }

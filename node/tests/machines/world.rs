@@ -18,7 +18,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The cluster time used for quarantine timestamps.
-pub const NOW: DualTimestamp =
+pub(crate) const NOW: DualTimestamp =
     DualTimestamp { host: Duration::from_secs(1_800_000_000), ledger: Duration::from_secs(1_800_000_000) };
 
 const BINARIES: [&str; 21] = [
@@ -27,7 +27,7 @@ const BINARIES: [&str; 21] = [
 ];
 
 /// A runtime with its own data directory and node id.
-pub struct World {
+pub(crate) struct World {
     pub runtime: ContainerRuntime,
     pub data: PathBuf,
     pub node: NodeId,
@@ -37,11 +37,12 @@ pub struct World {
 
 fn open(data: &Path, node: NodeId) -> ContainerRuntime {
     let exe = Some(PathBuf::from(env!("CARGO_BIN_EXE_smartnode")));
-    ContainerRuntime::open(ContainerConfig { data: data.to_owned(), node, exe, plugs: Arc::new(NoNetworks) }).unwrap()
+    ContainerRuntime::open(ContainerConfig { data: data.to_owned(), node, exe, networks: Arc::new(NoNetworks) })
+        .unwrap()
 }
 
 impl World {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let temporary = tempfile::tempdir().unwrap();
         let rootfs = temporary.path().join("image");
         make_image(&rootfs);
@@ -51,20 +52,20 @@ impl World {
     }
 
     /// A fresh runtime on the same data, as after a daemon restart.
-    pub fn new_daemon(&self) -> ContainerRuntime {
+    pub(crate) fn new_daemon(&self) -> ContainerRuntime {
         open(&self.data, self.node)
     }
 
-    pub fn prefix(&self) -> String {
+    pub(crate) fn prefix(&self) -> String {
         format!("smartnode-{}", self.node.short())
     }
 
-    pub fn dir(&self, id: MachineId) -> PathBuf {
+    pub(crate) fn dir(&self, id: MachineId) -> PathBuf {
         machine_dir(&self.data, id)
     }
 
     /// A launch of a shell script.
-    pub fn script(&self, n: u8, script: &str) -> Launch {
+    pub(crate) fn script(&self, n: u8, script: &str) -> Launch {
         Launch {
             id: MachineId([n; 16]),
             epoch: 1,
@@ -86,12 +87,12 @@ impl World {
         }
     }
 
-    pub async fn start(&self, launch: &Launch) -> MachineId {
+    pub(crate) async fn start(&self, launch: &Launch) -> MachineId {
         self.runtime.start(launch).await.unwrap();
         launch.id
     }
 
-    pub async fn expect(&self, id: MachineId, state: MachineState) -> MachineStatus {
+    pub(crate) async fn expect(&self, id: MachineId, state: MachineState) -> MachineStatus {
         let deadline = Instant::now() + testing::deadline();
         let mut changes = self.runtime.watch();
         loop {
@@ -105,7 +106,7 @@ impl World {
     }
 
     /// All stored log lines.
-    pub async fn log(&self, id: MachineId) -> Vec<LogLine> {
+    pub(crate) async fn log(&self, id: MachineId) -> Vec<LogLine> {
         let mut lines = self.runtime.logs(id, LogQuery::default()).await.unwrap();
         let mut all = vec![];
         while let Some(line) = lines.recv().await {
@@ -115,7 +116,7 @@ impl World {
     }
 
     /// Waits for a log line.
-    pub async fn expect_line(&self, id: MachineId, wanted: &str) {
+    pub(crate) async fn expect_line(&self, id: MachineId, wanted: &str) {
         let mut lines = self.runtime.logs(id, LogQuery { tail: None, follow: true }).await.unwrap();
         let search = async {
             while let Some(line) = lines.recv().await {
@@ -134,7 +135,7 @@ impl World {
     }
 
     /// Runs a command in the machine. Returns stdout followed by stderr, and the exit code.
-    pub async fn exec(&self, id: MachineId, argv: &[&str]) -> (String, i32) {
+    pub(crate) async fn exec(&self, id: MachineId, argv: &[&str]) -> (String, i32) {
         let argv: Vec<String> = argv.iter().map(|arg| (*arg).to_owned()).collect();
         let mut stream = self.runtime.exec(id, &argv).await.unwrap();
         let mut out = String::new();
@@ -146,20 +147,20 @@ impl World {
     }
 
     /// Pid of a machine's supervisor.
-    pub fn supervisor(&self, id: MachineId) -> i32 {
+    pub(crate) fn supervisor(&self, id: MachineId) -> i32 {
         let text = fs::read_to_string(self.dir(id).join("supervisor.pid")).unwrap();
         text.split(' ').next().unwrap().parse().unwrap()
     }
 
     /// Finds a child process by name.
-    pub fn child(&self, parent: i32, name: &str) -> Option<i32> {
+    pub(crate) fn child(&self, parent: i32, name: &str) -> Option<i32> {
         let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap();
         let mut pids = children.split_whitespace().filter_map(|pid| pid.parse().ok());
         pids.find(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim() == name)
     }
 
     /// The cgroups with this node's prefix, in every hierarchy.
-    pub fn cgroups(&self) -> BTreeSet<PathBuf> {
+    pub(crate) fn cgroups(&self) -> BTreeSet<PathBuf> {
         let roots = fs::read_dir("/sys/fs/cgroup").unwrap().flatten().map(|entry| entry.path());
         let prefixed = roots.chain(["/sys/fs/cgroup".into()]).map(|root| root.join(self.prefix()));
         let below = prefixed.filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
@@ -167,7 +168,7 @@ impl World {
     }
 
     /// This fixture's processes. Machines are matched by cgroup, supervisors by working directory.
-    pub fn processes(&self) -> Vec<String> {
+    pub(crate) fn processes(&self) -> Vec<String> {
         let mut found = vec![];
         for entry in fs::read_dir("/proc").unwrap().flatten() {
             let path = entry.path();
@@ -214,7 +215,7 @@ impl Drop for World {
 }
 
 /// Waits until `condition` holds.
-pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + testing::deadline();
     while !condition().await {
         assert!(Instant::now() < deadline, "timed out: {what}");
@@ -251,6 +252,6 @@ fn make_image(root: &Path) {
 }
 
 /// The current time on the clock that leases use.
-pub fn boottime() -> Duration {
+pub(crate) fn boottime() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).unwrap().into()
 }

@@ -80,14 +80,14 @@ impl Agent {
 }
 
 /// Sets the guest's clock to this host's.
-pub fn set_clock() -> io::Result<Value> {
+pub(crate) fn set_clock() -> io::Result<Value> {
     let agent = Agent::connect(2 * SYNC_INTERVAL)?;
     agent.call("guest-set-time", &json!({ "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 }))
 }
 
 /// Runs a command in the guest and prints its output after it exits. `args` are `input` or `none`, the names of
 /// environment variables to forward, `--`, and the command line.
-pub fn exec(args: &[String]) -> io::Result<i32> {
+pub(crate) fn exec(args: &[String]) -> io::Result<i32> {
     let usage = || io::Error::other("no program: give a command");
     let at = args.iter().position(|arg| arg == "--").ok_or_else(usage)?;
     let ((input, names), argv) = (args[..at].split_first().ok_or_else(usage)?, &args[at + 1..]);
@@ -140,7 +140,7 @@ fn print_result(status: &Value) -> io::Result<i32> {
 }
 
 /// Connects standard input and output to VNC.
-pub fn screen() -> io::Result<i32> {
+pub(crate) fn screen() -> io::Result<i32> {
     let mut screen = UnixStream::connect(VNC_SOCKET)?;
     let mut input = screen.try_clone()?;
     std::thread::spawn(move || {

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::plan::Hardware;
 
 /// x86-64-v2 with AES. QEMU's named models are specific to a vendor.
-pub const BASELINE: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq,-svm,enforce";
+pub(crate) const BASELINE: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq,-svm,enforce";
 /// Features that x86-64-v3 adds. QEMU and `/proc/cpuinfo` use the same names.
 /// `xsaveopt` is not part of v3, but without it an emulated Linux guest hangs early in its boot.
 const V3: [&str; 10] = ["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe", "xsave", "xsaveopt"];
@@ -16,7 +16,7 @@ const MITIGATIONS: [&str; 9] =
 const HYPER_V: &str =
     "hv-relaxed,hv-vapic,hv-spinlocks=0xfff,hv-vpindex,hv-runtime,hv-time,hv-synic,hv-stimer,hv-tlbflush,hv-ipi";
 
-pub fn argument(hardware: &Hardware) -> String {
+pub(crate) fn argument(hardware: &Hardware) -> String {
     let mut argument = if hardware.host_cpu { "host" } else { BASELINE }.to_owned();
     let v3 = V3.into_iter().filter(|_| hardware.x86_64_v3);
     for feature in v3.chain(hardware.mitigations.iter().map(String::as_str)) {
@@ -29,12 +29,12 @@ pub fn argument(hardware: &Hardware) -> String {
 }
 
 /// Whether the `flags` line of `/proc/cpuinfo` covers x86-64-v3.
-pub fn supports_v3(flags: &str) -> bool {
+pub(crate) fn supports_v3(flags: &str) -> bool {
     V3.iter().all(|feature| flags.split(' ').any(|flag| flag == *feature))
 }
 
 /// The mitigation features in a response to QMP's `query-cpu-model-expansion`.
-pub fn mitigations_in(response: &str) -> Vec<String> {
+pub(crate) fn mitigations_in(response: &str) -> Vec<String> {
     let response: Value = serde_json::from_slice(response.as_bytes()).unwrap_or_default();
     let features = &response["return"]["model"]["props"];
     MITIGATIONS.into_iter().filter(|name| features[name] == true).map(str::to_owned).collect()

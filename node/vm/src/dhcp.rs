@@ -22,7 +22,7 @@ const MTU: u8 = 26;
 const BYTES_MIN: usize = 300;
 
 /// Listens on a NIC's bridge.
-pub fn listen(number: usize) -> io::Result<UdpSocket> {
+pub(crate) fn listen(number: usize) -> io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let fd = socket::socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
     socket::setsockopt(&fd, sockopt::BindToDevice, &OsString::from(format!("br{number}")))?;
@@ -31,7 +31,7 @@ pub fn listen(number: usize) -> io::Result<UdpSocket> {
     UdpSocket::from_std(fd.into())
 }
 
-pub async fn serve(socket: UdpSocket, plan: Plan, nic: GuestNic) {
+pub(crate) async fn serve(socket: UdpSocket, plan: Plan, nic: GuestNic) {
     let mut bytes = [0; 1_500];
     while let Ok(length) = socket.recv(&mut bytes).await {
         if let Some(reply) = respond(&bytes[..length], &plan, &nic) {

@@ -26,7 +26,7 @@ const FOREIGN_ROOT_TYPES: [([u8; 8], &str); 3] = [
 const HEAD_BYTES: usize = 34 * 512;
 
 /// Creates missing disk files and grows disks with their volumes. Returns all file sizes.
-pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
+pub(crate) fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
     let first = Path::new(VOLUMES).join("0");
     for (number, name) in &plan.folders {
         if !Path::new(VOLUMES).join(number.to_string()).join(DISK).exists() {

@@ -34,7 +34,7 @@ async fn set_up(qmp: &Qmp, capabilities: &[&str], memory: OwnedFd) -> io::Result
 }
 
 /// Sends the memory and reports progress to the node. Leaves the guest paused.
-pub async fn send(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+pub(crate) async fn send(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut events = qmp.events.clone();
     set_up(qmp, &["events", "pause-before-switchover", "auto-converge"], memory).await?;
     qmp.execute("migrate-set-parameters", json!({ "downtime-limit": DOWNTIME_LIMIT_MS, "max-bandwidth": 1_u64 << 40 }))
@@ -61,7 +61,7 @@ pub async fn send(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpi
 }
 
 /// Cancels the migration at any stage and resumes the guest here.
-pub async fn abort(qmp: &Qmp) -> io::Result<()> {
+pub(crate) async fn abort(qmp: &Qmp) -> io::Result<()> {
     let mut events = qmp.events.clone();
     qmp.execute("migrate_cancel", json!({})).await?;
     let is_finished =
@@ -76,7 +76,7 @@ pub async fn abort(qmp: &Qmp) -> io::Result<()> {
 }
 
 /// Receives the memory. Leaves the guest paused.
-pub async fn receive(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+pub(crate) async fn receive(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut events = qmp.events.clone();
     set_up(qmp, &["events"], memory).await?;
     qmp.execute("migrate-incoming", json!({ "uri": "fd:memory" })).await?;
@@ -92,7 +92,7 @@ pub async fn receive(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + U
 }
 
 /// Attaches the disks below `volumes` to a received guest and resumes it.
-pub async fn run(qmp: &Qmp, hardware: &Hardware, volumes: &OwnedFd) -> io::Result<()> {
+pub(crate) async fn run(qmp: &Qmp, hardware: &Hardware, volumes: &OwnedFd) -> io::Result<()> {
     let mut disks = Vec::new();
     for (number, (path, read_only)) in hardware.files().into_iter().enumerate() {
         let path = format!("/proc/{}/fd/{}/{path}", std::process::id(), volumes.as_raw_fd());

@@ -53,7 +53,7 @@ struct Monitor {
 }
 
 /// Runs the VM until it exits and returns the exit code.
-pub fn run() -> io::Result<i32> {
+pub(crate) fn run() -> io::Result<i32> {
     let plan: Plan = serde_json::from_slice(&fs::read(plan::PATH)?)?;
     let listener = std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(MONITOR_SOCKET)?)?;
     listener.set_nonblocking(true)?;

@@ -7,14 +7,14 @@ use crate::cpu;
 use crate::host::{MACHINE_TYPE, UEFI};
 use crate::plan::{Hardware, Plan, VOLUMES};
 
-pub const QMP_SOCKET: &str = "/run/qmp";
-pub const AGENT_SOCKET: &str = "/run/agent";
-pub const VNC_SOCKET: &str = "/run/screen";
+pub(crate) const QMP_SOCKET: &str = "/run/qmp";
+pub(crate) const AGENT_SOCKET: &str = "/run/agent";
+pub(crate) const VNC_SOCKET: &str = "/run/screen";
 /// The directory that the guest sees as its seed disk.
-pub const SEED: &str = "/run/seed";
+pub(crate) const SEED: &str = "/run/seed";
 
 /// The block node `file{number}` for a volume file. Bypasses the host's page cache, since the guest has its own.
-pub fn file(number: usize, path: &str, read_only: bool) -> Value {
+pub(crate) fn file(number: usize, path: &str, read_only: bool) -> Value {
     json!({
         "driver": "file", "node-name": format!("file{number}"), "filename": path, "read-only": read_only,
         "cache": { "direct": true }, "discard": "unmap",
@@ -22,14 +22,14 @@ pub fn file(number: usize, path: &str, read_only: bool) -> Value {
 }
 
 /// The block node `disk{number}`, which connects a device to a backing node.
-pub fn disk(number: usize, backing: &str, read_only: bool) -> Value {
+pub(crate) fn disk(number: usize, backing: &str, read_only: bool) -> Value {
     json!({
         "driver": "raw", "node-name": format!("disk{number}"), "file": format!("{backing}{number}"),
         "read-only": read_only, "cache": { "direct": true }, "discard": "unmap",
     })
 }
 
-pub fn arguments(plan: &Plan) -> Vec<String> {
+pub(crate) fn arguments(plan: &Plan) -> Vec<String> {
     let hardware = &plan.hardware;
     let flash =
         if hardware.uefi { format!(",pflash0=firmware,pflash1=disk{}", hardware.disks.len()) } else { String::new() };

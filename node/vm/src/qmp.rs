@@ -17,7 +17,7 @@ use crate::qemu::QMP_SOCKET;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A connection to QEMU.
-pub struct Qmp {
+pub(crate) struct Qmp {
     connection: Mutex<(OwnedWriteHalf, mpsc::Receiver<Value>, u64)>,
     /// Changes with every event.
     pub events: watch::Receiver<()>,
@@ -25,7 +25,7 @@ pub struct Qmp {
 
 impl Qmp {
     /// Waits for QEMU to listen.
-    pub async fn connect() -> io::Result<Self> {
+    pub(crate) async fn connect() -> io::Result<Self> {
         let (reader, writer) = loop {
             match UnixStream::connect(QMP_SOCKET).await {
                 Ok(stream) => break stream.into_split(),
@@ -48,12 +48,12 @@ impl Qmp {
     }
 
     /// Runs a command. Cancel-safe.
-    pub async fn execute(&self, command: &str, arguments: Value) -> io::Result<Value> {
+    pub(crate) async fn execute(&self, command: &str, arguments: Value) -> io::Result<Value> {
         self.execute_with(command, arguments, &[]).await
     }
 
     /// Passes a named descriptor to QEMU.
-    pub async fn pass_fd(&self, name: &str, fd: OwnedFd) -> io::Result<()> {
+    pub(crate) async fn pass_fd(&self, name: &str, fd: OwnedFd) -> io::Result<()> {
         self.execute_with("getfd", json!({ "fdname": name }), &[ControlMessage::ScmRights(&[fd.as_raw_fd()])])
             .await
             .map(drop)

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::plan::Plan;
 
 /// Names and contents of the files.
-pub fn files(plan: &Plan) -> [(&'static str, String); 3] {
+pub(crate) fn files(plan: &Plan) -> [(&'static str, String); 3] {
     let meta = json!({ "instance-id": plan.id, "local-hostname": plan.name, "public-keys": plan.ssh_keys });
     let nics =
         plan.hardware.cards.iter().enumerate().map(|(number, entry)| (format!("eth{number}"), nic(entry, number)));

@@ -6,9 +6,9 @@
 //!
 //! Nodes can write backups but cannot read them: blocks are encrypted to a key that only the operator has.
 
-pub mod hooks;
-pub mod remote;
-pub mod secrets;
+pub(crate) mod hooks;
+pub(crate) mod remote;
+pub(crate) mod secrets;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,13 +54,13 @@ const SPOOL_FILE: &str = "backup";
 const GROUP_LEVEL: u32 = 5;
 
 /// The commands that a client wants to run before and after a backup.
-pub fn hooks_of(before: &[String], after: &[String]) -> Result<Hooks, Refusal> {
+pub(crate) fn hooks_of(before: &[String], after: &[String]) -> Result<Hooks, Refusal> {
     let hooks = Hooks { before: before.to_vec(), after: after.to_vec() };
     hooks.check().map(|()| hooks)
 }
 
 /// Registers the backup RPC handlers.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(secrets::OPEN, move |peer, body| secrets::serve(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -94,7 +94,7 @@ async fn unless_cancelled<T>(
 }
 
 /// The volumes of a group snapshot or backup: `volume`, then the others of its placement group by name.
-pub fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
+pub(crate) fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
     let mut group = match state.users_of(volume).is_empty() {
         true => state.with_former_peers(volume.id, |member| sets::members_of(state, member)),
         false => sets::members_of(state, volume),
@@ -109,7 +109,7 @@ pub fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a Volum
 ///
 /// # Errors
 /// When they cannot be read at one instant.
-pub fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<VolumeRecord>, Refusal> {
+pub(crate) fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<VolumeRecord>, Refusal> {
     if state.settings.feature_level < GROUP_LEVEL {
         return Err(Refusal::new(raft_store::codes::FEATURE_LEVEL, "group backups need version 0.5 on all nodes")
             .hint("smartnode node upgrade"));
@@ -131,7 +131,7 @@ struct Source {
 
 /// Backs up a local volume or its group. Only the `first` backup may initialize an empty target. A failure leaves
 /// earlier backups unchanged.
-pub async fn create(
+pub(crate) async fn create(
     manager: &VolumeManager,
     id: VolumeId,
     (request, first): (&BackUpVolume, bool),
@@ -324,7 +324,7 @@ pub fn next_due_ms(plan: &BackupPlan, now_ms: u64) -> u64 {
 }
 
 /// Runs the scheduled backups of this node's volumes, one at a time, until shutdown.
-pub async fn run(manager: &VolumeManager) {
+pub(crate) async fn run(manager: &VolumeManager) {
     let cluster = &manager.cluster;
     let mut ledger = cluster.ledger().changed();
     loop {

@@ -34,7 +34,7 @@ const CONCURRENT_FILLS: usize = 4;
 const FULL_PERCENT: u64 = 90;
 const FULL_CLEAR_PERCENT: u64 = 85;
 /// Size of the buffer between two volumes of this node.
-pub const PIPE_BYTES: usize = 4 << 20;
+pub(crate) const PIPE_BYTES: usize = 4 << 20;
 
 /// A step for one volume.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ fn must_activate(origin: EpochOrigin, machines: impl Iterator<Item = bool>) -> b
 }
 
 /// Runs until shutdown.
-pub async fn run(manager: Arc<VolumeManager>) {
+pub(crate) async fn run(manager: Arc<VolumeManager>) {
     let cluster = &manager.cluster;
     let (mut ledger, mut sizes) = (cluster.ledger().changed(), BTreeMap::new());
     let (mut unneeded, mut due) = (BTreeMap::new(), Instant::now() + SWEEP_INTERVAL);
@@ -202,7 +202,7 @@ async fn settle(manager: &VolumeManager, volume: VolumeId, epoch: u64) -> Result
 }
 
 /// One end of the connection between a volume and a copy on this node.
-pub fn pipe(end: DuplexStream) -> Pipe {
+pub(crate) fn pipe(end: DuplexStream) -> Pipe {
     let (reader, writer) = tokio::io::split(end);
     Pipe { reader: Box::new(reader), writer: Box::new(writer) }
 }
@@ -211,7 +211,7 @@ pub fn pipe(end: DuplexStream) -> Pipe {
 ///
 /// # Errors
 /// Fails if the volume cannot be read now or the receiver does not keep up.
-pub async fn send_capture(
+pub(crate) async fn send_capture(
     manager: &VolumeManager,
     (from, epoch): (VolumeId, u64),
     (copy, to): (NodeId, Pipe),

@@ -31,7 +31,7 @@ use crate::{copy_placement, damage};
 mod listing;
 
 /// A stream that brings a copy of a volume up to date.
-pub const COPY: Kind = 365;
+pub(crate) const COPY: Kind = 365;
 /// Minimum time between syncs.
 const SYNC_GAP_MIN: Duration = Duration::from_secs(1);
 /// From this feature level on, all nodes can compare their copies with the volume.
@@ -87,7 +87,7 @@ fn is_current(state: &State, set: &[Config], me: NodeId) -> bool {
 }
 
 /// Syncs copies until shutdown.
-pub async fn run(manager: Arc<VolumeManager>) {
+pub(crate) async fn run(manager: Arc<VolumeManager>) {
     let cluster = &manager.cluster;
     let (mut ledger, mut tasks) = (cluster.ledger().changed(), JoinSet::new());
     let (mut busy, mut tracked) = (BTreeSet::new(), BTreeSet::new());
@@ -174,7 +174,7 @@ fn destinations(manager: &VolumeManager, set: &[Config]) -> BTreeSet<NodeId> {
 }
 
 /// Adds a node's copy to the syncs of a local volume.
-pub async fn join(manager: &VolumeManager, volume: VolumeId, epoch: u64, node: NodeId) -> Result<(), Refusal> {
+pub(crate) async fn join(manager: &VolumeManager, volume: VolumeId, epoch: u64, node: NodeId) -> Result<(), Refusal> {
     let header = wire::encode(&CopyRequestV1 { volume, epoch });
     let stream = manager.cluster.open(node, Class::Bulk, COPY, header, OPEN_TIMEOUT).await?;
     Ok(manager.store.join(volume, node, stream.into()).await?)

@@ -24,18 +24,18 @@ const DAMAGED_MAX: u32 = 2;
 /// Lag codes for an unreachable node.
 const UNREACHABLE_CODES: [&str; 2] = ["unreachable", "timeout"];
 /// Lag code: the node receives data too slowly.
-pub const SLOW: &str = "slow";
+pub(crate) const SLOW: &str = "slow";
 /// Lag code: the volume's write rate is too high, so no other node would do better.
-pub const BUSY: &str = "busy";
+pub(crate) const BUSY: &str = "busy";
 /// Lag code: the copy is not updated because the volume's file system has errors.
-pub const ERRORS: &str = "errors";
+pub(crate) const ERRORS: &str = "errors";
 /// Lag code: the node is down. The downtime does not count against it once it returns.
-pub const NODE_DOWN: &str = "node-down";
+pub(crate) const NODE_DOWN: &str = "node-down";
 /// Lag code: the node's disk is full.
 const FULL: &str = "disk-full";
 
 /// How long a copy may lag before it is reported and replaced on another node.
-pub fn lag_tolerance_ms(every_ms: u64) -> u64 {
+pub(crate) fn lag_tolerance_ms(every_ms: u64) -> u64 {
     every_ms.saturating_mul(MISSED_SYNCS_MAX).clamp(*LAG_TOLERANCE_MS.start(), *LAG_TOLERANCE_MS.end())
 }
 
@@ -50,7 +50,7 @@ pub struct LagV1 {
     pub code: String,
     pub reason: String,
 }
-pub type Lag = LagV1;
+pub(crate) type Lag = LagV1;
 
 /// Whether another node would do better.
 fn is_node_fault(code: &str) -> bool {
@@ -78,7 +78,7 @@ pub struct CopyStatusV2 {
     /// `None` while the copy keeps up or is being created.
     pub lag: Option<LagV1>,
 }
-pub type CopyStatus = CopyStatusV2;
+pub(crate) type CopyStatus = CopyStatusV2;
 
 impl CopyStatusV2 {
     fn new(node: NodeId) -> Self {
@@ -102,7 +102,7 @@ impl CopyStatusV2 {
 
 /// The copies of one volume, as tracked by its primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Copies {
+pub(crate) struct Copies {
     /// Active copies and recently abandoned ones.
     pub all: Vec<CopyStatus>,
     /// Since when there are fewer than wanted, Unix milliseconds.
@@ -121,17 +121,17 @@ impl Copies {
     }
 
     /// Lists a new copy before its first sync ends, which can take minutes on a slow link.
-    pub fn start(&mut self, node: NodeId) {
+    pub(crate) fn start(&mut self, node: NodeId) {
         self.entry(node);
     }
 
     /// Records why a node could not join a sync.
-    pub fn record_error(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
+    pub(crate) fn record_error(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
         self.entry(node).set_lag(&refusal.code, &refusal.message, now_ms);
     }
 
     /// Records the result of a sync that `nodes` were meant to join.
-    pub fn record_sync(&mut self, nodes: &[NodeId], at_ms: u64, sync: &SyncResult) {
+    pub(crate) fn record_sync(&mut self, nodes: &[NodeId], at_ms: u64, sync: &SyncResult) {
         self.all.retain(|copy| {
             let is_avoided = copy.lag.as_ref().is_some_and(|lag| at_ms.saturating_sub(lag.last_ms) < AVOID_LONG_MS);
             nodes.contains(&copy.node) || is_avoided
@@ -159,23 +159,23 @@ impl Copies {
     }
 
     /// Tracks since when the ledger has had fewer complete copies than wanted.
-    pub fn record_count(&mut self, complete: usize, wanted: usize, now_ms: u64) {
+    pub(crate) fn record_count(&mut self, complete: usize, wanted: usize, now_ms: u64) {
         self.short_since_ms = (complete < wanted).then(|| self.short_since_ms.unwrap_or(now_ms));
     }
 
     /// Records that a node's copy differs from the data written to it.
-    pub fn record_damage(&mut self, node: NodeId, now_ms: u64) {
+    pub(crate) fn record_damage(&mut self, node: NodeId, now_ms: u64) {
         let times = self.damaged.get(&node).map_or(0, |(times, _)| *times);
         self.damaged.insert(node, (times + 1, now_ms));
     }
 
     /// Whether a node's copy lags because it receives data too slowly.
-    pub fn is_slow(&self, node: NodeId) -> bool {
+    pub(crate) fn is_slow(&self, node: NodeId) -> bool {
         self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == SLOW))
     }
 
     /// The nodes to avoid if others are available.
-    pub fn unfit(&self, now_ms: u64, every_ms: u64) -> BTreeSet<NodeId> {
+    pub(crate) fn unfit(&self, now_ms: u64, every_ms: u64) -> BTreeSet<NodeId> {
         let lagging = self.all.iter().filter(|copy| copy.is_unfit(now_ms, every_ms)).map(|copy| copy.node);
         let damaged = self.damaged.iter().filter(|(_, (times, last_ms))| {
             *times >= DAMAGED_MAX && now_ms.saturating_sub(*last_ms) < DAMAGED_MAX as u64 * AVOID_LONG_MS
@@ -186,7 +186,7 @@ impl Copies {
 
 /// The missing and stale copies of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shortfall {
+pub(crate) struct Shortfall {
     /// Configured number of copies.
     pub wanted: u32,
     /// Number of copies that a machine could fail over to.
@@ -197,7 +197,7 @@ pub struct Shortfall {
 }
 
 /// Compares the wanted copies with the primary's state. `None` if all are healthy or still within the tolerance.
-pub fn shortfall(
+pub(crate) fn shortfall(
     volume: &VolumeRecord,
     (copies, short_since_ms): (&[CopyStatus], Option<u64>),
     now_ms: u64,
@@ -225,7 +225,7 @@ pub fn shortfall(
 }
 
 /// Describes a copy's problem. `None` if it is healthy.
-pub fn reason(copy: &CopyStatus, name_of: impl Fn(NodeId) -> String) -> Option<String> {
+pub(crate) fn reason(copy: &CopyStatus, name_of: impl Fn(NodeId) -> String) -> Option<String> {
     let name = name_of(copy.node);
     let Some(lag) = &copy.lag else {
         let is_initial = copy.at_ms.is_none();
@@ -244,7 +244,7 @@ pub fn reason(copy: &CopyStatus, name_of: impl Fn(NodeId) -> String) -> Option<S
 
 impl Shortfall {
     /// `1 of 2 copies, on n3 as of 2m ago: the disk of n3 is full`
-    pub fn message(&self, now_ms: u64, name_of: impl Fn(NodeId) -> String) -> String {
+    pub(crate) fn message(&self, now_ms: u64, name_of: impl Fn(NodeId) -> String) -> String {
         let copies = if self.wanted == 1 { "copy" } else { "copies" };
         let age =
             |(node, at_ms): &(NodeId, u64)| format!(", on {} as of {}", name_of(*node), human::age(now_ms, *at_ms));

@@ -21,7 +21,7 @@ use smartnode_scheduler::image_fit;
 use crate::copy_lag::{NODE_DOWN, lag_tolerance_ms};
 
 /// Requests the nodes for a volume's copies from a voter, since workers have no records of other nodes.
-pub const HOLDERS: Kind = 348;
+pub(crate) const HOLDERS: Kind = 348;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldersRequestV1 {
@@ -50,7 +50,7 @@ const GROUP_MAX: usize = 256;
 
 /// The value of a copy on a node, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Suitability {
+pub(crate) enum Suitability {
     /// The volume's machines can fail over to the node.
     Failover,
     /// The node is in the tenant's pool, but is cordoned, is too small or lacks a hypervisor.
@@ -63,7 +63,7 @@ pub enum Suitability {
 
 /// A node that could have a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CopyCandidate {
+pub(crate) struct CopyCandidate {
     pub id: NodeId,
     /// Failure domain.
     pub zone: String,
@@ -87,7 +87,7 @@ pub struct CopyCandidate {
 /// own node order, so that copies spread evenly.
 ///
 /// Suitability outranks existing copies, so a copy that no failover could use moves to an eligible node.
-pub fn choose(volumes: &[VolumeRecord], mut candidates: Vec<CopyCandidate>) -> Vec<NodeId> {
+pub(crate) fn choose(volumes: &[VolumeRecord], mut candidates: Vec<CopyCandidate>) -> Vec<NodeId> {
     let Some((volume, primary)) = volumes.first().and_then(|volume| Some((volume, volume.primary?))) else {
         return Vec::new();
     };
@@ -129,7 +129,7 @@ pub fn choose(volumes: &[VolumeRecord], mut candidates: Vec<CopyCandidate>) -> V
 }
 
 /// The nodes to sync: the chosen ones and, until all of those have a copy, other nodes whose copies keep up.
-pub fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
+pub(crate) fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let has_copy = |node: &NodeId| volume.copies.iter().any(|copy| copy.node == *node);
     let are_complete = chosen.iter().all(has_copy);
     let others = volume.copies.iter().map(|copy| copy.node);
@@ -139,7 +139,7 @@ pub fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<N
 
 /// A volume, followed by the replicated volumes that are used with it, directly or transitively. External volumes such
 /// as NFS exports do not link volumes, since machines on different nodes can share them.
-pub fn volume_group(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
+pub(crate) fn volume_group(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
     let mut group = vec![volume];
     let mut at = 0;
     while let Some(next) = group.get(at).copied().filter(|_| group.len() < GROUP_MAX) {
@@ -159,7 +159,11 @@ pub fn volume_group(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
 ///
 /// # Errors
 /// Fails on a worker or spare if no voter responds.
-pub async fn select(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<NodeId>) -> Result<Vec<NodeId>, Refusal> {
+pub(crate) async fn select(
+    cluster: &Cluster,
+    volume: &VolumeRecord,
+    unfit: BTreeSet<NodeId>,
+) -> Result<Vec<NodeId>, Refusal> {
     if volume.copies_wanted == 0 {
         return Ok(Vec::new());
     }
@@ -175,13 +179,13 @@ pub async fn select(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<No
 }
 
 /// Like [`select`], but always decides from this node's ledger replica.
-pub fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
+pub(crate) fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let volumes = cluster.ledger().read(|state| volume_group(state, volume));
     choose(&volumes, candidates(cluster, &volumes, unfit))
 }
 
 /// Whether a copy should move now, rather than at the next interval, which may be a day away.
-pub fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {
+pub(crate) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {
     let mut on_members = volume.copies.iter().filter(|copy| state.nodes.contains_key(&copy.node));
     on_members.any(|copy| state.eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err())
 }
@@ -196,7 +200,7 @@ fn downtime_ms(cluster: &Cluster, node: NodeId) -> Option<u64> {
 }
 
 /// Fails at once for a node that is down, so that its copy does not delay updates of the other copies.
-pub fn check_up(cluster: &Cluster, node: NodeId) -> Result<(), Refusal> {
+pub(crate) fn check_up(cluster: &Cluster, node: NodeId) -> Result<(), Refusal> {
     match cluster.membership().active().contains_key(&node) {
         true => Ok(()),
         false => Err(Refusal::new(NODE_DOWN, "the node is down")),

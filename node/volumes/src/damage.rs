@@ -33,7 +33,7 @@ async fn stored_epoch(manager: &VolumeManager, id: VolumeId) -> Result<u64, Volu
 }
 
 /// Keeps the ledger's damage reports current until the node stops.
-pub async fn run(manager: &VolumeManager) {
+pub(crate) async fn run(manager: &VolumeManager) {
     let cluster = &manager.cluster;
     loop {
         let volumes: Vec<VolumeRecord> =
@@ -91,7 +91,7 @@ async fn report(
 }
 
 /// Why the copies of a volume must not be updated.
-pub async fn blocks_sync(manager: &VolumeManager, id: VolumeId) -> Option<String> {
+pub(crate) async fn blocks_sync(manager: &VolumeManager, id: VolumeId) -> Option<String> {
     sync_level(manager);
     match manager.store.damage(id).await {
         Some(damage) => Some(format!("the primary is damaged: {}", damage.reason)),
@@ -104,7 +104,7 @@ pub async fn blocks_sync(manager: &VolumeManager, id: VolumeId) -> Option<String
 ///
 /// # Errors
 /// If a volume is damaged or missing.
-pub async fn verify_all(
+pub(crate) async fn verify_all(
     manager: &VolumeManager,
     mut volumes: Vec<VolumeRecord>,
     is_failover: &(dyn Fn(VolumePrimary) -> bool + Sync),
@@ -115,7 +115,7 @@ pub async fn verify_all(
 }
 
 /// Like [`verify_all`], for the group of a volume that settles without a machine start.
-pub async fn verify_group(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
+pub(crate) async fn verify_group(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
     let cluster = &manager.cluster;
     let group =
         cluster.ledger().read(|state| state.sibling_volumes(volume).into_iter().chain([volume]).cloned().collect());
@@ -150,7 +150,7 @@ async fn verify(
 
 /// Returns why no machine starts with damaged content. Abandons the content for a good copy unless that would discard
 /// writes that are still readable.
-pub async fn reject(
+pub(crate) async fn reject(
     manager: &VolumeManager,
     volume: &VolumeRecord,
     primary: VolumePrimary,
@@ -180,7 +180,7 @@ pub async fn reject(
 }
 
 /// Reports that the content here is missing or damaged, so that a copy can replace it. Returns why no machine starts.
-pub async fn report_lost(
+pub(crate) async fn report_lost(
     manager: &VolumeManager,
     volume: &VolumeRecord,
     primary: VolumePrimary,
@@ -215,7 +215,7 @@ pub async fn report_lost(
 
 /// Removes the volumes that a move must not send. If one has to resume from its copy, so do all that have a copy on the
 /// destination, which keeps them at one instant.
-pub async fn retain_sendable(manager: &VolumeManager, volumes: &mut Vec<VolumeRecord>, to: NodeId) {
+pub(crate) async fn retain_sendable(manager: &VolumeManager, volumes: &mut Vec<VolumeRecord>, to: NodeId) {
     let lost = |volume: &VolumeRecord| volume.primary.filter(|primary| primary.lost);
     let mut resumes = false;
     for volume in volumes.iter() {

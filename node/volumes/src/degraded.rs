@@ -17,7 +17,7 @@ use crate::manager::VolumeManager;
 use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
 
 /// Requests the degraded volumes for which a node is the primary.
-pub const LIST_DEGRADED: Kind = 374;
+pub(crate) const LIST_DEGRADED: Kind = 374;
 
 /// Request for [`LIST_DEGRADED`]. The response is a [`VolumesResponseV2`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct DegradedRequestV1 {
 records!(DegradedRequestV1 = (520, 1));
 
 /// Up to `limit` of this node's degraded volumes.
-pub fn local(manager: &VolumeManager, limit: usize) -> Vec<VolumeStatus> {
+pub(crate) fn local(manager: &VolumeManager, limit: usize) -> Vec<VolumeStatus> {
     let cluster = &manager.cluster;
     let mut problems = manager.replication.problems();
     let volumes: Vec<VolumeRecord> = cluster.ledger().read(|state| {

@@ -50,7 +50,7 @@ async fn can_retain(manager: &VolumeManager, volume: &VolumeRecord) -> Result<bo
 ///
 /// # Errors
 /// If the ledger is unavailable, the disk fails, or the volume is still mounted.
-pub async fn remove(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
+pub(crate) async fn remove(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
     let (cluster, volumes, id) = (&manager.cluster, &manager.store, volume.id);
     if action(manager, volume) == Action::Wait {
         return Ok(());

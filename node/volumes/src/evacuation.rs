@@ -25,7 +25,7 @@ use crate::manager::VolumeManager;
 use crate::volume_move::{move_volume, promote_copy, wait_settled};
 
 /// Requests destinations for a volume from a voter, since workers have no records of other nodes.
-pub const VOLUME_TARGETS: Kind = 325;
+pub(crate) const VOLUME_TARGETS: Kind = 325;
 /// From this feature level on, volumes move without machines.
 const VOLUME_MOVE_LEVEL: u32 = 4;
 /// Maximum number of nodes tried per volume, since a disk may turn out to be full.
@@ -146,7 +146,7 @@ fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Resu
 }
 
 /// Serves [`VOLUME_TARGETS`]. A worker may only query volumes whose primary it is.
-pub async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let manager = started(&starting)?;
     let request: VolumeTargetsRequestV1 = rpc::read(&body)?;
     let volume = manager.cluster.ledger().read(|state| state.volumes.get(&request.volume).cloned());
@@ -157,7 +157,7 @@ pub async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>)
 }
 
 /// Destinations for a volume, best first. Fails if there are none.
-pub async fn targets(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
+pub(crate) async fn targets(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
     if cluster.role() == Role::Worker {
         let request = wire::encode(&VolumeTargetsRequestV1 { volume: volume.id, from });
         return Ok(cluster.call_voters::<HoldersResponseV1>(VOLUME_TARGETS, request).await?.nodes);
@@ -241,7 +241,7 @@ fn orphans(state: &State) -> impl Iterator<Item = &VolumeRecord> + '_ {
 }
 
 /// Promotes the newest copy of each volume whose primary was removed. Runs until shutdown.
-pub async fn run(manager: &Arc<VolumeManager>) {
+pub(crate) async fn run(manager: &Arc<VolumeManager>) {
     let cluster = &manager.cluster;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -56,7 +56,7 @@ enum NfsError {
 }
 
 /// Serves [`FOLDER`].
-pub fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(FOLDER, move |peer, body| serve(handle.clone(), peer, body));
 }
@@ -72,7 +72,7 @@ async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> 
 ///
 /// # Errors
 /// Fails if it does not exist or would expose the host to machines.
-pub async fn resolve_folder(manager: &VolumeManager, node: NodeId, path: &str) -> Result<String, Refusal> {
+pub(crate) async fn resolve_folder(manager: &VolumeManager, node: NodeId, path: &str) -> Result<String, Refusal> {
     let cluster = &manager.cluster;
     if node == cluster.me() {
         return manager.store.resolve_folder(path).await;
@@ -106,7 +106,7 @@ async fn reachable_address(server: &str) -> Result<SocketAddr, NfsError> {
 }
 
 /// The mount source of an external volume. `None` for other volumes.
-pub async fn source(manager: &VolumeManager, volume: &VolumeRecord) -> Result<Option<MountSource>, Refusal> {
+pub(crate) async fn source(manager: &VolumeManager, volume: &VolumeRecord) -> Result<Option<MountSource>, Refusal> {
     let refuse = |message: String| Refusal::new("volume", format!("its volume {}: {message}", volume.name));
     let source = match &volume.options.outside {
         None => return Ok(None),

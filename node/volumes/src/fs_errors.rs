@@ -18,12 +18,12 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// When the machines of each volume were last stopped for its errors.
 #[derive(Debug, Default)]
-pub struct Restarts(BTreeMap<VolumeId, Instant>);
+pub(crate) struct Restarts(BTreeMap<VolumeId, Instant>);
 
 impl Restarts {
     /// Stops all of the volume's machines, which the reconciler then restarts. Does nothing if the disk is full, or if
     /// any of them is locked or must not be restarted.
-    pub async fn restart_users(&mut self, manager: &VolumeManager, volume: &VolumeRecord) {
+    pub(crate) async fn restart_users(&mut self, manager: &VolumeManager, volume: &VolumeRecord) {
         self.0.retain(|_, at| at.elapsed() < COOLDOWN);
         if self.0.contains_key(&volume.id) || manager.agent.disk_space().full {
             return;

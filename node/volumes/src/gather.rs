@@ -48,7 +48,7 @@ fn next_move(
 }
 
 /// Moves volumes while this node is the leader, until it stops.
-pub async fn run(manager: &Arc<VolumeManager>) {
+pub(crate) async fn run(manager: &Arc<VolumeManager>) {
     let (cluster, mut interval) = (&manager.cluster, INTERVAL);
     let has_several = |machine: &MachineRecord| machine.spec.options.volumes.len() > 1;
     loop {

@@ -20,7 +20,7 @@ use crate::sets;
 const EPOCH: u64 = 1;
 
 /// Identifies the group of a snapshot that still needs its data, by the first member.
-pub fn pending_group(snapshot: &VolumeRecord) -> Option<VolumeId> {
+pub(crate) fn pending_group(snapshot: &VolumeRecord) -> Option<VolumeId> {
     let primary = snapshot
         .primary
         .filter(|primary| primary.epoch == EPOCH && !primary.settled && !primary.lost && !snapshot.deleted)?;
@@ -29,7 +29,7 @@ pub fn pending_group(snapshot: &VolumeRecord) -> Option<VolumeId> {
 }
 
 /// Fills and settles the pending members of a group. Returns false if there are none.
-pub async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<bool, Refusal> {
+pub(crate) async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<bool, Refusal> {
     let (cluster, volumes) = (&manager.cluster, &manager.store);
     let (mut pending, any_settled) = cluster.ledger().read(|state| {
         let pending = state.volumes_on(cluster.me()).filter(|volume| pending_group(volume) == Some(group));

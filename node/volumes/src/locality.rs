@@ -181,7 +181,7 @@ fn obstacles(volumes: &[String], spec: &MachineSpec, holders: &Inventory) -> Opt
 }
 
 /// The node with the newest copy of a volume. `None` if any node does not respond.
-pub async fn newest(manager: &VolumeManager, volume: VolumeId, nodes: BTreeSet<NodeId>) -> Option<NodeId> {
+pub(crate) async fn newest(manager: &VolumeManager, volume: VolumeId, nodes: BTreeSet<NodeId>) -> Option<NodeId> {
     let status = status::query_all(manager, nodes.iter().map(|node| (*node, vec![volume])).collect()).await;
     if status.len() < nodes.len() {
         return None;

@@ -9,6 +9,6 @@ pub fn group_volumes(cluster: &Cluster, record: &MachineRecord) -> Vec<VolumeRec
 }
 
 /// The volume's primary, if it is this node.
-pub fn local_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumePrimary> {
+pub(crate) fn local_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumePrimary> {
     volume.primary.filter(|primary| primary.node == cluster.me() && !volume.deleted)
 }

@@ -39,7 +39,12 @@ struct SetTransfer {
 }
 
 /// Creates the transfer of one local volume to another node, with or without a machine.
-pub fn volume_transfer(manager: &Arc<VolumeManager>, volume: VolumeId, epoch: u64, to: NodeId) -> Box<dyn LayerSender> {
+pub(crate) fn volume_transfer(
+    manager: &Arc<VolumeManager>,
+    volume: VolumeId,
+    epoch: u64,
+    to: NodeId,
+) -> Box<dyn LayerSender> {
     set_transfer(manager, vec![Member { volume, epoch, nodes: vec![to] }], to)
 }
 

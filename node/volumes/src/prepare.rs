@@ -29,7 +29,7 @@ fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(Vo
 ///
 /// # Errors
 /// Fails if the content is not here. A volume is never replaced by an empty one.
-pub async fn activate(manager: &VolumeManager, record: &MachineRecord) -> Result<(), Refusal> {
+pub(crate) async fn activate(manager: &VolumeManager, record: &MachineRecord) -> Result<(), Refusal> {
     let mut volumes = required_volumes(&manager.cluster, record)?;
     volumes.retain(|(_, volume)| volume.options.outside.is_none());
     volumes.sort_by_key(|(_, volume)| volume.id);
@@ -136,7 +136,7 @@ async fn attach_one(manager: &VolumeManager, volume: &VolumeRecord) -> Result<At
 
 /// Attaches a starting machine's volumes and replaces their names in `spec` with their devices or external sources. No
 /// other machine can mount them until the result is dropped.
-pub async fn attach(
+pub(crate) async fn attach(
     manager: &VolumeManager,
     record: &MachineRecord,
     spec: &mut MachineSpec,

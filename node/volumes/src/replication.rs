@@ -9,7 +9,7 @@ use crate::copy_lag::Copies;
 
 /// Shared between clones.
 #[derive(Debug, Clone, Default)]
-pub struct ReplicationState(Arc<Mutex<Inner>>);
+pub(crate) struct ReplicationState(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -26,7 +26,7 @@ struct Inner {
 
 /// Marks a copy as arriving until it is dropped.
 #[derive(Debug)]
-pub struct IncomingGuard {
+pub(crate) struct IncomingGuard {
     state: ReplicationState,
     volume: VolumeId,
 }
@@ -45,7 +45,7 @@ impl Drop for IncomingGuard {
 
 /// Marks a volume as being sent away until it is dropped.
 #[derive(Debug)]
-pub struct OutgoingGuard {
+pub(crate) struct OutgoingGuard {
     state: ReplicationState,
     volume: VolumeId,
 }
@@ -61,63 +61,63 @@ impl ReplicationState {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn mark_incoming(&self, volume: VolumeId) -> IncomingGuard {
+    pub(crate) fn mark_incoming(&self, volume: VolumeId) -> IncomingGuard {
         *self.lock().incoming.entry(volume).or_default() += 1;
         IncomingGuard { state: self.clone(), volume }
     }
 
     /// Volumes with an incoming copy.
-    pub fn incoming(&self) -> BTreeSet<VolumeId> {
+    pub(crate) fn incoming(&self) -> BTreeSet<VolumeId> {
         self.lock().incoming.keys().copied().collect()
     }
 
-    pub fn mark_outgoing(&self, volume: VolumeId, to: NodeId) -> OutgoingGuard {
+    pub(crate) fn mark_outgoing(&self, volume: VolumeId, to: NodeId) -> OutgoingGuard {
         self.lock().outgoing.insert(volume, to);
         OutgoingGuard { state: self.clone(), volume }
     }
 
     /// The node to which a volume is being sent.
-    pub fn outgoing_to(&self, volume: VolumeId) -> Option<NodeId> {
+    pub(crate) fn outgoing_to(&self, volume: VolumeId) -> Option<NodeId> {
         self.lock().outgoing.get(&volume).copied()
     }
 
-    pub fn copies_of(&self, volume: VolumeId) -> Copies {
+    pub(crate) fn copies_of(&self, volume: VolumeId) -> Copies {
         self.lock().copies.get(&volume).cloned().unwrap_or_default()
     }
 
     /// Updates the copy state of a volume.
-    pub fn update<T>(&self, volume: VolumeId, change: impl FnOnce(&mut Copies) -> T) -> T {
+    pub(crate) fn update<T>(&self, volume: VolumeId, change: impl FnOnce(&mut Copies) -> T) -> T {
         change(self.lock().copies.entry(volume).or_default())
     }
 
     /// Drops the state of a volume that has no more copies, or another primary.
-    pub fn forget(&self, volume: VolumeId) {
+    pub(crate) fn forget(&self, volume: VolumeId) {
         self.lock().copies.remove(&volume);
         self.confirm(volume);
     }
 
     /// Records that the ledger may list these copies from now on.
-    pub fn propose(&self, volume: VolumeId, nodes: &BTreeSet<NodeId>) {
+    pub(crate) fn propose(&self, volume: VolumeId, nodes: &BTreeSet<NodeId>) {
         self.lock().proposed.entry(volume).or_default().extend(nodes);
     }
 
     /// Records that the local ledger replica has the latest list of copies.
-    pub fn confirm(&self, volume: VolumeId) {
+    pub(crate) fn confirm(&self, volume: VolumeId) {
         self.lock().proposed.remove(&volume);
     }
 
     /// Copies that the ledger may list although the local replica does not show them.
-    pub fn proposed(&self, volume: VolumeId) -> BTreeSet<NodeId> {
+    pub(crate) fn proposed(&self, volume: VolumeId) -> BTreeSet<NodeId> {
         self.lock().proposed.get(&volume).cloned().unwrap_or_default()
     }
 
     /// Errors in the file systems of this node's volumes, as of the last check.
-    pub fn problems(&self) -> BTreeMap<VolumeId, String> {
+    pub(crate) fn problems(&self) -> BTreeMap<VolumeId, String> {
         self.lock().problems.clone()
     }
 
     /// Replaces the errors after a disk check. Returns the volumes that had none before.
-    pub fn set_problems(&self, problems: BTreeMap<VolumeId, String>) -> Vec<VolumeId> {
+    pub(crate) fn set_problems(&self, problems: BTreeMap<VolumeId, String>) -> Vec<VolumeId> {
         let before = std::mem::replace(&mut self.lock().problems, problems);
         self.lock().problems.keys().filter(|volume| !before.contains_key(volume)).copied().collect()
     }

@@ -27,11 +27,11 @@ use smartnode_storage::volumes::{
 use crate::manager::VolumeManager;
 
 /// Lists a node's retained contents.
-pub const LIST_RETAINED: Kind = 326;
+pub(crate) const LIST_RETAINED: Kind = 326;
 /// Removes one retained content.
-pub const REMOVE_RETAINED: Kind = 327;
+pub(crate) const REMOVE_RETAINED: Kind = 327;
 /// Requests the record saved with retained content. The response is that record, or empty.
-pub const RETAINED_RECORD: Kind = 387;
+pub(crate) const RETAINED_RECORD: Kind = 387;
 
 /// An older ledger replica may have missed a failover.
 const LEDGER_AGE_MAX: Duration = Duration::from_secs(2);
@@ -39,15 +39,15 @@ const LEDGER_AGE_MAX: Duration = Duration::from_secs(2);
 const ORPHANS_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The volume was deleted.
-pub const DELETED: &str = "deleted";
+pub(crate) const DELETED: &str = "deleted";
 /// The volume failed over to another node while this one was down.
-pub const LEFT_BEHIND: &str = "left-behind";
+pub(crate) const LEFT_BEHIND: &str = "left-behind";
 /// The volume's content was replaced.
-pub const REPLACED: &str = "replaced";
+pub(crate) const REPLACED: &str = "replaced";
 /// Found in the data directory of a former member.
-pub const ADOPTED: &str = "adopted";
+pub(crate) const ADOPTED: &str = "adopted";
 /// Restored from a backup.
-pub const RESTORED: &str = "restored";
+pub(crate) const RESTORED: &str = "restored";
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ListRetainedResponseV1 {
@@ -68,7 +68,7 @@ pub struct RetainedRecordRequestV1 {
 records!(ListRetainedResponseV1 = (536, 1), RemoveRetainedRequestV1 = (537, 1), RetainedRecordRequestV1 = (611, 1));
 
 /// Registers the RPC handlers for retained content.
-pub fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(LIST_RETAINED, move |peer, _| serve_list(handle.clone(), peer));
     let handle = starting.clone();
@@ -100,7 +100,7 @@ async fn serve_remove(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u
 }
 
 /// Creates the metadata for content that is retained from now on.
-pub fn new_retention(manager: &VolumeManager, reason: &str) -> RetentionInfo {
+pub(crate) fn new_retention(manager: &VolumeManager, reason: &str) -> RetentionInfo {
     let DualTimestamp { host, ledger } = quarantine_time(&manager.cluster);
     let [host_ms, since_ms] = [host, ledger].map(|clock| clock.as_millis() as u64);
     RetentionInfo {
@@ -112,7 +112,7 @@ pub fn new_retention(manager: &VolumeManager, reason: &str) -> RetentionInfo {
 }
 
 /// A volume's tenant and name, stored next to its content.
-pub fn label(volume: &VolumeRecord) -> VolumeIdentity {
+pub(crate) fn label(volume: &VolumeRecord) -> VolumeIdentity {
     VolumeIdentity { tenant: volume.tenant.clone(), name: volume.name.clone() }
 }
 
@@ -120,7 +120,7 @@ pub fn label(volume: &VolumeRecord) -> VolumeIdentity {
 ///
 /// # Errors
 /// After an error the copy must not start.
-pub async fn retain_unique(manager: &VolumeManager, volume: VolumeId) -> Result<(), Refusal> {
+pub(crate) async fn retain_unique(manager: &VolumeManager, volume: VolumeId) -> Result<(), Refusal> {
     if manager.store.retain(volume, new_retention(manager, LEFT_BEHIND), true).await? {
         tracing::info!(volume = %volume.short(), "what was written here last is kept aside: a copy comes in its place");
     }
@@ -128,7 +128,7 @@ pub async fn retain_unique(manager: &VolumeManager, volume: VolumeId) -> Result<
 }
 
 /// The volumes that the ledger assigns to this node, and those being received.
-pub fn assigned(manager: &VolumeManager) -> BTreeSet<VolumeId> {
+pub(crate) fn assigned(manager: &VolumeManager) -> BTreeSet<VolumeId> {
     let cluster = &manager.cluster;
     // Read first: an import leaves this set only after its ledger write.
     let mut ids = manager.replication.incoming();
@@ -137,12 +137,12 @@ pub fn assigned(manager: &VolumeManager) -> BTreeSet<VolumeId> {
 }
 
 /// Whether only this node has the content: a primary's last writes before it was declared dead.
-pub fn is_unique(stored: &LocalVolume) -> bool {
+pub(crate) fn is_unique(stored: &LocalVolume) -> bool {
     stored.epoch > 0 && stored.stamp.is_none()
 }
 
 /// Whether the ledger lists no good copy of the volume.
-pub fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
+pub(crate) fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
     manager.cluster.ledger().read(|state| state.volumes.get(&id).is_some_and(|volume| state.is_lost(volume)))
 }
 
@@ -151,7 +151,7 @@ pub fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
 ///
 /// # Errors
 /// If the ledger is unavailable, the disk fails, or a machine still has the volume mounted.
-pub async fn retain_orphans(manager: &VolumeManager) -> Result<(), Refusal> {
+pub(crate) async fn retain_orphans(manager: &VolumeManager) -> Result<(), Refusal> {
     let (ledger, volumes) = (manager.cluster.ledger(), &manager.store);
     let stored = volumes.list_local().await?;
     let orphans = || -> Vec<VolumeId> {
@@ -182,7 +182,7 @@ pub async fn retain_orphans(manager: &VolumeManager) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// If the disk cannot be read.
-pub async fn list(manager: &VolumeManager) -> Result<Vec<RetainedContent>, Refusal> {
+pub(crate) async fn list(manager: &VolumeManager) -> Result<Vec<RetainedContent>, Refusal> {
     // Listing must also work without a quorum. The volume controller retries after a failure.
     let _ = tokio::time::timeout(ORPHANS_TIMEOUT, retain_orphans(manager)).await;
     Ok(manager.store.list_retained().await?)
@@ -192,7 +192,7 @@ pub async fn list(manager: &VolumeManager) -> Result<Vec<RetainedContent>, Refus
 ///
 /// # Errors
 /// If the node does not respond.
-pub async fn saved_record(
+pub(crate) async fn saved_record(
     manager: &VolumeManager,
     node: NodeId,
     retained: VolumeId,
@@ -209,7 +209,7 @@ pub async fn saved_record(
 ///
 /// # Errors
 /// Fails on disk errors or if neither exists.
-pub async fn restore(
+pub(crate) async fn restore(
     manager: &VolumeManager,
     volume: VolumeId,
     (retained, epoch): (VolumeId, u64),
@@ -242,7 +242,7 @@ fn name_of(retained: &RetainedContent) -> String {
 }
 
 /// Removes expired contents.
-pub async fn sweep(manager: &VolumeManager) {
+pub(crate) async fn sweep(manager: &VolumeManager) {
     let (cluster, volumes) = (&manager.cluster, &manager.store);
     let (now, Ok(retained)) = (quarantine_time(cluster), volumes.list_retained().await) else { return };
     for retained in retained {
@@ -264,7 +264,7 @@ pub async fn sweep(manager: &VolumeManager) {
 }
 
 /// Removes the oldest content to free disk space. Returns the event to record, if anything was removed.
-pub async fn evict_oldest(manager: &VolumeManager) -> Option<NewEvent> {
+pub(crate) async fn evict_oldest(manager: &VolumeManager) -> Option<NewEvent> {
     let cluster = &manager.cluster;
     let all = manager.store.list_retained().await.ok()?;
     let is_evictable =

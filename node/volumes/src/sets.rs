@@ -20,11 +20,11 @@ use crate::manager::VolumeManager;
 /// From this feature level on, all nodes support the two-phase commit.
 const ATOMIC_LEVEL: u32 = 5;
 /// Between syncs, writers run this many times as long as they were paused.
-pub const RUN_TO_PAUSE_RATIO: u32 = 20;
+pub(crate) const RUN_TO_PAUSE_RATIO: u32 = 20;
 
 /// The volumes of the placement group that uses a volume, including that one, ordered by id. Host folders, NFS exports
 /// and read-only volumes that several groups share belong to no group.
-pub fn members_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
+pub(crate) fn members_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
     let group = state.users_of(volume).first().map(|user| state.group(user)).unwrap_or_default();
     let machines: BTreeSet<MachineId> = group.iter().map(|machine| machine.id).collect();
     let mounts = group.into_iter().flat_map(|machine| state.mounts_of(machine));
@@ -37,7 +37,7 @@ pub fn members_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a Vol
 
 /// The members of a volume's set whose primary is `node`; empty if the volume is not among them. A group with more than
 /// [`SET_VOLUMES_MAX`] volumes has several sets.
-pub fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
+pub(crate) fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
     let mut members = state.with_former_peers(id, |volume| members_of(state, volume));
     members.retain(|member| !member.deleted && member.primary.is_some_and(|primary| primary.node == node));
     let set = members.chunks(SET_VOLUMES_MAX).find(|set| set.iter().any(|member| member.id == id));
@@ -45,20 +45,20 @@ pub fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> 
 }
 
 /// The nodes on which the local ledger replica lists a copy of a volume.
-pub fn recorded_copies(manager: &VolumeManager, id: VolumeId) -> BTreeSet<NodeId> {
+pub(crate) fn recorded_copies(manager: &VolumeManager, id: VolumeId) -> BTreeSet<NodeId> {
     manager.cluster.ledger().read(|state| {
         state.volumes.get(&id).into_iter().flat_map(|volume| &volume.copies).map(|copy| copy.node).collect()
     })
 }
 
 /// The nodes on which the ledger lists a copy of a volume, or may be about to.
-pub fn listed_copies(manager: &VolumeManager, id: VolumeId) -> BTreeSet<NodeId> {
+pub(crate) fn listed_copies(manager: &VolumeManager, id: VolumeId) -> BTreeSet<NodeId> {
     &manager.replication.proposed(id) | &recorded_copies(manager, id)
 }
 
 /// A volume and the copies that a sync updates.
 #[derive(Debug, Clone)]
-pub struct Member {
+pub(crate) struct Member {
     pub volume: VolumeId,
     pub epoch: u64,
     pub nodes: Vec<NodeId>,
@@ -81,7 +81,7 @@ fn stamp_members(
 }
 
 /// Runs one sync to the copies on other nodes. Returns the checkpoint time and a result for each member.
-pub async fn sync(
+pub(crate) async fn sync(
     manager: &VolumeManager,
     members: &[Member],
     pass_time: Option<Duration>,
@@ -106,7 +106,7 @@ pub async fn sync(
 /// # Errors
 /// When a volume cannot be read, a receiver fails, or the result is no longer `wanted`. Some receivers may have committed
 /// by then.
-pub async fn export(
+pub(crate) async fn export(
     manager: &VolumeManager,
     sources: Vec<((VolumeId, u64), Pipe)>,
     copy: NodeId,
@@ -149,11 +149,11 @@ async fn send_locally(
 }
 
 /// How long a sync paused the writers of its set.
-pub fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
+pub(crate) fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
     syncs.iter().map(|result| result.pause).max().unwrap_or_default()
 }
 
-pub fn new_stamp(manager: &VolumeManager, epoch: u64) -> Stamp {
+pub(crate) fn new_stamp(manager: &VolumeManager, epoch: u64) -> Stamp {
     let nonce = u64::from_le_bytes(random_bytes(&*manager.cluster.seams().entropy));
     Stamp { epoch, at_ms: manager.cluster.ledger().stamp_ms(), nonce }
 }

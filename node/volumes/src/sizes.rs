@@ -32,7 +32,7 @@ pub struct SizeResponseV1 {
 records!(SizeRequestV1 = (562, 1), SizeResponseV1 = (563, 1));
 
 /// Serves [`SIZE`].
-pub fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(SIZE, move |peer, body| serve(handle.clone(), peer, body));
 }
@@ -59,7 +59,7 @@ async fn size_if_too_small(manager: &VolumeManager, volume: &VolumeRecord) -> Op
 }
 
 /// Waits for a volume to grow. Returns its file system size in bytes if it is still too small after the timeout.
-pub async fn wait_for_growth(manager: &VolumeManager, volume: &VolumeRecord) -> Option<u64> {
+pub(crate) async fn wait_for_growth(manager: &VolumeManager, volume: &VolumeRecord) -> Option<u64> {
     let grown = async {
         while size_if_too_small(manager, volume).await.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;

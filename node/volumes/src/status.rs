@@ -16,12 +16,12 @@ use crate::copy_lag::{Copies, CopyStatus};
 use crate::manager::VolumeManager;
 
 /// Requests the state of some volumes from a node.
-pub const VOLUMES: Kind = 347;
+pub(crate) const VOLUMES: Kind = 347;
 /// Maximum number of volumes per request.
-pub const VOLUMES_MAX: usize = 4096;
+pub(crate) const VOLUMES_MAX: usize = 4096;
 /// The feature level from which nodes accept the V2 messages.
 const V2_LEVEL: u32 = 4;
-pub const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesRequestV1 {
@@ -89,7 +89,7 @@ pub struct VolumeStatusV2 {
     /// Since when it has fewer copies than wanted, Unix milliseconds.
     pub short_since_ms: Option<u64>,
 }
-pub type VolumeStatus = VolumeStatusV2;
+pub(crate) type VolumeStatus = VolumeStatusV2;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesResponseV2 {
@@ -133,7 +133,7 @@ impl From<VolumeStatus> for VolumeStatusV1 {
 }
 
 /// The state of some volumes on this node.
-pub async fn local(manager: &VolumeManager, ids: &[VolumeId]) -> Vec<VolumeStatus> {
+pub(crate) async fn local(manager: &VolumeManager, ids: &[VolumeId]) -> Vec<VolumeStatus> {
     let stored = match manager.store.list_local().await {
         Ok(stored) => stored,
         Err(error) => {
@@ -150,7 +150,7 @@ pub async fn local(manager: &VolumeManager, ids: &[VolumeId]) -> Vec<VolumeStatu
     statuses.collect()
 }
 
-pub fn supports_v2(cluster: &Cluster, node: NodeId) -> bool {
+pub(crate) fn supports_v2(cluster: &Cluster, node: NodeId) -> bool {
     cluster
         .gossip_states()
         .get(&node)
@@ -170,7 +170,7 @@ async fn query(cluster: &Cluster, node: NodeId, volumes: Vec<VolumeId>) -> Resul
 }
 
 /// Queries several nodes, omitting those that time out.
-pub async fn query_all(
+pub(crate) async fn query_all(
     manager: &VolumeManager,
     queries: BTreeMap<NodeId, Vec<VolumeId>>,
 ) -> BTreeMap<NodeId, Vec<VolumeStatus>> {

@@ -13,7 +13,7 @@ const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until shutdown.
-pub async fn run(manager: &Arc<VolumeManager>) {
+pub(crate) async fn run(manager: &Arc<VolumeManager>) {
     let (mut ledger, mut pause) = (manager.cluster.ledger().changed(), RETRY_FIRST);
     loop {
         if let Err(refusal) = move_to_volumes(manager).await {

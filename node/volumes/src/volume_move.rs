@@ -27,7 +27,7 @@ use crate::machine_move;
 use crate::manager::VolumeManager;
 
 /// Requests that a volume's primary move it to another node.
-pub const MOVE_VOLUME: Kind = 368;
+pub(crate) const MOVE_VOLUME: Kind = 368;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the new primary may take to confirm the volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ fn change_primary(params: VolumeMoveRequestV1) -> Command {
 }
 
 /// Waits, with a timeout, until a volume has settled on its primary.
-pub async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
+pub(crate) async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
     let is_settled = |state: &State| {
         let primary = state.volumes.get(&volume.id).and_then(|volume| volume.primary);
         primary.is_none_or(|primary| primary.settled)
@@ -66,7 +66,11 @@ pub async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<()
 }
 
 /// Moves a volume to another node. Dropping the future cancels the move. On error the volume stays in place.
-pub async fn move_volume(manager: &Arc<VolumeManager>, volume: &VolumeRecord, to: NodeId) -> Result<(), Refusal> {
+pub(crate) async fn move_volume(
+    manager: &Arc<VolumeManager>,
+    volume: &VolumeRecord,
+    to: NodeId,
+) -> Result<(), Refusal> {
     let cluster = &manager.cluster;
     let Some(primary) = volume.primary else { return Ok(()) };
     if primary.node == to {
@@ -93,14 +97,14 @@ pub async fn move_volume(manager: &Arc<VolumeManager>, volume: &VolumeRecord, to
 }
 
 /// Promotes a good copy of a volume whose primary is gone.
-pub async fn promote_copy(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
+pub(crate) async fn promote_copy(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
     let epoch = volume.primary.map_or(0, |primary| primary.epoch);
     cluster.submit(change_primary(VolumeMoveRequestV1 { volume: volume.id, epoch, to: node })).await?;
     wait_settled(cluster, volume).await
 }
 
 /// Serves [`MOVE_VOLUME`] on the primary.
-pub async fn serve(starting: Starting<VolumeManager>, request: StreamRequest) {
+pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequest) {
     let prepared = async {
         rpc::require_voter(request.peer)?;
         Ok::<_, Refusal>((started(&starting)?, rpc::read::<VolumeMoveRequestV1>(&request.header)?))

@@ -168,7 +168,7 @@ impl Index {
     }
 
     /// Indexes a machine's placement and desired state.
-    pub fn add_placement(&mut self, machine: &MachineRecord) {
+    pub(crate) fn add_placement(&mut self, machine: &MachineRecord) {
         match &machine.placement {
             Some(placement) => {
                 self.claim(placement.node, machine.id, &machine.spec.resources, true);
@@ -182,7 +182,7 @@ impl Index {
     }
 
     /// Reverses [`Index::add_placement`] for the same record.
-    pub fn remove_placement(&mut self, machine: &MachineRecord) {
+    pub(crate) fn remove_placement(&mut self, machine: &MachineRecord) {
         self.unplaced.remove(&machine.id);
         if let Some(placement) = &machine.placement {
             self.unclaim(placement.node, machine.id, &machine.spec.resources, true);
@@ -222,7 +222,7 @@ impl Index {
     }
 
     /// Adds or removes the domains of a scale-to-zero service.
-    pub fn index_domains(&mut self, service: &ServiceRecord, add: bool) {
+    pub(crate) fn index_domains(&mut self, service: &ServiceRecord, add: bool) {
         if !service.spec.scales_to_zero() {
             return;
         }
@@ -241,7 +241,7 @@ impl Index {
     }
 
     /// Adds or removes the addresses of a service.
-    pub fn index_addresses(&mut self, service: &ServiceRecord, add: bool) {
+    pub(crate) fn index_addresses(&mut self, service: &ServiceRecord, add: bool) {
         let key = (service.tenant.clone(), service.name.clone());
         for (vni, addresses) in &service.options.addresses {
             let members = self.members.entry(*vni).or_default();
@@ -259,7 +259,7 @@ impl Index {
     }
 
     /// Whether the machine already has a claim on the node.
-    pub fn has_claim(&self, node: NodeId, id: MachineId) -> bool {
+    pub(crate) fn has_claim(&self, node: NodeId, id: MachineId) -> bool {
         self.claims.get(&node).is_some_and(|c| c.owned.contains(&id) || c.reserved.contains(&id))
     }
 }

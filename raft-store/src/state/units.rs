@@ -1,7 +1,7 @@
 //! Formats amounts for messages.
 
 /// Bytes as KiB, MiB or GiB with at most one decimal, rounded down (for available amounts) or up (for needed ones).
-pub fn bytes(amount: u64, round_up: bool) -> String {
+pub(crate) fn bytes(amount: u64, round_up: bool) -> String {
     const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let Some((unit, shift)) = UNITS.iter().find(|(_, shift)| amount >> shift > 0) else {
         return format!("{amount} B");
@@ -12,7 +12,7 @@ pub fn bytes(amount: u64, round_up: bool) -> String {
 }
 
 /// Thousandths of a core as cores.
-pub fn cores(millis: u64) -> String {
+pub(crate) fn cores(millis: u64) -> String {
     format!("{} CPU", decimal(u128::from(millis), 1000))
 }
 

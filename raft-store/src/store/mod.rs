@@ -41,7 +41,7 @@ use crate::codec::{CommitV1, FormatV1, JournalHeadV1, LogIdV1, VoteV1};
 use crate::tuning::{DATABASE_CACHE_BYTES, LOG_GROWTH_STEP};
 use crate::types::{LogId, SnapshotData, SnapshotMeta, Vote};
 
-pub use error::StoreError;
+pub(crate) use error::StoreError;
 use error::{During, damaged, disk_failed};
 use identity::IdentityV1;
 pub(crate) use identity::MARKER_FILE;
@@ -52,7 +52,7 @@ use layout::{
     CHUNKS, FORMAT, KEY_COMMIT, KEY_COMMITTED, KEY_FORMAT, KEY_IDENTITY, KEY_JOURNAL, KEY_PURGED, KEY_VOTE, LOG, META,
 };
 pub(crate) use log::LogStore;
-pub use machine::AppliedEntry;
+pub(crate) use machine::AppliedEntry;
 pub(crate) use machine::{Raft, Shared, StateMachine};
 use memory::{Destination, LogCache, SyncBatch};
 use records::record;

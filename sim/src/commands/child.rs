@@ -15,7 +15,7 @@ const ERROR_CHARS_MAX: usize = 2_000;
 
 /// The result of a run in its own process.
 #[derive(Debug)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub seed: u64,
     /// The report, if the run completed.
     pub report: Option<Report>,
@@ -34,7 +34,7 @@ fn first_line(stderr: &[u8]) -> String {
 }
 
 /// Runs a seed with a real-time timeout. Dropping the future kills the process.
-pub async fn run(seed: u64, settings: &Settings, wall_timeout: Duration) -> io::Result<Outcome> {
+pub(crate) async fn run(seed: u64, settings: &Settings, wall_timeout: Duration) -> io::Result<Outcome> {
     let mut command = Command::new(SELF_EXE);
     command.arg0(binary_name());
     command.args(["run", "--with-parent", "--output", "json", "--seed", &seed.to_string()]);

@@ -16,23 +16,23 @@ const MISSING_PATH: &str = "/nonexistent/leak";
 
 /// Software that makes this forbidden call when it boots.
 #[derive(Debug)]
-pub struct Leak(fn());
+pub(crate) struct Leak(fn());
 
-pub const WALL_CLOCK: Leak = Leak(|| _ = std::time::SystemTime::now());
-pub const THREAD: Leak = Leak(|| drop(std::thread::spawn(|| {})));
+pub(crate) const WALL_CLOCK: Leak = Leak(|| _ = std::time::SystemTime::now());
+pub(crate) const THREAD: Leak = Leak(|| drop(std::thread::spawn(|| {})));
 /// Spawns a process by std's default method.
-pub const PROCESS: Leak = Leak(|| drop(Command::new(MISSING_PATH).spawn()));
+pub(crate) const PROCESS: Leak = Leak(|| drop(Command::new(MISSING_PATH).spawn()));
 /// Spawns a process with a uid set, which makes std fork.
-pub const FORK: Leak = Leak(|| drop(Command::new(MISSING_PATH).uid(0).spawn()));
-pub const SOCKET: Leak = Leak(|| drop(std::net::UdpSocket::bind("127.0.0.1:0")));
+pub(crate) const FORK: Leak = Leak(|| drop(Command::new(MISSING_PATH).uid(0).spawn()));
+pub(crate) const SOCKET: Leak = Leak(|| drop(std::net::UdpSocket::bind("127.0.0.1:0")));
 /// A host name lookup.
-pub const DNS_LOOKUP: Leak = Leak(|| drop(("localhost", 1).to_socket_addrs()));
-pub const FILE: Leak = Leak(|| drop(fs::read(MISSING_PATH)));
-pub const METADATA: Leak = Leak(|| drop(fs::metadata(MISSING_PATH)));
-pub const RENAME: Leak = Leak(|| drop(fs::rename(MISSING_PATH, "/nonexistent/other")));
-pub const REMOVAL: Leak = Leak(|| drop(fs::remove_file(MISSING_PATH)));
-pub const DIRECTORY: Leak = Leak(|| drop(fs::create_dir(MISSING_PATH)));
-pub const LISTING: Leak = Leak(|| drop(fs::read_dir(MISSING_PATH)));
+pub(crate) const DNS_LOOKUP: Leak = Leak(|| drop(("localhost", 1).to_socket_addrs()));
+pub(crate) const FILE: Leak = Leak(|| drop(fs::read(MISSING_PATH)));
+pub(crate) const METADATA: Leak = Leak(|| drop(fs::metadata(MISSING_PATH)));
+pub(crate) const RENAME: Leak = Leak(|| drop(fs::rename(MISSING_PATH, "/nonexistent/other")));
+pub(crate) const REMOVAL: Leak = Leak(|| drop(fs::remove_file(MISSING_PATH)));
+pub(crate) const DIRECTORY: Leak = Leak(|| drop(fs::create_dir(MISSING_PATH)));
+pub(crate) const LISTING: Leak = Leak(|| drop(fs::read_dir(MISSING_PATH)));
 
 impl Software for Leak {
     fn boot(&self, _: Boot) -> BoxFuture<()> {

@@ -19,7 +19,7 @@ const DEFAULT_DEATHS: usize = 10;
 
 /// Runs the membership of many nodes alone.
 #[derive(Debug, Args)]
-pub struct RunMembership {
+pub(crate) struct RunMembership {
     /// How many nodes, all of which know each other: 10000 take 22 GiB of memory
     #[arg(long, default_value_t = 1_000)]
     nodes: usize,
@@ -93,7 +93,7 @@ impl RunMembership {
         })
     }
 
-    pub fn execute(&self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn execute(&self) -> anyhow::Result<ExitCode> {
         let plan = self.plan()?;
         let setup_bar = bar(self.nodes as u64, "nodes know each other");
         let sim = MembershipSim::new(plan, |ready| setup_bar.set_position(ready as u64));

@@ -25,14 +25,14 @@ use smartnode_sim::world::{Config, RunError, World};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-pub mod child;
+pub(crate) mod child;
 mod leaks;
-pub mod membership;
-pub mod replay;
-pub mod run;
-pub mod scenario;
-pub mod shrink;
-pub mod swarm;
+pub(crate) mod membership;
+pub(crate) mod replay;
+pub(crate) mod run;
+pub(crate) mod scenario;
+pub(crate) mod shrink;
+pub(crate) mod swarm;
 
 /// Length of the fault-free (calm) phase at the end of a run.
 const CALM: Duration = Duration::from_secs(15);
@@ -44,7 +44,7 @@ const WARMUP: Duration = Duration::from_secs(3);
 
 /// What of a run is not its seed. Together with the seed it is the whole run.
 #[derive(Debug, Clone, PartialEq, Args)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// Simulated seconds, faults first and a calm at the end
     #[arg(long, default_value_t = 60)]
     pub seconds: u64,
@@ -66,7 +66,7 @@ pub struct Settings {
 }
 
 /// Writes a result to standard output. A closed pipe is not an error.
-pub fn print_result(text: &str) -> anyhow::Result<()> {
+pub(crate) fn print_result(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context("the result cannot be written"),
@@ -75,17 +75,17 @@ pub fn print_result(text: &str) -> anyhow::Result<()> {
 }
 
 /// Writes a message to standard error, and ignores failures.
-pub fn print_note(text: impl fmt::Display) {
+pub(crate) fn print_note(text: impl fmt::Display) {
     let _ignored = writeln!(io::stderr(), "{text}");
 }
 
 /// This binary's name as invoked, for commands that can be pasted.
-pub fn binary_name() -> String {
+pub(crate) fn binary_name() -> String {
     std::env::args().next().unwrap_or_else(|| "smartnode-sim".to_owned())
 }
 
 /// Creates a sink that writes every record of a run to `path`, if given.
-pub fn trace_file(path: Option<&Path>) -> anyhow::Result<Option<Box<dyn TraceSink>>> {
+pub(crate) fn trace_file(path: Option<&Path>) -> anyhow::Result<Option<Box<dyn TraceSink>>> {
     let Some(path) = path else { return Ok(None) };
     #[expect(clippy::disallowed_methods, reason = "the trace is a file of the real host")]
     let file = std::fs::File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
@@ -93,13 +93,13 @@ pub fn trace_file(path: Option<&Path>) -> anyhow::Result<Option<Box<dyn TraceSin
 }
 
 /// Joins lines, terminating each with a newline.
-pub fn lines<T: fmt::Display>(lines: impl IntoIterator<Item = T>) -> String {
+pub(crate) fn lines<T: fmt::Display>(lines: impl IntoIterator<Item = T>) -> String {
     lines.into_iter().map(|line| format!("{line}\n")).collect()
 }
 
 /// How a result is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub(crate) enum Output {
     /// For people.
     Text,
     /// For programs.
@@ -108,7 +108,7 @@ pub enum Output {
 
 /// The software that runs on the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum SoftwareKind {
+pub(crate) enum SoftwareKind {
     /// The world's own control: pings over QUIC
     Ping,
     /// The fabric's transport alone
@@ -194,7 +194,7 @@ impl Settings {
     }
 
     /// Checks that such a run is possible. Comes first, since all later steps rely on these limits.
-    pub fn check(&self) -> Result<(), RunError> {
+    pub(crate) fn check(&self) -> Result<(), RunError> {
         self.config(0).check()
     }
 
@@ -202,7 +202,7 @@ impl Settings {
     ///
     /// # Errors
     /// The run cannot start, or the trace cannot be written. The latter error includes the command to repeat the run.
-    pub fn run(&self, seed: u64, sink: Option<Box<dyn TraceSink>>) -> anyhow::Result<Report> {
+    pub(crate) fn run(&self, seed: u64, sink: Option<Box<dyn TraceSink>>) -> anyhow::Result<Report> {
         let world = World::new(self.config(seed), self.software(seed)?, Trace::new(sink))?;
         let logged = LoggedSituations::default();
         let counts_logs = LevelFilter::current() == LevelFilter::OFF;
@@ -221,14 +221,14 @@ impl Settings {
 
     /// Whether a long swarm with these settings must reach every situation. False for few hosts, short runs or reduced
     /// settings.
-    pub fn expects_full_coverage(&self) -> bool {
+    pub(crate) fn expects_full_coverage(&self) -> bool {
         let large = self.nodes >= COVERAGE_NODES_MIN && self.seconds >= COVERAGE_SECONDS_MIN;
         let complete = self.software == SoftwareKind::Node && self.faults.is_all() && self.operations == OPERATIONS_MAX;
         large && complete && self.skip.is_none()
     }
 
     /// The command-line options that reproduce these settings.
-    pub fn arguments(&self) -> String {
+    pub(crate) fn arguments(&self) -> String {
         let software = self.software.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned());
         let Settings { seconds, nodes, faults, operations, .. } = self;
         let mut text = format!("--seconds {seconds} --nodes {nodes} --faults {faults} --software {software}");

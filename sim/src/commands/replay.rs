@@ -12,7 +12,7 @@ use crate::commands::{Settings, print_note};
 
 /// Tells what happens in a seed's run.
 #[derive(Debug, Args)]
-pub struct Replay {
+pub(crate) struct Replay {
     /// Everything follows from it
     seed: u64,
     #[command(flatten)]
@@ -57,7 +57,7 @@ impl Replay {
     ///
     /// # Errors
     /// When the run cannot start, the node or machine does not exist in it, or the output fails.
-    pub fn execute(&self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         let (timeline, findings) = Timeline::new(BufWriter::new(io::stdout()), self.filter()?);
         let result = self.settings.run(self.seed, Some(Box::new(timeline)));

@@ -13,7 +13,7 @@ use crate::logs;
 
 /// Runs one seed.
 #[derive(Debug, Args)]
-pub struct Run {
+pub(crate) struct Run {
     /// Everything follows from it
     #[arg(long)]
     seed: u64,
@@ -35,7 +35,7 @@ pub struct Run {
 }
 
 impl Run {
-    pub fn execute(&self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         if self.with_parent {
             set_pdeathsig(Signal::SIGKILL)?;

@@ -22,7 +22,7 @@ use crate::commands::{CALM, WARMUP, binary_name, lines, print_note, print_result
 
 /// Runs a scenario.
 #[derive(Debug, Args)]
-pub struct RunScenario {
+pub(crate) struct RunScenario {
     /// The script
     file: PathBuf,
     /// Another seed than the script's; its run is not recorded
@@ -126,7 +126,7 @@ fn first_difference(one: &str, other: &str) -> Option<usize> {
 }
 
 impl RunScenario {
-    pub fn execute(&self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn execute(&self) -> anyhow::Result<ExitCode> {
         let (script, record_path) = (self.file.display(), self.file.with_extension("out"));
         let has_suffix = self.file.extension().is_some_and(|suffix| suffix == SUFFIX);
         ensure!(has_suffix, "{script} is no script by its name, which ends in .{SUFFIX}: beside it goes its record");

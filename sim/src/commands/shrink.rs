@@ -15,7 +15,7 @@ use shrinker::Shrinker;
 
 /// Looks for fewer nodes, seconds, faults and operations that still fail.
 #[derive(Debug, Args)]
-pub struct Shrink {
+pub(crate) struct Shrink {
     /// A seed that fails
     seed: u64,
     #[command(flatten)]
@@ -33,7 +33,7 @@ impl Shrink {
     ///
     /// # Errors
     /// When a number is out of bounds, or the seed does not fail at first.
-    pub fn execute(&self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         ensure!(self.runs > 0, "--runs is 0: at least the first run is needed");
         ensure!(self.wall > 0, "--wall is 0: a run takes a second or more");

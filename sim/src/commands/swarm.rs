@@ -27,7 +27,7 @@ const COVERAGE_SEEDS_MIN: u64 = 500;
 
 /// Runs many seeds, each in a process of its own.
 #[derive(Debug, Args)]
-pub struct Swarm {
+pub(crate) struct Swarm {
     /// How many seeds
     #[arg(long)]
     seeds: u64,
@@ -149,7 +149,7 @@ fn bar(seeds: u64) -> anyhow::Result<ProgressBar> {
 
 impl Swarm {
     /// Runs all seeds and prints the result.
-    pub fn execute(&self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         ensure!((1..=SEEDS_MAX).contains(&self.seeds), "--seeds is {}, allowed are 1 to {SEEDS_MAX}", self.seeds);
         ensure!(self.wall > 0, "--wall is 0: a run takes a second or more");

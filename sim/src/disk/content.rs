@@ -36,7 +36,7 @@ enum Change {
 
 /// The bytes of one file.
 #[derive(Debug, Default)]
-pub struct Content {
+pub(crate) struct Content {
     /// The bytes that survive a power cut.
     synced: Vec<u8>,
     /// The bytes that the running host reads.
@@ -55,41 +55,41 @@ fn put(bytes: &mut Vec<u8>, at: u64, data: &[u8]) {
 
 impl Content {
     /// The bytes that the running host reads.
-    pub fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.cached
     }
 
     /// The bytes that are guaranteed to survive a power cut.
-    pub fn synced(&self) -> &[u8] {
+    pub(crate) fn synced(&self) -> &[u8] {
         &self.synced
     }
 
     /// Writes without a sync, and grows the file if necessary.
-    pub fn write(&mut self, at: u64, data: &[u8]) {
+    pub(crate) fn write(&mut self, at: u64, data: &[u8]) {
         put(&mut self.cached, at, data);
         self.pending.push(Change::Write { at, data: data.to_vec() });
     }
 
     /// Truncates the file or extends it with zeros, without a sync.
-    pub fn set_len(&mut self, length: u64) {
+    pub(crate) fn set_len(&mut self, length: u64) {
         self.cached.resize(length as usize, 0);
         self.pending.push(Change::Length(length));
     }
 
     /// Makes all changes durable.
-    pub fn sync(&mut self) {
+    pub(crate) fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
             self.persist(change);
         }
     }
 
     /// Fails a sync. As on Linux, the changes stay readable, count as clean, and never reach the disk.
-    pub fn fail_sync(&mut self) {
+    pub(crate) fn fail_sync(&mut self) {
         self.pending.clear();
     }
 
     /// Drops clean pages from the cache: reads return the disk's content with the pending changes.
-    pub fn drop_clean_pages(&mut self) {
+    pub(crate) fn drop_clean_pages(&mut self) {
         self.cached.clone_from(&self.synced);
         for change in &self.pending {
             match change {
@@ -100,7 +100,7 @@ impl Content {
     }
 
     /// Cuts the power, and draws which unsynced changes survive. Returns whether a write survived only in part.
-    pub fn cut(&mut self, loss: Loss, rng: &mut StdRng) -> bool {
+    pub(crate) fn cut(&mut self, loss: Loss, rng: &mut StdRng) -> bool {
         let pending = std::mem::take(&mut self.pending);
         let mut torn = false;
         let surviving = match loss {
@@ -149,7 +149,7 @@ impl Content {
     }
 
     /// Flips one synced bit, as bit rot does. Returns `false` when no written sector was found.
-    pub fn rot(&mut self, rng: &mut StdRng) -> bool {
+    pub(crate) fn rot(&mut self, rng: &mut StdRng) -> bool {
         if self.synced.is_empty() {
             return false;
         }

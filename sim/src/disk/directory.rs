@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use super::content::Loss;
 
 /// Identifies a file independently of its name.
-pub type Inode = u64;
+pub(crate) type Inode = u64;
 
 #[derive(Debug, Clone)]
 enum Change {
@@ -20,7 +20,7 @@ enum Change {
 
 /// The directory entries of one disk.
 #[derive(Debug, Default)]
-pub struct Directory {
+pub(crate) struct Directory {
     synced: BTreeMap<String, Inode>,
     cached: BTreeMap<String, Inode>,
     pending: Vec<Change>,
@@ -49,33 +49,33 @@ impl Directory {
     }
 
     /// The file with this name.
-    pub fn get(&self, name: &str) -> Option<Inode> {
+    pub(crate) fn get(&self, name: &str) -> Option<Inode> {
         self.cached.get(name).copied()
     }
 
     /// Links a file under this name, replacing any existing entry.
-    pub fn link(&mut self, name: &str, inode: Inode) {
+    pub(crate) fn link(&mut self, name: &str, inode: Inode) {
         self.change(Change::Link(name.to_owned(), inode));
     }
 
-    pub fn unlink(&mut self, name: &str) {
+    pub(crate) fn unlink(&mut self, name: &str) {
         self.change(Change::Unlink(name.to_owned()));
     }
 
     /// Renames a file, replacing any existing entry.
-    pub fn rename(&mut self, from: &str, to: &str) {
+    pub(crate) fn rename(&mut self, from: &str, to: &str) {
         self.change(Change::Rename(from.to_owned(), to.to_owned()));
     }
 
     /// Makes all changes durable.
-    pub fn sync(&mut self) {
+    pub(crate) fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
             apply(&mut self.synced, &change);
         }
     }
 
     /// Cuts the power.
-    pub fn cut(&mut self, loss: Loss, rng: &mut StdRng) {
+    pub(crate) fn cut(&mut self, loss: Loss, rng: &mut StdRng) {
         let keep = if loss == Loss::DropAll { 0 } else { rng.random_range(0..=self.pending.len()) };
         for change in std::mem::take(&mut self.pending).iter().take(keep) {
             apply(&mut self.synced, change);
@@ -84,12 +84,12 @@ impl Directory {
     }
 
     /// The durable names with their files.
-    pub fn synced(&self) -> impl Iterator<Item = (&str, Inode)> {
+    pub(crate) fn synced(&self) -> impl Iterator<Item = (&str, Inode)> {
         self.synced.iter().map(|(name, inode)| (name.as_str(), *inode))
     }
 
     /// Every file that has a name, durable or not.
-    pub fn linked_inodes(&self) -> BTreeSet<Inode> {
+    pub(crate) fn linked_inodes(&self) -> BTreeSet<Inode> {
         self.synced.values().chain(self.cached.values()).copied().collect()
     }
 }

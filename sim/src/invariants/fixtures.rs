@@ -4,12 +4,12 @@ use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Capacity, MachineRecord, MachineSpec, NodeRecord, Placement, Publish, Resources, Role};
 use raft_store::state::State;
 
-pub fn node(n: u8) -> NodeId {
+pub(crate) fn node(n: u8) -> NodeId {
     NodeId([n; 32])
 }
 
 /// A machine that publishes port 8000, owned by a node.
-pub fn machine(n: u8, owner: u8) -> MachineRecord {
+pub(crate) fn machine(n: u8, owner: u8) -> MachineRecord {
     let publish = vec![Publish { ip: None, host_port: 8_000, machine_port: 80 }];
     let placement = Placement {
         node: node(owner),
@@ -27,14 +27,14 @@ pub fn machine(n: u8, owner: u8) -> MachineRecord {
 }
 
 /// A state that contains only these machines.
-pub fn state(machines: [MachineRecord; 2]) -> State {
+pub(crate) fn state(machines: [MachineRecord; 2]) -> State {
     let mut state = State::default();
     state.machines = machines.map(|machine| (machine.id, machine)).into_iter().collect();
     state
 }
 
 /// A node with capacity for one machine.
-pub fn node_record(n: u8) -> NodeRecord {
+pub(crate) fn node_record(n: u8) -> NodeRecord {
     let Resources { cpu_millis, memory_bytes, .. } = Resources::default();
     let record = NodeRecord::new((node(n), [n; 32]), format!("n{n}").parse().unwrap(), Role::Voter);
     NodeRecord { capacity: Capacity { cpu_millis, memory_bytes, disk_bytes: 0 }, revision: 1, ..record }

@@ -31,7 +31,7 @@ pub(super) enum Stage {
 }
 
 impl Stage {
-    pub fn of(launch: &Launch) -> Self {
+    pub(crate) fn of(launch: &Launch) -> Self {
         if launch.epoch == INCOMING_EPOCH { Stage::Incoming } else { Stage::Active }
     }
 }

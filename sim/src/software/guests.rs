@@ -3,7 +3,7 @@
 use fabric::model::{MachineKind, MachineOptions, MachineSpec, Name};
 
 /// Adjusts the options if the machine is to be a VM. `draw` is derived from its name.
-pub fn options(mut options: MachineOptions, machine: &Name, draw: u64) -> MachineOptions {
+pub(crate) fn options(mut options: MachineOptions, machine: &Name, draw: u64) -> MachineOptions {
     if let (2 | 6, Some(first)) = (draw % 16, options.volumes.first_mut()) {
         (*first, options.kind) = (format!("{machine}:/"), MachineKind::Vm);
     }
@@ -11,7 +11,7 @@ pub fn options(mut options: MachineOptions, machine: &Name, draw: u64) -> Machin
 }
 
 /// Adjusts a spec to meet VM requirements, if it is a VM.
-pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
+pub(crate) fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
     if spec.options.is_vm() {
         spec.resources.memory_bytes = 128 << 20;
         spec.publish.retain(|_| !spec.networks.is_empty());
@@ -20,6 +20,6 @@ pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
 }
 
 /// Maps a move phase to the name that kills use: a VM's "memory" phase corresponds to a container's "stop".
-pub fn phase(phase: &str) -> &str {
+pub(crate) fn phase(phase: &str) -> &str {
     if phase == "memory" { "stop" } else { phase }
 }

@@ -8,7 +8,7 @@ use smartnode_migration::Migrator;
 use smartnode_network::Network;
 
 #[derive(Clone)]
-pub struct NodeHandles {
+pub(crate) struct NodeHandles {
     pub cluster: Cluster,
     pub operations: Arc<Operations>,
     pub migrator: Arc<Migrator>,
@@ -16,7 +16,7 @@ pub struct NodeHandles {
 }
 
 impl NodeHandles {
-    pub fn of(node: &Node) -> Self {
+    pub(crate) fn of(node: &Node) -> Self {
         NodeHandles {
             cluster: node.cluster().clone(),
             operations: node.requests().operations().clone(),

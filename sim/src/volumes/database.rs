@@ -25,11 +25,11 @@ pub(super) struct Observer {
 
 impl Observer {
     /// The tenant of an observed volume.
-    pub fn tenant_of(&self, volume: VolumeId) -> Option<&Name> {
+    pub(crate) fn tenant_of(&self, volume: VolumeId) -> Option<&Name> {
         self.volumes.get(&volume).map(|(record, _)| &record.tenant)
     }
 
-    pub fn covers(&self, volume: VolumeId) -> bool {
+    pub(crate) fn covers(&self, volume: VolumeId) -> bool {
         self.volumes.contains_key(&volume)
     }
 

@@ -2,18 +2,18 @@
 
 use std::process::{Child, Command, Output, Stdio};
 
-pub struct Run {
+pub(crate) struct Run {
     arguments: String,
     child: Child,
 }
 
 /// Starts a run with these arguments, separated by spaces.
-pub fn start(arguments: &str) -> Run {
+pub(crate) fn start(arguments: &str) -> Run {
     command(&format!("run {arguments}"))
 }
 
 /// Starts the simulator with these arguments, separated by spaces.
-pub fn command(arguments: &str) -> Run {
+pub(crate) fn command(arguments: &str) -> Run {
     let child = Command::new(env!("CARGO_BIN_EXE_smartnode-sim"))
         .args(arguments.split_whitespace())
         .stdin(Stdio::null())
@@ -25,19 +25,19 @@ pub fn command(arguments: &str) -> Run {
 }
 
 impl Run {
-    pub fn output(self) -> Output {
+    pub(crate) fn output(self) -> Output {
         self.child.wait_with_output().expect("the simulator ends")
     }
 
     /// Waits for the process and returns its exit code, stdout and stderr.
-    pub fn finish(self) -> (Option<i32>, String, String) {
+    pub(crate) fn finish(self) -> (Option<i32>, String, String) {
         let output = self.output();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     }
 
     /// Waits for the process, asserts success and returns its stdout.
-    pub fn success(self) -> String {
+    pub(crate) fn success(self) -> String {
         let arguments = self.arguments.clone();
         let output = self.output();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -15,7 +15,7 @@ use smartnode_tests::report::{Goal, Row, Statistic};
 use crate::ProgressLog;
 use crate::peers::{Process, run};
 
-pub use ours::bare_stream;
+pub(crate) use ours::bare_stream;
 
 /// Number of times that each connection is measured.
 const ROUNDS: usize = 5;
@@ -30,20 +30,20 @@ const SMALL_BYTES: &str = "64";
 const ECHOES: &str = "500";
 
 /// Two hosts on one link, which is a veth pair.
-pub struct Underlay {
+pub(crate) struct Underlay {
     /// The hosts' names, which are also those of their namespaces.
     pub names: [String; 2],
 }
 
 /// The hosts' addresses.
-pub const ADDRESSES: [&str; 2] = ["192.168.217.1", "192.168.217.2"];
+pub(crate) const ADDRESSES: [&str; 2] = ["192.168.217.1", "192.168.217.2"];
 
 fn ip(arguments: &str) -> Result<String> {
     run(Command::new("ip").args(arguments.split_whitespace()))
 }
 
 /// Prepares a command that runs in a host's network namespace.
-pub fn command_on(host: &str, program: &str) -> Command {
+pub(crate) fn command_on(host: &str, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net=/run/netns/{host}")).args(program.split_whitespace());
     command
@@ -75,7 +75,7 @@ impl Drop for Underlay {
 }
 
 /// The processes that carry a connection's packets.
-pub enum DataPlane {
+pub(crate) enum DataPlane {
     /// The kernel alone.
     Kernel,
     /// Daemons.
@@ -88,7 +88,7 @@ pub enum DataPlane {
 }
 
 /// A connection under test between two namespaces.
-pub struct Tunnel {
+pub(crate) struct Tunnel {
     /// Name shown in the results.
     pub name: &'static str,
     /// Namespace of the client.
@@ -313,7 +313,7 @@ fn flood_ratios(underlay: &Underlay, log: &ProgressLog) -> Result<Vec<f64>> {
 }
 
 /// Measures a stream, its cost, echoes, small packets, and the memory of an idle tunnel.
-pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     // Measured first, while no other measurement has left free memory in this process.
     let idle_kib = ours::idle_memory_kib()?;
     let underlay = Underlay::new()?;

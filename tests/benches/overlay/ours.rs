@@ -37,7 +37,7 @@ const SINK: Kind = 999;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Two nodes with a machine each. They are removed when this is dropped.
-pub struct Nodes {
+pub(crate) struct Nodes {
     namespaces: Vec<String>,
     /// Each has threads of its own, like separate processes.
     running: Vec<(Node, Runtime)>,
@@ -149,7 +149,7 @@ impl Nodes {
 }
 
 /// Throughput in MiB/s of one QUIC stream between two hosts, from memory to a discarding receiver.
-pub fn bare_stream(mebibytes: usize) -> Result<f64> {
+pub(crate) fn bare_stream(mebibytes: usize) -> Result<f64> {
     let underlay = Underlay::new()?;
     let nodes = Nodes::new(&underlay)?;
     let [(from, runtime), (to, _)] = &nodes.running[..] else { unreachable!("two hosts") };
@@ -165,7 +165,7 @@ pub fn bare_stream(mebibytes: usize) -> Result<f64> {
 }
 
 /// Tunnels between two nodes for two tenants. The second is valid as long as the first is alive.
-pub fn tunnels(underlay: &Underlay) -> Result<(Tunnel, Tunnel)> {
+pub(crate) fn tunnels(underlay: &Underlay) -> Result<(Tunnel, Tunnel)> {
     let mut nodes = Nodes::new(underlay)?;
     let (tunnel, other) = (nodes.network(underlay, "default", 41)?, nodes.network(underlay, "other", 42)?);
     Ok((Tunnel { data_plane: DataPlane::InProcess { _nodes: Box::new(nodes) }, ..tunnel }, other))
@@ -182,7 +182,7 @@ fn resident() -> Result<f64> {
 }
 
 /// Memory in KiB used by one end of an idle data connection.
-pub fn idle_memory_kib() -> Result<f64> {
+pub(crate) fn idle_memory_kib() -> Result<f64> {
     runtime()?.block_on(async {
         let (ca, host) = (CaKey::generate(&KernelEntropy, KernelClock.wall()), Netns::of_process(std::process::id())?);
         let nodes = (0..IDLE_NODES).map(|_| node(&ca, &host, ([127, 0, 0, 1], 0).into()));

@@ -11,17 +11,17 @@ use crate::nodes::until;
 use crate::peers::{Process, run, run_with};
 
 /// The bare link.
-pub const RAW: &str = "the link itself";
+pub(crate) const RAW: &str = "the link itself";
 /// The overlay closest to ours: a certificate-based mesh with one daemon per host.
-pub const NEBULA: &str = "nebula 1.6.1";
+pub(crate) const NEBULA: &str = "nebula 1.6.1";
 /// Overlays that encrypt in user space, as smartnode does.
-pub const ENCRYPTED: [&str; 4] = [NEBULA, "wireguard-go 0.0.20220316", "boringtun 0.7.1", "tinc 1.0.36"];
+pub(crate) const ENCRYPTED: [&str; 4] = [NEBULA, "wireguard-go 0.0.20220316", "boringtun 0.7.1", "tinc 1.0.36"];
 
 /// Baseline for user-space forwarding: only copies packets between two NICs.
-pub const COPIER: &str = "socat, which copies and encrypts nothing";
+pub(crate) const COPIER: &str = "socat, which copies and encrypts nothing";
 
 /// Sets up all peer tunnels, keeping each one's error.
-pub fn tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
+pub(crate) fn tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
     let [nebula, wireguard, boringtun, tinc] = ENCRYPTED;
     let go = WireGuard { program: "wireguard-go --foreground", subnet: 45, port: 51820 };
     let boring = WireGuard { program: "boringtun-cli --foreground --disable-drop-privileges", subnet: 48, port: 51821 };

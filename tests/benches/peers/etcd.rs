@@ -11,10 +11,10 @@ use super::{Process, run};
 use crate::nodes::until;
 
 /// Name shown in the results.
-pub const NAME: &str = "etcd 3.4.23";
+pub(crate) const NAME: &str = "etcd 3.4.23";
 
 /// An etcd cluster. Its members and hosts are removed on drop.
-pub struct Etcd {
+pub(crate) struct Etcd {
     members: Vec<Option<Process>>,
     /// The hosts. Clients connect to port 2379 of each.
     pub lab: Lab,
@@ -23,7 +23,7 @@ pub struct Etcd {
 
 impl Etcd {
     /// Starts `count` members and waits until all are healthy.
-    pub fn new(count: usize, tag: &str) -> Result<Self> {
+    pub(crate) fn new(count: usize, tag: &str) -> Result<Self> {
         run(Command::new("etcd").arg("--version")).context("etcd is not installed")?;
         let directory = tempfile::Builder::new().prefix("snetcd").tempdir()?;
         let mut lab = Lab::new(tag, directory.path(), Path::new("etcd"), Isolation::Namespaces)?;
@@ -41,7 +41,7 @@ impl Etcd {
     }
 
     /// Starts a member, with its earlier data if there is any.
-    pub fn start(&mut self, at: usize) -> Result<()> {
+    pub(crate) fn start(&mut self, at: usize) -> Result<()> {
         let all = self.lab.hosts().iter().map(|host| format!("{}=http://{}:2380", host.name, host.address));
         let all = all.collect::<Vec<_>>().join(",");
         let host = self.lab.host(at);
@@ -57,12 +57,12 @@ impl Etcd {
     }
 
     /// Kills a member with SIGKILL.
-    pub fn kill(&mut self, at: usize) {
+    pub(crate) fn kill(&mut self, at: usize) {
         self.members[at] = None;
     }
 
     /// Waits until a member is healthy, which requires a leader.
-    pub fn wait_healthy(&self, at: usize) {
+    pub(crate) fn wait_healthy(&self, at: usize) {
         let url = format!("http://{}:2379/health", self.lab.host(at).address);
         until("etcd serves", || {
             let health = run(self.lab.command_on(at, Path::new("curl")).args(["-sS", "--max-time", "1", &url])).ok()?;
@@ -71,7 +71,7 @@ impl Etcd {
     }
 
     /// The members' process ids.
-    pub fn pids(&self) -> Vec<u32> {
+    pub(crate) fn pids(&self) -> Vec<u32> {
         self.members.iter().flatten().map(Process::id).collect()
     }
 }

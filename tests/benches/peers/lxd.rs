@@ -14,7 +14,7 @@ use super::{Process, run, run_with};
 use crate::nodes::{POLL_INTERVAL, ms_since, until};
 
 /// Name shown in the results.
-pub const NAME: &str = "LXD 5.0.2";
+pub(crate) const NAME: &str = "LXD 5.0.2";
 /// liblxc's own control group, which it does not remove.
 const PIVOT: &str = "lxc.pivot";
 
@@ -25,7 +25,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const INIT: &str = "#!/bin/sh\ntrap 'exit 0' PWR TERM\nwhile :; do sleep 1 & wait $!; done\n";
 
 /// An LXD cluster. Its members are removed on drop.
-pub struct Lxd {
+pub(crate) struct Lxd {
     daemons: Vec<Process>,
     lab: Lab,
     directory: TempDir,
@@ -42,7 +42,7 @@ fn pivots() -> Vec<PathBuf> {
 
 impl Lxd {
     /// Starts daemons. The first one creates the cluster.
-    pub fn start(count: usize, tag: &str) -> Result<Self> {
+    pub(crate) fn start(count: usize, tag: &str) -> Result<Self> {
         run(Command::new("lxd").arg("--version")).context("LXD is not installed")?;
         let directory = tempfile::Builder::new().prefix("snlxd").tempdir()?;
         let mut lab = Lab::new(tag, directory.path(), Path::new("lxd"), Isolation::Namespaces)?;
@@ -81,7 +81,7 @@ impl Lxd {
     }
 
     /// Makes a daemon a member. Returns the milliseconds until it is online.
-    pub fn join(&mut self, at: usize) -> Result<f64> {
+    pub(crate) fn join(&mut self, at: usize) -> Result<f64> {
         let (name, address) = (self.lab.host(at).name.clone(), self.lab.host(at).address);
         let output = self.lxc(&["cluster", "add", &name])?;
         let token = output.lines().last().context("a token")?;
@@ -102,7 +102,7 @@ impl Lxd {
     }
 
     /// Creates and starts a busybox container on the first member.
-    pub fn container(&mut self) -> Result<()> {
+    pub(crate) fn container(&mut self) -> Result<()> {
         let image = self.directory.path().join("image");
         let root = image.join("rootfs");
         for directory in ["bin", "sbin", "dev", "proc", "sys", "tmp", "etc", "root"] {
@@ -129,12 +129,12 @@ impl Lxd {
     }
 
     /// Runs a program in the container.
-    pub fn exec(&self, argv: &[&str]) -> Result<()> {
+    pub(crate) fn exec(&self, argv: &[&str]) -> Result<()> {
         self.lxc(&[&["exec", &self.name, "--"][..], argv].concat()).map(drop)
     }
 
     /// Stops, moves and starts the container, then waits until an exec succeeds.
-    pub fn move_machine(&self, to: usize) -> Result<()> {
+    pub(crate) fn move_machine(&self, to: usize) -> Result<()> {
         self.lxc(&["stop", &self.name, "--force"])?;
         self.lxc(&["move", &self.name, "--target", &self.lab.host(to).name])?;
         self.lxc(&["start", &self.name])?;

@@ -1,10 +1,10 @@
 //! Other systems on this host, each with its own directories, namespaces and processes, which are removed when dropped.
 
-pub mod etcd;
-pub mod lxd;
-pub mod podman;
-pub mod proxies;
-pub mod serf;
+pub(crate) mod etcd;
+pub(crate) mod lxd;
+pub(crate) mod podman;
+pub(crate) mod proxies;
+pub(crate) mod serf;
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -15,12 +15,12 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
 /// Runs a command to completion and returns its output. Ctrl-C does not reach it, since clean-up uses such commands.
-pub fn run(command: &mut Command) -> Result<String> {
+pub(crate) fn run(command: &mut Command) -> Result<String> {
     run_with(command, "")
 }
 
 /// Like [`run`], with input on stdin.
-pub fn run_with(command: &mut Command, input: &str) -> Result<String> {
+pub(crate) fn run_with(command: &mut Command, input: &str) -> Result<String> {
     let command_line = format!("{command:?}");
     command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot run {command_line}"))?;
@@ -31,19 +31,19 @@ pub fn run_with(command: &mut Command, input: &str) -> Result<String> {
 }
 
 /// A background process in its own process group, killed on drop.
-pub struct Process(Child);
+pub(crate) struct Process(Child);
 
 impl Process {
-    pub fn start(command: &mut Command) -> Result<Self> {
+    pub(crate) fn start(command: &mut Command) -> Result<Self> {
         let child = command.process_group(0).stdin(Stdio::null()).spawn();
         Ok(Process(child.with_context(|| format!("cannot run {command:?}"))?))
     }
 
-    pub fn id(&self) -> u32 {
+    pub(crate) fn id(&self) -> u32 {
         self.0.id()
     }
 
-    pub fn has_exited(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }
 }

@@ -11,10 +11,10 @@ use super::{Process, run};
 use crate::nodes::{ms_since, until};
 
 /// Name shown in the results.
-pub const NAME: &str = "podman 4.3.1";
+pub(crate) const NAME: &str = "podman 4.3.1";
 
 /// podman with stores of its own, which are removed when this is dropped.
-pub struct Podman {
+pub(crate) struct Podman {
     directory: TempDir,
     runtime: String,
     /// Holds a mount namespace without the unified cgroup hierarchy, since crun 1.8 rejects a host that has both
@@ -42,7 +42,7 @@ fn open_files_max() -> Result<u64> {
 
 impl Podman {
     /// podman with a busybox image and this runtime.
-    pub fn new(runtime: &str) -> Result<Self> {
+    pub(crate) fn new(runtime: &str) -> Result<Self> {
         run(Command::new(runtime).arg("--version")).with_context(|| format!("{runtime} is not installed"))?;
         let directory = tempfile::Builder::new().prefix("snpodman").tempdir()?;
         let script = "umount /sys/fs/cgroup/unified 2>/dev/null; echo; exec sleep infinity";
@@ -68,7 +68,7 @@ impl Podman {
     }
 
     /// Milliseconds of a `podman run -d` until its process runs.
-    pub fn run(&self) -> Result<f64> {
+    pub(crate) fn run(&self) -> Result<f64> {
         let files = open_files_max()?;
         let limit = format!("nofile={files}:{files}");
         let mut command = self.command();
@@ -99,7 +99,7 @@ impl Drop for Podman {
 }
 
 /// Milliseconds of each `runc run -d` on an unpacked image.
-pub fn runc(runs: usize) -> Result<Vec<f64>> {
+pub(crate) fn runc(runs: usize) -> Result<Vec<f64>> {
     let directory = tempfile::Builder::new().prefix("snrunc").tempdir()?;
     let (bundle, state) = (directory.path().join("bundle"), directory.path().join("state"));
     rootfs(&bundle.join("rootfs"))?;

@@ -7,10 +7,10 @@ use smartnode_tests::Cluster;
 
 use super::Process;
 
-pub const NGINX: &str = "nginx 1.22.1";
-pub const HAPROXY: &str = "haproxy 2.6.12";
+pub(crate) const NGINX: &str = "nginx 1.22.1";
+pub(crate) const HAPROXY: &str = "haproxy 2.6.12";
 /// Port of the origin server.
-pub const ORIGIN: u16 = 8080;
+pub(crate) const ORIGIN: u16 = 8080;
 
 /// A configuration for nginx that runs anywhere: with its files beside the configuration, and with the rights of the
 /// caller.
@@ -32,18 +32,18 @@ fn write_config(cluster: &Cluster, name: &str, text: &str) -> Result<PathBuf> {
 }
 
 /// Writes the configuration of the origin server, which returns a short fixed body.
-pub fn origin(cluster: &Cluster) -> Result<PathBuf> {
+pub(crate) fn origin(cluster: &Cluster) -> Result<PathBuf> {
     let http = format!("server {{ listen {ORIGIN}; location / {{ return 200 \"hello\\n\"; }} }}");
     write_config(cluster, "origin.conf", &nginx("origin", &cluster.path(""), &http))
 }
 
 /// Runs nginx on the first host.
-pub fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Process> {
+pub(crate) fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Process> {
     Process::start(cluster.command_on(0, "nginx").args(["-e", "stderr", "-c"]).arg(configuration))
 }
 
 /// Starts nginx as a proxy in front of the origin on the same host.
-pub fn nginx_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
+pub(crate) fn nginx_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
     let http = format!(
         "upstream origin {{ server 127.0.0.1:{ORIGIN}; keepalive 64; }}\n\
          server {{ listen {port}; location / {{ proxy_pass http://origin; proxy_http_version 1.1; \
@@ -53,7 +53,7 @@ pub fn nginx_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
 }
 
 /// Starts haproxy in front of the origin on the same host.
-pub fn haproxy(cluster: &Cluster, port: u16) -> Result<Process> {
+pub(crate) fn haproxy(cluster: &Cluster, port: u16) -> Result<Process> {
     let text = format!(
         "global\n  maxconn 4096\ndefaults\n  mode http\n  option forwardfor\n  timeout connect 5s\n  timeout client 60s\n  \
          timeout server 60s\nfrontend door\n  bind 0.0.0.0:{port}\n  default_backend origin\nbackend origin\n  \

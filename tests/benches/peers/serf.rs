@@ -13,10 +13,10 @@ use super::{Process, run};
 use crate::nodes::until;
 
 /// Name shown in the results.
-pub const NAME: &str = "serf 0.9.4";
+pub(crate) const NAME: &str = "serf 0.9.4";
 
 /// A serf cluster. Its agents and hosts are removed on drop.
-pub struct Serf {
+pub(crate) struct Serf {
     agents: Vec<Option<Process>>,
     lab: Lab,
     directory: TempDir,
@@ -24,7 +24,7 @@ pub struct Serf {
 
 impl Serf {
     /// Hosts without agents.
-    pub fn hosts(count: usize, tag: &str) -> Result<Self> {
+    pub(crate) fn hosts(count: usize, tag: &str) -> Result<Self> {
         run(Command::new("serf").arg("version")).context("serf is not installed")?;
         let directory = tempfile::Builder::new().prefix("snserf").tempdir()?;
         let mut lab = Lab::new(tag, directory.path(), Path::new("serf"), Isolation::Namespaces)?;
@@ -35,7 +35,7 @@ impl Serf {
     }
 
     /// Starts `count` agents and waits until all see each other.
-    pub fn new(count: usize, tag: &str) -> Result<Self> {
+    pub(crate) fn new(count: usize, tag: &str) -> Result<Self> {
         let mut serf = Serf::hosts(count, tag)?;
         for at in 0..count {
             serf.start_agent(at)?;
@@ -48,7 +48,7 @@ impl Serf {
     }
 
     /// Starts an agent that joins the first one.
-    pub fn start_agent(&mut self, at: usize) -> Result<()> {
+    pub(crate) fn start_agent(&mut self, at: usize) -> Result<()> {
         let host = self.lab.host(at);
         let log = File::options().create(true).append(true).open(self.directory.path().join(format!("{at}.serf")))?;
         let mut command = self.lab.command_on(at, Path::new("serf"));
@@ -63,12 +63,12 @@ impl Serf {
     }
 
     /// Kills an agent with SIGKILL.
-    pub fn kill(&mut self, at: usize) {
+    pub(crate) fn kill(&mut self, at: usize) {
         self.agents[at] = None;
     }
 
     /// The agents' process ids.
-    pub fn pids(&self) -> Vec<u32> {
+    pub(crate) fn pids(&self) -> Vec<u32> {
         self.agents.iter().flatten().map(Process::id).collect()
     }
 
@@ -79,7 +79,7 @@ impl Serf {
     }
 
     /// Waits until an agent lists `count` members as alive.
-    pub fn until_count(&self, at: usize, count: usize) -> Result<()> {
+    pub(crate) fn until_count(&self, at: usize, count: usize) -> Result<()> {
         until(&format!("serf {at} lists {count}"), || {
             let alive = self.members(at).ok()?.iter().filter(|member| member["status"] == "alive").count();
             (alive == count).then_some(())
@@ -88,7 +88,7 @@ impl Serf {
     }
 
     /// Waits until an agent reports this status of another one.
-    pub fn until_reports(&self, at: usize, target: usize, status: &str) -> Result<()> {
+    pub(crate) fn until_reports(&self, at: usize, target: usize, status: &str) -> Result<()> {
         let name = self.lab.host(target).name.clone();
         until(&format!("serf {at} says that {name} is {status}"), || {
             let members = self.members(at).ok()?;
@@ -98,7 +98,7 @@ impl Serf {
     }
 
     /// Deaths that any agent has reported, by their logs.
-    pub fn reported_deaths(&self) -> Result<usize> {
+    pub(crate) fn reported_deaths(&self) -> Result<usize> {
         let mut count = 0;
         for at in 0..self.agents.len() {
             let log = std::fs::read_to_string(self.directory.path().join(format!("{at}.serf")))?;

@@ -19,7 +19,7 @@ use crate::poll;
 use crate::tenants::words;
 
 #[derive(Default)]
-pub struct Observations {
+pub(crate) struct Observations {
     spans: Vec<Span>,
     /// The acknowledged writes of each journal, with their Unix time in milliseconds.
     pub written: BTreeMap<&'static str, Vec<(u64, u64)>>,
@@ -36,7 +36,7 @@ pub struct Observations {
 }
 
 /// The clients of a run.
-pub struct Clients<'a> {
+pub(crate) struct Clients<'a> {
     hosts: &'a dyn Hosts,
     socket: UdpSocket,
     started_at: Mutex<Instant>,
@@ -47,7 +47,7 @@ pub struct Clients<'a> {
 }
 
 impl<'a> Clients<'a> {
-    pub fn new(hosts: &'a dyn Hosts) -> Self {
+    pub(crate) fn new(hosts: &'a dyn Hosts) -> Self {
         let socket = UdpSocket::bind((hosts.client_address(), 0)).expect("a socket for the witness");
         socket.set_read_timeout(Some(Duration::from_millis(200))).expect("a time-out");
         let (stopping, is_over, busy) = Default::default();
@@ -62,21 +62,21 @@ impl<'a> Clients<'a> {
         }
     }
 
-    pub fn observed(&self) -> MutexGuard<'_, Observations> {
+    pub(crate) fn observed(&self) -> MutexGuard<'_, Observations> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Time since the clients started.
-    pub fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.started_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
-    pub fn monitor_address(&self) -> SocketAddr {
+    pub(crate) fn monitor_address(&self) -> SocketAddr {
         self.socket.local_addr().expect("an address")
     }
 
     /// Adds a span, or extends the last one in its lane.
-    pub fn record(&self, span: Span) {
+    pub(crate) fn record(&self, span: Span) {
         let spans = &mut self.observed().spans;
         match spans.iter_mut().rfind(|last| last.lane == span.lane) {
             Some(last) if last.label == span.label && !span.lane.starts_with("faults") => last.until = span.until,
@@ -84,12 +84,12 @@ impl<'a> Clients<'a> {
         }
     }
 
-    pub fn spans(&self) -> Vec<Span> {
+    pub(crate) fn spans(&self) -> Vec<Span> {
         self.observed().spans.clone()
     }
 
     /// Receives the machines' heartbeats outside the cluster.
-    pub fn monitor(&self) {
+    pub(crate) fn monitor(&self) {
         let mut bytes = [0; 200];
         while !self.is_over.load(Ordering::Relaxed) {
             let Ok(length) = self.socket.recv(&mut bytes) else { continue };
@@ -105,7 +105,7 @@ impl<'a> Clients<'a> {
     }
 
     /// Sends a line to a host's published port and returns the whole response.
-    pub fn request(&self, (at, port): (usize, u16), line: &str) -> io::Result<String> {
+    pub(crate) fn request(&self, (at, port): (usize, u16), line: &str) -> io::Result<String> {
         let timeout = Duration::from_secs(1) * self.hosts.slowness();
         let mut stream = TcpStream::connect_timeout(&SocketAddr::new(self.hosts.address(at), port), timeout)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -114,7 +114,7 @@ impl<'a> Clients<'a> {
         stream.read_to_string(&mut response).map(|_| response)
     }
 
-    pub fn start<'s>(&'s self, scope: &'s Scope<'s, '_>, seed: u64) {
+    pub(crate) fn start<'s>(&'s self, scope: &'s Scope<'s, '_>, seed: u64) {
         *self.started_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         for (name, port) in JOURNALS.into_iter().chain([("web", WEB_PORT)]) {
             let mut at = 0;
@@ -141,12 +141,12 @@ impl<'a> Clients<'a> {
     }
 
     /// Stops the clients and waits for their pending requests.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
         poll::within("the clients rest", 3 * deadline(), || (self.busy.load(Ordering::SeqCst) == 0).then_some(()));
     }
 
-    pub fn shut_down(&self) {
+    pub(crate) fn shut_down(&self) {
         self.stopping.store(true, Ordering::SeqCst);
         self.is_over.store(true, Ordering::SeqCst);
     }

@@ -58,7 +58,7 @@ impl FaultKind {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fault {
+pub(crate) struct Fault {
     pub kind: FaultKind,
     pub host: usize,
     pub from: Duration,
@@ -66,11 +66,11 @@ pub struct Fault {
 }
 
 /// A seeded SplitMix64 generator.
-pub struct SplitMix(pub u64);
+pub(crate) struct SplitMix(pub u64);
 
 impl SplitMix {
     /// A random number below `bound`.
-    pub fn below(&mut self, bound: usize) -> usize {
+    pub(crate) fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -80,7 +80,7 @@ impl SplitMix {
 
 /// A host has one fault at a time, and two hosts may have one at once. Some faults last longer than a lease. All times are
 /// multiplied by `slowness`.
-pub fn generate(seed: u64, length: Duration, kinds: &[FaultKind], slowness: u32) -> Vec<Fault> {
+pub(crate) fn generate(seed: u64, length: Duration, kinds: &[FaultKind], slowness: u32) -> Vec<Fault> {
     let (mut rng, mut faults, mut from) = (SplitMix(seed), Vec::<Fault>::new(), Duration::ZERO);
     let span = |rng: &mut SplitMix, min: usize, max: usize| {
         Duration::from_millis((min + rng.below(max - min)) as u64) * slowness

@@ -27,7 +27,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// All checks, once the faults are over. `cursor` is that of the last event before them.
-pub fn checks(hosts: &dyn Hosts, clients: &Clients<'_>, cursor: &str) -> Vec<Check> {
+pub(crate) fn checks(hosts: &dyn Hosts, clients: &Clients<'_>, cursor: &str) -> Vec<Check> {
     let (start, limit) = (Instant::now(), CONVERGE_TIMEOUT * hosts.slowness());
     let check = || Some(converged(hosts, clients)).filter(|result| result.is_ok() || start.elapsed() > limit);
     let (convergence, took) = poll::until_every(Duration::from_secs(1), Duration::MAX, check, String::new);

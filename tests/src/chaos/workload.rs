@@ -7,11 +7,11 @@ use crate::tenants::words;
 
 /// Machines that keep a journal on a volume, with their published ports. The first has no copy and waits for its host,
 /// so it loses nothing. The second fails over to a copy.
-pub const JOURNALS: [(&str, u16); 2] = [("single", 7_001), ("copied", 7_002)];
+pub(crate) const JOURNALS: [(&str, u16); 2] = [("single", 7_001), ("copied", 7_002)];
 /// The published port of the service.
-pub const WEB_PORT: u16 = 7_003;
+pub(crate) const WEB_PORT: u16 = 7_003;
 /// Machines that never run twice.
-pub const EXCLUSIVE: [&str; 3] = ["single", "copied", "alone"];
+pub(crate) const EXCLUSIVE: [&str; 3] = ["single", "copied", "alone"];
 
 /// The Perl script that all machines run. Arguments: the machine's name, and the monitor's address and port.
 ///
@@ -30,7 +30,7 @@ while (1) { accept(C, S) or next; setsockopt(C, 1, 20, pack("qq", 2, 0)); $line 
     if ($line eq "all\n") { open(A, "/data/journal"); print C <A>, "end\n" }
     elsif ($line =~ /^\d+\n$/) { print C $line if $name eq "web" || syswrite(J, $line) == length $line } close C }"#;
 
-pub fn create(hosts: &dyn Hosts, monitor: SocketAddr) {
+pub(crate) fn create(hosts: &dyn Hosts, monitor: SocketAddr) {
     let (ip, port) = (monitor.ip().to_string(), monitor.port().to_string());
     let run = |line: &str| hosts.cli(0, &words(line)).ok();
     let start = |name: &str, line: &str| {

@@ -39,7 +39,7 @@ fn wait_alert(cluster: &Cluster, text: &str) {
 }
 
 /// Three nodes, with the machine `db` and its volume `data` on n2, and a copy on n3.
-pub fn with_database(tag: &str) -> Cluster {
+pub(crate) fn with_database(tag: &str) -> Cluster {
     let cluster = Cluster::new(3, tag);
     cluster.pack_image(0);
     run(&cluster, "volume create data --size 32MiB --copies 1 --every 1s").ok();

@@ -10,7 +10,7 @@ use std::fs;
 use smartnode_tests::project::{self, root};
 
 /// The file that maps ledger commands to event kinds.
-const EVENTS_FILE: &str = "node/backend/src/happenings.rs";
+const EVENTS_FILE: &str = "node/telemetry/src/events/mod.rs";
 
 type Names = BTreeSet<String>;
 /// Code by the path of its file.
@@ -80,11 +80,12 @@ fn reference_lists_every_event_kind() {
     let sources = sources();
     let patterns = [
         ("fabric/src/membership/mod.rs", "(\"", "\", \""),
-        ("node", "Happening { kind: \"", "\""),
-        ("node", "tell(\"", "\""),
+        ("node", "NewEvent { kind: \"", "\""),
+        ("node/agent", "record_event(\"", "\""),
+        ("node/volumes", " report(\"", "\""),
         (EVENTS_FILE, "(\"", "\", format!("),
         // Events of services start with their kind.
-        ("raft-store/src/state/services/tending.rs", "\"", " "),
+        ("raft-store/src/state/services/reconcile.rs", "\"", " "),
     ];
     let mut kinds: Names = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix)).collect();
     // Other texts there start with a plain word. One kind of event does, too.
@@ -99,12 +100,12 @@ fn reference_lists_every_event_kind() {
 #[test]
 fn reference_lists_every_metric() {
     let sources = sources();
-    let backend = "node/backend/src";
+    let telemetry = "node/telemetry/src";
     let patterns = [
-        (backend, "gauge(\"", "\""),
-        (backend, "gauge(&format!(\"", "{"),
-        (backend, "registry.register(\"", "\""),
-        ("node/door", "registry.register(\"", "\""),
+        (telemetry, "gauge(\"", "\""),
+        (telemetry, "gauge(&format!(\"", "{"),
+        (telemetry, "registry.register(\"", "\""),
+        ("node/http-proxy", "registry.register(\"", "\""),
     ];
     let node_metrics = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix));
     let api_metrics = names_in(&sources, ("node/api", "registry.register(\"", "\""));
@@ -135,11 +136,11 @@ fn arms(code: &str, function: &str) -> BTreeMap<String, String> {
 #[test]
 fn reference_lists_every_error_code_with_status_and_exit_code() {
     let sources = sources();
-    let (constants, failure) = (&sources["fabric/src/codes.rs"], &sources["node/api/src/failure.rs"]);
-    let classes = arms(failure, "fn of_code(");
+    let (constants, failure) = (&sources["fabric/src/codes.rs"], &sources["node/api-types/src/failure.rs"]);
+    let classes = arms(failure, "fn from_code(");
     let patterns = [
         ("fabric/src/codes.rs", "&str = \"", "\""),
-        ("node/api/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
+        ("node/api-types/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
         ("", "Refusal::new(\"", "\""),
         ("", "Failure::new(\"", "\""),
     ];
@@ -154,7 +155,7 @@ fn reference_lists_every_error_code_with_status_and_exit_code() {
     }
     compare(&codes, &documented("Error codes"));
 
-    let (statuses, exits) = (arms(failure, "fn status("), arms(failure, "fn exit("));
+    let (statuses, exits) = (arms(failure, "fn status("), arms(failure, "fn exit_code("));
     for (names, cells) in rows("Error codes") {
         for code in names {
             let matches = |pattern: &str| match pattern.strip_prefix("codes::") {

@@ -14,13 +14,13 @@ use smartnode_tests::web::WebServer;
 use smartnode_tests::{Cluster, poll};
 
 /// Runs all cases on one cluster, even if some of them fail.
-pub fn run_all(cluster: &Cluster, cases: &[fn(&Cluster)]) {
+pub(crate) fn run_all(cluster: &Cluster, cases: &[fn(&Cluster)]) {
     let failed = cases.iter().filter(|case| catch_unwind(AssertUnwindSafe(|| case(cluster))).is_err()).count();
     assert_eq!(failed, 0, "number of failed cases");
 }
 
 /// Waits until the API's view of a sink meets a condition.
-pub fn wait_for_sink(cluster: &Cluster, name: &str, condition: impl Fn(&Value) -> bool) {
+pub(crate) fn wait_for_sink(cluster: &Cluster, name: &str, condition: impl Fn(&Value) -> bool) {
     let sink = || cluster.get(0, "/v1/sinks")?["items"].as_array()?.iter().find(|sink| sink["name"] == name).cloned();
     poll::until_or(|| sink().filter(&condition), || format!("another state of sink {name}: {:?}", sink()));
 }

@@ -15,21 +15,21 @@ use smartnode_tests::tenants::words;
 use smartnode_tests::web::{WebRequest, WebServer};
 use smartnode_tests::{Cluster, http, poll};
 
-pub const DOMAIN: &str = "wiki.test";
+pub(crate) const DOMAIN: &str = "wiki.test";
 /// A server that responds with the request's head.
-pub const ECHO: &str = r#"socket(S,2,1,0); bind(S, pack("S n x12",2,80)); listen(S,9);
+pub(crate) const ECHO: &str = r#"socket(S,2,1,0); bind(S, pack("S n x12",2,80)); listen(S,9);
     while (accept(C,S)) { $h = ""; while (<C>) { last if /^\r/; $h .= $_ } print C "HTTP/1.0 200 OK\r\n\r\n$h"; close C }"#;
 
 fn key() -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap()
 }
 
-pub fn jwks() -> Value {
+pub(crate) fn jwks() -> Value {
     json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key().public_key()) }] })
 }
 
 /// A signed ID token for the client `lab`. A null in `overrides` removes the claim.
-pub fn id_token(issuer: &str, overrides: &Value) -> String {
+pub(crate) fn id_token(issuer: &str, overrides: &Value) -> String {
     let mut claims = json!({ "iss": issuer, "aud": "lab", "exp": 1u64 << 40, "iat": 1, "sub": "7" });
     let fields = claims.as_object_mut().unwrap();
     fields.extend(overrides.as_object().unwrap().clone());
@@ -89,7 +89,7 @@ fn curl(cluster: &Cluster, arguments: &[&str]) -> String {
 
 /// Serves [`DOMAIN`] over HTTPS behind a login.
 #[expect(clippy::disallowed_methods, reason = "writes a certificate")]
-pub fn serve_domain(cluster: &Cluster) {
+pub(crate) fn serve_domain(cluster: &Cluster) {
     let certified = rcgen::generate_simple_self_signed([DOMAIN.to_owned()]).unwrap();
     let [chain, key] = ["chain.pem", "key.pem"].map(|name| cluster.path(name).display().to_string());
     std::fs::write(&chain, certified.cert.pem()).unwrap();

@@ -4,15 +4,17 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use smartnode_tests::imports::{back_edges, cycles, imports};
+use smartnode_tests::imports::{back_edges, between_modules, cycles, imports};
 use smartnode_tests::project::{packages, root, sources};
 
 const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 70;
-/// Maximum files in an import cycle: to understand one of them, a reader has to read all.
-const CYCLE_FILES_MAX: usize = 3;
-/// Pairs of a package and an extra dependency that only its tests may use.
-const DEV_DEPENDENCIES: [(&str, &str); 3] = [("platform", "fabric"), ("node", "api"), ("node", "member")];
+/// Maximum number of files or modules in an import cycle: to understand one of them, a reader has to read all.
+const CYCLE_SIZE_MAX: usize = 3;
+/// Words that must not appear in declared names. CONTRIBUTING.md lists the standard terms.
+const RETIRED_WORDS: &str = "ailing ails anew aside begun caretaker company deed deeds door doors freight happening \
+    happenings heard keeper knock knocks look manner mend mended moment news outward patience room said stories story \
+    surroundings taker tend tending told trouble troubles unwell voice walls way ways wish wished wishes";
 
 fn assert_no_errors(errors: Vec<String>) {
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
@@ -137,64 +139,32 @@ fn ignored_tests_state_their_requirement() {
     assert_no_errors(errors);
 }
 
-/// The packages that each package may use, as in ARCHITECTURE.md.
+/// The directories in the package table of ARCHITECTURE.md, from the lowest layer up.
+fn documented_packages() -> Vec<String> {
+    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("/` |"));
+    rows.map(|(directory, _)| directory.to_owned()).collect()
+}
+
+#[test]
+fn architecture_lists_every_package() {
+    let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let (members, _) = workspace.split_once("members = [").unwrap().1.split_once(']').unwrap();
+    let members: BTreeSet<String> = members.split('"').skip(1).step_by(2).map(str::to_owned).collect();
+    assert_eq!(members, documented_packages().into_iter().collect());
+}
+
+/// A package may depend only on those before it in ARCHITECTURE.md. Its tests may use any.
 #[test]
 fn packages_depend_in_one_direction() {
-    let allowed = [
-        ("compose", ""),
-        ("fabric", ""),
-        ("platform", ""),
-        ("raft-store", "fabric"),
-        ("netvirt", "fabric"),
-        ("node/runtime", "fabric"),
-        ("node/storage", "fabric"),
-        ("node/kv", "fabric"),
-        ("node/vm", "fabric"),
-        ("node/api", "fabric netvirt kv"),
-        ("node/console", ""),
-        ("node/outward", ""),
-        ("node/door", "fabric netvirt"),
-        ("node/lab", "fabric netvirt runtime"),
-        ("node/settings", "fabric api"),
-        ("node/deploy", "fabric compose api"),
-        ("node/backup", "fabric raft-store storage kv settings"),
-        ("node/member", "fabric raft-store netvirt runtime storage vm api settings"),
-        ("node/machines", "fabric raft-store netvirt runtime storage vm api settings backup member"),
-        ("node/traffic", "fabric raft-store netvirt runtime kv api door outward settings member machines"),
-        ("node/tend", "fabric raft-store runtime api settings member machines traffic"),
-        (
-            "node/backend",
-            "fabric raft-store netvirt runtime storage kv api door outward settings deploy backup member machines traffic tend",
-        ),
-        (
-            "node/daemon",
-            "fabric raft-store netvirt runtime storage kv api console outward settings backup member machines traffic tend backend",
-        ),
-        ("node/cli", "compose fabric platform netvirt runtime storage kv vm api lab settings deploy backup"),
-        ("node", "fabric runtime vm daemon cli"),
-        (
-            "sim",
-            "fabric raft-store netvirt runtime storage vm api outward settings member machines traffic backend daemon",
-        ),
-        ("tests/fuzz", "compose fabric netvirt storage"),
-        ("tests", "fabric raft-store netvirt lab"),
-    ];
-    let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let members = workspace.lines().find_map(|line| line.strip_prefix("members = [")).unwrap();
-    let members: BTreeSet<&str> = members.split('"').skip(1).step_by(2).collect();
-    assert_eq!(members, allowed.map(|(folder, _)| folder).into(), "every package has its line here");
+    let directories = documented_packages();
     let mut errors = Vec::new();
-    for (folder, permitted) in allowed {
-        let manifest = fs::read_to_string(root().join(folder).join("Cargo.toml")).unwrap();
-        let mut is_dev = false;
-        for line in manifest.lines() {
-            is_dev |= line == "[dev-dependencies]";
-            let used = line.split(['.', ' ', '=']).next().unwrap_or_default();
-            let used = used.strip_prefix("smartnode-").unwrap_or(used);
-            let is_ours = allowed.iter().any(|(folder, _)| folder.rsplit('/').next() == Some(used));
-            let is_for_tests = is_dev && DEV_DEPENDENCIES.contains(&(folder, used));
-            if is_ours && !is_for_tests && !permitted.split(' ').any(|permitted| permitted == used) {
-                errors.push(format!("{folder} depends on {used}"));
+    for (index, directory) in directories.iter().enumerate() {
+        let manifest = fs::read_to_string(root().join(directory).join("Cargo.toml")).unwrap();
+        for line in manifest.lines().take_while(|line| *line != "[dev-dependencies]") {
+            let dependency = line.split(['.', ' ', '=']).next().unwrap_or_default().trim_start_matches("smartnode-");
+            if directories[index..].iter().any(|later| later.rsplit('/').next() == Some(dependency)) {
+                errors.push(format!("{directory} depends on {dependency}, which follows it in ARCHITECTURE.md"));
             }
         }
     }
@@ -202,21 +172,45 @@ fn packages_depend_in_one_direction() {
 }
 
 #[test]
-fn files_import_in_one_direction() {
+fn files_and_modules_import_in_one_direction() {
     let mut errors = Vec::new();
     for (package, files) in packages() {
-        for imports in ["lib.rs", "main.rs"].map(|root| imports(&files, root)) {
-            for cycle in cycles(&imports).iter().filter(|cycle| cycle.len() > CYCLE_FILES_MAX) {
-                errors.push(format!(
-                    "{package}/src: {} files import from each other in a circle, at most {CYCLE_FILES_MAX} may: {}",
-                    cycle.len(),
-                    Vec::from_iter(cycle.iter().copied()).join(", ")
-                ));
-                for ((file, from), names) in back_edges(&imports).iter().filter(|((file, _), _)| cycle.contains(file)) {
-                    errors.push(format!("    {file} closes it: it imports {names:?} from {from}"));
+        let by_file = ["lib.rs", "main.rs"].map(|root| imports(&files, root));
+        for graph in by_file.into_iter().flat_map(|graph| [between_modules(&graph), graph]) {
+            for cycle in cycles(&graph).iter().filter(|cycle| cycle.len() > CYCLE_SIZE_MAX) {
+                errors.push(format!("{package}/src: import cycle with more than {CYCLE_SIZE_MAX} members: {cycle:?}"));
+                for ((user, origin), names) in back_edges(&graph).iter().filter(|(edge, _)| cycle.contains(edge.0)) {
+                    errors.push(format!("    {user} imports {names:?} from {origin}"));
                 }
             }
         }
+    }
+    assert_no_errors(errors);
+}
+
+/// The names that a line declares, in snake case, if they contain a retired word.
+fn retired_names(line: &str) -> Vec<String> {
+    let keywords = ["mod", "struct", "enum", "trait", "type", "fn", "const", "static"];
+    let tokens: Vec<&str> = line.split(['"', '/']).next().unwrap_or_default().split_whitespace().collect();
+    let names = tokens.windows(2).filter(|pair| keywords.contains(&pair[0])).map(|pair| {
+        let (mut name, mut after_lowercase) = (String::new(), false);
+        for letter in pair[1].chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_') {
+            name.extend((after_lowercase && letter.is_uppercase()).then_some('_'));
+            name.push(letter.to_ascii_lowercase());
+            after_lowercase = letter.is_lowercase();
+        }
+        name
+    });
+    names.filter(|name| name.split('_').any(|word| RETIRED_WORDS.split(' ').any(|retired| retired == word))).collect()
+}
+
+#[test]
+fn declarations_use_standard_terms() {
+    assert_eq!(retired_names(concat!("pub struct ", "FrontDoorV1 {")), ["front_door_v1"]);
+    assert!(retired_names("fn gateway_lookup() {").is_empty());
+    let mut errors = Vec::new();
+    for (path, text) in sources() {
+        errors.extend(text.lines().flat_map(retired_names).map(|name| format!("{}: rename {name}", path.display())));
     }
     assert_no_errors(errors);
 }
@@ -229,10 +223,10 @@ fn libraries_stay_inside_their_packages() {
         ("foca", &["fabric"]),
         ("chitchat", &["fabric"]),
         ("quinn", &["fabric", "netvirt", "sim"]),
-        ("hyper", &["node/api", "node/door", "node/kv", "node/machines/src/readings", "platform"]),
-        ("rquickjs", &["platform", "node/console"]),
+        ("hyper", &["node/api", "node/api-types", "node/http-proxy", "node/kv", "node/agent", "node/platform"]),
+        ("rquickjs", &["node/platform", "node/console"]),
         ("goblin", &["node/storage"]),
-        ("granit_parser", &["compose"]),
+        ("granit_parser", &["node/compose"]),
         ("seccompiler", &["node/runtime"]),
     ];
     let mut errors = Vec::new();
@@ -251,39 +245,30 @@ fn libraries_stay_inside_their_packages() {
     assert_no_errors(errors);
 }
 
-/// The map in ARCHITECTURE.md names every module directory, and no obsolete one.
 #[test]
-fn architecture_map_matches_the_modules() {
-    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+fn architecture_stays_short() {
+    let words = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap().split_whitespace().count();
+    assert!(words <= 2500, "ARCHITECTURE.md has {words} words: move details into module headers");
+}
+
+#[test]
+fn source_paths_in_contributor_docs_exist() {
     let mut errors = Vec::new();
-    let mut existing = BTreeSet::new();
-    for (path, _) in sources() {
-        let Some((package, module)) = path.to_str().unwrap().split_once("/src/") else { continue };
-        let module = module.split('/').next().unwrap_or_default();
-        existing.insert(format!("{package}/src/{}", module.trim_end_matches(".rs")));
-    }
-    for module in &existing {
-        if !["lib", "main", "tests"].iter().any(|plain| module.ends_with(&format!("/{plain}")))
-            && !page.contains(&format!("`{module}`"))
-        {
-            errors.push(format!("ARCHITECTURE.md does not name `{module}`"));
-        }
-    }
-    for word in page.split('`').skip(1).step_by(2).filter(|word| word.contains("/src/")) {
-        if !existing.contains(word) && !root().join(word).exists() {
-            errors.push(format!("ARCHITECTURE.md names `{word}`, which is not there"));
-        }
+    for page in ["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/adding.md"] {
+        let text = fs::read_to_string(root().join(page)).unwrap();
+        let paths = text.split('`').skip(1).step_by(2).filter(|code| code.contains("/src/"));
+        errors.extend(paths.filter(|path| !root().join(path).exists()).map(|path| format!("{page}: {path} not found")));
     }
     assert_no_errors(errors);
 }
 
-/// "What is absent" in ARCHITECTURE.md, as far as the sources can show it.
+/// "Invariants" in ARCHITECTURE.md, as far as the sources can show it.
 #[test]
 fn architecture_exclusions_hold() {
     let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let absences = [
         ("`netvirt` never reads Raft", "netvirt", "raft_store"),
-        ("`fabric` knows no HTTP", "fabric", "axum"),
+        ("`fabric` contains no HTTP", "fabric", "axum"),
         ("`raft-store` starts no process", "raft-store", "Command::new"),
         ("`raft-store` opens no socket", "raft-store", "UdpSocket"),
     ];

@@ -6,9 +6,9 @@ use crate::limits::{LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX};
 use crate::model::Labels;
 
 /// Maximum entries in a list-valued machine option.
-pub const LIST_MAX: usize = 64;
+pub(crate) const LIST_MAX: usize = 64;
 /// Maximum size of one list entry.
-pub const ENTRY_BYTES_MAX: usize = 4_096;
+pub(crate) const ENTRY_BYTES_MAX: usize = 4_096;
 
 /// A request field that failed validation.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
@@ -23,12 +23,12 @@ pub struct Invalid {
 }
 
 /// Creates a validation error, truncating the value.
-pub fn invalid(field: &'static str, value: impl ToString, rule: impl Into<String>) -> Invalid {
+pub(crate) fn invalid(field: &'static str, value: impl ToString, rule: impl Into<String>) -> Invalid {
     Invalid { field, value: value.to_string().chars().take(80).collect(), rule: rule.into() }
 }
 
 /// Fails if `count` exceeds `max`.
-pub fn at_most(field: &'static str, count: usize, max: usize, unit: &str) -> Result<(), Invalid> {
+pub(crate) fn at_most(field: &'static str, count: usize, max: usize, unit: &str) -> Result<(), Invalid> {
     if count <= max {
         Ok(())
     } else {
@@ -37,7 +37,7 @@ pub fn at_most(field: &'static str, count: usize, max: usize, unit: &str) -> Res
 }
 
 /// Validates command arguments: count, total size, and no NUL bytes.
-pub fn arguments(field: &'static str, items: &[String], max: usize, bytes_max: usize) -> Result<(), Invalid> {
+pub(crate) fn arguments(field: &'static str, items: &[String], max: usize, bytes_max: usize) -> Result<(), Invalid> {
     at_most(field, items.len(), max, "items")?;
     at_most(field, items.iter().map(String::len).sum(), bytes_max, "bytes")?;
     match items.iter().find(|text| text.contains('\0')) {
@@ -48,7 +48,7 @@ pub fn arguments(field: &'static str, items: &[String], max: usize, bytes_max: u
 
 /// Validates a list option and reports the first invalid entry. `expected` describes valid entries in the error
 /// message.
-pub fn list(
+pub(crate) fn list(
     field: &'static str,
     items: &[String],
     expected: &str,
@@ -62,7 +62,7 @@ pub fn list(
 }
 
 /// Whether the byte is allowed in names used in files, paths and selectors.
-pub fn is_name_byte(byte: u8) -> bool {
+pub(crate) fn is_name_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-_./".contains(&byte)
 }
 

@@ -1,8 +1,8 @@
 //! Implements the admin API for machines, their streams and quarantined disks.
 
 mod disks;
-pub mod guest_image;
-pub mod machines;
-pub mod orphans;
+pub(crate) mod guest_image;
+pub(crate) mod machines;
+pub(crate) mod orphans;
 mod streams;
-pub mod views;
+pub(crate) mod views;

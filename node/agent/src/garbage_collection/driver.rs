@@ -27,7 +27,7 @@ pub fn quarantine_time(cluster: &Cluster) -> DualTimestamp {
 }
 
 /// Collects garbage until the node stops.
-pub async fn run(agent: Arc<Agent>) {
+pub(crate) async fn run(agent: Arc<Agent>) {
     let mut pause = INITIAL_DELAY;
     loop {
         tokio::select! {

@@ -25,7 +25,7 @@ const BACKOFF: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// Returns once a linearizable read has succeeded.
-pub async fn wait_current(cluster: Cluster) {
+pub(crate) async fn wait_current(cluster: Cluster) {
     while cluster.ledger().linearizable().await.is_err() {
         tokio::time::sleep(LEDGER_RETRY_DELAY).await;
     }
@@ -103,7 +103,7 @@ async fn is_confirmed_here(cluster: &Cluster, marker: MarkerV1) -> Option<bool> 
 ///
 /// # Errors
 /// Fails if the markers cannot be read. No machine may be started then.
-pub fn resume(agent: &Agent) -> std::io::Result<()> {
+pub(crate) fn resume(agent: &Agent) -> std::io::Result<()> {
     for marker in agent.markers.given_up.load()? {
         let Some(lock) = agent.locks.lock_for_move(marker.machine) else { continue };
         let agent = agent.shared();
@@ -129,7 +129,7 @@ pub fn resume(agent: &Agent) -> std::io::Result<()> {
 }
 
 /// Runs one action; true when it found that the ledger has no record of the machine for this node.
-pub async fn perform(
+pub(crate) async fn perform(
     agent: &Agent,
     lock: &MachineGuard,
     action: &Action,

@@ -19,12 +19,12 @@ use crate::reconcile::{LocalMachine, can_resume, limits, local_machine};
 use crate::sessions::logs;
 
 /// Time between SIGTERM and SIGKILL.
-pub const GRACE: Duration = Duration::from_secs(10);
+pub(crate) const GRACE: Duration = Duration::from_secs(10);
 /// Failure code when this node has no lease that covers the decision: the machine is not at fault.
 const UNLEASED: &str = "unleased";
 
 /// Whether the start only has to wait for a lease, volume content or the next daemon, so the machine is not at fault.
-pub fn is_premature(failure: &Refusal) -> bool {
+pub(crate) fn is_premature(failure: &Refusal) -> bool {
     [UNLEASED, FILLING, STOPPING].contains(&failure.code.as_str())
 }
 
@@ -32,7 +32,7 @@ fn unleased() -> Refusal {
     Refusal::new(UNLEASED, "the lease of this node lapsed before the machine could start")
 }
 
-pub async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
+pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
     let space = agent.disk_space.borrow().clone();
     if space.full && agent.runtime.status(record.id).await.is_err() {
         // It has no disk here yet, so it can start elsewhere.
@@ -129,7 +129,7 @@ fn resolvers(cluster: &Cluster, record: &MachineRecord) -> Vec<IpAddr> {
 }
 
 /// Prepares everything that the machine needs here: its image, its volumes, and the disk that a move has brought.
-pub async fn prepare(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<Launch, Refusal> {
+pub(crate) async fn prepare(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<Launch, Refusal> {
     let launch = agent.build_launch(record, epoch).await?;
     let (volumes, migration) = (agent.volumes()?, agent.migration()?);
     // Both wait for the disk, so they run at the same time.

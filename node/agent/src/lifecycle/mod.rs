@@ -6,7 +6,7 @@
 //! The reconciler acts only on a ledger replica that has been current since the daemon started. After 15 s without a
 //! quorum, it uses the local replica for machines that need no lease and have their disk here.
 
-pub mod actions;
+pub(crate) mod actions;
 mod image;
 mod launch;
 
@@ -61,7 +61,7 @@ struct Reconciler {
 }
 
 /// Reconciles until shutdown.
-pub async fn run(agent: Arc<Agent>) {
+pub(crate) async fn run(agent: Arc<Agent>) {
     // One message per action under way, and actions are bounded by the machines of this node.
     let (done, mut finished) = mpsc::unbounded_channel();
     let (mut ledger, mut runtime) = (agent.cluster.ledger().changed(), agent.runtime.watch());

@@ -3,7 +3,7 @@
 use smartnode_settings::limits::{METRICS_BYTES_MAX, METRICS_LINE_BYTES_MAX};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SampleError {
+pub(crate) enum SampleError {
     #[error("it serves more than {METRICS_BYTES_MAX} bytes")]
     ResponseTooLong,
     #[error("it serves a line of more than {METRICS_LINE_BYTES_MAX} bytes")]
@@ -16,7 +16,7 @@ pub enum SampleError {
 
 /// Sums all samples of one metric in a streamed response.
 #[derive(Debug)]
-pub struct Samples<'a> {
+pub(crate) struct Samples<'a> {
     name: &'a str,
     sum: Option<f64>,
     /// The incomplete last line.
@@ -25,12 +25,12 @@ pub struct Samples<'a> {
 }
 
 impl<'a> Samples<'a> {
-    pub fn new(name: &'a str) -> Self {
+    pub(crate) fn new(name: &'a str) -> Self {
         Samples { name, sum: None, line: Vec::new(), bytes: 0 }
     }
 
     /// Parses the next chunk. Fails if the response or a line is too long.
-    pub fn feed(&mut self, chunk: &[u8]) -> Result<(), SampleError> {
+    pub(crate) fn feed(&mut self, chunk: &[u8]) -> Result<(), SampleError> {
         self.bytes += chunk.len();
         if self.bytes > METRICS_BYTES_MAX {
             return Err(SampleError::ResponseTooLong);
@@ -55,7 +55,7 @@ impl<'a> Samples<'a> {
     }
 
     /// Returns the sum in thousandths. Fails if the metric is missing or not finite.
-    pub fn finish(mut self) -> Result<u64, SampleError> {
+    pub(crate) fn finish(mut self) -> Result<u64, SampleError> {
         self.end_line();
         match self.sum {
             // The cast clamps a negative sum to 0, which means no load.

@@ -31,7 +31,7 @@ struct UnexpectedStatus {
 }
 
 /// Returns the cached readings of local machines, and refreshes stale ones.
-pub fn readings(agent: &Agent, metrics: &Metrics) -> BTreeMap<MachineId, Reading> {
+pub(crate) fn readings(agent: &Agent, metrics: &Metrics) -> BTreeMap<MachineId, Reading> {
     agent.readings.get(metrics, |machine, metric| read(agent.shared(), machine, metric))
 }
 

@@ -15,7 +15,7 @@ use super::LocalMachine;
 
 /// A machine that has lost its supervisor, perhaps several times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Retry {
+pub(crate) struct Retry {
     /// Number of the pending or most recent restart.
     pub attempt: u32,
     /// Earliest time of the restart, on `CLOCK_BOOTTIME`.
@@ -26,10 +26,10 @@ pub struct Retry {
     started: Option<Duration>,
 }
 
-pub type Retries = BTreeMap<MachineId, Retry>;
+pub(crate) type Retries = BTreeMap<MachineId, Retry>;
 
 /// Updates `retries` at `now`. `lost` are the machines that need a restart because their supervisor was killed.
-pub fn update(
+pub(crate) fn update(
     retries: &mut Retries,
     now: Duration,
     locals: &BTreeMap<MachineId, LocalMachine>,
@@ -60,14 +60,14 @@ pub fn update(
 }
 
 /// Records that a machine is being started at `now`.
-pub fn mark_started(retries: &mut Retries, id: MachineId, now: Duration) {
+pub(crate) fn mark_started(retries: &mut Retries, id: MachineId, now: Duration) {
     if let Some(retry) = retries.get_mut(&id) {
         retry.started = Some(now);
     }
 }
 
 /// Machines that must wait, and the time until the first of them may start.
-pub fn waiting(retries: &Retries, now: Duration) -> (BTreeSet<MachineId>, Option<Duration>) {
+pub(crate) fn waiting(retries: &Retries, now: Duration) -> (BTreeSet<MachineId>, Option<Duration>) {
     let waiting = || retries.iter().filter(|(_, retry)| retry.started.is_none() && retry.not_before > now);
     let first = waiting().map(|(_, retry)| retry.not_before - now).min();
     (waiting().map(|(id, _)| *id).collect(), first)

@@ -16,7 +16,7 @@ use fabric::model::{Capacity, Desired, MachineRecord, MachineSpec, Placement, Re
 use smartnode_cluster::disk_space::DiskSpaceState;
 use smartnode_runtime::{INCOMING_EPOCH, Limits, Observed};
 
-pub mod backoff;
+pub(crate) mod backoff;
 
 /// The state of a machine on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct LocalMachine {
 
 /// How current the ledger replica behind a decision is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Freshness {
+pub(crate) enum Freshness {
     /// No linearizable read has succeeded since the daemon started: the replica may be older than the stop, deletion,
     /// move or takeover of a machine.
     Unknown,
@@ -66,7 +66,7 @@ pub enum Freshness {
 
 /// Everything that the decision needs.
 #[derive(Debug)]
-pub struct Inputs<'a> {
+pub(crate) struct Inputs<'a> {
     pub me: NodeId,
     /// Records that name this node as owner, former owner or destination, and those of other machines that the runtime
     /// has.
@@ -98,7 +98,7 @@ pub struct Inputs<'a> {
 
 /// One idempotent step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     /// Prepare the disk and start at this epoch.
     Start {
         machine: MachineId,
@@ -153,7 +153,7 @@ pub fn local_machine(observed: &Observed) -> LocalMachine {
     LocalMachine { epoch: observed.epoch, restarts: observed.requested_restarts, limits: observed.limits, phase }
 }
 
-pub fn decide(inputs: &Inputs<'_>) -> Vec<Action> {
+pub(crate) fn decide(inputs: &Inputs<'_>) -> Vec<Action> {
     if inputs.view == Freshness::Unknown {
         return Vec::new();
     }
@@ -242,7 +242,7 @@ fn is_moved_in(inputs: &Inputs<'_>, placement: &Placement) -> bool {
 
 /// Whether a guest in this node's memory can resume in this placement: it arrived by live migration, or it `has_left`
 /// by one and was returned before it ran there.
-pub fn can_resume(record: &MachineRecord, placement: &Placement, local: LocalMachine, has_left: bool) -> bool {
+pub(crate) fn can_resume(record: &MachineRecord, placement: &Placement, local: LocalMachine, has_left: bool) -> bool {
     let is_back = has_left && local.phase == Phase::Frozen && local.epoch + 2 == placement.epoch;
     let is_moved = !placement.fresh && !placement.confirmed && placement.previous.is_some();
     record.spec.options.is_vm() && is_moved && (is_back || (local.epoch == INCOMING_EPOCH && local.limits.is_some()))
@@ -303,7 +303,7 @@ fn decide_with_disk(
 }
 
 /// The limits of a machine on a host that offers this capacity: a machine without a cap of its own may use all of it.
-pub fn limits(spec: &MachineSpec, offered: Capacity) -> Limits {
+pub(crate) fn limits(spec: &MachineSpec, offered: Capacity) -> Limits {
     let mut resources = spec.resources;
     if spec.options.is_vm() {
         resources.burst_memory_bytes = Some(spec.guest_cap_bytes());
@@ -320,7 +320,7 @@ fn restarts_when_lost(record: &MachineRecord) -> bool {
 
 /// Machines that lost their supervisor or host and must be restarted here. After failed starts, the ledger sets the
 /// backoff instead.
-pub fn lost(inputs: &Inputs<'_>) -> BTreeSet<MachineId> {
+pub(crate) fn lost(inputs: &Inputs<'_>) -> BTreeSet<MachineId> {
     let is_lost = |id: &MachineId, local: &LocalMachine| {
         let record = inputs.records.get(id).filter(|record| record.desired == Desired::Running);
         let here = |placement: Placement| placement.node == inputs.me && placement.epoch == local.epoch;
@@ -334,7 +334,7 @@ pub fn lost(inputs: &Inputs<'_>) -> BTreeSet<MachineId> {
 }
 
 /// Time until the first of this node's failed machines may be tried again.
-pub fn next_retry_in(records: &BTreeMap<MachineId, MachineRecord>, me: NodeId, now_ms: u64) -> Option<Duration> {
+pub(crate) fn next_retry_in(records: &BTreeMap<MachineId, MachineRecord>, me: NodeId, now_ms: u64) -> Option<Duration> {
     let is_local = |record: &&MachineRecord| record.placement.is_some_and(|placement| placement.node == me);
     let left_ms = |record: &MachineRecord| record.not_before_ms.checked_sub(now_ms).filter(|left_ms| *left_ms > 0);
     records.values().filter(is_local).filter_map(left_ms).min().map(Duration::from_millis)

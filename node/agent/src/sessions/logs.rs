@@ -23,7 +23,7 @@ use super::{acquire_share, is_unsupported};
 use crate::agent::Agent;
 
 /// A stream of log chunks.
-pub const LOG: Kind = 357;
+pub(crate) const LOG: Kind = 357;
 
 /// How long an owner may take to open a log.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ pub struct LogRequestV1 {
 records!(LogRequestV1 = (421, 1));
 
 /// Serves [`LOG`].
-pub async fn serve(starting: Starting<Agent>, request: StreamRequest) {
+pub(crate) async fn serve(starting: Starting<Agent>, request: StreamRequest) {
     let prepared = async {
         let agent = started(&starting)?;
         let header: LogRequestV1 = read(&request.header)?;
@@ -144,7 +144,7 @@ fn tail_of(selection: &Selection) -> Option<u32> {
 }
 
 /// Reads a machine's log for a client, and follows it from node to node.
-pub struct Reader {
+pub(crate) struct Reader {
     agent: Arc<Agent>,
     machine: MachineId,
     selection: Selection,
@@ -159,7 +159,12 @@ pub struct Reader {
 
 impl Reader {
     /// Fails if the owner is unreachable or lacks the machine. When following, a missing machine is not an error.
-    pub async fn open(agent: &Agent, owner: NodeId, machine: MachineId, selection: Selection) -> Result<Self, Refusal> {
+    pub(crate) async fn open(
+        agent: &Agent,
+        owner: NodeId,
+        machine: MachineId,
+        selection: Selection,
+    ) -> Result<Self, Refusal> {
         let source = match Source::open(agent, owner, machine, selection, OPEN_TIMEOUT).await {
             Err(refusal) if selection.follow && refusal.code == "not-found" => None,
             opened => Some(opened?),
@@ -168,7 +173,7 @@ impl Reader {
     }
 
     /// The next line; none at the end.
-    pub async fn next(&mut self) -> Option<Result<LogLine, Failure>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<LogLine, Failure>> {
         loop {
             if let Some(Line { at_ms, stderr, continues, text }) = self.lines.pop() {
                 return Some(Ok(LogLine { at_ms, stderr, continues, text }));
@@ -233,7 +238,7 @@ fn resume_selection(requested: Selection, last: Option<(NodeId, Position)>, owne
 
 /// Imports a moved machine's log from its former node. Must run before the placement is confirmed, after which that
 /// node deletes the log. Errors never fail the move.
-pub async fn import(agent: &Agent, record: &MachineRecord) {
+pub(crate) async fn import(agent: &Agent, record: &MachineRecord) {
     let Some(placement) = record.placement.filter(|placement| !placement.confirmed && !placement.fresh) else { return };
     let Some(from) = placement.previous.map(|previous| previous.node).filter(|node| *node != agent.cluster.me()) else {
         return;

@@ -4,7 +4,7 @@
 //! support plain commands and logs, which are requested in the old format. Other requests fail with an error that names
 //! the missing feature.
 
-pub mod logs;
+pub(crate) mod logs;
 mod relay;
 
 use std::sync::{Arc, LazyLock};
@@ -30,7 +30,7 @@ use crate::agent::Agent;
 use crate::locks::MachineGuard;
 
 /// A stream that carries a session in a machine: frames of `api::frames`.
-pub const SESSION: Kind = 356;
+pub(crate) const SESSION: Kind = 356;
 
 /// Maximum number of sessions per node. A tenant may use half of those that others leave free.
 const SESSIONS_MAX: usize = 256;
@@ -59,7 +59,7 @@ static SESSIONS: LazyLock<Arc<Shares<Option<Name>>>> = LazyLock::new(|| Shares::
 static CONSOLES: LazyLock<Arc<Shares<MachineId>>> = LazyLock::new(|| Shares::new(SESSIONS_MAX, CONSOLES_MAX));
 
 /// Registers the session and log stream handlers.
-pub fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
+pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     let handle = starting.clone();
     streams.on(SESSION, move |request| serve(handle.clone(), request));
     let handle = starting.clone();
@@ -67,7 +67,7 @@ pub fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
 }
 
 /// A session in a machine of this node, with its share of the limits.
-pub struct OpenSession {
+pub(crate) struct OpenSession {
     session: Session,
     idle: Option<Duration>,
     _permits: Permits,
@@ -84,7 +84,7 @@ impl OpenSession {
     }
 
     /// Relays the session over a peer's stream.
-    pub async fn serve(self, stream: Stream) {
+    pub(crate) async fn serve(self, stream: Stream) {
         let abandoned = stream.writer.abandoned();
         tokio::select! {
             biased;
@@ -99,7 +99,7 @@ impl OpenSession {
 ///
 /// # Errors
 /// `busy` at a limit; also fails if the machine is not running or the command cannot start.
-pub async fn open_local(agent: &Agent, machine: MachineId, request: &Request) -> Result<OpenSession, Refusal> {
+pub(crate) async fn open_local(agent: &Agent, machine: MachineId, request: &Request) -> Result<OpenSession, Refusal> {
     let permits = acquire_permits(tenant_of(agent, machine), machine, request)?;
     let (mut lock, mut idle) = (None, None);
     if matches!(request, Request::CopyFiles(_)) {
@@ -121,7 +121,7 @@ fn tenant_of(agent: &Agent, machine: MachineId) -> Option<Name> {
 ///
 /// # Errors
 /// `busy` when the tenant has half of those that others leave free.
-pub fn acquire_share(
+pub(crate) fn acquire_share(
     agent: &Agent,
     request: &StreamRequest,
     machine: MachineId,
@@ -197,7 +197,12 @@ async fn serve(starting: Starting<Agent>, request: StreamRequest) {
 ///
 /// # Errors
 /// As [`open_local`]; `unsupported` if the owner is too old for this kind of session.
-pub async fn open(agent: &Agent, owner: NodeId, machine: MachineId, request: Request) -> Result<Duplex, Refusal> {
+pub(crate) async fn open(
+    agent: &Agent,
+    owner: NodeId,
+    machine: MachineId,
+    request: Request,
+) -> Result<Duplex, Refusal> {
     if owner == agent.cluster.me() {
         let opened = open_local(agent, machine, &request).await?;
         let (client, server) = tokio::io::duplex(PIPE_BYTES);
@@ -231,7 +236,7 @@ fn too_old(owner: &str) -> Refusal {
 }
 
 /// Converts a legacy request: a command without terminal, user, directory or variables.
-pub fn from_legacy(header: ExecRequestV1) -> Request {
+pub(crate) fn from_legacy(header: ExecRequestV1) -> Request {
     Request::Exec(session::ExecSpec { argv: header.argv, stdin: header.stdin, ..session::ExecSpec::default() })
 }
 

@@ -27,7 +27,7 @@ const NO_EXIT_CODE: &str = "the machine ended under the program";
 ///
 /// # Errors
 /// Closes the session if the stream breaks, or if the client sends or reads nothing for `idle`.
-pub async fn relay<S: AsyncRead + AsyncWrite + Send>(
+pub(crate) async fn relay<S: AsyncRead + AsyncWrite + Send>(
     session: Session,
     stream: S,
     idle: Option<Duration>,

@@ -10,7 +10,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 
 /// Receives the trusted CAs whenever they change.
-pub type OnCaChange = Box<dyn Fn(&Trust) + Send + Sync>;
+pub(crate) type OnCaChange = Box<dyn Fn(&Trust) + Send + Sync>;
 
 pub(super) struct ClusterCas {
     trust: Mutex<Trust>,

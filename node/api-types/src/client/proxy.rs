@@ -21,7 +21,7 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// The proxy that the environment configures for a target, if any.
-    pub fn from_environment(target: &Address) -> Result<Option<Self>, Failure> {
+    pub(crate) fn from_environment(target: &Address) -> Result<Option<Self>, Failure> {
         let variable = |name: &str| {
             let read = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
             read(name).or_else(|| read(&name.to_ascii_lowercase())).unwrap_or_default()
@@ -61,7 +61,7 @@ impl Proxy {
     }
 
     /// Turns a connection to the proxy into a tunnel. The proxy resolves the target's name.
-    pub async fn tunnel(&self, mut connection: SendRequest<Body>, target: &Address) -> io::Result<Duplex> {
+    pub(crate) async fn tunnel(&self, mut connection: SendRequest<Body>, target: &Address) -> io::Result<Duplex> {
         let mut request = Request::connect(target.authority()).header(HOST, target.authority());
         if let Some(authorization) = &self.authorization {
             request = request.header(PROXY_AUTHORIZATION, authorization.clone());

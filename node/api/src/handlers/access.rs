@@ -24,7 +24,7 @@ use crate::types::{
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/members", tag = "access",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::TenantMember>))))]
-pub async fn list_members(
+pub(crate) async fn list_members(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -40,7 +40,7 @@ pub async fn list_members(
     request_body = schema::PutMember,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::TenantMember))))]
-pub async fn put_member(
+pub(crate) async fn put_member(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -55,7 +55,7 @@ pub async fn put_member(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Removed"))))]
-pub async fn remove_member(
+pub(crate) async fn remove_member(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -69,7 +69,7 @@ pub async fn remove_member(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/api-tokens", tag = "access",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only tokens of this tenant")),
     responses((status = 200, body = schema::List<schema::ApiToken>))))]
-pub async fn list_tokens(
+pub(crate) async fn list_tokens(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -89,7 +89,7 @@ pub async fn list_tokens(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = schema::CreateApiToken,
     params(WriteParams),
     responses((status = 201, body = schema::NewApiTokenResponse))))]
-pub async fn create_token(
+pub(crate) async fn create_token(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(token): JsonBody<CreateApiToken>,
@@ -117,7 +117,7 @@ fn token_response(created: IssuedApiToken, remote: Option<&RemoteAddress>) -> Ne
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/api-tokens/{id}", tag = "access", params(WriteParams, ("id" = String,
     Path)),
     responses((status = 204, description = "Revoked"))))]
-pub async fn revoke_token(
+pub(crate) async fn revoke_token(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -134,7 +134,7 @@ pub async fn revoke_token(
 /// Show the caller's role, tenant and token.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access",
     responses((status = 200, body = schema::WhoAmI))))]
-pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> ApiResult<Json<WhoAmI>> {
+pub(crate) async fn who_am_i(State(shared): State<Shared>, read: Read) -> ApiResult<Json<WhoAmI>> {
     let token = match read.caller.token {
         Some(id) => Some(shared.backends.access.api_token(&read, id).await?.item),
         None => None,
@@ -153,7 +153,7 @@ pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> ApiResult<Jso
         ("resource" = String, Query, description = "A kind of resource, such as `machine`; with a name, `machine/web`"),
         ("tenant" = Option<String>, Query, description = "The tenant of the resource")),
     responses((status = 200, body = schema::AccessDecision))))]
-pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<AccessDecision>> {
+pub(crate) async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<AccessDecision>> {
     let verb = params.get::<String>("verb", "a verb")?.unwrap_or_default();
     let resource = params.get::<String>("resource", "a kind of resource")?.unwrap_or_default();
     let (kind, name) = resource.split_once('/').map_or((&*resource, None), |(kind, name)| (kind, Some(name)));

@@ -18,7 +18,7 @@ use crate::types::*;
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps", tag = "apps",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::App>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -33,7 +33,7 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::App>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -61,7 +61,7 @@ async fn change(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn put(
+pub(crate) async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -77,7 +77,7 @@ pub async fn put(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn roll_back(
+pub(crate) async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -93,7 +93,7 @@ pub async fn roll_back(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn traffic(
+pub(crate) async fn traffic(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -109,7 +109,7 @@ pub async fn traffic(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn schedules(
+pub(crate) async fn schedules(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -125,7 +125,7 @@ pub async fn schedules(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn set_secret(
+pub(crate) async fn set_secret(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -140,7 +140,7 @@ pub async fn set_secret(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn delete_secret(
+pub(crate) async fn delete_secret(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -154,7 +154,7 @@ pub async fn delete_secret(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -172,7 +172,7 @@ pub async fn delete(
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
     responses((status = 200, description = "One a line", body = schema::LogLine,
         content_type = "application/x-ndjson"))))]
-pub async fn logs(
+pub(crate) async fn logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,

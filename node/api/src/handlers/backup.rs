@@ -28,7 +28,7 @@ use crate::types::{BackUpCluster, CreateBackup, RecoverLedger, Recovery, VolumeB
     responses((status = 200, body = schema::Recovery), (status = 403, body = schema::Problem),
         (status = 404, body = schema::Problem),
         (status = 409, description = "A majority may be there, or another node has to do it", body = schema::Problem))))]
-pub async fn recover(
+pub(crate) async fn recover(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<RecoverLedger>,
@@ -45,7 +45,7 @@ pub async fn recover(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = schema::CreateBackup,
     responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = schema::Problem),
         (status = 409, description = "This node has no whole copy of the ledger", body = schema::Problem))))]
-pub async fn backup(
+pub(crate) async fn backup(
     State(shared): State<Shared>,
     read: Read,
     JsonBody(request): JsonBody<CreateBackup>,
@@ -66,7 +66,7 @@ pub async fn backup(
     responses((status = 200, body = schema::VolumeBackups),
         (status = 204, description = "There is no schedule any more"),
         (status = 403, body = schema::Problem))))]
-pub async fn schedule(
+pub(crate) async fn schedule(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<BackUpCluster>,
@@ -83,7 +83,7 @@ pub async fn schedule(
     operation_id = "scheduled",
     responses((status = 200, body = schema::VolumeBackups), (status = 403, body = schema::Problem),
         (status = 404, description = "There is no schedule", body = schema::Problem))))]
-pub async fn get_schedule(State(shared): State<Shared>, read: Read) -> ApiResult<Json<VolumeBackups>> {
+pub(crate) async fn get_schedule(State(shared): State<Shared>, read: Read) -> ApiResult<Json<VolumeBackups>> {
     rights::require_operator(&read.caller)?;
     let schedule = shared.backends.recovery.scheduled_backups().await?;
     let not_found = || Failure::new("not-found", "the cluster has no schedule of backups");

@@ -18,7 +18,7 @@ use crate::types::{CaStatus, ItemResponse, RetireCa};
 /// Show the cluster CA and the progress of its rotation.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/ca", tag = "cluster", params(ReadParams),
     responses((status = 200, body = schema::ItemResponse<schema::CaStatus>))))]
-pub async fn ca_status(State(shared): State<Shared>, read: Read) -> ApiResult<Json<ItemResponse<CaStatus>>> {
+pub(crate) async fn ca_status(State(shared): State<Shared>, read: Read) -> ApiResult<Json<ItemResponse<CaStatus>>> {
     rights::check_cluster_read(&read.caller)?;
     Ok(Json(ItemResponse::of(shared.backends.ca.ca_status(&read).await?)))
 }
@@ -26,7 +26,7 @@ pub async fn ca_status(State(shared): State<Shared>, read: Read) -> ApiResult<Js
 /// Add a new CA, unless a rotation is in progress. Nodes install it in the background. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/ca/rotate", tag = "cluster", params(WriteParams),
     responses((status = 200, body = schema::CaStatus))))]
-pub async fn rotate_ca(State(shared): State<Shared>, write: Write) -> ApiResult<Json<CaStatus>> {
+pub(crate) async fn rotate_ca(State(shared): State<Shared>, write: Write) -> ApiResult<Json<CaStatus>> {
     rights::require_operator(&write.caller)?;
     Ok(Json(shared.backends.ca.rotate_ca(&write).await?))
 }
@@ -34,7 +34,7 @@ pub async fn rotate_ca(State(shared): State<Shared>, write: Write) -> ApiResult<
 /// Stop trusting the old CA. `impact` lists what stops working, also in a dry run. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/ca/retire", tag = "cluster", params(WriteParams),
     request_body = schema::RetireCa, responses((status = 200, body = schema::CaStatus))))]
-pub async fn retire_ca(
+pub(crate) async fn retire_ca(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<RetireCa>,

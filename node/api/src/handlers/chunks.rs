@@ -21,7 +21,7 @@ use crate::types::{Chunks, Image, parse_chunks};
 /// List which of the given chunks this node lacks. The others are retained for another day.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks", request_body = schema::Chunks,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::Chunks))))]
-pub async fn missing(
+pub(crate) async fn missing(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -37,7 +37,7 @@ pub async fn missing(
     request_body(content = String, content_type = "application/octet-stream"),
     params(WriteParams, ("tenant" = String, Path), ("digest" = String, Path)),
     responses((status = 204, description = "It is kept for a day after its last use"))))]
-pub async fn put(
+pub(crate) async fn put(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -61,7 +61,7 @@ pub async fn put(
     request_body = schema::Chunks,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 201, body = schema::Image))))]
-pub async fn import(
+pub(crate) async fn import(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -23,7 +23,7 @@ use crate::{metrics, rights};
 /// Check that the daemon responds. Needs no token.
 #[cfg_attr(test, utoipa::path(get, path = "/healthz", tag = "health", responses((status = 200,
     description = "It answers", body = str))))]
-pub async fn healthz() -> &'static str {
+pub(crate) async fn healthz() -> &'static str {
     "ok\n"
 }
 
@@ -31,7 +31,7 @@ pub async fn healthz() -> &'static str {
 #[cfg_attr(test, utoipa::path(get, path = "/readyz", tag = "health", responses(
     (status = 200, description = "Ready", body = str),
     (status = 503, description = "What is missing", body = schema::Problem))))]
-pub async fn readyz(State(shared): State<Shared>) -> ApiResult<&'static str> {
+pub(crate) async fn readyz(State(shared): State<Shared>) -> ApiResult<&'static str> {
     shared.backends.status.ready().await?;
     Ok("ready\n")
 }
@@ -39,7 +39,7 @@ pub async fn readyz(State(shared): State<Shared>) -> ApiResult<&'static str> {
 /// Metrics in OpenMetrics text.
 #[cfg_attr(test, utoipa::path(get, path = "/metrics", tag = "health", responses(
     (status = 200, description = "OpenMetrics", body = str, content_type = "application/openmetrics-text"))))]
-pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> ApiResult<impl IntoResponse> {
+pub(crate) async fn metrics_text(State(shared): State<Shared>, read: Read) -> ApiResult<impl IntoResponse> {
     rights::check_cluster_read(&read.caller)?;
     let text = shared.metrics.text(&shared.backends.status.metrics().await?);
     Ok(([(CONTENT_TYPE, metrics::OPENMETRICS)], text))
@@ -48,7 +48,7 @@ pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> ApiResult
 /// Get the version of the running binary.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster",
     responses((status = 200, body = schema::Version))))]
-pub async fn version(_: Params) -> Json<Version> {
+pub(crate) async fn version(_: Params) -> Json<Version> {
     Json(Version::current())
 }
 
@@ -59,7 +59,7 @@ pub async fn version(_: Params) -> Json<Version> {
         ("wait_well" = Option<bool>, Query, description = "Wait until nothing is told to be not well"),
         ("timeout_ms" = Option<u64>, Query, description = "Wait at most this long, up to 25000")),
     responses((status = 200, body = schema::Status), (status = 504, description = "Not yet", body = schema::Problem))))]
-pub async fn status(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<Status>> {
+pub(crate) async fn status(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<Status>> {
     let backends = &shared.backends;
     let tolerance = params.get::<u32>("wait_tolerance", "a small number")?;
     let wait_healthy = params.flag("wait_well", false)?;
@@ -81,7 +81,7 @@ pub async fn status(State(shared): State<Shared>, read: Read, params: Params) ->
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/stop", tag = "cluster", request_body = schema::StopNode,
     params(WriteParams),
     responses((status = 202, description = "It stops"))))]
-pub async fn stop(
+pub(crate) async fn stop(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(stop): JsonBody<StopNode>,
@@ -100,7 +100,7 @@ pub async fn stop(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = schema::LeaveCluster,
     params(WriteParams),
     responses((status = 202, body = schema::Operation))))]
-pub async fn leave(
+pub(crate) async fn leave(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(leave): JsonBody<LeaveCluster>,
@@ -112,7 +112,11 @@ pub async fn leave(
 /// List valid join tokens.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tokens", tag = "tokens", params(ListParams, ReadParams),
     responses((status = 200, body = schema::List<schema::Token>))))]
-pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Token>>> {
+pub(crate) async fn list_tokens(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+) -> ApiResult<Json<List<Token>>> {
     rights::require_operator(&read.caller)?;
     let page = shared.backends.cluster.list_tokens(&read, &query).await?;
     Ok(Json(List::of(page, |token| token.id.to_string())))
@@ -123,7 +127,7 @@ pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query)
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = schema::CreateToken,
     params(WriteParams),
     responses((status = 201, body = schema::NewTokenResponse))))]
-pub async fn create_token(
+pub(crate) async fn create_token(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(token): JsonBody<CreateToken>,
@@ -138,7 +142,7 @@ pub async fn create_token(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tokens/{id}", tag = "tokens", params(WriteParams, ("id" = String,
     Path)),
     responses((status = 204, description = "Revoked"))))]
-pub async fn revoke_token(
+pub(crate) async fn revoke_token(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -167,7 +171,7 @@ fn check_visible(shared: &Shared, caller: &Caller, view: &OperationView) -> Resu
 /// List this node's operations.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/operations", tag = "operations", params(ListParams),
     responses((status = 200, body = schema::List<schema::Operation>))))]
-pub async fn list_operations(
+pub(crate) async fn list_operations(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -185,7 +189,7 @@ pub async fn list_operations(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/operations/{id}", tag = "operations", params(WaitParams, ("id" = String,
     Path)),
     responses((status = 200, body = schema::Operation))))]
-pub async fn operation(
+pub(crate) async fn operation(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -213,7 +217,7 @@ pub async fn operation(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/operations/{id}", tag = "operations", params(WriteParams,
     ("id" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn cancel_operation(
+pub(crate) async fn cancel_operation(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,

@@ -22,7 +22,7 @@ use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
 #[cfg_attr(test, utoipa::path(get, path = "/v1/disks", tag = "disks",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only disks of this tenant")),
     responses((status = 200, body = schema::List<schema::Disk>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -38,7 +38,7 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/disks/{id}/restore", tag = "disks", request_body = schema::RestoreDisk,
     params(WriteParams, ("id" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn restore(
+pub(crate) async fn restore(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -53,7 +53,7 @@ pub async fn restore(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/disks/{id}", tag = "disks", params(WriteParams, ("id" = String,
     Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -67,7 +67,7 @@ pub async fn delete(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/abandon-disk", tag = "disks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Machine))))]
-pub async fn abandon(
+pub(crate) async fn abandon(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -40,7 +40,7 @@ async fn query_history(shared: &Shared, read: &Read, params: &Params, scope: His
 #[cfg_attr(test, utoipa::path(get, path = "/v1/history", tag = "cluster",
     operation_id = "of_cluster", params(ReadParams, HistoryParams),
     responses((status = 200, body = schema::History))))]
-pub async fn for_cluster(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<History>> {
+pub(crate) async fn for_cluster(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<History>> {
     rights::require_operator(&read.caller)?;
     Ok(query_history(&shared, &read, &params, HistoryScope::Cluster).await?)
 }
@@ -49,7 +49,7 @@ pub async fn for_cluster(State(shared): State<Shared>, read: Read, params: Param
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}/history", tag = "nodes",
     operation_id = "of_node",
     params(ReadParams, HistoryParams, ("node" = String, Path)), responses((status = 200, body = schema::History))))]
-pub async fn for_node(
+pub(crate) async fn for_node(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -64,7 +64,7 @@ pub async fn for_node(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/history", tag = "tenants",
     operation_id = "of_tenant",
     params(ReadParams, HistoryParams, ("tenant" = String, Path)), responses((status = 200, body = schema::History))))]
-pub async fn for_tenant(
+pub(crate) async fn for_tenant(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -79,7 +79,7 @@ pub async fn for_tenant(
     operation_id = "of_service",
     params(ReadParams, HistoryParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
     body = schema::History))))]
-pub async fn for_service(
+pub(crate) async fn for_service(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -94,7 +94,7 @@ pub async fn for_service(
     operation_id = "of_machine",
     params(ReadParams, HistoryParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
     body = schema::History))))]
-pub async fn for_machine(
+pub(crate) async fn for_machine(
     State(shared): State<Shared>,
     read: Read,
     params: Params,

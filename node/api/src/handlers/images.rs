@@ -48,7 +48,7 @@ const BUFFERED_CHUNKS: usize = 16;
         ("reference" = Option<String>, Query,
     description = "Only those of this name, here or in a registry: `nginx:1.27`")),
     responses((status = 200, body = schema::List<schema::Image>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -66,7 +66,7 @@ pub async fn list(
     request_body = schema::CreateImage,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = schema::Image))))]
-pub async fn create(
+pub(crate) async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -103,7 +103,7 @@ fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::InspectedImage>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -117,7 +117,7 @@ pub async fn inspect(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -135,7 +135,7 @@ pub async fn delete(
     request_body = schema::PullImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn pull(
+pub(crate) async fn pull(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -150,7 +150,7 @@ pub async fn pull(
     request_body = schema::CheckImage,
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Image))))]
-pub async fn check(
+pub(crate) async fn check(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -165,7 +165,7 @@ pub async fn check(
     request_body = schema::PrefetchImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn prefetch(
+pub(crate) async fn prefetch(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -180,7 +180,7 @@ pub async fn prefetch(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}/archive", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, description = "`application/x-tar`; one that breaks off is not whole"))))]
-pub async fn export(
+pub(crate) async fn export(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -216,7 +216,7 @@ fn while_authorized(
         ("image" = Option<String>, Query, description = "Which image of several: its name in the archive"),
         ("platform" = Option<String>, Query, description = "For another processor than the node's: `linux/arm64`")),
     responses((status = 201, body = schema::Image))))]
-pub async fn import(
+pub(crate) async fn import(
     State(shared): State<Shared>,
     write: Write,
     params: Params,

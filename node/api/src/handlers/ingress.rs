@@ -18,7 +18,7 @@ use crate::types::{Certificate, Domain, List, PutCertificate};
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Domain>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -33,7 +33,7 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Certificate>))))]
-pub async fn list_certificates(
+pub(crate) async fn list_certificates(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -49,7 +49,7 @@ pub async fn list_certificates(
     operation_id = "give_certificate",
     request_body = schema::PutCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
     responses((status = 200, body = schema::Certificate))))]
-pub async fn put_certificate(
+pub(crate) async fn put_certificate(
     State(shared): State<Shared>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
@@ -64,7 +64,7 @@ pub async fn put_certificate(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete_certificate(
+pub(crate) async fn delete_certificate(
     State(shared): State<Shared>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,

@@ -45,7 +45,7 @@ fn key(params: &Params) -> Result<String> {
         ("limit" = Option<u32>, Query, description = "At most this many items, 1 to 1000"),
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the part before")),
     responses((status = 200, body = schema::List<schema::StoredKey>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -67,7 +67,7 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key")),
     responses((status = 200, description = "`application/octet-stream`"))))]
-pub async fn get(
+pub(crate) async fn get(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -91,7 +91,7 @@ pub async fn get(
         ("metadata" = Option<String>, Query, description = "Noted beside the value: JSON"),
         ("dry_run" = Option<bool>, Query, description = "Check everything, but change nothing")),
     responses((status = 204, description = "Written"))))]
-pub async fn put(
+pub(crate) async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -109,7 +109,7 @@ pub async fn put(
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key"),
         ("dry_run" = Option<bool>, Query, description = "Check everything, but change nothing")),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,

@@ -38,7 +38,7 @@ fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Res
 /// List the available login methods.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins",
     operation_id = "ways", responses((status = 200, body = schema::LoginMethods))))]
-pub async fn methods(State(shared): State<Shared>) -> Json<LoginMethods> {
+pub(crate) async fn methods(State(shared): State<Shared>) -> Json<LoginMethods> {
     Json(LoginMethods { sso: shared.backends.login.has_sso() })
 }
 
@@ -46,7 +46,7 @@ pub async fn methods(State(shared): State<Shared>) -> Json<LoginMethods> {
 #[cfg_attr(test, utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = schema::BeginLogin,
     responses((status = 200, body = schema::PendingLogin), (status = 404, description = "There is no provider",
     body = schema::Problem))))]
-pub async fn begin(
+pub(crate) async fn begin(
     State(shared): State<Shared>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<BeginLogin>,
@@ -59,7 +59,7 @@ pub async fn begin(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = schema::FinishLogin,
     responses((status = 200, body = schema::LoginResult), (status = 404, description = "There is no provider",
     body = schema::Problem))))]
-pub async fn finish(
+pub(crate) async fn finish(
     State(shared): State<Shared>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<FinishLogin>,
@@ -72,7 +72,7 @@ pub async fn finish(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sso", tag = "logins", params(ReadParams),
     responses((status = 200, body = schema::Sso), (status = 404, description = "There is none",
     body = schema::Problem))))]
-pub async fn sso(State(shared): State<Shared>, read: Read) -> ApiResult<Json<Sso>> {
+pub(crate) async fn sso(State(shared): State<Shared>, read: Read) -> ApiResult<Json<Sso>> {
     rights::require_operator(&read.caller)?;
     Ok(Json(shared.backends.login.sso(&read).await?))
 }
@@ -80,7 +80,7 @@ pub async fn sso(State(shared): State<Shared>, read: Read) -> ApiResult<Json<Sso
 /// Set the identity provider, after fetching its configuration. Operators only.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = schema::Sso, params(WriteParams),
     responses((status = 204, description = "Set"))))]
-pub async fn set_sso(
+pub(crate) async fn set_sso(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(sso): JsonBody<Sso>,
@@ -93,7 +93,7 @@ pub async fn set_sso(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/sso", tag = "logins", params(WriteParams),
     responses((status = 204, description = "Deleted"), (status = 404, description = "There is none",
     body = schema::Problem))))]
-pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> ApiResult<StatusCode> {
+pub(crate) async fn delete_sso(State(shared): State<Shared>, write: Write) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     Ok(shared.backends.login.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)?)
 }
@@ -104,7 +104,7 @@ pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> ApiResult
     request_body = schema::SetIngressLogin,
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
     body = schema::SetIngressLogin))))]
-pub async fn set_ingress_login(
+pub(crate) async fn set_ingress_login(
     State(shared): State<Shared>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,

@@ -31,7 +31,7 @@ const TEXT_BYTES_MAX: usize = 1_024;
         ("lines" = Option<u32>, Query, minimum = 1, maximum = 10_000,
     description = "So many of the newest; 1,000 without it")),
     responses((status = 200, body = schema::LogMatches))))]
-pub async fn search(
+pub(crate) async fn search(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -58,7 +58,7 @@ pub async fn search(
 /// Get a tenant's log retention.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
     params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::LogRetention))))]
-pub async fn retention(
+pub(crate) async fn retention(
     State(shared): State<Shared>,
     read: Read,
     PathParams(tenant): PathParams<String>,
@@ -70,7 +70,7 @@ pub async fn retention(
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
     request_body = schema::LogRetention,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::LogRetention))))]
-pub async fn set_retention(
+pub(crate) async fn set_retention(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,

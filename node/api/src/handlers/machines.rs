@@ -27,7 +27,7 @@ fn tagged(view: MachineView) -> Tagged<Machine> {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines", tag = "machines",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Machine>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -44,7 +44,7 @@ pub async fn list(
     request_body = schema::CreateMachine,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = schema::Machine))))]
-pub async fn create(
+pub(crate) async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -69,7 +69,7 @@ pub async fn create(
         (status = 204, description = "Gone, as wanted"),
         (status = 409, description = "It will not get there", body = schema::Problem),
         (status = 504, description = "Not yet", body = schema::Problem))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -114,7 +114,7 @@ pub async fn inspect(
     request_body = schema::UpdateMachine,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::UpdatedMachine))))]
-pub async fn update(
+pub(crate) async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -134,7 +134,7 @@ async fn set_desired(shared: Shared, write: Write, path: ResourcePath, desired: 
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, description = "Its node destroys it", body = schema::Machine))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -147,7 +147,7 @@ pub async fn delete(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/start", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Machine))))]
-pub async fn start(
+pub(crate) async fn start(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -159,7 +159,7 @@ pub async fn start(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Machine))))]
-pub async fn stop(
+pub(crate) async fn stop(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -171,7 +171,7 @@ pub async fn stop(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/restart", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Machine))))]
-pub async fn restart(
+pub(crate) async fn restart(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -192,7 +192,7 @@ pub async fn restart(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     request_body = schema::MoveMachine, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn move_machine(
+pub(crate) async fn move_machine(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -211,7 +211,7 @@ pub async fn move_machine(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Machine))))]
-pub async fn cancel_move(
+pub(crate) async fn cancel_move(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -1,35 +1,35 @@
 //! HTTP handlers. Each parses a request, checks permissions, calls the backend and builds the response.
 
-pub mod access;
-pub mod apps;
-pub mod backup;
-pub mod ca;
-pub mod chunks;
-pub mod cluster;
-pub mod disks;
-pub mod history;
-pub mod images;
-pub mod ingress;
-pub mod kv;
-pub mod logins;
-pub mod logs;
-pub mod machines;
-pub mod networks;
-pub mod nodes;
-pub mod projects;
-pub mod reach;
-pub mod retained;
-pub mod secrets;
-pub mod service;
-pub mod sessions;
-pub mod sinks;
-pub mod streams;
-pub mod tenant_policy;
-pub mod tenants;
-pub mod terminals;
+pub(crate) mod access;
+pub(crate) mod apps;
+pub(crate) mod backup;
+pub(crate) mod ca;
+pub(crate) mod chunks;
+pub(crate) mod cluster;
+pub(crate) mod disks;
+pub(crate) mod history;
+pub(crate) mod images;
+pub(crate) mod ingress;
+pub(crate) mod kv;
+pub(crate) mod logins;
+pub(crate) mod logs;
+pub(crate) mod machines;
+pub(crate) mod networks;
+pub(crate) mod nodes;
+pub(crate) mod projects;
+pub(crate) mod reach;
+pub(crate) mod retained;
+pub(crate) mod secrets;
+pub(crate) mod service;
+pub(crate) mod sessions;
+pub(crate) mod sinks;
+pub(crate) mod streams;
+pub(crate) mod tenant_policy;
+pub(crate) mod tenants;
+pub(crate) mod terminals;
 mod update;
-pub mod usage;
-pub mod volumes;
+pub(crate) mod usage;
+pub(crate) mod volumes;
 
 use fabric::ids::NodeId;
 use fabric::model::Name;
@@ -38,7 +38,7 @@ use crate::backend::{Caller, ClusterBackend, Read, Result, Rights};
 use crate::extract::Params;
 use crate::rights;
 use crate::shared::{ACCESS_REVOKED, ResourcePath, StreamSlot};
-pub use crate::shared::{RemoteAddress, Shared};
+pub(crate) use crate::shared::{RemoteAddress, Shared};
 
 #[cfg(test)]
 #[derive(Debug, utoipa::IntoParams)]

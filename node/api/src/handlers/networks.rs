@@ -20,7 +20,7 @@ use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Network>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -36,7 +36,7 @@ pub async fn list(
     request_body = schema::CreateNetwork,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = schema::Network))))]
-pub async fn create(
+pub(crate) async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -51,7 +51,7 @@ pub async fn create(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Network>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -68,7 +68,7 @@ pub async fn inspect(
         ("protocol" = Option<String>, Query, description = "`tcp`, `udp`, or without it `icmp`"),
         ("port" = Option<u16>, Query, description = "The target's port")),
     responses((status = 200, body = schema::Trace))))]
-pub async fn trace(
+pub(crate) async fn trace(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -94,7 +94,7 @@ pub async fn trace(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -110,7 +110,7 @@ pub async fn delete(
     request_body = schema::Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Network))))]
-pub async fn set_firewall(
+pub(crate) async fn set_firewall(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -128,7 +128,7 @@ pub async fn set_firewall(
     request_body = schema::Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Machine))))]
-pub async fn set_machine_firewall(
+pub(crate) async fn set_machine_firewall(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

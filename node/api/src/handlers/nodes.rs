@@ -20,7 +20,7 @@ use crate::types::{BalanceNodes, ItemResponse, List, Node, UpdateNode};
 /// List admitted nodes by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
     responses((status = 200, body = schema::List<schema::Node>))))]
-pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Node>>> {
+pub(crate) async fn list(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Node>>> {
     rights::check_cluster_read(&read.caller)?;
     let page = shared.backends.cluster.list_nodes(&read, &query).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
@@ -30,7 +30,7 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Api
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}", tag = "nodes", params(ReadParams, ("node" = String,
     Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(node): PathParams<String>,
@@ -44,7 +44,7 @@ pub async fn inspect(
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/nodes/{node}", tag = "nodes", request_body = schema::UpdateNode,
     params(WriteParams, ("node" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
-pub async fn update(
+pub(crate) async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
@@ -59,7 +59,7 @@ pub async fn update(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/relocate", tag = "nodes",
     params(WriteParams, ("node" = Option<String>, Query, description = "Move them only from this node")),
     responses((status = 202, body = schema::Operation))))]
-pub async fn relocate(State(shared): State<Shared>, write: Write, params: Params) -> ApiResult<Accepted> {
+pub(crate) async fn relocate(State(shared): State<Shared>, write: Write, params: Params) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
     let node: Option<String> = params.get("node", "a name or id")?;
     Ok(Accepted(shared.backends.node_admin.relocate(&write, node.as_deref()).await?.into()))
@@ -75,7 +75,7 @@ async fn set_cordon(shared: Shared, write: Write, node: String, cordoned: bool) 
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/cordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
-pub async fn cordon(
+pub(crate) async fn cordon(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
@@ -87,7 +87,7 @@ pub async fn cordon(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/uncordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
-pub async fn uncordon(
+pub(crate) async fn uncordon(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
@@ -101,7 +101,7 @@ pub async fn uncordon(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn drain(
+pub(crate) async fn drain(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
@@ -116,7 +116,7 @@ pub async fn drain(
 /// ones move only as a last resort. `moves` lists the moves; with `dry_run`, the planned ones.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/balance", tag = "nodes", params(WriteParams), responses((status = 202,
     body = schema::Operation))))]
-pub async fn balance(State(shared): State<Shared>, write: Write) -> ApiResult<Accepted> {
+pub(crate) async fn balance(State(shared): State<Shared>, write: Write) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
     Ok(Accepted(shared.backends.migration.balance(&write).await?.into()))
 }
@@ -129,7 +129,7 @@ pub async fn balance(State(shared): State<Shared>, write: Write) -> ApiResult<Ac
     operation_id = "balance_after", request_body = schema::BalanceNodes,
     params(WriteParams),
     responses((status = 200, body = schema::BalanceNodes))))]
-pub async fn set_auto_balance(
+pub(crate) async fn set_auto_balance(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<BalanceNodes>,
@@ -150,7 +150,7 @@ pub async fn set_auto_balance(
     description = "Although it owns machines, which start elsewhere, or the last copies of \
             volumes, which end with it")),
     responses((status = 204, description = "Removed"))))]
-pub async fn remove(
+pub(crate) async fn remove(
     State(shared): State<Shared>,
     write: Write,
     params: Params,

@@ -18,7 +18,7 @@ use crate::types::*;
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects", tag = "projects",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Project>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -33,7 +33,7 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Project>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -63,7 +63,7 @@ async fn change(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn put(
+pub(crate) async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -79,7 +79,7 @@ pub async fn put(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn roll_back(
+pub(crate) async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -95,7 +95,7 @@ pub async fn roll_back(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn down(
+pub(crate) async fn down(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -110,7 +110,7 @@ pub async fn down(
     params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation),
         (status = 200, description = "A dry run", body = schema::DeploymentPlan))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -128,7 +128,7 @@ pub async fn delete(
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
     responses((status = 200, description = "One a line", body = schema::LogLine,
         content_type = "application/x-ndjson"))))]
-pub async fn logs(
+pub(crate) async fn logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,

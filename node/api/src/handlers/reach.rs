@@ -21,7 +21,7 @@ use crate::types::{
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::VpnClient>))))]
-pub async fn list_clients(
+pub(crate) async fn list_clients(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -36,7 +36,7 @@ pub async fn list_clients(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
     request_body = schema::CreateVpnClient,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::VpnClient))))]
-pub async fn create_client(
+pub(crate) async fn create_client(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -51,7 +51,7 @@ pub async fn create_client(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/vpn-clients/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
     description = "Deleted"))))]
-pub async fn delete_client(
+pub(crate) async fn delete_client(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -66,7 +66,7 @@ pub async fn delete_client(
     request_body = schema::PutFloating,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
     body = schema::FloatingAddress))))]
-pub async fn put_floating(
+pub(crate) async fn put_floating(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -80,7 +80,7 @@ pub async fn put_floating(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
     description = "Deleted"))))]
-pub async fn delete_floating(
+pub(crate) async fn delete_floating(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -95,7 +95,7 @@ pub async fn delete_floating(
     request_body = schema::SetRoutes,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
     body = schema::NetworkReach))))]
-pub async fn set_routes(
+pub(crate) async fn set_routes(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -23,7 +23,7 @@ use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetain
 #[cfg_attr(test, utoipa::path(get, path = "/v1/kept-volumes", tag = "volumes",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only those of this tenant")),
     responses((status = 200, body = schema::List<schema::RetainedVolume>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -39,7 +39,7 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = schema::AdoptVolumes,
     params(WriteParams),
     responses((status = 200, body = schema::AdoptedVolumes))))]
-pub async fn adopt(
+pub(crate) async fn adopt(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(request): JsonBody<AdoptVolumes>,
@@ -54,7 +54,7 @@ pub async fn adopt(
     request_body = schema::RestoreRetainedVolume,
     params(WriteParams, ("id" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn restore(
+pub(crate) async fn restore(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -69,7 +69,7 @@ pub async fn restore(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/kept-volumes/{id}", tag = "volumes", params(WriteParams,
     ("id" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -84,7 +84,7 @@ pub async fn delete(
     request_body = schema::MoveVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn move_volume(
+pub(crate) async fn move_volume(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -19,7 +19,7 @@ use crate::types::{ItemResponse, List, RotatedSecrets, Secret, SetSecret};
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Secret>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -34,7 +34,7 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Secret>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -51,7 +51,7 @@ pub async fn inspect(
     request_body = schema::SetSecret,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Secret))))]
-pub async fn set(
+pub(crate) async fn set(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -66,7 +66,7 @@ pub async fn set(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -79,7 +79,7 @@ pub async fn delete(
 /// Encrypt all secrets of the cluster with a new key. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/secrets/rotate", tag = "secrets", params(WriteParams),
     responses((status = 200, body = schema::RotatedSecrets))))]
-pub async fn rotate(State(shared): State<Shared>, write: Write) -> ApiResult<Json<RotatedSecrets>> {
+pub(crate) async fn rotate(State(shared): State<Shared>, write: Write) -> ApiResult<Json<RotatedSecrets>> {
     rights::require_operator(&write.caller)?;
     Ok(Json(shared.backends.secret.rotate_secrets(&write).await?))
 }

@@ -24,7 +24,7 @@ use crate::waiting::Waiter;
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Service>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -42,7 +42,7 @@ pub async fn list(
     request_body = schema::CreateService,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = schema::Service))))]
-pub async fn create(
+pub(crate) async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -63,7 +63,7 @@ pub async fn create(
     responses((status = 200, body = schema::ItemResponse<schema::Service>),
         (status = 409, description = "It will not get there", body = schema::Problem),
         (status = 504, description = "Not yet", body = schema::Problem))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -92,7 +92,7 @@ pub async fn inspect(
 ///
 /// # Errors
 /// `conflict` if it will not reach that state without intervention.
-pub fn pending_reason(service: &Service) -> Result<Option<String>> {
+pub(crate) fn pending_reason(service: &Service) -> Result<Option<String>> {
     let Service { name, rollout, ready, wanted, waiting, .. } = service;
     let hint = format!("smartnode service inspect {name}");
     let conflict = |message: String| Err(Failure::new("conflict", message).hint(hint.clone()));
@@ -135,7 +135,7 @@ pub fn pending_reason(service: &Service) -> Result<Option<String>> {
     request_body = schema::UpdateService,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::UpdatedService))))]
-pub async fn update(
+pub(crate) async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -187,7 +187,7 @@ async fn change(shared: Shared, write: Write, path: ResourcePath, change: Servic
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rollback", tag = "services",
     request_body = schema::RollBackService, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Service))))]
-pub async fn roll_back(
+pub(crate) async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -228,7 +228,7 @@ async fn try_roll_back(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/resume", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Service))))]
-pub async fn resume(
+pub(crate) async fn resume(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -242,7 +242,7 @@ pub async fn resume(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rotate-token", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Service))))]
-pub async fn rotate_token(
+pub(crate) async fn rotate_token(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -254,7 +254,7 @@ pub async fn rotate_token(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/run", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Service))))]
-pub async fn run(
+pub(crate) async fn run(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -266,7 +266,7 @@ pub async fn run(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted; its machines follow"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -17,7 +17,7 @@ use crate::sessions::Credential;
 use crate::types::{NewSession, SessionCode};
 
 /// Workers do not serve the console: root on a worker could modify the page and impersonate anyone who logs in.
-pub fn no_console_on_worker() -> Failure {
+pub(crate) fn no_console_on_worker() -> Failure {
     Failure::denied("this node is a worker, and serves no console")
         .hint("open it on a node with role voter: smartnode ui")
 }
@@ -38,7 +38,7 @@ fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
 #[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions",
     operation_id = "make_code", responses((status = 200,
     body = schema::SessionCode))))]
-pub async fn create_code(
+pub(crate) async fn create_code(
     State(shared): State<Shared>,
     read: Read,
     Extension(credential): Extension<Credential>,
@@ -52,7 +52,7 @@ pub async fn create_code(
 /// key.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/session", tag = "sessions", responses((status = 200,
     body = schema::NewSession))))]
-pub async fn begin(
+pub(crate) async fn begin(
     State(shared): State<Shared>,
     read: Read,
     Extension(credential): Extension<Credential>,
@@ -68,6 +68,6 @@ pub async fn begin(
 /// End the session of this request, with its streams and terminals.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/session", tag = "sessions", responses((status = 204,
     description = "Ended"))))]
-pub async fn end(State(shared): State<Shared>, read: Read) -> Response {
+pub(crate) async fn end(State(shared): State<Shared>, read: Read) -> Response {
     (StatusCode::NO_CONTENT, [(SET_COOKIE, shared.sessions.end(read.caller.session))]).into_response()
 }

@@ -19,7 +19,7 @@ use crate::types::{Alarms, List, MuteAlarms, PutSink, Sink, parse_name};
 /// List sinks without their secrets. Operators also see the sinks of all tenants.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, TenantScope),
     responses((status = 200, body = schema::List<schema::Sink>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -34,7 +34,7 @@ pub async fn list(
 /// secret.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = schema::PutSink,
     params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = schema::Sink))))]
-pub async fn put(
+pub(crate) async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -48,7 +48,7 @@ pub async fn put(
 /// Send a test message to a sink. It is delivered once `sent_to` reaches the `revision` in this response.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
     params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = schema::Sink))))]
-pub async fn test(
+pub(crate) async fn test(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -61,7 +61,7 @@ pub async fn test(
 /// Delete a sink.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/sinks/{name}", tag = "sinks",
     params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -75,7 +75,7 @@ pub async fn delete(
 /// List active alarms and mutes.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, TenantScope),
     responses((status = 200, body = schema::Alarms))))]
-pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<Alarms>> {
+pub(crate) async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<Alarms>> {
     let tenant = shared.scope(&read.caller, &params)?;
     Ok(Json(shared.backends.sink.alarms(&read, tenant.as_ref()).await?))
 }
@@ -83,7 +83,7 @@ pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) ->
 /// Mute new alarms for a period, or unmute them.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = schema::MuteAlarms,
     params(WriteParams, TenantScope), responses((status = 204, description = "Done"))))]
-pub async fn mute(
+pub(crate) async fn mute(
     State(shared): State<Shared>,
     write: Write,
     params: Params,

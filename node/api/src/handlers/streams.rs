@@ -68,7 +68,7 @@ struct UpgradeParams {
         (status = 200, description = "Each has an `Event` as data", body = schema::Event,
         content_type = "text/event-stream"),
         (status = 410, description = "The cursor is too old", body = schema::Problem))))]
-pub async fn events(
+pub(crate) async fn events(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -150,7 +150,7 @@ fn with_node_name(cluster: &dyn ClusterBackend, mut event: Event) -> Event {
             description = "Go on with new lines, also after restarts and moves, until the machine is to be down")),
     responses((status = 200, description = "One a line", body = schema::LogLine,
         content_type = "application/x-ndjson"))))]
-pub async fn logs(
+pub(crate) async fn logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -171,7 +171,7 @@ pub async fn logs(
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
     responses((status = 200, description = "One a line", body = schema::LogLine,
         content_type = "application/x-ndjson"))))]
-pub async fn service_logs(
+pub(crate) async fn service_logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -380,7 +380,7 @@ async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
     request_body = schema::Exec,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Frames follow"))))]
-pub async fn exec(
+pub(crate) async fn exec(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -399,7 +399,7 @@ pub async fn exec(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Frames follow"))))]
-pub async fn console(
+pub(crate) async fn console(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -419,7 +419,7 @@ pub async fn console(
     request_body = schema::CopyFiles,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Frames follow"))))]
-pub async fn copy(
+pub(crate) async fn copy(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -438,7 +438,7 @@ pub async fn copy(
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path),
         ("port" = u16, Query, description = "The port")),
     responses((status = 101, description = "Bytes follow"))))]
-pub async fn forward(
+pub(crate) async fn forward(
     State(shared): State<Shared>,
     read: Read,
     params: Params,

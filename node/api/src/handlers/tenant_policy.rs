@@ -34,7 +34,7 @@ fn parse_host(text: &str) -> Result<String> {
     operation_id = "owned",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::OwnedDomain>))))]
-pub async fn list_domains(
+pub(crate) async fn list_domains(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -52,7 +52,7 @@ pub async fn list_domains(
     operation_id = "own",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
     body = schema::OwnedDomain))))]
-pub async fn claim(
+pub(crate) async fn claim(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -65,7 +65,7 @@ pub async fn claim(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 204,
     description = "Released"))))]
-pub async fn release(
+pub(crate) async fn release(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -78,7 +78,7 @@ pub async fn release(
 /// Dedicate a node to one tenant, or share it again. Machines stay where they are until they are moved.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = schema::DedicateNode,
     params(WriteParams, ("node" = String, Path)), responses((status = 200, body = schema::Dedication))))]
-pub async fn dedicate(
+pub(crate) async fn dedicate(
     State(shared): State<Shared>,
     write: Write,
     PathParams(node): PathParams<String>,
@@ -93,7 +93,7 @@ pub async fn dedicate(
 /// Stream the audit log stored on this node, oldest first. Each line contains the hash of the previous one.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/audit", tag = "events",
     responses((status = 200, description = "`application/x-ndjson`, which `smartnode audit verify` checks"))))]
-pub async fn audit(State(shared): State<Shared>, read: Read) -> ApiResult<Response> {
+pub(crate) async fn audit(State(shared): State<Shared>, read: Read) -> ApiResult<Response> {
     rights::require_operator(&read.caller)?;
     let StreamSlot { permit, revoked } = shared.stream_slot(&read.caller)?;
     let lines = shared.backends.audit.audit().await?.take_until(revoked).inspect(move |_| _ = &permit);
@@ -106,7 +106,11 @@ pub async fn audit(State(shared): State<Shared>, read: Read) -> ApiResult<Respon
         ("caller" = Option<String>, Query, description = "Text that the caller or its address must contain"),
         ("last" = Option<u32>, Query, minimum = 1, maximum = 2000, description = "Number of entries; default 200")),
     responses((status = 200, body = schema::List<schema::DeniedRequest>))))]
-pub async fn denied(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<List<DeniedRequest>>> {
+pub(crate) async fn denied(
+    State(shared): State<Shared>,
+    read: Read,
+    params: Params,
+) -> ApiResult<Json<List<DeniedRequest>>> {
     rights::check_cluster_read(&read.caller)?;
     let rule = format!("1 to {DENIALS_MAX}");
     let last = params.get("last", &rule)?.unwrap_or(DENIALS_DEFAULT);

@@ -27,7 +27,7 @@ fn tenant_view(shared: &Shared, record: TenantRecord) -> Tenant {
 /// List the tenants that the caller may access, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants", tag = "tenants", params(ListParams, ReadParams),
     responses((status = 200, body = schema::List<schema::Tenant>))))]
-pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
+pub(crate) async fn list(State(shared): State<Shared>, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
     rights::check_any_tenant(&read.caller)?;
     let page = shared.backends.tenant.list_tenants(&read, &query).await?;
     let items = page.items.iter().map(|record| tenant_view(&shared, record.clone())).collect();
@@ -39,7 +39,7 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Api
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}", tag = "tenants", params(ReadParams,
     ("tenant" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Tenant>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(tenant): PathParams<String>,
@@ -56,7 +56,7 @@ pub async fn inspect(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants", tag = "tenants", request_body = schema::CreateTenant,
     params(WriteParams),
     responses((status = 201, body = schema::Tenant))))]
-pub async fn create(
+pub(crate) async fn create(
     State(shared): State<Shared>,
     write: Write,
     JsonBody(tenant): JsonBody<CreateTenant>,
@@ -90,7 +90,7 @@ pub async fn create(
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants",
     request_body = schema::UpdateTenant,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::Tenant))))]
-pub async fn update(
+pub(crate) async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -113,7 +113,7 @@ pub async fn update(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}", tag = "tenants", params(WriteParams,
     ("tenant" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,

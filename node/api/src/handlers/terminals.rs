@@ -107,7 +107,7 @@ fn switch_protocols(
         ("rows" = Option<u16>, Query, description = "Lines of the terminal"),
         ("columns" = Option<u16>, Query, description = "Characters of a line")),
     responses((status = 101, description = "Messages follow"))))]
-pub async fn exec_by_websocket(
+pub(crate) async fn exec_by_websocket(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
@@ -132,7 +132,7 @@ pub async fn exec_by_websocket(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 101, description = "Messages follow"))))]
-pub async fn console_by_websocket(
+pub(crate) async fn console_by_websocket(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,

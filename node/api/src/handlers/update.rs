@@ -20,7 +20,7 @@ const RETRIES_MAX: u8 = 8;
 
 /// Repeats `attempt`, a read-merge-write, until it has no revision conflict. `attempt` receives the read and write
 /// options.
-pub async fn retry_on_conflict<T, F>(write: &Write, attempt: impl Fn(Read, Write) -> F) -> Result<T>
+pub(crate) async fn retry_on_conflict<T, F>(write: &Write, attempt: impl Fn(Read, Write) -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
@@ -46,7 +46,7 @@ where
 }
 
 /// Merges the request into a machine's current spec and writes the result.
-pub async fn machine(
+pub(crate) async fn machine(
     backends: &Backends,
     (read, write): (Read, Write),
     (tenant, name): (&Name, &Name),

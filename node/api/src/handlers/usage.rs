@@ -30,7 +30,7 @@ fn month(params: &Params) -> Result<Option<u32>> {
     params(ReadParams, TenantScope, ("month" = Option<String>, Query,
     description = "Such as `2026-12`; the present one without it")),
     responses((status = 200, body = schema::UsageReport))))]
-pub async fn report(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<UsageReport>> {
+pub(crate) async fn report(State(shared): State<Shared>, read: Read, params: Params) -> ApiResult<Json<UsageReport>> {
     let tenant = shared.scope(&read.caller, &params)?;
     Ok(Json(shared.backends.usage.usage(&read, tenant.as_ref(), month(&params)?).await?))
 }
@@ -40,7 +40,7 @@ pub async fn report(State(shared): State<Shared>, read: Read, params: Params) ->
     params(WriteParams, ("month" = Option<String>, Query,
     description = "Such as `2026-12`; the present one without it")),
     responses((status = 200, body = schema::Prices))))]
-pub async fn set_prices(
+pub(crate) async fn set_prices(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
@@ -55,7 +55,7 @@ pub async fn set_prices(
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage",
     request_body = schema::SetBudget,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::SetBudget))))]
-pub async fn set_budget(
+pub(crate) async fn set_budget(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -68,7 +68,7 @@ pub async fn set_budget(
 /// Delete a tenant's budget.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "usage",
     params(WriteParams, ("tenant" = String, Path)), responses((status = 204, description = "Deleted"))))]
-pub async fn delete_budget(
+pub(crate) async fn delete_budget(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,

@@ -31,7 +31,7 @@ const CONTENT_BYTES_MAX: u64 = 16 << 40;
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes", tag = "volumes",
     params(ListParams, ReadParams, ("tenant" = String, Path)),
     responses((status = 200, body = schema::List<schema::Volume>))))]
-pub async fn list(
+pub(crate) async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
@@ -47,7 +47,7 @@ pub async fn list(
     request_body = schema::CreateVolume,
     params(WriteParams, ("tenant" = String, Path)),
     responses((status = 201, body = schema::Volume))))]
-pub async fn create(
+pub(crate) async fn create(
     State(shared): State<Shared>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -66,7 +66,7 @@ pub async fn create(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Volume>))))]
-pub async fn inspect(
+pub(crate) async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -81,7 +81,7 @@ pub async fn inspect(
     request_body = schema::UpdateVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Volume))))]
-pub async fn update(
+pub(crate) async fn update(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -97,7 +97,7 @@ pub async fn update(
     request_body = schema::RestoreVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Volume))))]
-pub async fn restore(
+pub(crate) async fn restore(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -115,7 +115,7 @@ pub async fn restore(
     request_body = schema::RepairVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Volume))))]
-pub async fn repair(
+pub(crate) async fn repair(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -130,7 +130,7 @@ pub async fn repair(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(
+pub(crate) async fn delete(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -145,7 +145,7 @@ pub async fn delete(
     request_body = schema::BackUpVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
-pub async fn back_up(
+pub(crate) async fn back_up(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -161,7 +161,7 @@ pub async fn back_up(
     request_body = schema::ScheduleBackups,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::Volume))))]
-pub async fn schedule(
+pub(crate) async fn schedule(
     State(shared): State<Shared>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -181,7 +181,7 @@ pub async fn schedule(
         ("size_bytes" = u64, Query, description = "Bytes of its file system"),
         ("copies" = Option<u32>, Query, description = "Copies on other nodes")),
     responses((status = 201, body = schema::Volume))))]
-pub async fn import(
+pub(crate) async fn import(
     State(shared): State<Shared>,
     write: Write,
     params: Params,

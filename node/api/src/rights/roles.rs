@@ -40,7 +40,7 @@ fn role_denied(caller: &Caller, rule: Option<&Rule>) -> Failure {
 
 /// Checks that the caller's role allows an operation, identified by method and route. Root on a worker has no role in
 /// the table; handlers check its access, which depends on the node.
-pub fn check_operation(caller: &Caller, method: &Method, path: &str) -> Result<(), Failure> {
+pub(crate) fn check_operation(caller: &Caller, method: &Method, path: &str) -> Result<(), Failure> {
     if caller.role == AccessRole::Operator {
         return Ok(());
     }
@@ -52,7 +52,7 @@ pub fn check_operation(caller: &Caller, method: &Method, path: &str) -> Result<(
 }
 
 /// Maps synonyms and plurals, such as `list services`, to the table's verb and kind.
-pub fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) {
+pub(crate) fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) {
     let verb = match verb {
         "get" | "inspect" | "list" | "read" | "view" => "see",
         "change" | "edit" | "scale" => "update",
@@ -68,7 +68,7 @@ pub fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) {
 ///
 /// # Errors
 /// `denied` with the reason, or `invalid` for an unknown verb or kind.
-pub fn can(caller: &Caller, verb: &str, kind: &str) -> Result<(), Failure> {
+pub(crate) fn can(caller: &Caller, verb: &str, kind: &str) -> Result<(), Failure> {
     let kind_rules: Vec<&Rule> = RULES.iter().filter(|rule| rule.kind == kind).collect();
     if kind_rules.is_empty() {
         let mut kinds: Vec<&str> = RULES.iter().map(|rule| rule.kind).collect();

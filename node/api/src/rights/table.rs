@@ -24,7 +24,7 @@ const OPERATOR_ONLY: &[AccessRole] = &[];
 
 /// The permission to apply a verb to a kind of resource.
 #[derive(Debug)]
-pub struct Rule {
+pub(crate) struct Rule {
     /// The verb, as in `can-i exec machine`.
     pub verb: &'static str,
     pub kind: &'static str,
@@ -43,7 +43,7 @@ const fn rule(
     Rule { verb, kind, roles, operations }
 }
 
-pub const RULES: &[Rule] = &[
+pub(crate) const RULES: &[Rule] = &[
     rule("see", "machine", VIEW, &["GET /v1/tenants/{tenant}/machines", "GET /v1/tenants/{tenant}/machines/{name}"]),
     rule("logs", "machine", READ, &["GET /v1/tenants/{tenant}/machines/{name}/logs"]),
     rule("trace", "machine", READ, &["GET /v1/tenants/{tenant}/machines/{name}/trace"]),
@@ -239,7 +239,7 @@ pub const RULES: &[Rule] = &[
 ];
 
 /// Operations available to service-scoped tokens. Services, machines and images are also checked by name.
-pub const SERVICE_SCOPED_OPERATIONS: &[&str] = &[
+pub(crate) const SERVICE_SCOPED_OPERATIONS: &[&str] = &[
     "GET /v1/tenants/{tenant}/services/{name}",
     "PATCH /v1/tenants/{tenant}/services/{name}",
     "POST /v1/tenants/{tenant}/services/{name}/rollback",

@@ -4,7 +4,7 @@ use fabric::model::{Health, MachineState, MachineStatus, Restart, is_host_interr
 
 /// Readiness of a machine's current run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Readiness {
+pub(crate) enum Readiness {
     /// The machine stays up or passes its health check.
     Ready,
     Pending,
@@ -12,7 +12,7 @@ pub enum Readiness {
     Failing(String),
 }
 
-pub fn evaluate(status: &MachineStatus) -> Readiness {
+pub(crate) fn evaluate(status: &MachineStatus) -> Readiness {
     let reports_unready = status.details.ready == Some(false);
     let code = status.exit_code.map_or_else(String::new, |code| format!("its program ended with {code}"));
     let why = || status.reason.clone().unwrap_or(code);
@@ -31,7 +31,7 @@ pub fn evaluate(status: &MachineStatus) -> Readiness {
 
 /// Whether a machine has failed permanently. After a reboot, a machine is `Failed` until its node schedules the
 /// restart.
-pub fn has_failed(status: &MachineStatus, policy: Restart) -> bool {
+pub(crate) fn has_failed(status: &MachineStatus, policy: Restart) -> bool {
     status.state == MachineState::Failed && (policy == Restart::Never || !was_interrupted(status))
 }
 

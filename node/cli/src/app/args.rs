@@ -188,7 +188,7 @@ fn domain(text: &str) -> Result<String, ArgError> {
 }
 
 /// Minimum and maximum instance count.
-pub type Instances = (u32, u32);
+pub(crate) type Instances = (u32, u32);
 
 /// Parses `3` or `1..10`.
 fn instances(text: &str) -> Result<Instances, ArgError> {
@@ -354,7 +354,7 @@ pub struct AppServerArgs {
 
 /// Parses a command line that is a valid `app-server`. Such processes start often, and this avoids building the
 /// definitions of all commands.
-pub fn server_args(line: impl Iterator<Item = OsString>) -> Option<AppServerArgs> {
+pub(crate) fn server_args(line: impl Iterator<Item = OsString>) -> Option<AppServerArgs> {
     let mut line = line.skip(1).peekable();
     line.next_if(|word| word == "app-server")?;
     let command = AppServerArgs::augment_args(clap::Command::new("app-server").no_binary_name(true));

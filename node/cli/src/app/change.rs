@@ -14,7 +14,7 @@ use crate::session::Session;
 const USAGE_FIELDS: [&str; 6] = ["engine", "instances", "key", "name", "parts", "schedules"];
 
 /// Sends a request to the app's path plus `suffix` and waits for the operation. Returns `None` for a dry run.
-pub async fn change(
+pub(crate) async fn change(
     session: &mut Session,
     name: &str,
     (method, suffix): (Method, &str),

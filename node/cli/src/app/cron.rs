@@ -21,13 +21,13 @@ fn job(schedule: &str) -> Job {
 
 /// The event for the cluster cron job that started this process. Uses the schedule's most recent time (UTC), because
 /// startup takes a while.
-pub fn latest_event(cron: String) -> ScheduledEvent {
+pub(crate) fn latest_event(cron: String) -> ScheduledEvent {
     let now = now_ms();
     ScheduledEvent { at_ms: last_of(&job(&cron), now).unwrap_or(now), cron }
 }
 
 /// Sends each schedule when it is due (UTC). If the process was suspended, several missed times count as one.
-pub fn due(schedules: Vec<String>) -> mpsc::Receiver<ScheduledEvent> {
+pub(crate) fn due(schedules: Vec<String>) -> mpsc::Receiver<ScheduledEvent> {
     let (due, receiver) = mpsc::channel(QUEUED_MAX);
     for schedule in schedules {
         let due = due.clone();

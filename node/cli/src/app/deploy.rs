@@ -54,7 +54,7 @@ async fn engine(session: &Session, args: &DeployArgs) -> Result<Option<AppEngine
     Ok(Some(AppEngine { name, chunks }))
 }
 
-pub async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     let name = args.name.clone().or_else(|| name_of(&args.source.folder));
     let name = name.ok_or_else(|| CliError::new(Exit::Usage, "the app needs a name").hint("name it: --name NAME"))?;
     if let Err(error) = name.parse::<Name>() {

@@ -96,7 +96,7 @@ impl Engine {
 }
 
 /// Replaces this process by the engine. Returns only if that fails.
-pub fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
+pub(crate) fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
     let program = match (&args.packed, &args.folder) {
         (Some(file), _) => Program::unpack(file).map_err(app_error)?,
         (None, folder) => Program::load(folder.as_deref().unwrap_or(Path::new("."))).map_err(app_error)?,
@@ -120,7 +120,7 @@ pub fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
 
 /// `app dev`: restarts the engine whenever the sources change. An engine that exits on its own prints the reason
 /// itself.
-pub async fn dev(engine: Engine, args: &DevArgs, store: &LocalStore) -> Result<()> {
+pub(crate) async fn dev(engine: Engine, args: &DevArgs, store: &LocalStore) -> Result<()> {
     engine.tcp_address(&args.listen.listen)?;
     let flags = engine.flags(&engine.find_binary(&args.source.folder)?);
     let mut sources = SourceWatcher::new(&args.source.folder);

@@ -116,7 +116,7 @@ fn key_path(session: &Session, app: &str, key: &str) -> String {
     format!("{}/value?key={}", path(session, app), segment(key))
 }
 
-pub async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
     match command {
         KvCommand::List { app, prefix } => {
             let query = format!("limit={LIST_MAX}&prefix={}", segment(&prefix));

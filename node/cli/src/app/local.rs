@@ -32,7 +32,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// CPU time limit for tests; higher than for requests.
 const TEST_CPU: Duration = Duration::from_secs(30);
 
-pub fn init(folder: &Path, example: &str) -> Result<()> {
+pub(crate) fn init(folder: &Path, example: &str) -> Result<()> {
     let files = template::files(example);
     if let Some((name, _)) = files.iter().find(|(name, _)| folder.join(name).exists()) {
         let message = format!("{} exists already; nothing was written", folder.join(name).display());
@@ -49,7 +49,7 @@ pub fn init(folder: &Path, example: &str) -> Result<()> {
     ))
 }
 
-pub async fn test(source: SourceArgs) -> Result<()> {
+pub(crate) async fn test(source: SourceArgs) -> Result<()> {
     let modules = testing::modules(&source.folder);
     if modules.is_empty() {
         let message =
@@ -74,7 +74,7 @@ pub async fn test(source: SourceArgs) -> Result<()> {
     }
 }
 
-pub fn export(source: &SourceArgs, to: &Path) -> Result<()> {
+pub(crate) fn export(source: &SourceArgs, to: &Path) -> Result<()> {
     let program = Program::load(&source.folder).map_err(app_error)?;
     let variables = source.environment.iter().cloned().collect();
     let files =
@@ -93,7 +93,7 @@ pub fn export(source: &SourceArgs, to: &Path) -> Result<()> {
 }
 
 /// `app dev`: runs the app in a child process, since the app may crash it.
-pub async fn dev(global: &Global, args: DevArgs) -> Result<()> {
+pub(crate) async fn dev(global: &Global, args: DevArgs) -> Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let store = LocalStore::for_app(&args.source.folder)?;
     if let Some(engine) = args.engine {
@@ -135,7 +135,7 @@ pub async fn dev(global: &Global, args: DevArgs) -> Result<()> {
 }
 
 /// `app-server`: the process of an app, in a machine or under `app dev`.
-pub async fn serve(args: AppServerArgs) -> Result<()> {
+pub(crate) async fn serve(args: AppServerArgs) -> Result<()> {
     if let Some(engine) = args.engine.filter(|_| args.once.is_none()) {
         return engine::run(engine, args);
     }

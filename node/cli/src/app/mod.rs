@@ -20,16 +20,16 @@ use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp, SetSe
 use smartnode_settings::error::Result;
 
 use self::args::SecretsCommand;
-pub use self::args::{AppCommand, AppServerArgs, server_args};
+pub(crate) use self::args::{AppCommand, AppServerArgs, server_args};
 use self::change::change;
-pub use self::local::serve;
+pub(crate) use self::local::serve;
 use super::flags::Global;
 use super::output;
 use super::session::Session;
 use super::stdin::read_stdin_line;
 
 /// Runs the commands that [`local_name`] lists.
-pub async fn run_local(global: &Global, command: AppCommand) -> Result<()> {
+pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()> {
     match command {
         AppCommand::Init { folder, example } => local::init(&folder, &example),
         AppCommand::Dev(args) => local::dev(global, *args).await,
@@ -40,7 +40,7 @@ pub async fn run_local(global: &Global, command: AppCommand) -> Result<()> {
 }
 
 /// The name of a command that needs no cluster; none for other commands.
-pub fn local_name(command: &AppCommand) -> Option<&'static str> {
+pub(crate) fn local_name(command: &AppCommand) -> Option<&'static str> {
     match command {
         AppCommand::Init { .. } => Some("app init"),
         AppCommand::Dev(_) => Some("app dev"),
@@ -51,7 +51,7 @@ pub fn local_name(command: &AppCommand) -> Option<&'static str> {
 }
 
 /// Runs the commands that need a cluster.
-pub async fn run(session: &mut Session, command: AppCommand) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()> {
     match command {
         AppCommand::Deploy(args) => deploy::run(session, *args).await,
         AppCommand::List(args) => view::list(session, &args).await,

@@ -23,7 +23,7 @@ const ENV_FILES: [&str; 2] = [".dev.vars", ".env"];
 const ENV_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Loads the variables of an app in development from its variable file. Command-line variables take precedence.
-pub fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>> {
+pub(crate) fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>> {
     let app = source.folder.as_path();
     let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
     let file = ENV_FILES.iter().map(|name| folder.join(name)).find(|path| path.is_file());
@@ -38,12 +38,12 @@ pub fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>> {
 }
 
 /// Wraps an error from the app's sources or its server.
-pub fn app_error(error: impl std::error::Error) -> CliError {
+pub(crate) fn app_error(error: impl std::error::Error) -> CliError {
     CliError::of(Exit::Failed, &error)
 }
 
 /// Prints the app's output to stdout, and errors and diagnostics to stderr.
-pub fn log() -> Log {
+pub(crate) fn log() -> Log {
     Arc::new(|is_error, message| {
         let line = format!("{message}\n");
         // If both streams are closed, there is no place to report the error.
@@ -55,13 +55,13 @@ pub fn log() -> Log {
 }
 
 /// Settings for an app on the developer's host.
-pub fn settings(limits: Limits, variables: &[(String, String)]) -> Settings {
+pub(crate) fn settings(limits: Limits, variables: &[(String, String)]) -> Settings {
     let variables: BTreeMap<String, String> = variables.iter().cloned().collect();
     Settings { limits, reach: EgressPolicy { loopback: true }, variables, store: None, database: None, log: log() }
 }
 
 /// Starts the process of an app on this host, with additional arguments.
-pub fn spawn(args: &DevArgs, store: &LocalStore, extra_args: &[String]) -> Result<Child> {
+pub(crate) fn spawn(args: &DevArgs, store: &LocalStore, extra_args: &[String]) -> Result<Child> {
     let binary = std::env::current_exe()?;
     let variables = dev_variables(&args.source)?;
     let variables = variables.into_iter().map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value));
@@ -81,7 +81,7 @@ fn variables(environment: impl Iterator<Item = (String, String)>) -> BTreeMap<St
 }
 
 /// Reads the app's variables from this process's environment, plus the secrets in `folder`.
-pub fn load_variables(folder: Option<&Path>) -> Result<BTreeMap<String, String>> {
+pub(crate) fn load_variables(folder: Option<&Path>) -> Result<BTreeMap<String, String>> {
     let environment =
         std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
     let mut variables = variables(environment);

@@ -22,7 +22,7 @@ const DATABASE: &str = "app.sqlite";
 const NAME: &str = "app";
 
 /// A store that is served until this value is dropped.
-pub struct LocalStore {
+pub(crate) struct LocalStore {
     /// The directory of the socket. It is not in the app's folder, since the path of a socket must be short.
     temp_dir: PathBuf,
     database: PathBuf,
@@ -31,12 +31,12 @@ pub struct LocalStore {
 
 impl LocalStore {
     /// An empty store, which is deleted when this value is dropped.
-    pub fn empty() -> io::Result<Self> {
+    pub(crate) fn empty() -> io::Result<Self> {
         LocalStore::open(None)
     }
 
     /// The store of an app, given by the app's folder or main module.
-    pub fn for_app(app: &Path) -> io::Result<Self> {
+    pub(crate) fn for_app(app: &Path) -> io::Result<Self> {
         let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
         if !folder.is_dir() {
             // The caller reports the missing folder when it runs the app.
@@ -68,16 +68,16 @@ impl LocalStore {
         Ok(LocalStore { temp_dir, database, _server: AbortOnDropHandle::new(server) })
     }
 
-    pub fn socket(&self) -> PathBuf {
+    pub(crate) fn socket(&self) -> PathBuf {
         self.temp_dir.join(KV_SOCKET)
     }
 
     /// A temporary directory, which is deleted when this value is dropped.
-    pub fn temp_dir(&self) -> &Path {
+    pub(crate) fn temp_dir(&self) -> &Path {
         &self.temp_dir
     }
 
-    pub fn database(&self) -> &Path {
+    pub(crate) fn database(&self) -> &Path {
         &self.database
     }
 }

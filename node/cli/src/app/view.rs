@@ -58,22 +58,22 @@ fn with_urls(mut app: App, host: &str) -> App {
 }
 
 /// The path of an app in the API.
-pub fn path(session: &Session, name: &str) -> String {
+pub(crate) fn path(session: &Session, name: &str) -> String {
     session.tenant_path(&format!("apps/{}", segment(name)))
 }
 
 /// Fetches an app, or fails with `not found`.
-pub async fn get_app(session: &mut Session, name: &str) -> Result<App> {
+pub(crate) async fn get_app(session: &mut Session, name: &str) -> Result<App> {
     Ok(session.client.get::<ItemResponse<App>>(&path(session, name)).await.map_err(explain_old_node)?.item)
 }
 
 /// Fetches an app and fills in its URLs.
-pub async fn inspect(session: &mut Session, name: &str) -> Result<App> {
+pub(crate) async fn inspect(session: &mut Session, name: &str) -> Result<App> {
     let app = get_app(session, name).await?;
     Ok(with_urls(app, &node_host(session).await?))
 }
 
-pub async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
+pub(crate) async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
     let path = session.tenant_path("apps");
     let mut apps = list_all::<App>(session, &path, &list_query(args)).await?;
     let host = node_host(session).await?;
@@ -82,7 +82,7 @@ pub async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
 }
 
 /// `app logs`: the merged output of all machines of an app, of its schedules and of its previews.
-pub async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
+pub(crate) async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
     get_app(session, &name).await?;
     let query = list_query(&ListArgs { labels: vec![format!("{APP_LABEL}={name}")] });
     let machines = async |session: &mut Session| -> Result<Vec<String>> {

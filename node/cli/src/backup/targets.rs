@@ -32,7 +32,7 @@ const SCRATCH_DIR: &str = "/var/tmp";
 
 /// Another place than a file.
 #[derive(Debug, Args)]
-pub struct BackupTargetArgs {
+pub(crate) struct BackupTargetArgs {
     /// Back up to where volumes are backed up, too: s3://BUCKET/PREFIX, or a directory of this host; with --every, one that all voters have
     #[arg(long, value_name = "DIR|URL")]
     pub to: Option<String>,
@@ -51,7 +51,7 @@ pub struct BackupTargetArgs {
 
 /// The same for a restore.
 #[derive(Debug, Args)]
-pub struct RestoreTargetArgs {
+pub(crate) struct RestoreTargetArgs {
     /// Restore from where smartnode backup --to has written: s3://BUCKET/PREFIX, or a directory of this host
     #[arg(long, value_name = "DIR|URL")]
     pub from: Option<String>,
@@ -66,7 +66,7 @@ pub struct RestoreTargetArgs {
 }
 
 /// Creates a backup now, or changes the cluster's backup schedule.
-pub async fn run(session: &mut Session, images: bool, args: BackupTargetArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, images: bool, args: BackupTargetArgs) -> Result<(), CliError> {
     if args.schedule {
         let schedule: VolumeBackups = session.client.get("/v1/backup").await?;
         return show(session, &schedule);
@@ -129,13 +129,13 @@ fn unnamed_file() -> std::io::Result<File> {
 }
 
 /// Opens an unnamed file again, at its beginning.
-pub fn reopen(file: &File) -> std::io::Result<Box<dyn Read>> {
+pub(crate) fn reopen(file: &File) -> std::io::Result<Box<dyn Read>> {
     Ok(Box::new(BufReader::new(File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?)))
 }
 
 impl RestoreTargetArgs {
     /// Extracts the chosen backup into an unnamed file.
-    pub async fn extract(&self, from: &str, quiet: bool) -> Result<File, CliError> {
+    pub(crate) async fn extract(&self, from: &str, quiet: bool) -> Result<File, CliError> {
         let (key, env) = (Arc::new(self.access.key()?), repository::host_env());
         let store = self.access.target(from)?.open(env.clock.clone()).map_err(repository_error)?;
         let at_ms = self.at.map(|at| at.at_ms(output::now_ms()));

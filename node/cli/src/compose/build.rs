@@ -45,7 +45,7 @@ fn missing_input(build: &Build) -> Option<String> {
 }
 
 /// Builds an image, and imports it into the cluster.
-pub async fn build(session: &mut Session, build: &Build) -> Result<()> {
+pub(crate) async fn build(session: &mut Session, build: &Build) -> Result<()> {
     if let Some(message) = missing_input(build) {
         return Err(CliError::new(Exit::Usage, message).hint("copy what belongs to the file, too, or use image: NAME"));
     }

@@ -9,7 +9,7 @@ use smartnode_compose::Files;
 use smartnode_compose::files::FileKind;
 
 /// The file system of this host.
-pub struct LocalFiles;
+pub(crate) struct LocalFiles;
 
 impl Files for LocalFiles {
     fn find(&self, path: &str) -> Option<FileKind> {
@@ -32,6 +32,6 @@ impl Files for LocalFiles {
     }
 }
 
-pub fn is_empty(folder: &str) -> bool {
+pub(crate) fn is_empty(folder: &str) -> bool {
     std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
 }

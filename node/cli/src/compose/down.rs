@@ -23,7 +23,7 @@ pub struct DownArgs {
     remove_orphans: bool,
 }
 
-pub async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
+pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     let (name, project) = args.project.resolve()?;
     let request = DownProject { volumes: args.volumes, source: project.and_then(|project| source(&project).ok()) };
     let path = format!("{}/down", path(session, &name));

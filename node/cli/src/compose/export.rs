@@ -40,7 +40,7 @@ struct Named {
 }
 
 /// `export`: writes all services, and the machines that belong to no service.
-pub async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
+pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
     let query = match &args.project_name {
         Some(name) => project_query(name),
         None => format!("limit={}", smartnode_api_types::limits::API_LIST_MAX),

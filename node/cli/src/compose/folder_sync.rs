@@ -26,7 +26,7 @@ const FINGERPRINTS_BYTES_MAX: usize = 12 << 20;
 
 /// Which changes of folders are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum SyncMode {
+pub(crate) enum SyncMode {
     /// New and changed files.
     Changes,
     /// These, and files that were deleted here are deleted there.
@@ -37,7 +37,7 @@ pub enum SyncMode {
 
 /// The uploaded folders of a project.
 #[derive(Debug, Default)]
-pub struct FolderUploads {
+pub(crate) struct FolderUploads {
     /// The folders for the request, by path.
     pub folders: BTreeMap<String, ProjectFolder>,
     /// Sync states to save once the request has succeeded, by volume.
@@ -51,7 +51,7 @@ impl FolderUploads {
     ///
     /// # Errors
     /// A folder cannot be read or does not fit in its volume.
-    pub async fn upload(
+    pub(crate) async fn upload(
         session: &Session,
         planned: &[PlannedFolder],
         directory: &str,
@@ -151,7 +151,7 @@ impl FolderUploads {
     }
 
     /// Saves the local sync states. They are optional, so errors are ignored.
-    pub async fn save_states(self, session: &mut Session) {
+    pub(crate) async fn save_states(self, session: &mut Session) {
         for (volume, state) in self.pending_states {
             let path = session.tenant_path(&format!("volumes/{}", segment(&volume)));
             if let Ok(ItemResponse { item, .. }) = session.client.get::<ItemResponse<Volume>>(&path).await {
@@ -162,7 +162,7 @@ impl FolderUploads {
 }
 
 /// Rejects a nested folder whose files would be missing from the enclosing folder's volume.
-pub fn check_nested(plan: &Plan, planned: &[PlannedFolder]) -> Result<()> {
+pub(crate) fn check_nested(plan: &Plan, planned: &[PlannedFolder]) -> Result<()> {
     for (name, inner) in plan.volumes.iter().filter_map(|it| Some((&it.name, it.folder.as_ref()?))) {
         let ancestors = planned.iter().map(|it| &it.path).filter(|outer| Path::new(inner).starts_with(outer));
         if let Some(outer) = ancestors.max_by_key(|outer| outer.len()).filter(|outer| !is_copied_with(inner, outer)) {

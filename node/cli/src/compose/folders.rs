@@ -22,7 +22,7 @@ const DEFAULT_MODES: [u32; 4] = [0o755, 0o775, 0o750, 0o700];
 
 /// A file's size, mtime (seconds and nanoseconds), mode, uid and gid.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileState(u64, i64, i64, u32, u32, u32);
+pub(crate) struct FileState(u64, i64, i64, u32, u32, u32);
 
 impl FileState {
     fn of(meta: &Metadata) -> Self {
@@ -32,7 +32,7 @@ impl FileState {
 
 /// The fingerprint of a file, which stays valid until its inode changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CachedHash {
+pub(crate) struct CachedHash {
     inode: u64,
     changed_at: (i64, i64),
     fingerprint: String,
@@ -50,7 +50,7 @@ fn hash(path: &Path, meta: &Metadata) -> io::Result<String> {
 
 /// The contents of a folder.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FolderScan {
+pub(crate) struct FolderScan {
     /// Files and links, by their paths in the folder.
     pub files: BTreeMap<String, FileState>,
     /// Fingerprints of `files`.
@@ -65,7 +65,7 @@ pub struct FolderScan {
 
 impl FolderScan {
     /// Scans a folder without crossing mount points.
-    pub fn new(folder: &str, cache: &BTreeMap<String, CachedHash>) -> io::Result<Self> {
+    pub(crate) fn new(folder: &str, cache: &BTreeMap<String, CachedHash>) -> io::Result<Self> {
         let root = fs::metadata(folder)?;
         let (mut scan, mut pending) =
             (FolderScan { root: FileState::of(&root), ..FolderScan::default() }, vec![PathBuf::new()]);
@@ -100,14 +100,14 @@ impl FolderScan {
         Ok(scan)
     }
 
-    pub fn manifest(&self) -> Manifest {
+    pub(crate) fn manifest(&self) -> Manifest {
         self.hashes.iter().map(|(path, hashed)| (path.clone(), hashed.fingerprint.clone())).collect()
     }
 
     /// Whether an empty folder's owner and mode appear deliberate and should be copied. Applications usually expect the
     /// owner set by their image, not the user who just created the folder. `current_uid` is that user, and `users` are
     /// the services' users.
-    pub fn has_custom_permissions(&self, current_uid: u32, users: &[&str]) -> bool {
+    pub(crate) fn has_custom_permissions(&self, current_uid: u32, users: &[&str]) -> bool {
         let FileState(_, _, _, mode, uid, gid) = self.root;
         if (uid, gid, mode) == (0, 0, 0o755) {
             return false;
@@ -119,7 +119,7 @@ impl FolderScan {
 
 /// The state of a folder when it was last copied to a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SyncState {
+pub(crate) struct SyncState {
     pub folder: String,
     /// The files at the time of the copy.
     pub files: BTreeMap<String, FileState>,
@@ -131,7 +131,7 @@ pub struct SyncState {
 impl SyncState {
     /// Reconstructs the manifest of the last copy from sizes and mtimes. Files that have changed since get an empty
     /// fingerprint.
-    pub fn manifest(&self, now: &FolderScan) -> Manifest {
+    pub(crate) fn manifest(&self, now: &FolderScan) -> Manifest {
         let entry = |(path, state): (&String, &FileState)| {
             let unchanged = now.hashes.get(path).filter(|_| now.files.get(path) == Some(state));
             (path.clone(), unchanged.map(|hashed| hashed.fingerprint.clone()).unwrap_or_default())
@@ -140,16 +140,16 @@ impl SyncState {
     }
 
     /// Whether the mode or owner of a file has changed since the last copy.
-    pub fn permissions_changed(&self, now: &FolderScan, path: &str) -> bool {
+    pub(crate) fn permissions_changed(&self, now: &FolderScan, path: &str) -> bool {
         let permissions = |&FileState(_, _, _, mode, uid, gid): &FileState| (mode, uid, gid);
         self.files.get(path).zip(now.files.get(path)).is_some_and(|(old, new)| permissions(old) != permissions(new))
     }
 
-    pub fn read(volume: &str) -> Option<Self> {
+    pub(crate) fn read(volume: &str) -> Option<Self> {
         serde_json::from_slice(&fs::read(state_path(volume)?).ok()?).ok()
     }
 
-    pub fn write(&self, volume: &str) -> io::Result<()> {
+    pub(crate) fn write(&self, volume: &str) -> io::Result<()> {
         let path = state_path(volume).ok_or(io::ErrorKind::NotFound)?;
         fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
         // Replace the file atomically.
@@ -161,12 +161,12 @@ impl SyncState {
 
 /// Whether a path really no longer exists. Absence from a scan is not enough: scans skip other file systems, and a
 /// directory may have replaced a file.
-pub fn is_deleted(folder: &str, path: &str) -> bool {
+pub(crate) fn is_deleted(folder: &str, path: &str) -> bool {
     fs::symlink_metadata(Path::new(folder).join(path)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Whether a copy of `outer` includes the folder `inner`. Copies neither follow symbolic links nor cross file systems.
-pub fn is_copied_with(inner: &str, outer: &str) -> bool {
+pub(crate) fn is_copied_with(inner: &str, outer: &str) -> bool {
     let device = fs::metadata(outer).ok().map(|meta| meta.dev());
     let mut between = Path::new(inner).ancestors().take_while(|path| *path != Path::new(outer));
     between.all(|path| fs::symlink_metadata(path).ok().is_none_or(|meta| meta.is_dir() && Some(meta.dev()) == device))

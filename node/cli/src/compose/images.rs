@@ -15,7 +15,7 @@ use crate::session::Session;
 
 /// Returns the cluster's image name for each service that has a `build` section. `pull` overrides the pull policy in
 /// the files. With `rebuild`, images are built even if the cluster has them.
-pub async fn images(
+pub(crate) async fn images(
     session: &mut Session,
     project: &Project,
     plan: &Plan,
@@ -37,7 +37,7 @@ pub async fn images(
 }
 
 /// The user's registry logins for the images that the cluster pulls.
-pub fn logins(session: &Session, plan: &Plan) -> BTreeMap<String, RegistryLogin> {
+pub(crate) fn logins(session: &Session, plan: &Plan) -> BTreeMap<String, RegistryLogin> {
     let pulled = plan.services.iter().filter(|service| plan.builds.iter().all(|build| build.service != service.key));
     let names: std::collections::BTreeSet<&String> = pulled.map(|service| &service.machine.image).collect();
     names.into_iter().filter_map(|name| Some((name.clone(), for_image(session, name)?))).collect()

@@ -45,7 +45,7 @@ impl Row for Project {
     }
 }
 
-pub async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
+pub(crate) async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
     if let Some(name) = args.name {
         let ItemResponse { item, .. } = session.client.get::<ItemResponse<Project>>(&path(session, &name)).await?;
         return output::inspect(session.global.output, &item, &name);

@@ -47,7 +47,7 @@ pub struct LogsArgs {
 }
 
 /// `logs`: the argument is the name of a machine or, if there is none, the names of services.
-pub async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
+pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     if let LogsArgs { search: Some(text), names, since, until, tail, .. } = args {
         if names.len() > 1 {
             return Err(CliError::new(Exit::Usage, "--search takes one name, or none for all machines"));

@@ -22,12 +22,12 @@ use smartnode_compose::plan::{names, plan};
 use smartnode_settings::error::Result;
 
 use self::disk::LocalFiles;
-pub use self::down::{DownArgs, down};
-pub use self::export::{ExportArgs, export};
-pub use self::list::{ProjectsArgs, projects};
-pub use self::logs::{LogsArgs, logs};
+pub(crate) use self::down::{DownArgs, down};
+pub(crate) use self::export::{ExportArgs, export};
+pub(crate) use self::list::{ProjectsArgs, projects};
+pub(crate) use self::logs::{LogsArgs, logs};
 use self::project::{ProjectArgs, belongs_to, print_diagnostics, project_query};
-pub use self::up::{UpArgs, up};
+pub(crate) use self::up::{UpArgs, up};
 use super::flags::{Global, Output};
 use super::lists::list_all;
 use super::machine::{self, MachineListArgs};
@@ -51,7 +51,7 @@ pub struct ConfigArgs {
 }
 
 /// `config`: prints the resolved file, like `docker compose config`. Sends no request.
-pub fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
+pub(crate) fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
     let project = args.project.load(&[])?;
     let names: Option<Vec<String>> = if args.services {
         Some(project.services().map(|(name, _)| name.clone()).collect())
@@ -76,7 +76,7 @@ pub fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
 
 /// The cluster-side name of a service in the current directory's project; `None` if there is no such project or
 /// service.
-pub fn service_name(service: &str) -> Result<Option<String>> {
+pub(crate) fn service_name(service: &str) -> Result<Option<String>> {
     let project = ProjectArgs::default();
     if !project.load_options()?.identifies_project(&LocalFiles) {
         return Ok(None);
@@ -99,7 +99,7 @@ pub struct PsArgs {
 }
 
 /// `ps`: lists the machines of a project or, outside of a project, all machines, like `docker ps`.
-pub async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
+pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
     if args.all || args.services.is_empty() && !args.project.load_options()?.identifies_project(&LocalFiles) {
         return machine::list(session, MachineListArgs::default()).await;
     }

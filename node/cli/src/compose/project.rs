@@ -16,7 +16,7 @@ use crate::session::Session;
 
 /// Which project, and which of its services.
 #[derive(Debug, Clone, Default, Args)]
-pub struct ProjectArgs {
+pub(crate) struct ProjectArgs {
     /// Compose file; - reads standard input (repeatable: later ones override) [default: compose.yaml in this directory or above]
     #[arg(short, long = "file", value_name = "FILE")]
     pub files: Vec<String>,
@@ -35,19 +35,19 @@ pub struct ProjectArgs {
 }
 
 /// Converts a problem in the files to an error.
-pub fn usage_error(problem: ComposeError) -> CliError {
+pub(crate) fn usage_error(problem: ComposeError) -> CliError {
     let error = CliError::new(Exit::Usage, problem.to_string());
     CliError { hint: problem.hint, ..error }
 }
 
 /// Adds the compose file location to an error.
-pub fn with_location(project: &Project, keys: &[&str], item: &str, error: CliError) -> CliError {
+pub(crate) fn with_location(project: &Project, keys: &[&str], item: &str, error: CliError) -> CliError {
     CliError { cause: project.problem(keys, item, error.cause).to_string(), ..error }
 }
 
 impl ProjectArgs {
     /// Builds the compose loader's options, including the working directory and environment.
-    pub fn load_options(&self) -> Result<LoadOptions> {
+    pub(crate) fn load_options(&self) -> Result<LoadOptions> {
         let cwd = std::env::current_dir()?;
         let text = |name: std::ffi::OsString| name.into_string().ok();
         Ok(LoadOptions {
@@ -63,14 +63,14 @@ impl ProjectArgs {
     }
 
     /// Loads the project with these services, regardless of their profiles, and with all services that have no profile.
-    pub fn load(&self, services: &[String]) -> Result<Project> {
+    pub(crate) fn load(&self, services: &[String]) -> Result<Project> {
         let options = LoadOptions { services: services.to_vec(), ..self.load_options()? };
         smartnode_compose::load(&LocalFiles, smartnode_compose::find(&LocalFiles, options).map_err(usage_error)?)
             .map_err(usage_error)
     }
 
     /// Returns the project's name and the loaded project. The files are optional if the name was given.
-    pub fn resolve(&self) -> Result<(String, Option<Project>)> {
+    pub(crate) fn resolve(&self) -> Result<(String, Option<Project>)> {
         let project = self.load(&[]);
         match &self.project_name {
             Some(name) if self.files.is_empty() => Ok((name.clone(), project.ok())),
@@ -87,7 +87,7 @@ fn visible(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) -> Vec<&Di
     told
 }
 
-pub fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) {
+pub(crate) fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) {
     for diagnostic in visible(quiet, diagnostics, min_level) {
         let level = match diagnostic.level {
             Level::Info => "note",
@@ -100,28 +100,28 @@ pub fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_level: Lev
 }
 
 /// Whether a machine belongs to the service that has this name in the compose file.
-pub fn belongs_to(machine: &Machine, service: &str) -> bool {
+pub(crate) fn belongs_to(machine: &Machine, service: &str) -> bool {
     let aliases = machine.spec.labels.get(smartnode_settings::ALIASES_LABEL);
     aliases.is_some_and(|aliases| aliases.split(',').any(|alias| alias.eq_ignore_ascii_case(service)))
 }
 
 /// The list query that selects a project's objects.
-pub fn project_query(name: &str) -> String {
+pub(crate) fn project_query(name: &str) -> String {
     format!("limit={API_LIST_MAX}&label={}", segment(&format!("{PROJECT_LABEL}={name}")))
 }
 
 /// The path of a project in the API.
-pub fn path(session: &Session, name: &str) -> String {
+pub(crate) fn path(session: &Session, name: &str) -> String {
     session.tenant_path(&format!("projects/{}", segment(name)))
 }
 
 /// Packs the resolved project and the files it needs for the API.
-pub fn source(project: &Project) -> Result<ProjectSource> {
+pub(crate) fn source(project: &Project) -> Result<ProjectSource> {
     Ok(source_of(project, FileBundle::collect(&LocalFiles, project).map_err(usage_error)?))
 }
 
 /// Adds the compose file location to a failure whose field is a JSON pointer into the project.
-pub fn locate_failure(project: &Project, failure: Failure) -> CliError {
+pub(crate) fn locate_failure(project: &Project, failure: Failure) -> CliError {
     let (field, item) = (failure.refusal.field.clone().unwrap_or_default(), failure.refusal.value.clone());
     let Some(pointer) = field.strip_prefix('/') else { return failure.into() };
     let keys: Vec<String> = pointer.split('/').map(|key| key.replace("~1", "/").replace("~0", "~")).collect();

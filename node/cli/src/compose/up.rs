@@ -70,7 +70,7 @@ impl UpArgs {
 }
 
 /// `up`; a dry run prints the plan.
-pub async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
+pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     if let Some(to) = args.rollback {
         return roll_back(session, &args, to).await;
     }
@@ -192,7 +192,7 @@ fn print_plan(session: &Session, plan: &Plan, checked: Option<&DeploymentPlan>) 
 }
 
 /// Prints a deployment plan's changes and notes.
-pub fn print_changes(session: &Session, plan: &DeploymentPlan) {
+pub(crate) fn print_changes(session: &Session, plan: &DeploymentPlan) {
     for change in &plan.changes {
         let action = match change.action {
             PlannedAction::Keep => continue,

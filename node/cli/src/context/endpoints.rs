@@ -12,7 +12,7 @@ const FALLBACKS_MAX: usize = 15;
 
 /// A URL as typed, with one address for each port that it may mean. Never empty.
 #[derive(Debug, Clone)]
-pub struct LoginUrl(Vec<Address>);
+pub(crate) struct LoginUrl(Vec<Address>);
 
 impl FromStr for LoginUrl {
     type Err = AddressError;
@@ -23,7 +23,7 @@ impl FromStr for LoginUrl {
 
 impl LoginUrl {
     /// The address with the default port.
-    pub fn address(&self) -> &Address {
+    pub(crate) fn address(&self) -> &Address {
         &self.0[0]
     }
 }
@@ -32,7 +32,7 @@ impl LoginUrl {
 ///
 /// # Errors
 /// `usage` for too many addresses or mixed schemes.
-pub fn check_fallbacks(admin: Option<&Address>, fallbacks: &[Address]) -> Result<(), CliError> {
+pub(crate) fn check_fallbacks(admin: Option<&Address>, fallbacks: &[Address]) -> Result<(), CliError> {
     let invalid = |message: String| Err(CliError::new(Exit::Usage, message));
     if fallbacks.len() > FALLBACKS_MAX {
         return invalid(format!("{} fallback addresses exceed the limit of {FALLBACKS_MAX}", fallbacks.len()));
@@ -48,7 +48,7 @@ pub fn check_fallbacks(admin: Option<&Address>, fallbacks: &[Address]) -> Result
 }
 
 /// The addresses and the CA of a cluster.
-pub struct Endpoints {
+pub(crate) struct Endpoints {
     /// In the order of the URLs. Never empty.
     pub addresses: Vec<Address>,
     /// None if the system's CAs are used.
@@ -63,7 +63,11 @@ impl Endpoints {
     ///
     /// # Errors
     /// When no URL reaches a trusted node.
-    pub async fn resolve(urls: &[LoginUrl], fingerprint: Option<Digest>, ca: Option<Trust>) -> Result<Self, CliError> {
+    pub(crate) async fn resolve(
+        urls: &[LoginUrl],
+        fingerprint: Option<Digest>,
+        ca: Option<Trust>,
+    ) -> Result<Self, CliError> {
         let addresses: Vec<Address> = urls.iter().map(|url| url.address().clone()).collect();
         check_fallbacks(addresses.first(), &addresses[1..])?;
         let mut endpoints = Endpoints { addresses, ca, warning: None };
@@ -88,7 +92,7 @@ impl Endpoints {
     }
 
     /// A client that fails over between all addresses.
-    pub fn client(&self, token: Option<String>) -> Result<Client, Failure> {
+    pub(crate) fn client(&self, token: Option<String>) -> Result<Client, Failure> {
         self.client_for(&self.addresses, token)
     }
 

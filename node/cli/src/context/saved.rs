@@ -23,7 +23,7 @@ const TOKEN_FILE: &str = "token";
 
 /// The result of a login.
 #[derive(Debug)]
-pub struct Login {
+pub(crate) struct Login {
     /// The URL of the admin port.
     pub admin: String,
     /// Other URLs of the same cluster.
@@ -36,7 +36,7 @@ pub struct Login {
 }
 
 /// Whether a context name is safe to use as a directory name.
-pub fn is_valid_name(text: &str) -> bool {
+pub(crate) fn is_valid_name(text: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     (1..=64).contains(&text.len()) && !text.starts_with('.') && text.chars().all(is_allowed)
 }
@@ -46,7 +46,7 @@ fn context_dir(directory: &Path, name: &str) -> PathBuf {
 }
 
 /// Returns the path and content of a saved context, or `None` if it does not exist.
-pub fn read(directory: &Path, name: &str) -> Result<Option<(PathBuf, String)>, CliError> {
+pub(crate) fn read(directory: &Path, name: &str) -> Result<Option<(PathBuf, String)>, CliError> {
     let path = context_dir(directory, name).join(CONTEXT_FILE);
     if !is_valid_name(name) {
         return Ok(None);
@@ -59,14 +59,14 @@ pub fn read(directory: &Path, name: &str) -> Result<Option<(PathBuf, String)>, C
 }
 
 /// Names of all saved contexts.
-pub fn names(directory: &Path) -> Vec<String> {
+pub(crate) fn names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory.join(CONTEXTS_DIR)).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| is_valid_name(name)).collect()
 }
 
 /// The name of the context in use.
-pub fn current(directory: &Path) -> Option<String> {
+pub(crate) fn current(directory: &Path) -> Option<String> {
     let text = text::read(&directory.join(CURRENT_FILE), FILE_BYTES_MAX).ok()?;
     Some(text.trim().to_owned()).filter(|name| is_valid_name(name))
 }
@@ -83,7 +83,7 @@ fn create_dir(directory: &Path) -> Result<(), CliError> {
 }
 
 /// Saves a context, replacing any with the same name.
-pub fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError> {
+pub(crate) fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError> {
     let dir = context_dir(directory, name);
     create_dir(&dir)?;
     write(&dir.join(TOKEN_FILE), &format!("{}\n", login.token))?;
@@ -105,7 +105,7 @@ pub fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError>
 }
 
 /// Replaces a CA file after a rotation, if it belongs to a saved context. After a failure, the next command tries again.
-pub fn update_ca(path: &Path, pem: &str) {
+pub(crate) fn update_ca(path: &Path, pem: &str) {
     let is_saved = path.ancestors().nth(2).is_some_and(|directory| directory.ends_with(CONTEXTS_DIR));
     if is_saved && path.ends_with(CA_FILE) && path.with_file_name(CONTEXT_FILE).exists() {
         let _ = write(path, pem);
@@ -113,7 +113,7 @@ pub fn update_ca(path: &Path, pem: &str) {
 }
 
 /// Sets the current context. `None` selects the local node.
-pub fn set_current(directory: &Path, name: Option<&str>) -> Result<(), CliError> {
+pub(crate) fn set_current(directory: &Path, name: Option<&str>) -> Result<(), CliError> {
     let path = directory.join(CURRENT_FILE);
     match name {
         Some(name) => {
@@ -128,7 +128,7 @@ pub fn set_current(directory: &Path, name: Option<&str>) -> Result<(), CliError>
 }
 
 /// Removes a saved context and its token. Fails with `not-found` if it does not exist.
-pub fn remove(directory: &Path, name: &str) -> Result<(), CliError> {
+pub(crate) fn remove(directory: &Path, name: &str) -> Result<(), CliError> {
     if read(directory, name)?.is_none() {
         return Err(CliError::new(Exit::NotFound, format!("no login has saved a context {name:?}"))
             .hint("smartnode context list"));

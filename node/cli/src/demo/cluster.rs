@@ -11,7 +11,7 @@ use smartnode_lab::{Lab, LabError};
 use smartnode_settings::error::{CliError, Exit};
 
 /// The smallest cluster that tolerates the loss of one node.
-pub const NODES: usize = 3;
+pub(crate) const NODES: usize = 3;
 /// Short, since it limits the precision of the measurements.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const LOG_LINES: usize = 12;
 
 /// Prints the progress to stderr.
 #[derive(Debug)]
-pub struct ProgressPrinter {
+pub(crate) struct ProgressPrinter {
     pub quiet: bool,
     /// Start of the demo. Times are relative to it.
     pub started: Instant,
@@ -30,7 +30,7 @@ pub struct ProgressPrinter {
 
 impl ProgressPrinter {
     /// Prints a line with the time since the start.
-    pub fn print(&self, message: &str) {
+    pub(crate) fn print(&self, message: &str) {
         if !self.quiet {
             let seconds = self.started.elapsed().as_secs_f64();
             // If stderr is closed, there is no place to report the error.
@@ -40,13 +40,13 @@ impl ProgressPrinter {
 }
 
 /// The error when the hosts of the demo cannot be created.
-pub fn lab_failed(error: &LabError) -> CliError {
+pub(crate) fn lab_failed(error: &LabError) -> CliError {
     CliError::of(Exit::Failed, error).hint("is another demo running? It needs ip (iproute2) and nsenter (util-linux)")
 }
 
 /// The demo's cluster.
 #[derive(Debug)]
-pub struct DemoCluster {
+pub(crate) struct DemoCluster {
     pub lab: Lab,
     /// Time-out of each wait.
     pub timeout: Duration,
@@ -55,23 +55,23 @@ pub struct DemoCluster {
 
 impl DemoCluster {
     /// Does not start any node.
-    pub fn new(lab: Lab, timeout: Duration, progress: ProgressPrinter) -> Self {
+    pub(crate) fn new(lab: Lab, timeout: Duration, progress: ProgressPrinter) -> Self {
         DemoCluster { lab, timeout, progress }
     }
 
     /// The name of a node: `n1`, `n2` and so on.
-    pub fn name(&self, index: usize) -> String {
+    pub(crate) fn name(&self, index: usize) -> String {
         self.lab.host(index).name.clone()
     }
 
     /// The index of the node with this name.
-    pub fn position(&self, name: &str) -> Result<usize, CliError> {
+    pub(crate) fn position(&self, name: &str) -> Result<usize, CliError> {
         let found = self.lab.hosts().iter().position(|host| host.name == name);
         found.ok_or_else(|| CliError::new(Exit::Failed, format!("the cluster names a node {name:?} that is not there")))
     }
 
     /// A client for a node's admin port. Root needs no token.
-    pub fn client(&self, index: usize) -> Client {
+    pub(crate) fn client(&self, index: usize) -> Client {
         let host = self.lab.host(index);
         let token = std::fs::read_to_string(host.data_dir.join("admin.token")).ok();
         let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
@@ -81,7 +81,11 @@ impl DemoCluster {
     }
 
     /// Polls `check` until it returns a value. The timeout error includes `what`.
-    pub async fn wait_for<T>(&self, what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> Result<T, CliError> {
+    pub(crate) async fn wait_for<T>(
+        &self,
+        what: &str,
+        mut check: impl AsyncFnMut() -> Option<T>,
+    ) -> Result<T, CliError> {
         let deadline = Instant::now() + self.timeout;
         loop {
             if let Some(value) = check().await {
@@ -96,7 +100,7 @@ impl DemoCluster {
     }
 
     /// Starts a node's daemon and waits until it is ready. If it exits instead, the error includes the end of its log.
-    pub async fn start(&mut self, index: usize, arguments: &[&str]) -> Result<(), CliError> {
+    pub(crate) async fn start(&mut self, index: usize, arguments: &[&str]) -> Result<(), CliError> {
         let started = self.lab.start_daemon(index, arguments);
         started.map_err(|error| CliError::of(Exit::Failed, &error))?;
         let deadline = Instant::now() + self.timeout;
@@ -127,7 +131,7 @@ impl DemoCluster {
     }
 
     /// Waits until all `observers` report the wanted state for the node `subject`.
-    pub async fn wait_for_node(
+    pub(crate) async fn wait_for_node(
         &self,
         observers: &[usize],
         subject: usize,
@@ -147,7 +151,7 @@ impl DemoCluster {
     }
 
     /// Waits until the cluster tolerates the loss of any single node.
-    pub async fn wait_tolerant(&self, index: usize) -> Result<Status, CliError> {
+    pub(crate) async fn wait_tolerant(&self, index: usize) -> Result<Status, CliError> {
         let mut client = self.client(index);
         let path = format!("/v1/status?wait_tolerance=1&timeout_ms={LONG_POLL_MS}");
         self.wait_for("the loss of any one node is tolerated", async || client.get(&path).await.ok()).await
@@ -155,7 +159,11 @@ impl DemoCluster {
 
     /// Repeats a long-poll request until the node reports that the state is reached. Retries on timeouts and connection
     /// errors.
-    pub async fn long_poll<T: serde::de::DeserializeOwned>(&self, index: usize, path: &str) -> Result<T, CliError> {
+    pub(crate) async fn long_poll<T: serde::de::DeserializeOwned>(
+        &self,
+        index: usize,
+        path: &str,
+    ) -> Result<T, CliError> {
         let mut client = self.client(index);
         let path = format!("{path}&timeout_ms={LONG_POLL_MS}");
         let result: Result<T, Failure> = self
@@ -168,7 +176,7 @@ impl DemoCluster {
     }
 
     /// Waits for the end of an operation.
-    pub async fn wait_for_operation(&self, index: usize, operation: &Operation) -> Result<(), CliError> {
+    pub(crate) async fn wait_for_operation(&self, index: usize, operation: &Operation) -> Result<(), CliError> {
         let path = format!("/v1/operations/{}?wait=done", operation.id);
         let finished: Operation = self.long_poll(index, &path).await?;
         match (finished.state, finished.error) {
@@ -180,6 +188,6 @@ impl DemoCluster {
 }
 
 /// Whether machines can be placed on a node: it is alive, and has announced its resources.
-pub fn schedulable(node: &Node) -> bool {
+pub(crate) fn schedulable(node: &Node) -> bool {
     node.liveness == Liveness::Alive && node.gossip.is_some()
 }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::cluster::{DemoCluster, NODES, lab_failed, schedulable};
 use super::report::Report;
 
-pub const TENANT: &str = "demo";
+pub(crate) const TENANT: &str = "demo";
 const MACHINE: &str = "counter";
 /// Port of the machine, inside it and published.
 const PORT: u16 = 8080;
@@ -28,12 +28,12 @@ const RESPONSE_BYTES_MAX: u64 = 4096;
 /// Time-out of a connection through the cluster.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub fn elapsed_ms(since: Instant) -> u64 {
+pub(crate) fn elapsed_ms(since: Instant) -> u64 {
     since.elapsed().as_millis() as u64
 }
 
 /// Runs all steps.
-pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<Report> {
+pub(crate) async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<Report> {
     let isolation = match cluster.lab.isolation() {
         Isolation::Namespaces => "namespaces",
         Isolation::Loopback => "loopback",
@@ -64,7 +64,7 @@ pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>)
 }
 
 /// Creates the cluster: `init`, a token, two joins, and the wait until it tolerates the loss of a node.
-pub async fn bootstrap(cluster: &mut DemoCluster, report: &mut Report) -> Result<()> {
+pub(crate) async fn bootstrap(cluster: &mut DemoCluster, report: &mut Report) -> Result<()> {
     for _ in 0..NODES {
         cluster.lab.add_host().map_err(|error| lab_failed(&error))?;
     }

@@ -62,6 +62,6 @@ impl Report {
 }
 
 /// Formats a duration. Below ten seconds it has millisecond precision.
-pub fn format_ms(millis: u64) -> String {
+pub(crate) fn format_ms(millis: u64) -> String {
     if millis < 10_000 { format!("{millis} ms") } else { human::duration(Duration::from_millis(millis)) }
 }

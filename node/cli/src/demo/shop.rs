@@ -86,7 +86,7 @@ impl ShopReport {
 }
 
 /// Runs all steps.
-pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<ShopReport> {
+pub(crate) async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<ShopReport> {
     if let Some(why) = skipped.first() {
         return Err(CliError::new(Exit::Failed, format!("the shop runs in machines, and there are none here: {why}"))
             .hint("smartnode demo shows what can be shown without them"));

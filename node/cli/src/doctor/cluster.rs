@@ -15,7 +15,7 @@ const START_COMMAND: &str = "smartnode start --detach";
 
 /// The state of this host's daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DaemonState {
+pub(crate) enum DaemonState {
     Running(Box<Status>),
     /// The daemon runs but does not respond; holds the reason.
     Unresponsive(String),
@@ -28,7 +28,7 @@ pub enum DaemonState {
 }
 
 /// Findings about the daemon itself. `version` is this binary's version, and `now_ms` the local time.
-pub fn daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> Vec<Finding> {
+pub(crate) fn daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> Vec<Finding> {
     let status = match daemon {
         DaemonState::Running(status) => status,
         DaemonState::Unresponsive(why) => {
@@ -88,7 +88,7 @@ fn alert(trouble: &Alert) -> Finding {
 }
 
 /// Whether the cluster can write, and what the loss of another voter would mean.
-pub fn quorum(status: &Status) -> Finding {
+pub(crate) fn quorum(status: &Status) -> Finding {
     let dead: Vec<&str> = status.voters.iter().filter(|voter| !voter.alive).map(|voter| voter.name.as_str()).collect();
     let next = match dead.as_slice() {
         [] if status.voters.len() < 3 => "smartnode token create".to_owned(),
@@ -108,7 +108,7 @@ pub fn quorum(status: &Status) -> Finding {
 
 /// Reports nodes that are down without an announced absence, and nodes that others cannot reach. Skips nodes already
 /// covered by `alerts`.
-pub fn nodes(nodes: &[Node], alerts: &[Alert], now_ms: u64) -> Vec<Finding> {
+pub(crate) fn nodes(nodes: &[Node], alerts: &[Alert], now_ms: u64) -> Vec<Finding> {
     let has_alert = |node: &Node| alerts.iter().any(|it| it.kind == AlertKind::Node && it.name == node.name);
     let is_missing = |node: &&Node| {
         let is_announced = node.absent_until_ms.is_some_and(|until| until > now_ms);
@@ -132,7 +132,7 @@ pub fn nodes(nodes: &[Node], alerts: &[Alert], now_ms: u64) -> Vec<Finding> {
 }
 
 /// Whether all nodes that are alive run the same version.
-pub fn versions(nodes: &[Node]) -> Option<Finding> {
+pub(crate) fn versions(nodes: &[Node]) -> Option<Finding> {
     let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.liveness == Liveness::Alive) {
         if let Some(gossip) = &node.gossip {
@@ -153,7 +153,7 @@ pub fn versions(nodes: &[Node]) -> Option<Finding> {
 }
 
 /// Duplicate identities: two nodes with one address, or a node that also runs from a copy of its data directory.
-pub fn identities(nodes: &[Node], events: &[Event], now_ms: u64) -> Vec<Finding> {
+pub(crate) fn identities(nodes: &[Node], events: &[Event], now_ms: u64) -> Vec<Finding> {
     let mut findings = vec![];
     let mut by_address: BTreeMap<&str, &Node> = BTreeMap::new();
     for node in nodes {
@@ -171,7 +171,7 @@ pub fn identities(nodes: &[Node], events: &[Event], now_ms: u64) -> Vec<Finding>
 }
 
 /// Network problems: machines without internet access, and nodes that reach each other only through a relay.
-pub fn networks(networks: &[Network]) -> Vec<Finding> {
+pub(crate) fn networks(networks: &[Network]) -> Vec<Finding> {
     let mut findings: Vec<Finding> = vec![];
     for network in networks {
         let inspect = format!("smartnode --tenant {} network inspect {}", network.tenant, network.name);

@@ -23,7 +23,7 @@ use crate::flags::Global;
 use crate::output::{self, Row};
 use crate::session::{Session, is_locked};
 
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits the networks that are checked, since each check queries the network's nodes.
 const NETWORKS_MAX: usize = 16;
 
@@ -55,7 +55,7 @@ struct ClusterInfo {
 }
 
 /// `doctor`. The exit code is 1 if something does not work.
-pub async fn run(global: &Global) -> Result<u8, CliError> {
+pub(crate) async fn run(global: &Global) -> Result<u8, CliError> {
     let items = examine(global).await;
     let is_healthy = items.iter().all(|finding| finding.result != Level::Problem);
     output::list(
@@ -66,7 +66,7 @@ pub async fn run(global: &Global) -> Result<u8, CliError> {
 }
 
 /// All findings, from the host up to the cluster.
-pub async fn examine(global: &Global) -> Vec<Finding> {
+pub(crate) async fn examine(global: &Global) -> Vec<Finding> {
     let data_dir = global.place.resolve().map_or_else(|_| DATA_DIR.into(), |(data_dir, _)| data_dir);
     let now_ms = output::now_ms();
     let (daemon, info, daemon_findings) = match Session::new(global.clone()) {
@@ -198,7 +198,7 @@ async fn networks(client: &mut Client) -> Vec<Network> {
 }
 
 /// The events that the daemon has stored.
-pub async fn events<T: DeserializeOwned>(client: &Client) -> Vec<T> {
+pub(crate) async fn events<T: DeserializeOwned>(client: &Client) -> Vec<T> {
     let mut events = vec![];
     let read = async {
         let mut lines = client.duplicate().lines("/v1/events?follow=false", None).await?;

@@ -37,7 +37,7 @@ const SYNC_BYTES: usize = 4096;
 
 /// The kernel modules that this host could still load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LoadableModules {
+pub(crate) enum LoadableModules {
     /// Modules for the running kernel.
     RunningKernel,
     /// Only modules for other kernels: the kernel was updated, and the host not restarted.
@@ -48,7 +48,7 @@ pub enum LoadableModules {
 
 /// The firewall rules, as printed by their tools.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FirewallRules {
+pub(crate) struct FirewallRules {
     /// Output of `nft --json list ruleset`; none if this process may not read the rules.
     pub nft: Option<Vec<u8>>,
     /// Output of `iptables-legacy -S`; empty if that is not in use.
@@ -56,7 +56,7 @@ pub struct FirewallRules {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CertificateExpiry {
+pub(crate) struct CertificateExpiry {
     /// Time of the expiry, as Unix time.
     pub at: Duration,
     /// Whether the node should have renewed it by now. Nodes renew certificates some time before they expire.
@@ -64,7 +64,7 @@ pub struct CertificateExpiry {
 }
 
 /// Runs a command and returns its stdout if it succeeds.
-pub fn output(program: &str, arguments: &[&str]) -> Option<Vec<u8>> {
+pub(crate) fn output(program: &str, arguments: &[&str]) -> Option<Vec<u8>> {
     let output = Command::new(binaries::find(program)).args(arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then_some(output.stdout)
 }
@@ -75,7 +75,7 @@ fn existing_ancestor(directory: &Path) -> PathBuf {
 }
 
 /// Checks the requirements of machines: those of the kernel and, if it exists, of the data directory.
-pub fn checks(data_dir: &Path) -> Vec<Check> {
+pub(crate) fn checks(data_dir: &Path) -> Vec<Check> {
     match std::env::current_exe() {
         Ok(program) if data_dir.is_dir() => preflight_in(data_dir, &program).checks,
         _ => preflight().checks,
@@ -83,7 +83,7 @@ pub fn checks(data_dir: &Path) -> Vec<Check> {
 }
 
 /// Kernel modules that are neither available nor loadable.
-pub fn missing_modules() -> (Vec<&'static str>, LoadableModules) {
+pub(crate) fn missing_modules() -> (Vec<&'static str>, LoadableModules) {
     let directory = Path::new("/lib/modules");
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let own = directory.join(release.trim());
@@ -104,13 +104,13 @@ pub fn missing_modules() -> (Vec<&'static str>, LoadableModules) {
 }
 
 /// Why the host cannot create network devices, as `problem: fix`.
-pub fn missing_devices() -> Option<&'static str> {
+pub(crate) fn missing_devices() -> Option<&'static str> {
     // Without root, the mode of the device may deny access although the device works.
     tap::missing_requirement().filter(|_| nix::unistd::geteuid().is_root() || !Path::new("/dev/net/tun").exists())
 }
 
 /// Programs that are not installed.
-pub fn missing_programs() -> Vec<&'static str> {
+pub(crate) fn missing_programs() -> Vec<&'static str> {
     let is_missing = |program: &&str| {
         let started = Command::new(binaries::find(program)).arg("--version").stdin(Stdio::null()).output();
         started.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
@@ -119,7 +119,7 @@ pub fn missing_programs() -> Vec<&'static str> {
 }
 
 /// The number of this host's addresses that others can reach.
-pub fn addresses() -> usize {
+pub(crate) fn addresses() -> usize {
     let interfaces =
         nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|it| !it.interface_name.starts_with("sn-"));
     let is_open =
@@ -131,7 +131,7 @@ pub fn addresses() -> usize {
 }
 
 /// The kernel's path MTU to each peer. Sends no packets.
-pub fn mtus(peers: &[(String, SocketAddr)]) -> Vec<(String, u32)> {
+pub(crate) fn mtus(peers: &[(String, SocketAddr)]) -> Vec<(String, u32)> {
     let mtu = |to: SocketAddr| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
         socket.connect(to).ok()?;
@@ -142,7 +142,7 @@ pub fn mtus(peers: &[(String, SocketAddr)]) -> Vec<(String, u32)> {
 }
 
 /// The addresses of other nodes that a daemon has stored for its next start.
-pub fn saved_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
+pub(crate) fn saved_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
     if !smartnode_settings::config::is_member(data_dir) {
         return vec![];
     }
@@ -152,7 +152,7 @@ pub fn saved_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
 }
 
 /// Measures several one-page syncs. Fails if the directory is not writable.
-pub fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
+pub(crate) fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
     let path = existing_ancestor(directory).join(format!(".doctor-{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
     let mut measure = || -> io::Result<Vec<Duration>> {
@@ -171,12 +171,12 @@ pub fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
 }
 
 /// The space on the file system of the data directory, even if the directory does not exist yet.
-pub fn space(data_dir: &Path) -> Option<smartnode_storage::space::DiskSpace> {
+pub(crate) fn space(data_dir: &Path) -> Option<smartnode_storage::space::DiskSpace> {
     smartnode_storage::space::space(&existing_ancestor(data_dir))
 }
 
 /// The expiry of the node's certificate; none if there is no certificate, or this process may not read it.
-pub fn certificate(data_dir: &Path) -> Option<CertificateExpiry> {
+pub(crate) fn certificate(data_dir: &Path) -> Option<CertificateExpiry> {
     if !smartnode_settings::config::is_member(data_dir) {
         return None;
     }
@@ -186,7 +186,7 @@ pub fn certificate(data_dir: &Path) -> Option<CertificateExpiry> {
 }
 
 /// The rules of the host's firewalls.
-pub fn rules() -> FirewallRules {
+pub(crate) fn rules() -> FirewallRules {
     // iptables-legacy creates its tables when it is called, so it is only called if they exist.
     let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
     let legacy = tables.lines().any(|table| table == "filter").then(|| output("iptables-legacy", &["-S"])).flatten();
@@ -197,7 +197,7 @@ pub fn rules() -> FirewallRules {
 }
 
 /// The processes that use the ports of a node: UDP for its peers and TCP for its admin port. None for a free port.
-pub fn port_owners(listen: u16, admin: u16) -> [Option<String>; 2] {
+pub(crate) fn port_owners(listen: u16, admin: u16) -> [Option<String>; 2] {
     [sockets::port_owner(Protocol::Udp, listen), sockets::port_owner(Protocol::Tcp, admin)]
 }
 

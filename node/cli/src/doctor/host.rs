@@ -24,7 +24,7 @@ const MTU_MIN: u32 = 1_280;
 const MTU_GOOD: u32 = 1_500;
 
 /// Checks the kernel features that machines need.
-pub fn kernel(checks: &[Check]) -> Vec<Finding> {
+pub(crate) fn kernel(checks: &[Check]) -> Vec<Finding> {
     let finding = |check: &Check| {
         let message = format!("{}: {}", check.requirement, check.found);
         match check.ok {
@@ -42,7 +42,7 @@ pub fn kernel(checks: &[Check]) -> Vec<Finding> {
 }
 
 /// The kernel modules that networks need.
-pub fn modules((missing, loadable): &(Vec<&'static str>, LoadableModules)) -> Finding {
+pub(crate) fn modules((missing, loadable): &(Vec<&'static str>, LoadableModules)) -> Finding {
     let names = missing.join(", ");
     match loadable {
         _ if missing.is_empty() => Finding::ok("modules", "networks have the kernel modules that they need"),
@@ -61,7 +61,7 @@ pub fn modules((missing, loadable): &(Vec<&'static str>, LoadableModules)) -> Fi
 }
 
 /// Checks the devices that networks need. `missing` has the form `problem: fix`.
-pub fn devices(missing: Option<&str>) -> Finding {
+pub(crate) fn devices(missing: Option<&str>) -> Finding {
     match missing.map(|missing| missing.split_once(": ").unwrap_or((missing, "ls -l /dev/net/tun"))) {
         None => Finding::ok("devices", "networks have the devices that they need"),
         Some((problem, next)) => {
@@ -71,7 +71,7 @@ pub fn devices(missing: Option<&str>) -> Finding {
 }
 
 /// Checks the external binaries that a node needs.
-pub fn programs(missing: &[&'static str]) -> Finding {
+pub(crate) fn programs(missing: &[&'static str]) -> Finding {
     match missing {
         [] => Finding::ok("programs", "nft and modprobe are installed"),
         // modprobe is only needed if a kernel module must be loaded.
@@ -84,7 +84,7 @@ pub fn programs(missing: &[&'static str]) -> Finding {
 }
 
 /// Reports virtual machine support, which is optional.
-pub fn hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
+pub(crate) fn hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
     if let Some((major, minor)) = probe.outdated_qemu {
         let message =
             format!("virtual machines: unavailable: found QEMU {major}.{minor}, but 7.2 or later is required");
@@ -100,7 +100,7 @@ pub fn hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
 }
 
 /// The speed of syncs on the data directory's disk. None if it could not be measured.
-pub fn disk(syncs: &[Duration], data_dir: &Path) -> Option<Finding> {
+pub(crate) fn disk(syncs: &[Duration], data_dir: &Path) -> Option<Finding> {
     let mut sorted = syncs.to_vec();
     sorted.sort_unstable();
     let median = *sorted.get(sorted.len() / 2)?;
@@ -115,7 +115,7 @@ pub fn disk(syncs: &[Duration], data_dir: &Path) -> Option<Finding> {
 }
 
 /// The free disk space.
-pub fn space(disk: DiskSpace, data_dir: &Path) -> Finding {
+pub(crate) fn space(disk: DiskSpace, data_dir: &Path) -> Finding {
     let (marks, directory) = (watermarks(disk.total_bytes), data_dir.display());
     let message = format!("{} of {} are free", human::bytes(disk.free_bytes), human::bytes(disk.total_bytes));
     let next = || format!("du -xhd1 {directory} | sort -h");
@@ -129,7 +129,7 @@ pub fn space(disk: DiskSpace, data_dir: &Path) -> Finding {
 }
 
 /// The validity of the node's certificate at the time `now`.
-pub fn certificate(expiry: CertificateExpiry, now: Duration) -> Finding {
+pub(crate) fn certificate(expiry: CertificateExpiry, now: Duration) -> Finding {
     let left = expiry.at.saturating_sub(now);
     match (left.is_zero(), expiry.is_due) {
         (true, _) => {
@@ -149,7 +149,7 @@ pub fn certificate(expiry: CertificateExpiry, now: Duration) -> Finding {
 }
 
 /// This host's clock: whether it is synchronized, and its difference to the clocks of other nodes.
-pub fn clock(is_synced: Option<bool>, ahead_ms: Option<i64>) -> Finding {
+pub(crate) fn clock(is_synced: Option<bool>, ahead_ms: Option<i64>) -> Finding {
     const SYNCHRONISE: &str = "timedatectl set-ntp true";
     if let Some(ahead_ms) = ahead_ms.filter(|ahead| ahead.unsigned_abs() > CLOCK_SKEW_WARN_MS) {
         let skew = Duration::from_millis(ahead_ms.unsigned_abs());
@@ -169,7 +169,7 @@ pub fn clock(is_synced: Option<bool>, ahead_ms: Option<i64>) -> Finding {
 }
 
 /// Checks the node's ports for conflicts. If `is_up`, the local daemon is running and owns them.
-pub fn ports(ports: [(u16, &str); 2], holders: &[Option<String>; 2], is_up: bool) -> Vec<Finding> {
+pub(crate) fn ports(ports: [(u16, &str); 2], holders: &[Option<String>; 2], is_up: bool) -> Vec<Finding> {
     let finding = |((port, protocol), holder): ((u16, &str), &Option<String>)| {
         let name = format!("{port}/{protocol}");
         let flag = if protocol == "udp" { "--listen 0.0.0.0" } else { "--admin-listen 127.0.0.1" };
@@ -189,7 +189,7 @@ pub fn ports(ports: [(u16, &str); 2], holders: &[Option<String>; 2], is_up: bool
 }
 
 /// Checks the smallest path MTU to any peer; `None` without peers.
-pub fn mtu(found: &[(String, u32)]) -> Option<Finding> {
+pub(crate) fn mtu(found: &[(String, u32)]) -> Option<Finding> {
     let (peer, smallest) = found.iter().min_by_key(|(_, mtu)| *mtu)?;
     let message = format!("packets to {peer} have at most {smallest} bytes");
     Some(match *smallest {
@@ -207,7 +207,7 @@ pub fn mtu(found: &[(String, u32)]) -> Option<Finding> {
 
 /// Finds third-party firewall rules that drop machine traffic, or traffic from other nodes to `port`. `is_reached`
 /// means that other nodes are alive, so their packets do arrive.
-pub fn firewalls(rules: &FirewallRules, port: u16, is_reached: bool) -> Vec<Finding> {
+pub(crate) fn firewalls(rules: &FirewallRules, port: u16, is_reached: bool) -> Vec<Finding> {
     let Some(ruleset) = &rules.nft else { return vec![] };
     let mut findings = vec![];
     for chain in switch::blocking_chains(ruleset) {

@@ -16,18 +16,18 @@ const TABLES: [(&str, u64, &str); 4] = [
 /// Number of its addresses that a node advertises.
 const ADVERTISED_ADDRESSES_MAX: usize = 16;
 
-pub fn sysctl(name: &str) -> Option<String> {
+pub(crate) fn sysctl(name: &str) -> Option<String> {
     std::fs::read_to_string(format!("/proc/sys/{}", name.replace('.', "/"))).ok().map(|text| text.trim().to_owned())
 }
 
 /// Whether the kernel contains the code affected by CVE-2026-31431. The version does not show whether it is fixed,
 /// since distributions backport the fix.
-pub fn has_aead() -> bool {
+pub(crate) fn has_aead() -> bool {
     std::path::Path::new("/sys/module/algif_aead").exists()
 }
 
 /// Reports older unrestricted tenants. `default` counts only if it has tokens or members (`default_is_shared`).
-pub fn tenants(tenants: &[Tenant], default_is_shared: bool) -> Option<Finding> {
+pub(crate) fn tenants(tenants: &[Tenant], default_is_shared: bool) -> Option<Finding> {
     let open =
         tenants.iter().filter(|tenant| !tenant.policy.guarded && (default_is_shared || tenant.name != "default"));
     let open: Vec<&str> = open.map(|tenant| tenant.name.as_str()).collect();
@@ -36,7 +36,7 @@ pub fn tenants(tenants: &[Tenant], default_is_shared: bool) -> Option<Finding> {
 }
 
 /// Checks host settings that matter when tenants do not trust each other.
-pub fn host(setting: impl Fn(&str) -> Option<String>, addresses: usize, has_aead: bool) -> Vec<Finding> {
+pub(crate) fn host(setting: impl Fn(&str) -> Option<String>, addresses: usize, has_aead: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, min, resource) in TABLES {
         if let Some(size) = setting(name).and_then(|size| size.parse::<u64>().ok()).filter(|size| *size < min) {

@@ -4,12 +4,12 @@
 //! for the host, [`cluster`] for the cluster. [`redact`] removes secrets from data to be shared. Nothing here makes
 //! repairs: a node repairs what it can on its own.
 
-pub mod cluster;
-pub mod command;
-pub mod facts;
-pub mod host;
+pub(crate) mod cluster;
+pub(crate) mod command;
+pub(crate) mod facts;
+pub(crate) mod host;
 mod isolation;
-pub mod redact;
+pub(crate) mod redact;
 mod sockets;
 
 use serde::Serialize;
@@ -17,7 +17,7 @@ use serde::Serialize;
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Level {
+pub(crate) enum Level {
     Ok,
     /// Works, but is degraded or may fail soon.
     Warning,
@@ -27,7 +27,7 @@ pub enum Level {
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub(crate) struct Finding {
     /// The name of the check: stable, in kebab-case.
     pub check: &'static str,
     pub result: Level,
@@ -39,15 +39,15 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub fn ok(check: &'static str, message: impl Into<String>) -> Self {
+    pub(crate) fn ok(check: &'static str, message: impl Into<String>) -> Self {
         Finding { check, result: Level::Ok, message: message.into(), next: None }
     }
 
-    pub fn warning(check: &'static str, message: impl Into<String>, next: impl Into<String>) -> Self {
+    pub(crate) fn warning(check: &'static str, message: impl Into<String>, next: impl Into<String>) -> Self {
         Finding { result: Level::Warning, next: Some(next.into()), ..Finding::ok(check, message) }
     }
 
-    pub fn problem(check: &'static str, message: impl Into<String>, next: impl Into<String>) -> Self {
+    pub(crate) fn problem(check: &'static str, message: impl Into<String>, next: impl Into<String>) -> Self {
         Finding { result: Level::Problem, next: Some(next.into()), ..Finding::ok(check, message) }
     }
 }

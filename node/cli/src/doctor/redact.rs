@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 /// The replacement for a secret.
-pub const REDACTED: &str = "...";
+pub(crate) const REDACTED: &str = "...";
 /// A name with one of these suffixes denotes a secret.
 const SECRET_SUFFIXES: [&str; 8] =
     ["token", "secret", "password", "passwd", "authorization", "credential", "apikey", "private_key"];
@@ -22,7 +22,7 @@ const FRAGMENT_BYTES_MIN: usize = 8;
 
 /// Known secrets, split into fragments at spaces and punctuation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Secrets(BTreeSet<String>);
+pub(crate) struct Secrets(BTreeSet<String>);
 
 fn is_fragment_char(c: char) -> bool {
     c.is_alphanumeric() || "-_+".contains(c)
@@ -48,13 +48,13 @@ fn is_token(word: &str) -> bool {
 }
 
 impl Secrets {
-    pub fn add(&mut self, secret: &str) {
+    pub(crate) fn add(&mut self, secret: &str) {
         let long = fragments(secret).filter(|fragment| fragment.len() >= FRAGMENT_BYTES_MIN);
         self.0.extend(long.map(str::to_owned));
     }
 
     /// Adds the values of all environment variables in an API response.
-    pub fn add_environments(&mut self, response: &Value) {
+    pub(crate) fn add_environments(&mut self, response: &Value) {
         match response {
             Value::Object(fields) => {
                 for (name, value) in fields {
@@ -72,7 +72,7 @@ impl Secrets {
     }
 
     /// Removes known secrets, tokens, and values after `password=` and the like from a text.
-    pub fn redact(&self, text: &str) -> String {
+    pub(crate) fn redact(&self, text: &str) -> String {
         let (mut out, mut rest, mut expects_secret) = (String::with_capacity(text.len()), text, false);
         while !rest.is_empty() {
             let (word, after) = rest.split_at(rest.find(|c: char| !is_word_char(c)).unwrap_or(rest.len()));
@@ -89,7 +89,7 @@ impl Secrets {
     }
 
     /// Redacts environment variables, files, command arguments and secrets within strings in an API response.
-    pub fn redact_json(&self, response: &mut Value) {
+    pub(crate) fn redact_json(&self, response: &mut Value) {
         match response {
             Value::Object(fields) => {
                 for (name, value) in fields {

@@ -4,7 +4,7 @@
 use std::fs;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     Tcp,
     Udp,
 }
@@ -27,7 +27,7 @@ impl Protocol {
 }
 
 /// Describes the process that uses a port; `None` if the port is free.
-pub fn port_owner(protocol: Protocol, port: u16) -> Option<String> {
+pub(crate) fn port_owner(protocol: Protocol, port: u16) -> Option<String> {
     let name = protocol.name();
     let listings = [format!("/proc/net/{name}"), format!("/proc/net/{name}6")];
     let listings = listings.into_iter().filter_map(|path| fs::read_to_string(path).ok());

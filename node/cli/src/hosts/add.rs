@@ -13,7 +13,7 @@ use crate::session::Session;
 use crate::token::node_role;
 
 /// The node label that holds the host's SSH destination.
-pub const SSH_LABEL: &str = "ssh";
+pub(crate) const SSH_LABEL: &str = "ssh";
 const TOKEN_TTL_MS: u64 = 600_000;
 
 const CHECK_NOT_MEMBER: &str = "if [ -e /var/lib/smartnode/cluster ]; then
@@ -53,7 +53,7 @@ pub struct AddArgs {
     flags: Vec<String>,
 }
 
-pub async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
+pub(crate) async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
     let (ssh, request) =
         (args.installer.ssh(args.host.clone()), CreateToken { role: args.role, ttl_ms: TOKEN_TTL_MS, uses: 1 });
     // Nothing is installed for a caller who may not admit nodes.

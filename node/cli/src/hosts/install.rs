@@ -8,7 +8,7 @@ use smartnode_settings::error::Result;
 use super::ssh::{Input, Ssh};
 
 /// Defines the shell function `apt`.
-pub const APT: &str = include_str!("apt.sh");
+pub(crate) const APT: &str = include_str!("apt.sh");
 
 /// Test-runs the new binary first, then renames it into place, since machines still run the old one.
 const INSTALL_BINARY: &str = r#"at=$(command -v smartnode || echo /usr/local/bin/smartnode)
@@ -40,7 +40,7 @@ smartnode version"#;
 
 /// Flags of the commands that reach hosts.
 #[derive(Debug, Args)]
-pub struct InstallArgs {
+pub(crate) struct InstallArgs {
     /// The program to install, or its Debian package [default: this program]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
@@ -50,13 +50,13 @@ pub struct InstallArgs {
 }
 
 impl InstallArgs {
-    pub fn ssh(&self, host: String) -> Ssh {
+    pub(crate) fn ssh(&self, host: String) -> Ssh {
         Ssh { host, options: self.ssh_options.clone() }
     }
 
     /// Installs the binary and returns its version. If it cannot be read or does not run on the host, the old one stays
     /// in place.
-    pub fn install(&self, ssh: &Ssh) -> Result<String> {
+    pub(crate) fn install(&self, ssh: &Ssh) -> Result<String> {
         // This path still refers to the running binary after its file has been replaced.
         let file = self.program.as_deref().unwrap_or(Path::new("/proc/self/exe"));
         let script = if file.extension().is_some_and(|it| it == "deb") {

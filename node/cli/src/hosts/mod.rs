@@ -5,5 +5,5 @@ mod install;
 mod ssh;
 mod upgrade;
 
-pub use self::add::{AddArgs, add};
-pub use self::upgrade::{UpgradeArgs, is_older, upgrade};
+pub(crate) use self::add::{AddArgs, add};
+pub(crate) use self::upgrade::{UpgradeArgs, is_older, upgrade};

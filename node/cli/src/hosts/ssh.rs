@@ -22,7 +22,7 @@ const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
 /// An SSH destination and its options.
 #[derive(Debug, Clone)]
-pub struct Ssh {
+pub(crate) struct Ssh {
     /// `user@host`, or an alias from the user's SSH configuration.
     pub host: String,
     /// Options of `ssh -o`.
@@ -30,20 +30,20 @@ pub struct Ssh {
 }
 
 /// A script's standard input.
-pub enum Input<'a> {
+pub(crate) enum Input<'a> {
     /// Unlike an argument, this text is not visible to other users of either host.
     Text(&'a str),
     File(&'a Path),
 }
 
 /// Quotes a word for a POSIX shell.
-pub fn shell_quote(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Validates a destination. It may come from a node label, so it must contain nothing that `ssh` or a shell would
 /// interpret.
-pub fn destination(text: &str) -> Result<String, ArgError> {
+pub(crate) fn destination(text: &str) -> Result<String, ArgError> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@._-:".contains(&byte));
     let is_option = text.split('@').any(|part| part.is_empty() || part.starts_with('-'));
     if is_plain && !is_option {
@@ -55,7 +55,7 @@ pub fn destination(text: &str) -> Result<String, ArgError> {
 
 impl Ssh {
     /// Runs a script with `sh -e` as root and returns its output. `step` names the script in error messages.
-    pub fn run(&self, step: &str, script: &str, input: Input<'_>) -> Result<String> {
+    pub(crate) fn run(&self, step: &str, script: &str, input: Input<'_>) -> Result<String> {
         let script = shell_quote(&format!("PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin\n{script}"));
         let remote = format!(
             "sh -c {}",

@@ -60,7 +60,7 @@ pub struct UpgradeArgs {
     installer: InstallArgs,
 }
 
-pub fn is_older(version: &str, than: &str) -> bool {
+pub(crate) fn is_older(version: &str, than: &str) -> bool {
     let numbers =
         |text: &str| text.split(['.', '-', '+']).take(3).map(|part| part.parse().unwrap_or(0)).collect::<Vec<u64>>();
     numbers(version) < numbers(than)
@@ -191,7 +191,7 @@ async fn upgrade_one(
     Ok(())
 }
 
-pub async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
+pub(crate) async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let all = list_all::<Node>(session, "/v1/nodes", &list_query(&ListArgs::default())).await?.items;
     let hosts = plan(all, &args, &status.node)?;

@@ -57,7 +57,7 @@ fn content(file: &str) -> Result<BoxStream<'static, io::Result<Bytes>>> {
 }
 
 /// `image import`. `queries` describe the image in the archive and its new name.
-pub async fn import(session: &mut Session, file: &str, queries: Vec<(&str, String)>) -> Result<Image> {
+pub(crate) async fn import(session: &mut Session, file: &str, queries: Vec<(&str, String)>) -> Result<Image> {
     let queries: Vec<String> = queries.iter().map(|(key, value)| format!("{key}={}", segment(value))).collect();
     let path = session.tenant_path("archives");
     let path = if queries.is_empty() { path } else { format!("{path}?{}", queries.join("&")) };
@@ -78,7 +78,7 @@ pub async fn import(session: &mut Session, file: &str, queries: Vec<(&str, Strin
 }
 
 /// `image export`. `path` is that of the archive in the API.
-pub async fn export(session: &mut Session, path: &str, file: &str) -> Result<()> {
+pub(crate) async fn export(session: &mut Session, path: &str, file: &str) -> Result<()> {
     if session.global.dry_run {
         session.info("dry run: the image is there; nothing was written");
         return Ok(());

@@ -30,7 +30,7 @@ pub struct LoginArgs {
 
 /// The user's login for an image's registry. If it cannot be read, warns and continues anonymously, since the image may
 /// be public.
-pub fn for_reference(session: &Session, reference: &Reference) -> RegistryLogin {
+pub(crate) fn for_reference(session: &Session, reference: &Reference) -> RegistryLogin {
     match credentials::load(reference.registry()) {
         Ok(Credentials::Anonymous) => RegistryLogin::default(),
         Ok(Credentials::Password { user, password }) => {
@@ -47,7 +47,7 @@ pub fn for_reference(session: &Session, reference: &Reference) -> RegistryLogin 
 }
 
 /// The user's login for an image name, if any.
-pub fn for_image(session: &Session, text: &str) -> Option<RegistryLogin> {
+pub(crate) fn for_image(session: &Session, text: &str) -> Option<RegistryLogin> {
     Some(for_reference(session, &text.parse().ok()?)).filter(|login| !login.is_empty())
 }
 
@@ -65,7 +65,7 @@ fn credentials_error(error: &credentials::CredentialsError) -> CliError {
     CliError::of(Exit::Failed, error)
 }
 
-pub async fn login(session: &Session, args: LoginArgs) -> Result<()> {
+pub(crate) async fn login(session: &Session, args: LoginArgs) -> Result<()> {
     let any = parse_registry(&args.registry)?;
     let registry = any.registry();
     let user = match args.username {
@@ -112,7 +112,7 @@ pub async fn login(session: &Session, args: LoginArgs) -> Result<()> {
     session.report_done(&format!("the login for {registry} is kept in this user's settings"))
 }
 
-pub fn logout(session: &Session, registry: &str) -> Result<()> {
+pub(crate) fn logout(session: &Session, registry: &str) -> Result<()> {
     let any = parse_registry(registry)?;
     let registry = any.registry();
     if session.global.dry_run {

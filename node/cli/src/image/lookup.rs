@@ -10,12 +10,12 @@ use crate::session::Session;
 use crate::terminal::explain_old_node;
 
 /// The short form of an image's name in a registry: `nginx:1.27`.
-pub fn short_reference(reference: &str) -> String {
+pub(crate) fn short_reference(reference: &str) -> String {
     reference.parse::<Reference>().map_or_else(|_| reference.to_owned(), |reference| reference.familiar())
 }
 
 /// Finds the tenant's image with this name, or else the newest one with this registry reference.
-pub async fn find(session: &mut Session, text: &str) -> Result<Option<Image>> {
+pub(crate) async fn find(session: &mut Session, text: &str) -> Result<Option<Image>> {
     let path = session.tenant_path(&format!("images?reference={}", segment(text)));
     let found = match session.client.get::<List<Image>>(&path).await {
         Ok(found) if found.partial || !found.items.is_empty() => found,
@@ -27,7 +27,7 @@ pub async fn find(session: &mut Session, text: &str) -> Result<Option<Image>> {
 }
 
 /// The path of an image in the API. `text` is its name in the cluster or in a registry.
-pub async fn image_path(session: &mut Session, text: &str, suffix: &str) -> Result<String> {
+pub(crate) async fn image_path(session: &mut Session, text: &str, suffix: &str) -> Result<String> {
     let image = find(session, text).await?.ok_or_else(|| Failure::not_found("image", text))?;
     Ok(session.tenant_path(&format!("images/{}{suffix}", segment(&image.name))))
 }

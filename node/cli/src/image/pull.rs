@@ -29,7 +29,7 @@ fn reference(text: &str) -> Result<Reference> {
 }
 
 /// `image pull`. Returns none after a dry run.
-pub async fn run(
+pub(crate) async fn run(
     session: &mut Session,
     text: &str,
     name: Option<String>,
@@ -67,7 +67,7 @@ async fn pull(session: &mut Session, name: &str, reference: &Reference, platform
 ///
 /// # Errors
 /// Errors of the registry and of the API; `not found` if the image does not exist and must not be pulled.
-pub async fn ensure_image(session: &mut Session, text: &str, policy: PullPolicy) -> Result<Option<String>> {
+pub(crate) async fn ensure_image(session: &mut Session, text: &str, policy: PullPolicy) -> Result<Option<String>> {
     let (name, reference) = match find(session, text).await? {
         Some(image) => match image.reference {
             Some(from) if policy == PullPolicy::Always => (image.name, reference(&from)?),
@@ -88,7 +88,7 @@ pub async fn ensure_image(session: &mut Session, text: &str, policy: PullPolicy)
 }
 
 /// Pulls the tenant's image `name` again by the reference `from`. Does nothing without a reference.
-pub async fn pull_again(session: &mut Session, name: &str, from: Option<&str>) -> Result<()> {
+pub(crate) async fn pull_again(session: &mut Session, name: &str, from: Option<&str>) -> Result<()> {
     let Some(from) = from else { return Ok(()) };
     if session.global.dry_run {
         session.info(&format!("dry run: the registry is not asked for a newer {}", short_reference(from)));

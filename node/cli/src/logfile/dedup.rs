@@ -15,7 +15,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 /// The default for `SMARTNODE_LOG`. Libraries are left out because they log every message that a dead peer fails to
 /// respond to.
-pub const DEFAULT_FILTER: &str = "error,boringtun=off,fabric=info,raft_store=info,netvirt=info,smartnode=info";
+pub(crate) const DEFAULT_FILTER: &str = "error,boringtun=off,fabric=info,raft_store=info,netvirt=info,smartnode=info";
 
 /// First interval for which a repeated line is suppressed.
 const INTERVAL_MIN: Duration = Duration::from_secs(60);
@@ -80,14 +80,14 @@ impl RecentLines {
 
 /// A layer that suppresses repeated lines.
 #[derive(Debug, Default)]
-pub struct DedupLayer {
+pub(crate) struct DedupLayer {
     recent: Mutex<RecentLines>,
     /// Pass all lines through. Set when the operator has chosen a filter.
     disabled: bool,
 }
 
 impl DedupLayer {
-    pub fn new(disabled: bool) -> Self {
+    pub(crate) fn new(disabled: bool) -> Self {
         DedupLayer { disabled, ..DedupLayer::default() }
     }
 }

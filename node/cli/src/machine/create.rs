@@ -124,7 +124,7 @@ fn networks(mut attachments: Vec<Attachment>) -> Result<Vec<Attachment>> {
 
 /// Builds the spec from the flags, and makes sure that the image exists. Returns none if a dry run would have pulled
 /// the image.
-pub async fn spec(
+pub(crate) async fn spec(
     session: &mut Session,
     (name, image): (&str, &str),
     args: MachineFlags,
@@ -178,7 +178,7 @@ pub async fn spec(
 }
 
 /// Creates a machine for `machine create` and `run`, pulling its image first if necessary.
-pub async fn create(
+pub(crate) async fn create(
     session: &mut Session,
     name: String,
     image: &str,

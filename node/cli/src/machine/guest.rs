@@ -16,7 +16,7 @@ use crate::image;
 use crate::session::Session;
 
 /// Default guaranteed memory of a virtual machine.
-pub const MEMORY_BYTES: u64 = 1 << 30;
+pub(crate) const MEMORY_BYTES: u64 = 1 << 30;
 /// Read limit for key and user-data files. The node's own limit is lower.
 const TEXT_BYTES_MAX: u64 = 256 << 10;
 
@@ -121,7 +121,7 @@ impl GuestFlags {
 
 /// Resolves a disk image, importing it if `text` is a file. Returns its name and the minimum volume size, or `None` if
 /// a dry run would have imported it.
-pub async fn disk_image(session: &mut Session, text: &str) -> Result<Option<(String, u64)>> {
+pub(crate) async fn disk_image(session: &mut Session, text: &str) -> Result<Option<(String, u64)>> {
     let name = if Path::new(text).is_file() {
         if session.global.dry_run {
             session.info(&format!("dry run: {text} would be imported first, and the rest is not checked"));
@@ -150,7 +150,7 @@ pub async fn disk_image(session: &mut Session, text: &str) -> Result<Option<(Str
 }
 
 /// Explains that a guest does not see the files of host folders and NFS exports.
-pub async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
+pub(crate) async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
     for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
         let path = session.tenant_path(&format!("volumes/{}", segment(name)));
         let Ok(volume) = session.client.get::<ItemResponse<smartnode_api_types::types::Volume>>(&path).await else {
@@ -166,7 +166,7 @@ pub async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
 }
 
 /// The volume size for a disk that needs `min_bytes`.
-pub fn volume_bytes(requested: Option<u64>, min_bytes: u64) -> Result<u64> {
+pub(crate) fn volume_bytes(requested: Option<u64>, min_bytes: u64) -> Result<u64> {
     match requested {
         Some(bytes) if bytes < min_bytes => {
             let message =

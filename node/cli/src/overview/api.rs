@@ -82,7 +82,7 @@ async fn machines(session: &mut Session, screen: &mut Screen) -> Result<()> {
 }
 
 /// Reloads the data on the screen.
-pub async fn refresh(session: &mut Session, screen: &mut Screen) -> Result<()> {
+pub(crate) async fn refresh(session: &mut Session, screen: &mut Screen) -> Result<()> {
     screen.header = match session.client.get::<Status>("/v1/status").await {
         Ok(status) => header(&status),
         Err(failure) if failure.class == Class::Denied => vec![format!("tenant {}", session.global.tenant())],
@@ -112,7 +112,7 @@ pub async fn refresh(session: &mut Session, screen: &mut Screen) -> Result<()> {
     Ok(())
 }
 
-pub async fn change(session: &mut Session, change: &Change) -> Result<()> {
+pub(crate) async fn change(session: &mut Session, change: &Change) -> Result<()> {
     let resource = format!("{}/{}", path(session, change.kind), segment(&change.name));
     let (method, path, body) = match change.verb {
         "delete" => (Method::DELETE, resource, json!({})),

@@ -1,7 +1,7 @@
 //! Parses key presses from terminal input. Pure.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Key {
+pub(crate) enum Key {
     Char(char),
     /// Ctrl plus a lowercase letter.
     Control(char),
@@ -17,7 +17,7 @@ pub enum Key {
 }
 
 /// Parses the bytes of one read. Unknown sequences are skipped.
-pub fn parse(bytes: &[u8]) -> Vec<Key> {
+pub(crate) fn parse(bytes: &[u8]) -> Vec<Key> {
     let text = String::from_utf8_lossy(bytes);
     let (mut chars, mut keys) = (text.chars().peekable(), Vec::new());
     while let Some(char) = chars.next() {

@@ -118,7 +118,7 @@ async fn browse(session: &mut Session, screen: &mut Screen, interval: Duration) 
 }
 
 /// `smartnode top`. Behaves as `machine top` if given names or measurement options, or outside a terminal.
-pub async fn run(session: &mut Session, args: TopArgs) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, args: TopArgs) -> Result<()> {
     let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
     if !is_interactive || !args.is_bare() || session.global.output != Output::Table || session.global.dry_run {
         return top::run(session, args).await;

@@ -5,7 +5,7 @@ use crate::output;
 
 /// Resource kinds, as named in the API and on the command line, each with its abbreviation. `:` accepts the
 /// abbreviation or any prefix.
-pub const LISTS: [(&str, &str); 6] =
+pub(crate) const LISTS: [(&str, &str); 6] =
     [("machine", "po"), ("service", "svc"), ("node", "no"), ("volume", "pv"), ("project", "pr"), ("network", "net")];
 
 const HELP: &str = "\
@@ -24,7 +24,7 @@ const HINT: &str = ": lists  / filter  d describe  l log  s shell or scale  r re
 
 /// An action on the selected resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub(crate) struct Change {
     /// The resource kind, from [`LISTS`].
     pub kind: &'static str,
     pub name: String,
@@ -36,7 +36,7 @@ pub struct Change {
 
 impl Change {
     /// The equivalent command line.
-    pub fn command(&self) -> String {
+    pub(crate) fn command(&self) -> String {
         let number = self.replicas.map(|replicas| format!("={replicas}")).unwrap_or_default();
         format!("smartnode {} {} {}{number}", self.kind, self.verb, self.name)
     }
@@ -44,7 +44,7 @@ impl Change {
 
 /// The side effect of a key press, which the driver executes.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Effect {
+pub(crate) enum Effect {
     Quit,
     /// Reload the current view.
     Refresh,
@@ -54,7 +54,7 @@ pub enum Effect {
 
 /// A text that is shown instead of the list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TextView {
+pub(crate) enum TextView {
     Help,
     Description(String),
     Log(String),
@@ -71,7 +71,7 @@ enum Prompt {
 }
 
 #[derive(Debug, Default)]
-pub struct Screen {
+pub(crate) struct Screen {
     /// Index in [`LISTS`].
     list: usize,
     /// The cluster summary.
@@ -103,7 +103,7 @@ fn edit(line: &mut String, key: Key) {
 
 impl Screen {
     /// The resource kind of the current list.
-    pub fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         LISTS[self.list].0
     }
 
@@ -138,7 +138,7 @@ impl Screen {
         self.selected = rows.get(at.saturating_add_signed(by)).or(rows.last()).map(|(name, _)| name.clone());
     }
 
-    pub fn press(&mut self, key: Key) -> Option<Effect> {
+    pub(crate) fn press(&mut self, key: Key) -> Option<Effect> {
         self.message.clear();
         match (std::mem::take(&mut self.prompt), key) {
             (_, Key::Control('c')) => return Some(Effect::Quit),
@@ -234,7 +234,7 @@ impl Screen {
     }
 
     /// Renders a frame for a terminal of this size. Control characters in untrusted text are blanked.
-    pub fn draw(&mut self, rows: usize, columns: usize) -> String {
+    pub(crate) fn draw(&mut self, rows: usize, columns: usize) -> String {
         let head: Vec<String> = self.header.iter().take(rows / 3).cloned().collect();
         self.height = rows.saturating_sub(head.len() + 3).max(1);
         let (title, body, selected) = self.body();

@@ -25,7 +25,7 @@ use crate::terminal::termination_signal;
 
 /// What runs once.
 #[derive(Debug, Args)]
-pub struct OnceArgs {
+pub(crate) struct OnceArgs {
     /// Run a program once, in a machine with all that those of this service have, as docker compose run does. The machine is
     /// deleted at the program's end, whose exit code is that of this command. Arguments are the program's, without an image
     #[arg(long, value_name = "SERVICE")]
@@ -36,7 +36,7 @@ pub struct OnceArgs {
 }
 
 /// Runs a command in a new machine `name` modelled on those of `service`. Returns the command's exit code.
-pub async fn run(
+pub(crate) async fn run(
     session: &mut Session,
     service: &str,
     name: &str,

@@ -198,7 +198,7 @@ impl JobArgs {
 
 /// The metric by which a service scales. Commands that take it have an argument `scale` with the range.
 #[derive(Debug, Args)]
-pub struct MetricArgs {
+pub(crate) struct MetricArgs {
     /// With a range: also as many machines as are needed for each to have at most so much of a metric that their programs serve in
     /// Prometheus' format, such as queue_length=100
     #[arg(long, value_name = "NAME=N", value_parser = metric, requires = "scale")]

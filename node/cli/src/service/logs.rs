@@ -8,7 +8,7 @@ use super::path;
 use crate::merged_logs::{LogSelection, print_logs};
 use crate::session::Session;
 
-pub async fn run(session: &mut Session, args: ServiceLogsArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, args: ServiceLogsArgs) -> Result<(), CliError> {
     let ServiceLogsArgs { name, follow, tail, timestamps } = args;
     let wanted = LogSelection { follow, tail, timestamps, ..LogSelection::default() };
     let machines = async |session: &mut Session| -> Result<Vec<String>, CliError> {

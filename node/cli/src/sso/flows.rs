@@ -26,7 +26,7 @@ const SLOW_DOWN: Duration = Duration::from_secs(5);
 
 /// `--sso-flow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Flow {
+pub(crate) enum Flow {
     /// Authorization code flow, in a browser on this host
     Browser,
     /// Device flow, in a browser on any device
@@ -141,7 +141,7 @@ async fn finish_in_browser(
 }
 
 /// Logs the user in at the cluster's provider, and returns an API token.
-pub async fn log_in(client: &mut Client, tenant: Option<String>, flow: Option<Flow>) -> Result<String> {
+pub(crate) async fn log_in(client: &mut Client, tenant: Option<String>, flow: Option<Flow>) -> Result<String> {
     let (browser, device) = start_flows(client, flow).await?;
     let is_opened = browser.as_ref().is_some_and(|browser| open_browser(&browser.login.url));
     prompt(browser.as_ref().map(|browser| &browser.login), device.as_ref(), is_opened);

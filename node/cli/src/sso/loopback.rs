@@ -50,7 +50,7 @@ async fn serve(mut stream: TcpStream, state: String) -> Option<Result<String>> {
 
 /// Waits for the redirect with this `state`, and returns its authorization code. The error is [`Exit::Denied`] only if the user
 /// was refused or cancelled.
-pub async fn receive_code(listener: &TcpListener, state: &str) -> Result<String> {
+pub(crate) async fn receive_code(listener: &TcpListener, state: &str) -> Result<String> {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {

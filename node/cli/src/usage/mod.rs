@@ -88,7 +88,7 @@ async fn report(session: &mut Session, month: Option<String>) -> Result<UsageRep
     Ok(session.client.get(format!("/v1/usage?{}", query.join("&")).trim_end_matches(['?', '&'])).await?)
 }
 
-pub async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     let report = report(session, args.month).await?;
     if let Some(hours) = report.missing_hours {
         let hours = fabric::human::count(hours as usize, "hour");
@@ -117,7 +117,7 @@ fn table(prices: &Prices) -> String {
     )
 }
 
-pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
+pub(crate) async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
     let prices: Prices = match command {
         PriceCommand::List(args) => report(session, args.month).await?.prices.unwrap_or_default(),
         PriceCommand::Set { prices, file, from } => {
@@ -135,7 +135,7 @@ pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
     output::object(session.global.output, &prices, &prices.currency, || table(&prices))
 }
 
-pub async fn budget(session: &mut Session, command: BudgetCommand) -> Result<()> {
+pub(crate) async fn budget(session: &mut Session, command: BudgetCommand) -> Result<()> {
     let (path, tenant) = (session.tenant_path("budget"), session.global.tenant().to_owned());
     match command {
         BudgetCommand::Set { amount: (budget_micros, given_currency), stop } => {

@@ -23,12 +23,12 @@ fn sheet<const N: usize>(report: &UsageReport, columns: impl Fn(&UsageLine) -> [
 }
 
 /// The currency of a report; empty without prices.
-pub fn currency(report: &UsageReport) -> &str {
+pub(crate) fn currency(report: &UsageReport) -> &str {
     report.prices.as_ref().map_or("", |prices| &prices.currency)
 }
 
 /// The report as CSV, with one row per usage line.
-pub fn csv(report: &UsageReport) -> String {
+pub(crate) fn csv(report: &UsageReport) -> String {
     sheet(report, |line| {
         [
             ("month", report.month.clone()),
@@ -49,7 +49,7 @@ pub fn csv(report: &UsageReport) -> String {
 ///
 /// # Errors
 /// The month has no prices; FOCUS requires a real currency.
-pub fn focus(report: &UsageReport) -> Result<String> {
+pub(crate) fn focus(report: &UsageReport) -> Result<String> {
     if report.prices.is_none() {
         let error = CliError::new(Exit::Conflict, format!("-o focus requires prices, and {} has none", report.month));
         return Err(error.hint("use -o csv, or set prices: smartnode price set cpu-reserved=0.012EUR"));
@@ -102,12 +102,12 @@ pub fn focus(report: &UsageReport) -> Result<String> {
 }
 
 /// Formats an amount rounded to two decimals, as on an invoice.
-pub fn rounded(micros: u64) -> String {
+pub(crate) fn rounded(micros: u64) -> String {
     format_money(micros.saturating_add(5_000) / 10_000 * 10_000)
 }
 
 /// The budgets of a report as a table.
-pub fn budgets(report: &UsageReport) -> String {
+pub(crate) fn budgets(report: &UsageReport) -> String {
     let rows = report.budgets.iter().map(|it| {
         let [budget, spent] =
             [it.budget_micros, it.cost_micros].map(|micros| format!("{} {}", rounded(micros), currency(report)));
@@ -123,7 +123,7 @@ pub fn budgets(report: &UsageReport) -> String {
 }
 
 /// The human-readable report: one section per tenant, with its subtotal.
-pub fn text(report: &UsageReport) -> String {
+pub(crate) fn text(report: &UsageReport) -> String {
     let (mut text, columns) =
         (format!("Usage in {} (UTC)\n", report.month), if report.prices.is_some() { 6 } else { 4 });
     for lines in report.lines.chunk_by(|a, b| a.tenant == b.tenant) {

@@ -45,7 +45,7 @@ async fn fetch_deletion_cost(session: &mut Session, name: &str) -> Result<String
 }
 
 /// Deletes a volume or a snapshot; `kind` names which.
-pub async fn delete(session: &mut Session, kind: &str, name: &str) -> Result<()> {
+pub(crate) async fn delete(session: &mut Session, kind: &str, name: &str) -> Result<()> {
     let question = format!("Delete the {kind} {name} of tenant {}", session.global.tenant());
     match fetch_deletion_cost(session, name).await {
         Ok(cost) => session.confirm_cost(&cost, &question)?,
@@ -58,7 +58,7 @@ pub async fn delete(session: &mut Session, kind: &str, name: &str) -> Result<()>
 }
 
 /// Replaces a volume's content with one of its snapshots.
-pub async fn restore_snapshot(session: &mut Session, name: &str, group: Option<bool>) -> Result<()> {
+pub(crate) async fn restore_snapshot(session: &mut Session, name: &str, group: Option<bool>) -> Result<()> {
     let snapshot = session.client.get::<ItemResponse<Volume>>(&path(session, name)).await?.item;
     let Some(volume) = snapshot.snapshot_of else {
         return Err(CliError::new(Exit::Failed, format!("{name} is not a snapshot")).hint("smartnode snapshot list"));
@@ -74,7 +74,7 @@ pub async fn restore_snapshot(session: &mut Session, name: &str, group: Option<b
 }
 
 /// Starts a restore. Repeats the request until `--timeout` while a snapshot is moving to the volume's node.
-pub async fn request_restore(session: &mut Session, volume: &str, body: &RestoreVolume) -> Result<Volume> {
+pub(crate) async fn request_restore(session: &mut Session, volume: &str, body: &RestoreVolume) -> Result<Volume> {
     let path = format!("{}/restore", path(session, volume));
     if session.global.dry_run {
         return session.write(Method::POST, &path, body).await;
@@ -94,7 +94,7 @@ pub async fn request_restore(session: &mut Session, volume: &str, body: &Restore
 }
 
 /// Waits for a restore to finish. Fails if a failover may have cancelled it.
-pub async fn wait_restored(session: &mut Session, started: Volume) -> Result<Volume> {
+pub(crate) async fn wait_restored(session: &mut Session, started: Volume) -> Result<Volume> {
     let epoch = started.epoch;
     session.global.wait = true;
     let volume = wait_ready(session, started).await?;

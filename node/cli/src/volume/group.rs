@@ -23,7 +23,7 @@ async fn group_snapshot(session: &mut Session, name: &str) -> Result<Volume, Cli
     Ok(snapshot)
 }
 
-pub async fn restore(session: &mut Session, name: String) -> Result<(), CliError> {
+pub(crate) async fn restore(session: &mut Session, name: String) -> Result<(), CliError> {
     let snapshot = group_snapshot(session, &name).await?;
     let mut volumes = Vec::new();
     for member in &snapshot.snapshot_group {
@@ -43,7 +43,7 @@ pub async fn restore(session: &mut Session, name: String) -> Result<(), CliError
     output::object(session.global.output, &restored, &source, || format!("{}\n", volumes.join("\n")))
 }
 
-pub async fn delete(session: &mut Session, name: &str) -> Result<(), CliError> {
+pub(crate) async fn delete(session: &mut Session, name: &str) -> Result<(), CliError> {
     let members = group_snapshot(session, name).await?.snapshot_group;
     session.confirm(&format!("Delete the snapshots {}", members.join(", ")))?;
     // The named snapshot is deleted last, so that an interrupted command can be repeated. An idempotency key covers one

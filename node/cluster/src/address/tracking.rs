@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, pause};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Tracks the host's address until shutdown.
-pub async fn track_host(cluster: Cluster, udp: Arc<dyn Udp>, listen: SocketAddr) {
+pub(crate) async fn track_host(cluster: Cluster, udp: Arc<dyn Udp>, listen: SocketAddr) {
     while pause(&cluster, POLL_INTERVAL).await {
         let members = cluster.membership().members().borrow().clone();
         let peers = members.values().map(|member| member.address);
@@ -29,7 +29,7 @@ pub async fn track_host(cluster: Cluster, udp: Arc<dyn Udp>, listen: SocketAddr)
 }
 
 /// Passes peers' address changes to the transport until shutdown.
-pub async fn track_peers(cluster: Cluster) {
+pub(crate) async fn track_peers(cluster: Cluster) {
     let (mut members, mut addresses) = (cluster.membership().members(), BTreeMap::new());
     loop {
         let current = members.borrow_and_update().clone();

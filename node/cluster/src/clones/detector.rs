@@ -106,7 +106,7 @@ fn summarize(results: &[(Occupant, u64)]) -> PeersView {
 }
 
 /// Periodically has peers probe this node, until it stops or yields to another incarnation.
-pub async fn watch(cluster: Cluster) {
+pub(crate) async fn watch(cluster: Cluster) {
     let detector = cluster.clone_detector().clone();
     let (mut revivals, mut address_changes) = (cluster.membership().rejoins(), cluster.advertise().subscribe());
     let (mut delay, mut cursor, mut misses) = (INITIAL_DELAY, 0_usize, 0);

@@ -17,7 +17,7 @@ use crate::rpc;
 use crate::starting::{Starting, started};
 
 /// Gets or cancels one of a node's operations.
-pub const OPERATION: Kind = 345;
+pub(crate) const OPERATION: Kind = 345;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OperationRequestV1 {
@@ -34,7 +34,7 @@ pub struct OperationResponseV1 {
 records!(OperationRequestV1 = (340, 1), OperationResponseV1 = (341, 1));
 
 /// Registers the operation RPC handler.
-pub fn register(router: &mut Router, starting: &Starting<Requests>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Requests>) {
     let handle = starting.clone();
     router.on(OPERATION, move |peer, body| serve(handle.clone(), peer, body));
 }

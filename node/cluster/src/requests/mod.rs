@@ -6,10 +6,10 @@ mod deletion_wait;
 mod machines;
 mod operations;
 mod policies;
-pub mod reads;
-pub mod tenant_limits;
+pub(crate) mod reads;
+pub(crate) mod tenant_limits;
 mod upgrade_hint;
-pub mod writes;
+pub(crate) mod writes;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use super::{Items, Key, Shape};
 use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// Merges two values in long form.
-pub fn merge(shape: &Shape, former: Node, node: Node) -> Node {
+pub(crate) fn merge(shape: &Shape, former: Node, node: Node) -> Node {
     if node.mark == MergeTag::Override {
         return node;
     }
@@ -75,7 +75,7 @@ fn merge_maps(shape: &dyn Fn(&str) -> Shape, mut base: Map, overlay: Map) -> Map
 }
 
 /// Adds items to a list. Each one replaces the item with the same id, or goes to the end.
-pub fn merge_list(list: &mut Vec<Node>, more: Vec<Node>, items: &Items) {
+pub(crate) fn merge_list(list: &mut Vec<Node>, more: Vec<Node>, items: &Items) {
     let numbered = list.iter().enumerate();
     let mut indexes: BTreeMap<String, usize> =
         numbered.filter_map(|(at, node)| Some(((items.id)(node)?, at))).collect();
@@ -92,7 +92,7 @@ pub fn merge_list(list: &mut Vec<Node>, more: Vec<Node>, items: &Items) {
 }
 
 /// Removes values that are marked `!reset`, and all marks. Call it once nothing more is merged into the node.
-pub fn apply_resets(node: &mut Node) {
+pub(crate) fn apply_resets(node: &mut Node) {
     node.mark = MergeTag::None;
     match &mut node.value {
         Value::List(list) => {

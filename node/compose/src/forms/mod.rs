@@ -2,12 +2,12 @@
 //! validates values against the table and expands them to long form, [`merge`] uses it to merge two files, and
 //! [`print`] to order keys as Docker Compose does.
 
-pub mod merge;
-pub mod print;
-pub mod project;
-pub mod service;
+pub(crate) mod merge;
+pub(crate) mod print;
+pub(crate) mod project;
+pub(crate) mod service;
 pub(crate) mod short;
-pub mod values;
+pub(crate) mod values;
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::problem::{ComposeError, Location, Result};
@@ -15,11 +15,11 @@ use crate::variables::Variables;
 use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// A key, the shape of its value, and how far the cluster supports it.
-pub type Key = (&'static str, Shape, Support);
+pub(crate) type Key = (&'static str, Shape, Support);
 
 /// How far the cluster supports a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Support {
+pub(crate) enum Support {
     /// The plan may still warn about individual values.
     Supported,
     /// Ignored without a warning, since the key is irrelevant on a cluster.
@@ -31,11 +31,11 @@ pub enum Support {
 }
 
 /// Turns a short form into the long one.
-pub type ExpandFn = fn(Node, &ParseContext<'_>) -> Result<Node>;
+pub(crate) type ExpandFn = fn(Node, &ParseContext<'_>) -> Result<Node>;
 
 /// The shape of a value.
 #[derive(Debug, Clone, Copy)]
-pub enum Shape {
+pub(crate) enum Shape {
     Any,
     Text,
     /// One of these words.
@@ -73,7 +73,7 @@ pub enum Shape {
 
 /// The items of a list, and how two lists are merged.
 #[derive(Debug, Clone, Copy)]
-pub struct Items {
+pub(crate) struct Items {
     /// Expands an item to long form. One short item may yield several, such as a port range.
     pub expand: fn(Node, &ParseContext<'_>) -> Result<Vec<Node>>,
     /// The shape of an item's long form.
@@ -83,27 +83,27 @@ pub struct Items {
 }
 
 /// A list of texts without duplicates. A single text is read as a list of one.
-pub const WORDS: Shape = Shape::Short(short::one_or_more, &Shape::List(&WORD));
+pub(crate) const WORDS: Shape = Shape::Short(short::one_or_more, &Shape::List(&WORD));
 const WORD: Items = Items { expand: as_is, item: Shape::Text, id: text_id };
 
 /// Long form of an item that has no short form.
-pub fn as_is(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
+pub(crate) fn as_is(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     Ok(vec![node])
 }
 
 /// Identifies a string item by its text.
-pub fn text_id(node: &Node) -> Option<String> {
+pub(crate) fn text_id(node: &Node) -> Option<String> {
     node.text().map(str::to_owned)
 }
 
 /// Id of items that never replace each other. Equal items are still listed once.
-pub fn no_id(_: &Node) -> Option<String> {
+pub(crate) fn no_id(_: &Node) -> Option<String> {
     None
 }
 
 /// The context in which a file's values are read.
 #[derive(Debug, Clone, Copy)]
-pub struct ParseContext<'a> {
+pub(crate) struct ParseContext<'a> {
     /// The folder that relative paths start from.
     pub folder: &'a str,
     /// The process environment, and variables from files such as `.env`.
@@ -114,7 +114,7 @@ pub struct ParseContext<'a> {
 
 impl ParseContext<'_> {
     /// Makes a path from a compose file absolute, expanding `~`.
-    pub fn path(&self, path: &str) -> Result<String> {
+    pub(crate) fn path(&self, path: &str) -> Result<String> {
         let home = self.variables.get("HOME").filter(|_| path == "~" || path.starts_with("~/"));
         self.budget.charge(home.map_or(self.folder.len(), String::len))?;
         Ok(match home {
@@ -125,7 +125,7 @@ impl ParseContext<'_> {
 }
 
 /// Validates a value against its shape, and expands it to long form with absolute paths.
-pub fn normalize(shape: &Shape, node: Node, context: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn normalize(shape: &Shape, node: Node, context: &ParseContext<'_>) -> Result<Node> {
     // There is nothing to check in a value that is empty or marked `!reset`.
     if node.mark == MergeTag::Reset || node.value == Value::Null {
         return Ok(node);

@@ -40,7 +40,7 @@ impl Serialize for OrderedValue {
 }
 
 /// Prints a value in its long form.
-pub fn print(shape: &Shape, node: &Node) -> OrderedValue {
+pub(crate) fn print(shape: &Shape, node: &Node) -> OrderedValue {
     match (shape, &node.value) {
         (Shape::Short(_, shape), _) => print(shape, node),
         (Shape::Either(shape, _), Value::Map(_)) => print(shape, node),

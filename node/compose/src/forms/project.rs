@@ -6,7 +6,7 @@ use super::{Items, Key, Shape, WORDS, no_id, short};
 use crate::forms::service::SERVICE;
 
 /// The keys of a file.
-pub const FILE: &[Key] = &[
+pub(crate) const FILE: &[Key] = &[
     ("version", Text, Ignored),
     ("name", Text, Supported),
     ("include", List(&INCLUDES), Supported),
@@ -19,7 +19,7 @@ pub const FILE: &[Key] = &[
 ];
 
 /// All services of a file.
-pub const SERVICES: Shape = Named(&Keys(SERVICE));
+pub(crate) const SERVICES: Shape = Named(&Keys(SERVICE));
 
 const INCLUDES: Items = Items { expand: short::include, item: Keys(INCLUDE), id: no_id };
 const INCLUDE: &[Key] =

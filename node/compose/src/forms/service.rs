@@ -13,7 +13,7 @@ const NAMESPACE_HINT: &str = "machines have spaces of their own, since they run 
 const HOOK_HINT: &str = "put it into the program that the service starts";
 
 /// The keys of a service.
-pub const SERVICE: &[Key] = &[
+pub(crate) const SERVICE: &[Key] = &[
     ("profiles", WORDS, Supported),
     ("annotations", Pairs, Ignored),
     ("attach", Flag, Ignored),

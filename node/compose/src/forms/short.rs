@@ -8,7 +8,7 @@ use crate::problem::{ComposeError, Location, Result};
 use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// Maximum number of ports that a service can publish.
-pub const PORTS_MAX: usize = 256;
+pub(crate) const PORTS_MAX: usize = 256;
 
 fn entry(location: &Location, key: &str, value: Value) -> (String, Node) {
     (key.to_owned(), Node::new(location, value))
@@ -35,7 +35,7 @@ fn with_defaults(mut node: Node, defaults: &[(&str, Value)]) -> Node {
 }
 
 /// Turns a single text into a list of one.
-pub fn one_or_more(node: Node, _: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn one_or_more(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     match node.value {
         Value::Plain(_) | Value::Text(_) => {
             Ok(Node { location: node.location.clone(), mark: node.mark, value: Value::List(vec![node]) })
@@ -45,7 +45,7 @@ pub fn one_or_more(node: Node, _: &ParseContext<'_>) -> Result<Node> {
 }
 
 /// Turns a list of names into a mapping with null values.
-pub fn names(node: Node, _: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn names(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     let Value::List(list) = &node.value else { return Ok(node) };
     let each = |item: &Node| match item.text() {
         Some(name) => Ok(entry(&item.location, name, Value::Null)),
@@ -56,7 +56,7 @@ pub fn names(node: Node, _: &ParseContext<'_>) -> Result<Node> {
 }
 
 /// `depends_on`. Without a condition, a dependency only has to be started.
-pub fn dependencies(node: Node, context: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn dependencies(node: Node, context: &ParseContext<'_>) -> Result<Node> {
     let mut node = names(node, context)?;
     if let Value::Map(map) = &mut node.value {
         for item in map.values_mut().filter(|item| item.mark != MergeTag::Reset) {
@@ -74,7 +74,7 @@ pub fn dependencies(node: Node, context: &ParseContext<'_>) -> Result<Node> {
 }
 
 /// `build: FOLDER`. The context is a folder of this host, unless it is the address of a repository.
-pub fn build(node: Node, site: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn build(node: Node, site: &ParseContext<'_>) -> Result<Node> {
     let mut node = match node.text() {
         Some(context) => to_mapping(&node, [text(&node.location, "context", context)]),
         None => node,
@@ -95,12 +95,12 @@ fn value_mut<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Value> {
 }
 
 /// Whether a build's context or an extended file is an address, and not a path of this host.
-pub fn is_remote(path: &str) -> bool {
+pub(crate) fn is_remote(path: &str) -> bool {
     path.contains("://") || ["git@", "github.com/"].iter().any(|start| path.starts_with(start))
 }
 
 /// `extends: SERVICE`.
-pub fn extends(node: Node, _: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn extends(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     Ok(match node.text() {
         Some(service) => to_mapping(&node, [text(&node.location, "service", service)]),
         None => node,
@@ -108,7 +108,7 @@ pub fn extends(node: Node, _: &ParseContext<'_>) -> Result<Node> {
 }
 
 /// `include: [FILE]`.
-pub fn include(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
+pub(crate) fn include(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     Ok(vec![match node.text() {
         Some(path) => to_mapping(&node, [text(&node.location, "path", path)]),
         None => node,
@@ -116,7 +116,7 @@ pub fn include(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
 }
 
 /// `env_file: [FILE]`.
-pub fn env_file(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
+pub(crate) fn env_file(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     let node = match node.text() {
         Some(path) => to_mapping(&node, [text(&node.location, "path", path)]),
         None => node,
@@ -125,7 +125,7 @@ pub fn env_file(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
 }
 
 /// `healthcheck.test: LINE`, which a shell runs.
-pub fn test(node: Node, _: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn test(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     Ok(match node.text() {
         Some(line) => {
             let args = ["CMD-SHELL", line].map(|word| Node::from_text(&node.location, word));
@@ -136,7 +136,7 @@ pub fn test(node: Node, _: &ParseContext<'_>) -> Result<Node> {
 }
 
 /// `extra_hosts`: `NAME:ADDRESS`, `NAME=ADDRESS`, or a mapping with one address or several.
-pub fn hosts(node: Node, context: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn hosts(node: Node, context: &ParseContext<'_>) -> Result<Node> {
     for (name, addresses) in node.map().into_iter().flatten() {
         context.budget.charge(name.len() * addresses.list().len())?;
     }
@@ -163,7 +163,7 @@ pub fn hosts(node: Node, context: &ParseContext<'_>) -> Result<Node> {
 }
 
 /// `external: {name: NAME}`, the older form of `external: true` beside `name: NAME`.
-pub fn external(mut node: Node, _: &ParseContext<'_>) -> Result<Node> {
+pub(crate) fn external(mut node: Node, _: &ParseContext<'_>) -> Result<Node> {
     let Value::Map(map) = &mut node.value else { return Ok(node) };
     let Some(external) = map.get("external").filter(|external| external.map().is_some()).cloned() else {
         return Ok(node);
@@ -176,7 +176,7 @@ pub fn external(mut node: Node, _: &ParseContext<'_>) -> Result<Node> {
 }
 
 /// `configs: [NAME]` and `secrets: [NAME]`.
-pub fn source(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
+pub(crate) fn source(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     Ok(vec![match node.text() {
         Some(name) => to_mapping(&node, [text(&node.location, "source", name)]),
         None => node,
@@ -184,7 +184,7 @@ pub fn source(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
 }
 
 /// `devices: [HOST:MACHINE:RIGHTS]`.
-pub fn device(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
+pub(crate) fn device(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     let node = match node.text() {
         Some(line) => {
             let parts: Vec<&str> = line.splitn(3, ':').collect();
@@ -208,7 +208,7 @@ pub fn device(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
 }
 
 /// `volumes: [SOURCE:PATH:OPTIONS]`. A source that is a path names a folder or file of this host.
-pub fn mount(node: Node, context: &ParseContext<'_>) -> Result<Vec<Node>> {
+pub(crate) fn mount(node: Node, context: &ParseContext<'_>) -> Result<Vec<Node>> {
     let node = match node.text() {
         Some(line) => {
             let entries = parse_mount(&node.location, line)?;
@@ -243,7 +243,7 @@ pub fn mount(node: Node, context: &ParseContext<'_>) -> Result<Vec<Node>> {
 }
 
 /// Whether a path starts with a drive letter or uses a backslash prefix.
-pub fn is_windows_path(path: &str) -> bool {
+pub(crate) fn is_windows_path(path: &str) -> bool {
     let mut letters = path.chars();
     let drive = letters.next().is_some_and(|first| first.is_ascii_alphabetic()) && letters.next() == Some(':');
     drive || ["\\\\", ".\\", "..\\", "~\\"].iter().any(|start| path.starts_with(start))
@@ -292,7 +292,7 @@ fn parse_mount(location: &Location, line: &str) -> Result<Map> {
 }
 
 /// `ports: [[IP:][PUBLISHED:]PORT[/PROTOCOL]]`, with ranges on either side.
-pub fn ports(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
+pub(crate) fn ports(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     let Some(line) = node.text() else {
         let ingress = ("mode", Value::Text("ingress".into()));
         return Ok(vec![with_defaults(node, &[ingress, ("protocol", Value::Text("tcp".into()))])]);

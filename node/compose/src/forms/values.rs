@@ -13,7 +13,7 @@ const SECONDS_MAX: f64 = 3_155_760_000.0;
 ///
 /// # Errors
 /// When the value does not have this shape. The hint has a valid example.
-pub fn scalar(shape: &Shape, location: &Location, value: Value, context: &ParseContext<'_>) -> Result<Value> {
+pub(crate) fn scalar(shape: &Shape, location: &Location, value: Value, context: &ParseContext<'_>) -> Result<Value> {
     let text = match value {
         Value::Plain(text) | Value::Text(text) => text,
         Value::Flag(_) | Value::Count(_) | Value::Number(_) => return Ok(value),
@@ -54,7 +54,7 @@ fn number(text: &str) -> Option<f64> {
 
 /// Reads a size in bytes as `docker` does: all units are powers of 1024, also those called `kb` or `mb`. -1 means no
 /// limit.
-pub fn size(text: &str) -> Option<i64> {
+pub(crate) fn size(text: &str) -> Option<i64> {
     if text == "-1" {
         return Some(-1);
     }
@@ -75,7 +75,7 @@ pub fn size(text: &str) -> Option<i64> {
 }
 
 /// Parses a duration such as `1h5m30s20ms`. A bare number is in seconds.
-pub fn parse_duration(text: &str) -> Option<Duration> {
+pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Some(Duration::from_secs(seconds.into()));
     }
@@ -128,7 +128,7 @@ fn mode(text: &str) -> Option<u32> {
 ///
 /// # Errors
 /// For other values, and for an unclosed quote.
-pub fn command(location: &Location, value: Value) -> Result<Vec<Node>> {
+pub(crate) fn command(location: &Location, value: Value) -> Result<Vec<Node>> {
     match value {
         Value::List(list) => {
             let each = |(at, node): (usize, Node)| match node.value {
@@ -150,7 +150,7 @@ pub fn command(location: &Location, value: Value) -> Result<Vec<Node>> {
 }
 
 /// Splits a command line into words. `None` means that a quote is not closed.
-pub fn split(text: &str) -> Option<Vec<String>> {
+pub(crate) fn split(text: &str) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (vec![], None::<String>, None);
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {

@@ -12,13 +12,13 @@ use crate::variables::{Variables, dotenv};
 use crate::yaml::{Map, Node, Value};
 
 /// The network that a service joins if it names none.
-pub const DEFAULT_NETWORK: &str = "default";
+pub(crate) const DEFAULT_NETWORK: &str = "default";
 
 /// Finishes a project. Services in `named` are included regardless of their profiles.
 ///
 /// # Errors
 /// The first service that cannot run, or that refers to something undeclared.
-pub fn finish(
+pub(crate) fn finish(
     disk: &dyn Files,
     mut project: Project,
     profiles: &[String],

@@ -2,7 +2,7 @@
 //! form, apply `extends` and `include`, merge, select by profile, and add implied settings.
 
 mod finish;
-pub mod order;
+pub(crate) mod order;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use crate::variables::{self, Variables, dotenv};
 use crate::yaml::{self, Map, Node, Value};
 
 /// The variable that files may use for the project's name.
-pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+pub(crate) const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 /// Longest chain of `extends` or `include`. Both are resolved recursively.
 const CHAIN_MAX: usize = 32;
 

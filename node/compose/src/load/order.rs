@@ -9,7 +9,7 @@ pub type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 ///
 /// # Errors
 /// The names in a cycle, with the first repeated at the end.
-pub fn topological_order(graph: &DependencyGraph) -> Result<Vec<String>, Vec<String>> {
+pub(crate) fn topological_order(graph: &DependencyGraph) -> Result<Vec<String>, Vec<String>> {
     let mut remaining: DependencyGraph = graph.clone();
     for deps in remaining.values_mut() {
         deps.retain(|name| graph.contains_key(name));

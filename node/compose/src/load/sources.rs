@@ -151,7 +151,7 @@ fn load_env_files(disk: &dyn Files, paths: &[String], variables: &mut Variables)
 }
 
 /// Turns a folder's name into a valid name of a project.
-pub fn normalize_name(text: &str) -> String {
+pub(crate) fn normalize_name(text: &str) -> String {
     let is_allowed =
         |letter: &char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || matches!(letter, '-' | '_');
     let plain: String = text.to_lowercase().chars().filter(is_allowed).collect();

@@ -9,14 +9,14 @@ use crate::files::{FileKind, basename};
 use crate::forms::short::is_windows_path;
 
 /// Limit for the files in a machine's spec together, in bytes.
-pub const FILES_BYTES_MAX: usize = 160 << 10;
+pub(crate) const FILES_BYTES_MAX: usize = 160 << 10;
 /// Temporary host folders, whose contents are never copied.
-pub const SCRATCH: [&str; 2] = ["/tmp", "/var/tmp"];
+pub(crate) const SCRATCH: [&str; 2] = ["/tmp", "/var/tmp"];
 /// Files that set the time zone of a host. A machine without them uses UTC.
 const TIME_ZONE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 /// The replacement for a path of this host.
-pub enum BindSource {
+pub(crate) enum BindSource {
     /// A volume with the content of a folder.
     Volume(Volume),
     /// The content of a file.
@@ -27,7 +27,7 @@ pub enum BindSource {
 
 impl ServiceContext<'_> {
     /// Chooses the replacement for a host path that the service `owner` mounts.
-    pub fn resolve_bind(&self, source: &str, target: &str, owner: &str) -> Result<BindSource, MountError> {
+    pub(crate) fn resolve_bind(&self, source: &str, target: &str, owner: &str) -> Result<BindSource, MountError> {
         if is_windows_path(source) {
             return Err(MountError::WindowsPath { path: source.to_owned() });
         }
@@ -74,7 +74,7 @@ impl ServiceContext<'_> {
     }
 
     /// The warning for a single file that is mounted writable.
-    pub fn lost_writes_warning(&self, source: &str) -> Option<String> {
+    pub(crate) fn lost_writes_warning(&self, source: &str) -> Option<String> {
         (!TIME_ZONE.contains(&source)).then(|| {
             format!(
                 "writes to {} are lost when the machine restarts, because each machine gets its own copy of a single \

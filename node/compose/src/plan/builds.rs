@@ -36,7 +36,7 @@ pub struct Build {
 }
 
 /// The build of a service, if it has one.
-pub fn build(project: &Project, key: &str, service: &Node) -> Option<Build> {
+pub(crate) fn build(project: &Project, key: &str, service: &Node) -> Option<Build> {
     let build = service.get("build")?;
     let text = |key: &str| build.text_of(key).unwrap_or_default().to_owned();
     let mut arguments = vec![];

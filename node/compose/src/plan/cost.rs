@@ -9,7 +9,7 @@ use crate::problem::Result;
 use crate::yaml::Node;
 
 /// Charges every read, and stops reading once the budget is exhausted.
-pub struct MeteredFiles<'a> {
+pub(crate) struct MeteredFiles<'a> {
     pub disk: &'a dyn Files,
     pub budget: &'a Budget,
 }
@@ -33,7 +33,7 @@ impl Files for MeteredFiles<'_> {
 
 impl ServiceContext<'_> {
     /// Charges everything that planning this service copies, except for file contents.
-    pub fn charge(&self, budget: &Budget) -> Result<()> {
+    pub(crate) fn charge(&self, budget: &Budget) -> Result<()> {
         let service = self.service;
         self.charge_value(service, budget)?;
         for kind in ["volumes", "configs", "secrets"] {

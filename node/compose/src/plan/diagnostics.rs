@@ -5,7 +5,7 @@ use crate::problem::{Diagnostic, Level};
 use crate::yaml::{Node, Value};
 
 /// Adds a diagnostic for each unsupported key below a value.
-pub fn check_support(shape: &Shape, node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) {
+pub(crate) fn check_support(shape: &Shape, node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) {
     match (shape, &node.value) {
         (Shape::Short(_, shape), _) => check_support(shape, node, path, diagnostics),
         (Shape::Either(shape, _), Value::Map(_)) => check_support(shape, node, path, diagnostics),

@@ -44,7 +44,7 @@ fn alternative_for(image: &str) -> Option<&'static str> {
 }
 
 /// Why a service with this image cannot mount a host path, and what to do instead. `None` if the mount is allowed.
-pub fn mount_error(source: &str, image: &str) -> Option<String> {
+pub(crate) fn mount_error(source: &str, image: &str) -> Option<String> {
     if SOCKETS.contains(&basename(source)) {
         let fallback = "take this line out; most programs only use it for extras";
         return Some(format!("the socket of Docker is not there: {}", alternative_for(image).unwrap_or(fallback)));
@@ -63,7 +63,7 @@ pub fn mount_error(source: &str, image: &str) -> Option<String> {
 }
 
 /// Why a service cannot have the network of its host or of another container, and what to do.
-pub fn network_mode_error(mode: &str) -> String {
+pub(crate) fn network_mode_error(mode: &str) -> String {
     let advice = match mode.split_once(':') {
         Some((_, other)) => format!("put it into one network with {other}: they reach each other by their names"),
         None => "take this line out, and publish the ports of the program, such as ports: ['8080:80']".to_owned(),

@@ -165,7 +165,7 @@ pub struct Health {
 }
 
 /// A machine field that is copied directly from one service key.
-pub enum MachineField {
+pub(crate) enum MachineField {
     Flag(fn(&mut Machine) -> &mut bool),
     Text(fn(&mut Machine) -> &mut String),
     Texts(fn(&mut Machine) -> &mut Vec<String>),
@@ -178,7 +178,7 @@ pub enum MachineField {
 }
 
 /// Keys that correspond to exactly one field. Both planning and export use this list.
-pub const DIRECT_FIELDS: &[(&str, MachineField)] = &[
+pub(crate) const DIRECT_FIELDS: &[(&str, MachineField)] = &[
     ("cap_add", MachineField::Texts(|machine| &mut machine.cap_add)),
     ("cap_drop", MachineField::Texts(|machine| &mut machine.cap_drop)),
     ("command", MachineField::Texts(|machine| &mut machine.command)),
@@ -214,7 +214,7 @@ impl MachineField {
 }
 
 /// A key's duration in milliseconds.
-pub fn millis(node: &Node, key: &str) -> Option<u64> {
+pub(crate) fn millis(node: &Node, key: &str) -> Option<u64> {
     let span = node.text_of(key).and_then(values::parse_duration)?;
     u64::try_from(span.as_millis()).ok()
 }
@@ -234,7 +234,7 @@ fn cores(node: &Node, key: &str) -> Option<u32> {
 
 /// A service that is being planned, with its project and files.
 #[derive(Clone, Copy)]
-pub struct ServiceContext<'a> {
+pub(crate) struct ServiceContext<'a> {
     /// Access to the files that the service names.
     pub disk: &'a dyn Files,
     pub project: &'a Project,
@@ -246,18 +246,24 @@ pub struct ServiceContext<'a> {
 
 impl ServiceContext<'_> {
     /// The full path of one of the service's keys, for diagnostics.
-    pub fn path(&self, key: &str) -> String {
+    pub(crate) fn path(&self, key: &str) -> String {
         format!("services.{}.{key}", self.key)
     }
 
     /// Adds a diagnostic about a key.
-    pub fn report(&self, diagnostics: &mut Vec<Diagnostic>, level: Level, key: &str, message: impl Into<String>) {
+    pub(crate) fn report(
+        &self,
+        diagnostics: &mut Vec<Diagnostic>,
+        level: Level,
+        key: &str,
+        message: impl Into<String>,
+    ) {
         let location = self.service.get(key).map_or(&self.service.location, |node| &node.location);
         diagnostics.push(Diagnostic::at(level, location, self.path(key), message));
     }
 
     /// Plans the machine, except for its mounts and the name of an image that is built.
-    pub fn machine(&self, aliases: BTreeSet<String>, diagnostics: &mut Vec<Diagnostic>) -> Machine {
+    pub(crate) fn machine(&self, aliases: BTreeSet<String>, diagnostics: &mut Vec<Diagnostic>) -> Machine {
         let service = self.service;
         let mut machine = Machine {
             entrypoint: service.get("entrypoint").map(|_| service.texts_of("entrypoint")),

@@ -1,7 +1,7 @@
 //! The reasons for which a volume, file, config or secret cannot be mounted.
 
 #[derive(Debug, thiserror::Error)]
-pub enum MountError {
+pub(crate) enum MountError {
     /// A system path of the host, such as the Docker socket.
     #[error("{reason}")]
     HostPath { reason: String },

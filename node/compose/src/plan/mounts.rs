@@ -15,7 +15,7 @@ const SECRET_BYTES_MAX: usize = 64 << 10;
 
 /// The volumes and secrets of all services.
 #[derive(Debug, Default)]
-pub struct StoragePlan {
+pub(crate) struct StoragePlan {
     volumes: BTreeMap<String, Volume>,
     secrets: BTreeMap<String, Secret>,
     /// Services that mount each volume writable, with the mount's location in the files.
@@ -23,7 +23,7 @@ pub struct StoragePlan {
 }
 
 impl StoragePlan {
-    pub fn into_parts(self) -> (Vec<Volume>, Vec<Secret>) {
+    pub(crate) fn into_parts(self) -> (Vec<Volume>, Vec<Secret>) {
         (self.volumes.into_values().collect(), self.secrets.into_values().collect())
     }
 
@@ -39,7 +39,7 @@ impl StoragePlan {
     }
 
     /// Refuses volumes to which a machine on every node would write.
-    pub fn check_writers(&self, services: &BTreeMap<String, Service>, diagnostics: &mut Vec<Diagnostic>) {
+    pub(crate) fn check_writers(&self, services: &BTreeMap<String, Service>, diagnostics: &mut Vec<Diagnostic>) {
         for (volume, writers) in &self.writers {
             let is_global = |key: &String| services.get(key).is_some_and(|service| service.every_node);
             for (key, location) in writers.iter().filter(|(key, _)| is_global(key)) {
@@ -55,7 +55,7 @@ impl StoragePlan {
 
 impl ServiceContext<'_> {
     /// Adds all mounts of the service to its machine.
-    pub fn mounts(&self, machine: &mut Machine, storage: &mut StoragePlan, diagnostics: &mut Vec<Diagnostic>) {
+    pub(crate) fn mounts(&self, machine: &mut Machine, storage: &mut StoragePlan, diagnostics: &mut Vec<Diagnostic>) {
         machine.tmpfs = self.service.texts_of("tmpfs");
         for mount in self.service.items("volumes") {
             self.mount(mount, self.key, mount.is_set("read_only"), machine, storage, diagnostics);

@@ -10,7 +10,7 @@ use crate::yaml::{Node, Value};
 
 pub type Variables = BTreeMap<String, String>;
 /// Gives the value of a variable.
-pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Maximum nesting depth of variable defaults.
 const DEPTH_MAX: usize = 16;
@@ -20,7 +20,7 @@ const HINT: &str = "set variables in the environment or in the file .env; for a 
 
 /// An invalid variable reference, or an invalid line of an env file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum VariableError {
+pub(crate) enum VariableError {
     #[error("variables are nested more than {DEPTH_MAX} times")]
     TooDeep,
     #[error("a }} is missing in {:?}", .excerpt)]
@@ -42,7 +42,7 @@ pub enum VariableError {
 ///
 /// # Errors
 /// The first value with malformed variables, or with a required variable that is not set.
-pub fn interpolate_tree(
+pub(crate) fn interpolate_tree(
     node: &mut Node,
     variables: &Variables,
     unset: &mut BTreeMap<String, Location>,
@@ -69,7 +69,7 @@ pub fn interpolate_tree(
 }
 
 /// Substitutes the variables in a string. Fails on a syntax error or an unset required variable.
-pub fn interpolate(
+pub(crate) fn interpolate(
     text: &str,
     lookup: Lookup<'_>,
     unset: &mut BTreeSet<String>,

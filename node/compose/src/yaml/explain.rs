@@ -8,7 +8,7 @@ use granit_parser::{ErrorKind, ScanError};
 use crate::problem::{ComposeError, Location};
 
 /// Converts a parser error, adding the likely cause and a hint.
-pub fn explain(file: &Arc<str>, text: &str, error: &ScanError) -> ComposeError {
+pub(crate) fn explain(file: &Arc<str>, text: &str, error: &ScanError) -> ComposeError {
     let lines: Vec<&str> = text.lines().collect();
     let (line, column) = (error.marker().line().max(1), error.marker().col() + 1);
     let error_at = |(line, column): (usize, usize), message: &str, hint: &str| {

@@ -28,12 +28,16 @@ fn read([chain, key]: &[PathBuf; 2]) -> Result<CustomCertificate, CliError> {
 }
 
 /// Loads the operator's certificate, if one is configured. The node must not start with an unusable one.
-pub fn load_certificate(options: &NodeOptions) -> Result<Option<Arc<CustomCertificate>>, CliError> {
+pub(crate) fn load_certificate(options: &NodeOptions) -> Result<Option<Arc<CustomCertificate>>, CliError> {
     options.admin_tls.0.as_ref().map(|files| read(files).map(Arc::new)).transpose()
 }
 
 /// Builds the admin port configuration and starts reloading its certificate files.
-pub fn port_config(options: &NodeOptions, transport: &Transport, custom: Option<Arc<CustomCertificate>>) -> PortConfig {
+pub(crate) fn port_config(
+    options: &NodeOptions,
+    transport: &Transport,
+    custom: Option<Arc<CustomCertificate>>,
+) -> PortConfig {
     if let Some(custom) = &custom {
         tokio::spawn(reload(options.admin_tls.clone(), custom.clone()));
     }

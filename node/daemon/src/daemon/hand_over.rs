@@ -4,6 +4,7 @@
 //! sets `cordoned`. A restarted node can therefore undo its own drain and leave an operator's cordon in place.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::human;
@@ -13,12 +14,9 @@ use fabric::rpc::Refusal;
 use futures_util::{StreamExt, stream};
 use raft_store::command::{Command, NodePatch};
 use sd_notify::NotifyState;
-use smartnode_backend::NodeBackend;
-use smartnode_machines::context::Context;
-use smartnode_machines::migration::batch;
-use smartnode_machines::operations::Progress;
-use smartnode_machines::reconcile::locks::MachineGuard;
-use smartnode_member::cluster::Cluster;
+use smartnode_agent::{Agent, MachineGuard};
+use smartnode_cluster::{Cluster, Progress};
+use smartnode_migration::{Migrator, move_groups};
 use smartnode_runtime::RuntimeError;
 use smartnode_storage::transfer::limits::FLUSH_TIMEOUT;
 use tokio::time::{Instant, timeout};
@@ -62,9 +60,9 @@ fn is_self_drained(node: &NodeRecord) -> bool {
 
 /// Stops the reconciler from changing local machines. If the daemon was started manually, a host shutdown stops the
 /// machines along with it, and would have to wait for each one that was restarted.
-pub fn hold_all(context: &Context) {
-    for machine in local_machines(&context.cluster) {
-        context.locks.lock_for_move(machine.id).into_iter().for_each(MachineGuard::leak);
+pub(crate) fn hold_all(agent: &Agent) {
+    for machine in local_machines(agent.cluster()) {
+        agent.locks().lock_for_move(machine.id).into_iter().for_each(MachineGuard::leak);
     }
 }
 
@@ -73,13 +71,13 @@ fn extend_stop_timeout() {
 }
 
 /// Hands over as many machines as possible, and stops all others.
-pub async fn hand_over(context: &Context, backend: &NodeBackend, reopening: Reopening) {
+pub(crate) async fn hand_over(agent: &Agent, migrator: &Arc<Migrator>, reopening: Reopening) {
     extend_stop_timeout();
-    let cluster = &context.cluster;
+    let cluster = agent.cluster();
     let closed = timeout(CLOSE_TIMEOUT, close(cluster, reopening)).await;
     let is_closed = matches!(closed, Ok(Ok(())));
     if is_closed {
-        move_away(context, backend).await;
+        move_away(agent, migrator).await;
     } else {
         tracing::warn!("the host powers off, and no leader can be reached: machines are not handed over");
     }
@@ -87,7 +85,7 @@ pub async fn hand_over(context: &Context, backend: &NodeBackend, reopening: Reop
     let mut remaining = local_machines(cluster);
     remaining.retain(|machine| machine.desired == Desired::Running);
     let stops = stream::iter(remaining)
-        .for_each_concurrent(STOPS_MAX, |machine| stop_and_release(context, backend, machine, is_closed));
+        .for_each_concurrent(STOPS_MAX, |machine| stop_and_release(agent, migrator, machine, is_closed));
     if timeout(STOP_TIMEOUT, stops).await.is_err() {
         tracing::warn!("some machines end with the host");
     }
@@ -97,9 +95,9 @@ pub async fn hand_over(context: &Context, backend: &NodeBackend, reopening: Reop
 async fn close(cluster: &Cluster, reopening: Reopening) -> Result<(), Refusal> {
     // Shortly after a start, the reopening may still be running, and would undo this closing.
     let _ = reopening.0.await;
-    cluster.ledger.linearizable().await?;
+    cluster.ledger().linearizable().await?;
     let is_open = |node: &NodeRecord| !node.cordoned && !node.draining;
-    match cluster.ledger.read(|state| state.nodes.get(&cluster.me).is_some_and(is_open)) {
+    match cluster.ledger().read(|state| state.nodes.get(&cluster.me()).is_some_and(is_open)) {
         true => set_draining(cluster, true).await,
         false => Ok(()),
     }
@@ -107,15 +105,15 @@ async fn close(cluster: &Cluster, reopening: Reopening) -> Result<(), Refusal> {
 
 async fn set_draining(cluster: &Cluster, draining: bool) -> Result<(), Refusal> {
     let patch = NodePatch { draining: Some(draining), ..NodePatch::default() };
-    let update = Command::UpdateNode { node: cluster.me, patch: Box::new(patch), expected_revision: None };
+    let update = Command::UpdateNode { node: cluster.me(), patch: Box::new(patch), expected_revision: None };
     cluster.submit(update).await.map(drop)
 }
 
 /// The task of [`reopen`].
-pub struct Reopening(AbortOnDropHandle<()>);
+pub(crate) struct Reopening(AbortOnDropHandle<()>);
 
 /// Accepts new machines again after a power-off. The task finishes once that is done or the node stops.
-pub fn reopen(cluster: Cluster) -> Reopening {
+pub(crate) fn reopen(cluster: Cluster) -> Reopening {
     Reopening(AbortOnDropHandle::new(tokio::spawn(reopen_with_retries(cluster))))
 }
 
@@ -124,7 +122,7 @@ async fn reopen_with_retries(cluster: Cluster) {
         tracing::debug!(reason = %refusal, "whether this node takes new machines is not settled yet");
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             () = tokio::time::sleep(REOPEN_RETRY) => {}
         }
     }
@@ -132,8 +130,8 @@ async fn reopen_with_retries(cluster: Cluster) {
 
 async fn try_reopen(cluster: &Cluster) -> Result<(), Refusal> {
     // A replica from before the restart may lack this node's last write.
-    cluster.ledger.linearizable().await?;
-    if cluster.ledger.read(|state| state.nodes.get(&cluster.me).is_some_and(is_self_drained)) {
+    cluster.ledger().linearizable().await?;
+    if cluster.ledger().read(|state| state.nodes.get(&cluster.me()).is_some_and(is_self_drained)) {
         set_draining(cluster, false).await?;
         tracing::info!("back after a power-off: this node takes new machines again");
     }
@@ -141,7 +139,7 @@ async fn try_reopen(cluster: &Cluster) -> Result<(), Refusal> {
 }
 
 fn local_machines(cluster: &Cluster) -> Vec<MachineRecord> {
-    cluster.ledger.read(|state| state.machines_on(cluster.me).cloned().collect())
+    cluster.ledger().read(|state| state.machines_on(cluster.me()).cloned().collect())
 }
 
 /// Lets moves continue while they make progress, for at most [`MOVES_TIMEOUT`].
@@ -170,8 +168,8 @@ fn read_bytes() -> u64 {
 }
 
 /// Waits for moves while they make progress. False if some are left.
-async fn wait_for(moves: impl Future<Output = ()>, context: &Context) -> bool {
-    let steps = context.operations.watch();
+async fn wait_for(moves: impl Future<Output = ()>, agent: &Agent) -> bool {
+    let steps = agent.requests().operations().watch();
     // Moves of small disks read little, so their steps count, too.
     let progress = || read_bytes() / PROGRESS_BYTES + *steps.borrow();
     let mut moves = pin!(moves);
@@ -187,20 +185,20 @@ async fn wait_for(moves: impl Future<Output = ()>, context: &Context) -> bool {
 
 /// Moves machines with their disks until the timeout. Running machines go first: a stopped machine's disk can wait for
 /// this host.
-async fn move_away(context: &Context, backend: &NodeBackend) {
-    let cluster = &context.cluster;
+async fn move_away(agent: &Agent, migrator: &Arc<Migrator>) {
+    let cluster = agent.cluster();
     let mut all = local_machines(cluster);
     all.sort_by_key(|machine| machine.desired != Desired::Running);
     tracing::info!("the host powers off: handing over {}", human::count(all.len(), "machine"));
-    let progress = match context.operations.begin("drain", None, cluster.name.as_str()) {
+    let progress = match agent.requests().operations().begin("drain", None, cluster.name().as_str()) {
         Ok(progress) => progress,
         Err(refusal) => return tracing::warn!(reason = %refusal, "no disks are handed over"),
     };
     // Moving one machine of a placement group moves the whole group.
-    let groups = cluster.ledger.read(|state| batch::move_groups(state, all.iter()));
+    let groups = cluster.ledger().read(|state| move_groups(state, all.iter()));
     let first = groups.into_iter().filter_map(|group| group.into_iter().next());
-    let moves = stream::iter(first).for_each_concurrent(MOVES_MAX, |machine| move_one(backend, &progress, machine));
-    let moved = wait_for(moves, context).await;
+    let moves = stream::iter(first).for_each_concurrent(MOVES_MAX, |machine| move_one(migrator, &progress, machine));
+    let moved = wait_for(moves, agent).await;
     match moved {
         true => progress.done(),
         false => progress.failed(Refusal::new("timeout", "there was no time for all disks")),
@@ -209,13 +207,13 @@ async fn move_away(context: &Context, backend: &NodeBackend) {
 
 /// Moves a machine, retrying while another node has capacity: concurrent moves may choose the same node and find it
 /// full.
-async fn move_one(backend: &NodeBackend, progress: &Progress, machine: MachineRecord) {
+async fn move_one(migrator: &Arc<Migrator>, progress: &Progress, machine: MachineRecord) {
     for _ in 0..TRIES_MAX {
-        match backend.move_away(&machine, progress).await {
+        match migrator.move_away(&machine, progress).await {
             Ok(()) => return tracing::info!(machine = %machine.name, "handed over with its disk"),
             Err(refusal) => tracing::warn!(machine = %machine.name, reason = %refusal, "not handed over with its disk"),
         }
-        if !backend.fits_elsewhere(&machine).await {
+        if !migrator.fits_elsewhere(&machine).await {
             return;
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -224,14 +222,14 @@ async fn move_one(backend: &NodeBackend, progress: &Progress, machine: MachineRe
 
 /// Stops a remaining machine so that it can save its data, then releases it if another node can start it without its
 /// disk.
-async fn stop_and_release(context: &Context, backend: &NodeBackend, machine: MachineRecord, is_closed: bool) {
-    let (name, cluster) = (&machine.name, &context.cluster);
+async fn stop_and_release(agent: &Agent, migrator: &Arc<Migrator>, machine: MachineRecord, is_closed: bool) {
+    let (name, cluster) = (&machine.name, agent.cluster());
     let Some(placement) = machine.placement else { return };
     // `None` while a move holds the machine. The ledger decides that move's outcome.
-    let Some(held) = context.locks.wait_for_move(machine.id, ACTION_TIMEOUT).await else { return };
+    let Some(held) = agent.locks().wait_for_move(machine.id, ACTION_TIMEOUT).await else { return };
     // Keep the hold so that the reconciler does not restart the machine here.
     held.leak();
-    match context.hosting.runtime.stop(machine.id, STOP_GRACE).await {
+    match agent.runtime().stop(machine.id, STOP_GRACE).await {
         Ok(()) | Err(RuntimeError::NotFound(_)) => {}
         Err(error) => return tracing::error!(machine = %name, %error, "it ends with the host"),
     }
@@ -239,7 +237,7 @@ async fn stop_and_release(context: &Context, backend: &NodeBackend, machine: Mac
     // need this host's disk.
     let options = &machine.spec.options;
     let waits = options.on_loss == OnLoss::Wait || !options.volumes.is_empty();
-    if !is_closed || waits || !backend.fits_elsewhere(&machine).await {
+    if !is_closed || waits || !migrator.fits_elsewhere(&machine).await {
         return tracing::info!(machine = %name, "ended: it waits for this host, which has its disk");
     }
     match cluster.submit(Command::Release { machine: machine.id, epoch: placement.epoch }).await {
@@ -253,9 +251,9 @@ async fn stop_and_release(context: &Context, backend: &NodeBackend, machine: Mac
 
 /// Returns when a released machine has another node.
 async fn wait_until_placed(cluster: &Cluster, machine: MachineId) {
-    let mut changed = cluster.ledger.changed();
+    let mut changed = cluster.ledger().changed();
     let is_unplaced =
-        || cluster.ledger.read(|state| state.machines.get(&machine).is_some_and(|record| record.placement.is_none()));
+        || cluster.ledger().read(|state| state.machines.get(&machine).is_some_and(|record| record.placement.is_none()));
     while is_unplaced() && changed.changed().await.is_ok() {}
 }
 

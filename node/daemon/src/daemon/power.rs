@@ -12,7 +12,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The part of the host that stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shutdown {
+pub(crate) enum Shutdown {
     /// Only the daemon, as for an upgrade.
     Daemon,
     /// The host, which comes back by itself.
@@ -22,7 +22,7 @@ pub enum Shutdown {
 }
 
 /// Asks systemd for its jobs. Without systemd, only the daemon stops.
-pub async fn reason() -> Shutdown {
+pub(crate) async fn reason() -> Shutdown {
     let mut command = Command::new(binaries::find("systemctl"));
     command.args(["list-jobs", "--full", "--no-legend", "--no-pager"]).stdin(Stdio::null()).kill_on_drop(true);
     match timeout(QUERY_TIMEOUT, command.output()).await {

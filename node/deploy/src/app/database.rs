@@ -20,16 +20,16 @@ fn volume_name(app: &str) -> String {
 }
 
 /// The volume and its mount point, as in the spec of a machine.
-pub fn mount(app: &str) -> String {
+pub(crate) fn mount(app: &str) -> String {
     format!("{}:{MOUNT_POINT}", volume_name(app))
 }
 
-pub fn is_enabled(app: &Service) -> bool {
+pub(crate) fn is_enabled(app: &Service) -> bool {
     app.spec.machine.volumes.contains(&mount(&app.name))
 }
 
 /// Replaces the database and schedule flags in an app's command line.
-pub fn with_flags(mut command: Vec<String>, schedules: &[String]) -> Vec<String> {
+pub(crate) fn with_flags(mut command: Vec<String>, schedules: &[String]) -> Vec<String> {
     command.truncate(command.iter().position(|word| word == "--db").unwrap_or(command.len()));
     command.extend(["--db".to_owned(), format!("{MOUNT_POINT}/app.sqlite")]);
     command.extend(schedules.iter().flat_map(|schedule| [CRON_FLAG.to_owned(), schedule.clone()]));
@@ -37,13 +37,13 @@ pub fn with_flags(mut command: Vec<String>, schedules: &[String]) -> Vec<String>
 }
 
 /// Extracts the schedules from an app's command line.
-pub fn schedules(machine: &MachineSpec) -> Vec<String> {
+pub(crate) fn schedules(machine: &MachineSpec) -> Vec<String> {
     let cron_args = machine.command.windows(2).filter(|pair| pair[0] == CRON_FLAG);
     cron_args.map(|pair| pair[1].clone()).collect()
 }
 
 /// Creates the volume, unless it exists.
-pub async fn ensure_volume(job: &DeployJob<'_>, app: &str) -> Result<()> {
+pub(crate) async fn ensure_volume(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let volume = volume_name(app);
     if job.exists(Kind::Volume, &volume).await? {
         return Ok(());

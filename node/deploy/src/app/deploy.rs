@@ -40,7 +40,7 @@ const ENGINE_DIR: &str = "/opt/engine";
 
 /// The deployment request for a new version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Deploy {
+pub(crate) struct Deploy {
     pub number: u32,
     /// The packed modules.
     code: Vec<Digest>,
@@ -123,7 +123,7 @@ fn scaling_fields(AppInstances { min, max }: AppInstances) -> (u32, Option<Scali
 
 impl Deploy {
     /// Validates a request. `last` is the highest version that an earlier deployment may still create.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
         request: PutApp,
@@ -143,7 +143,7 @@ impl Deploy {
     }
 
     /// Runs the remaining steps of the deployment.
-    pub async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let (before, image) = (find(job, name).await?, image(name, self.number));
         let modules = modules_path(name, before.as_ref());
         let binary = match job.context.has_written("put-image", &image) {

@@ -23,14 +23,14 @@ use smartnode_api_types::types::{
 use self::deploy::Deploy;
 pub use self::service::{LABEL, PORT};
 use self::service::{Service, auxiliary_services, existing, image, versions};
-pub use self::view::{inspect, list};
+pub(crate) use self::view::{inspect, list};
 use crate::client::{DeployJob, Kind};
 use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// A deployment request for an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Change {
+pub(crate) enum Change {
     Deploy(Box<Deploy>),
     RollBack(u32),
     Traffic(Vec<AppTrafficShare>),
@@ -43,7 +43,7 @@ pub enum Change {
 
 /// Validates a change to the app `name`. `last` is the highest version that an earlier deployment may still create.
 /// Except in a dry run, modules and secret values are stored here, since deployment requests contain neither.
-pub async fn accept(
+pub(crate) async fn accept(
     job: &DeployJob<'_>,
     name: &str,
     last: u32,
@@ -103,7 +103,7 @@ fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u3
 
 impl Change {
     /// Runs the remaining steps of the deployment.
-    pub async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let app = || existing(job, name);
         match self {
             Change::Deploy(deploy) => return deploy.run(job, name).await,

@@ -19,7 +19,7 @@ fn service_name(app: &str, version: u32) -> String {
 }
 
 /// The previews of an app: version and service.
-pub async fn running(job: &DeployJob<'_>, app: &str) -> Result<Vec<(u32, Service)>> {
+pub(crate) async fn running(job: &DeployJob<'_>, app: &str) -> Result<Vec<(u32, Service)>> {
     let version =
         |service: &Service| -> Option<u32> { service.name.strip_prefix(app)?.strip_prefix("-v")?.parse().ok() };
     Ok(auxiliary_services(job, app)
@@ -30,7 +30,7 @@ pub async fn running(job: &DeployJob<'_>, app: &str) -> Result<Vec<(u32, Service
 }
 
 /// The previews of an app, as the API shows them.
-pub async fn list(job: &DeployJob<'_>, app: &str) -> Result<Vec<AppPreview>> {
+pub(crate) async fn list(job: &DeployJob<'_>, app: &str) -> Result<Vec<AppPreview>> {
     let to_preview = |(version, service): (u32, Service)| AppPreview {
         version,
         url: String::new(),
@@ -41,7 +41,13 @@ pub async fn list(job: &DeployJob<'_>, app: &str) -> Result<Vec<AppPreview>> {
 }
 
 /// Runs a version with a share of the requests, and waits until it is ready. `old` is its service, if it runs already.
-pub async fn run(job: &DeployJob<'_>, app: &Service, version: u32, old: Option<&Service>, share: Share) -> Result<()> {
+pub(crate) async fn run(
+    job: &DeployJob<'_>,
+    app: &Service,
+    version: u32,
+    old: Option<&Service>,
+    share: Share,
+) -> Result<()> {
     let name = service_name(&app.name, version);
     let machine = |publish| {
         let mut machine = MachineSpec { publish, ..app.with_version(version, job.context.level()) };
@@ -84,7 +90,7 @@ async fn requires_login(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
 }
 
 /// Rejects an app that cannot run two versions at once.
-pub fn check(app: &Service) -> Result<()> {
+pub(crate) fn check(app: &Service) -> Result<()> {
     if !database::is_enabled(app) {
         return Ok(());
     }
@@ -118,7 +124,7 @@ fn checked_plan(app: &Service, parts: &[AppTrafficShare]) -> Result<(u32, Vec<(u
 }
 
 /// Validates a traffic split against the app and its versions.
-pub fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[u32]) -> Result<()> {
+pub(crate) fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[u32]) -> Result<()> {
     let name = &app.name;
     checked_plan(app, parts)?;
     if let Some(missing) = parts.iter().find(|part| !versions.contains(&part.version)) {
@@ -140,7 +146,7 @@ fn share_patch(share: Option<Share>) -> ServicePatch {
 }
 
 /// Runs the listed versions and stops all others.
-pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]) -> Result<()> {
+pub(crate) async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]) -> Result<()> {
     let ((main, shares), name) = (checked_plan(app, parts)?, &app.name);
     if main != app.version() || is_started(job, name) {
         replace(job, app, &app.with_version(main, job.context.level())).await?;
@@ -161,7 +167,7 @@ pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]
 }
 
 /// Routes all requests to the app's main version. Previews stay available at their own addresses.
-pub async fn reset_traffic(job: &DeployJob<'_>, app: &str) -> Result<()> {
+pub(crate) async fn reset_traffic(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let running = running(job, app).await?;
     if !running.is_empty() {
         patch(job, app, share_patch(None)).await?;

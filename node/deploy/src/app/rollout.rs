@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Changes to a service's spec. `None` keeps a field, and `Some(None)` removes it.
 #[derive(Debug, Default, Serialize)]
-pub struct ServicePatch {
+pub(crate) struct ServicePatch {
     /// A JSON merge patch for the machine template.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Value>,
@@ -37,14 +37,14 @@ pub struct ServicePatch {
 
 /// The autoscaling fields that apps set. An update keeps the others.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct ScalingPatch {
+pub(crate) struct ScalingPatch {
     pub min: u32,
     pub max: u32,
     pub cpu_percent: u32,
 }
 
 impl ScalingPatch {
-    pub fn with_defaults(self) -> Scaling {
+    pub(crate) fn with_defaults(self) -> Scaling {
         let ScalingPatch { min, max, cpu_percent } = self;
         let model::Scaling { grow_after_ms, shrink_after_ms, .. } = model::Scaling::between(min, max, cpu_percent);
         Scaling { min, max, cpu_percent, requests_per_second: None, metric: None, grow_after_ms, shrink_after_ms }
@@ -53,7 +53,7 @@ impl ScalingPatch {
 
 /// Creates a service. Unless the user chose the port, a conflict is retried with the next port, since only the ledger
 /// has other tenants' ports.
-pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: ServiceSpec, is_port_fixed: bool) -> Result<()> {
+pub(crate) async fn create(job: &DeployJob<'_>, name: &str, mut spec: ServiceSpec, is_port_fixed: bool) -> Result<()> {
     // An app listens as soon as it starts, so a short monitoring period is enough.
     spec.update.monitor_ms = MONITOR_MS;
     let mut request = CreateService { name: name.to_owned(), spec };
@@ -77,7 +77,7 @@ pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: ServiceSpec, is_p
 }
 
 /// The first port that none of the tenant's machines publishes. Granted ports come first, then ports from 8080 up.
-pub async fn free_port(job: &DeployJob<'_>) -> Result<u16> {
+pub(crate) async fn free_port(job: &DeployJob<'_>) -> Result<u16> {
     let machines: Vec<Machine> = job.list(None).await?;
     let used: BTreeSet<u16> = machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).collect();
     let tenant = job.tenant().await?;
@@ -89,22 +89,22 @@ pub async fn free_port(job: &DeployJob<'_>) -> Result<u16> {
 }
 
 /// Changes fields of a service's spec.
-pub async fn patch(job: &DeployJob<'_>, service: &str, spec: ServicePatch) -> Result<()> {
+pub(crate) async fn patch(job: &DeployJob<'_>, service: &str, spec: ServicePatch) -> Result<()> {
     job.write_service(service, &ServiceWrite::Update { spec: to_json(&spec), pull: false }, false).await.map(drop)
 }
 
 /// The service spec patch that changes the machine template from `old` to `new`.
-pub fn machine_patch(old: &MachineSpec, new: &MachineSpec) -> ServicePatch {
+pub(crate) fn machine_patch(old: &MachineSpec, new: &MachineSpec) -> ServicePatch {
     ServicePatch { machine: Some(difference(&to_json(old), &to_json(new))), ..ServicePatch::default() }
 }
 
 /// Whether a previous executor already started this rollout. It must not be repeated, even if it was rolled back since.
-pub fn is_started(job: &DeployJob<'_>, service: &str) -> bool {
+pub(crate) fn is_started(job: &DeployJob<'_>, service: &str) -> bool {
     ["create-service", "update-service"].iter().any(|verb| job.context.has_written(verb, service))
 }
 
 /// Replaces the instances of an app one after the other, and waits until they are ready.
-pub async fn replace(job: &DeployJob<'_>, app: &Service, machine: &MachineSpec) -> Result<()> {
+pub(crate) async fn replace(job: &DeployJob<'_>, app: &Service, machine: &MachineSpec) -> Result<()> {
     if !is_started(job, &app.name) {
         patch(job, &app.name, machine_patch(&app.spec.machine, machine)).await?;
     }
@@ -112,7 +112,7 @@ pub async fn replace(job: &DeployJob<'_>, app: &Service, machine: &MachineSpec) 
 }
 
 /// Waits until all instances are ready. If new ones fail, the old ones keep running and the error reports that.
-pub async fn wait_ready(job: &DeployJob<'_>, name: &str) -> Result<()> {
+pub(crate) async fn wait_ready(job: &DeployJob<'_>, name: &str) -> Result<()> {
     let mut output = LastOutput::default();
     let mut waiting = std::pin::pin!(job.wait_ready(name));
     loop {

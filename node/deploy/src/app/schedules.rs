@@ -15,7 +15,7 @@ use crate::client::{DeployJob, Kind};
 const ONCE_FLAG: &str = "--once";
 const SCHEDULES_MAX: usize = 64;
 
-pub fn check(schedules: &[String]) -> Result<()> {
+pub(crate) fn check(schedules: &[String]) -> Result<()> {
     if schedules.len() > SCHEDULES_MAX {
         return Err(Failure::invalid("schedules", schedules.len(), format!("at most {SCHEDULES_MAX}")));
     }
@@ -48,13 +48,13 @@ async fn jobs(job: &DeployJob<'_>, app: &str) -> Result<Vec<(String, Service)>> 
 }
 
 /// The schedules of an app, with or without a database.
-pub async fn list(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
+pub(crate) async fn list(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
     let from_jobs = jobs(job, &app.name).await?.into_iter().map(|(schedule, _)| schedule);
     Ok(database::schedules(&app.spec.machine).into_iter().chain(from_jobs).collect())
 }
 
 /// Copies the app's machine spec (version, variables, secrets, networks) to all its jobs.
-pub async fn sync_jobs(job: &DeployJob<'_>, app: &str) -> Result<()> {
+pub(crate) async fn sync_jobs(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let jobs = jobs(job, app).await?;
     let Some(main) = (if jobs.is_empty() { None } else { Some(existing(job, app).await?) }) else { return Ok(()) };
     for (schedule, other) in jobs {
@@ -65,7 +65,7 @@ pub async fn sync_jobs(job: &DeployJob<'_>, app: &str) -> Result<()> {
 }
 
 /// Replaces an app's jobs with one job per schedule.
-pub async fn replace(job: &DeployJob<'_>, app: &str, schedules: &[String]) -> Result<()> {
+pub(crate) async fn replace(job: &DeployJob<'_>, app: &str, schedules: &[String]) -> Result<()> {
     let (main, current) = (existing(job, app).await?, jobs(job, app).await?);
     let with_name =
         |(schedule, number): (&String, u32)| (schedule.clone(), format!("{app}-cron-{}-{number}", main.version()));

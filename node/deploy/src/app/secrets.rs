@@ -13,12 +13,12 @@ use super::service::Service;
 use crate::client::{DeployJob, Kind};
 
 /// Folder of the secrets in the app's machines.
-pub const FOLDER: &str = "/run/secrets/app";
+pub(crate) const FOLDER: &str = "/run/secrets/app";
 /// Length to which a long name is cut, before its checksum is appended.
 const NAME_BYTES: usize = 54;
 
 /// The name of the tenant secret. The checksum prevents collisions between apps, and between `KEY` and `key`.
-pub fn secret_name(app: &str, key: &str) -> String {
+pub(crate) fn secret_name(app: &str, key: &str) -> String {
     let name = sanitize(&format!("app-{app}-{key}"));
     let sum = fnv1a(&format!("{app}/{key}")) as u32;
     format!("{}-{sum:08x}", name[..name.len().min(NAME_BYTES)].trim_end_matches('-'))
@@ -29,7 +29,7 @@ fn mount(key: &str) -> String {
 }
 
 /// Maps an app's secret keys to tenant secret names.
-pub fn by_key(machine: &MachineSpec) -> BTreeMap<String, String> {
+pub(crate) fn by_key(machine: &MachineSpec) -> BTreeMap<String, String> {
     let entries = machine.secrets.iter().filter_map(|(path, text)| {
         let key = path.strip_prefix(FOLDER)?.strip_prefix('/')?.split(':').next()?;
         Some((key.to_owned(), SecretRef::parse(text)?.name.to_string()))
@@ -37,7 +37,7 @@ pub fn by_key(machine: &MachineSpec) -> BTreeMap<String, String> {
     entries.collect()
 }
 
-pub async fn delete_if_unused(job: &DeployJob<'_>, name: &str) -> Result<()> {
+pub(crate) async fn delete_if_unused(job: &DeployJob<'_>, name: &str) -> Result<()> {
     match job.delete(Kind::Secret, name).await {
         Err(failure) if failure.class != Class::Conflict => Err(failure),
         _ => Ok(()),
@@ -45,7 +45,7 @@ pub async fn delete_if_unused(job: &DeployJob<'_>, name: &str) -> Result<()> {
 }
 
 /// Validates a secret change and stores the value. Returns the version for the app to use, or `None` for a deletion.
-pub async fn set(
+pub(crate) async fn set(
     job: &DeployJob<'_>,
     app: &Service,
     key: &str,
@@ -66,7 +66,7 @@ pub async fn set(
 }
 
 /// Rolls out a secret version to an app's instances, or removes the secret.
-pub async fn apply(job: &DeployJob<'_>, app: &Service, key: &str, version: Option<u64>) -> Result<()> {
+pub(crate) async fn apply(job: &DeployJob<'_>, app: &Service, key: &str, version: Option<u64>) -> Result<()> {
     let mut machine = app.spec.machine.clone();
     match version {
         Some(version) => machine.secrets.insert(mount(key), format!("{}@{version}", secret_name(&app.name, key))),

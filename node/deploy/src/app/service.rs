@@ -16,7 +16,7 @@ pub const PORT: u16 = 8080;
 
 /// The fields of a service that apps need.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Service {
+pub(crate) struct Service {
     pub name: String,
     pub spec: ServiceSpec,
     pub template: u64,
@@ -32,7 +32,7 @@ pub struct Service {
 
 /// See [`Service`].
 #[derive(Debug, Clone, Deserialize)]
-pub struct ServiceSpec {
+pub(crate) struct ServiceSpec {
     pub machine: MachineSpec,
     #[serde(default)]
     pub share: Option<Share>,
@@ -46,18 +46,18 @@ impl Resource for Service {
 
 impl Service {
     /// Whether this is an app's main service. Its jobs and previews also have the label.
-    pub fn is_app(&self) -> bool {
+    pub(crate) fn is_app(&self) -> bool {
         self.spec.machine.labels.get(LABEL) == Some(&self.name)
     }
 
     /// The version that the app's main service runs.
-    pub fn version(&self) -> u32 {
+    pub(crate) fn version(&self) -> u32 {
         version(&self.name, &self.spec.machine.image).unwrap_or(0)
     }
 
     /// The app's machine spec for another version. An app with its own engine, as all had before smartnode 0.4,
     /// switches to the node's engine, which runs both old and new versions.
-    pub fn with_version(&self, number: u32, level: u32) -> MachineSpec {
+    pub(crate) fn with_version(&self, number: u32, level: u32) -> MachineSpec {
         let mut machine = MachineSpec { image: image(&self.name, number), ..self.spec.machine.clone() };
         if !machine.engine && level >= DEPLOY_LEVEL && !machine.command.is_empty() {
             machine.engine = true;
@@ -68,17 +68,17 @@ impl Service {
 }
 
 /// Name of the image of a version.
-pub fn image(app: &str, version: u32) -> String {
+pub(crate) fn image(app: &str, version: u32) -> String {
     format!("app-{app}-{version}")
 }
 
 /// Parses the version from an image name. Returns `None` if the image does not belong to this app.
-pub fn version(app: &str, image: &str) -> Option<u32> {
+pub(crate) fn version(app: &str, image: &str) -> Option<u32> {
     image.strip_prefix("app-")?.strip_prefix(app)?.strip_prefix('-')?.parse().ok()
 }
 
 /// The service of an app; none if there is no service of this name.
-pub async fn find(job: &DeployJob<'_>, name: &str) -> Result<Option<Service>> {
+pub(crate) async fn find(job: &DeployJob<'_>, name: &str) -> Result<Option<Service>> {
     match job.find::<Service>(name).await? {
         Some(service) if !service.is_app() => {
             Err(Failure::new(codes::EXISTS, format!("the service {name} is no app")).hint("choose another --name"))
@@ -88,18 +88,18 @@ pub async fn find(job: &DeployJob<'_>, name: &str) -> Result<Option<Service>> {
 }
 
 /// The service of an app, which must exist.
-pub async fn existing(job: &DeployJob<'_>, name: &str) -> Result<Service> {
+pub(crate) async fn existing(job: &DeployJob<'_>, name: &str) -> Result<Service> {
     find(job, name).await?.ok_or_else(|| Failure::not_found("app", name))
 }
 
 /// An app's preview and schedule services.
-pub async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result<Vec<Service>> {
+pub(crate) async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result<Vec<Service>> {
     let services: Vec<Service> = job.list(Some(&format!("{LABEL}={app}"))).await?;
     Ok(services.into_iter().filter(|service| service.name != app).collect())
 }
 
 /// The versions of an app, oldest first.
-pub async fn versions(job: &DeployJob<'_>, name: &str) -> Result<Vec<AppVersion>> {
+pub(crate) async fn versions(job: &DeployJob<'_>, name: &str) -> Result<Vec<AppVersion>> {
     let to_version =
         |image: Image| Some(AppVersion { number: version(name, &image.name)?, created_ms: image.created_ms });
     let mut versions: Vec<AppVersion> = job.list(None).await?.into_iter().filter_map(to_version).collect();

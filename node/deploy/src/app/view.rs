@@ -30,14 +30,14 @@ fn to_app(service: Service) -> App {
 }
 
 /// An app with its versions, schedules and previews.
-pub async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
+pub(crate) async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
     let service = existing(job, name).await?;
     let (versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
     Ok(App { versions, schedules, previews: previews::list(job, name).await?, ..to_app(service) })
 }
 
 /// The tenant's apps whose labels pass `filter`, sorted by name.
-pub async fn list(job: &DeployJob<'_>, filter: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
+pub(crate) async fn list(job: &DeployJob<'_>, filter: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
     let services: Vec<Service> = job.list(Some(LABEL)).await?;
     Ok(services
         .into_iter()

@@ -22,12 +22,12 @@ use crate::context::{Claims, ORIGIN_LEVEL};
 const UNKNOWN_FOLDER: &str = "./";
 
 /// Whether a source is a folder and not a volume name.
-pub fn is_folder(source: &str) -> bool {
+pub(crate) fn is_folder(source: &str) -> bool {
     source.starts_with(['.', '/'])
 }
 
 /// The claims by volume. For the volumes in `names`, this includes other projects that were deployed before claims existed.
-pub async fn load(
+pub(crate) async fn load(
     job: &DeployJob<'_>,
     project: &str,
     volumes: &Volumes,
@@ -84,7 +84,7 @@ fn collision(project: &str, volume: &plan::Volume, claims: &Claims) -> Option<St
 
 /// Refuses new collisions, and returns a note for each one that was deployed earlier. `mounted` are the volumes that the
 /// project's services mount now.
-pub fn check(
+pub(crate) fn check(
     plan: &Plan,
     volumes: &Volumes,
     all: &BTreeMap<String, Claims>,
@@ -117,7 +117,7 @@ pub fn check(
 }
 
 /// Records the project's claims on those of its volumes that exist.
-pub async fn record(job: &DeployJob<'_>, plan: &Plan) -> Result<()> {
+pub(crate) async fn record(job: &DeployJob<'_>, plan: &Plan) -> Result<()> {
     let all = job.context.claims();
     for volume in plan.volumes.iter().filter(|volume| !volume.sources.is_empty() && job.context.level() >= ORIGIN_LEVEL)
     {
@@ -130,7 +130,7 @@ pub async fn record(job: &DeployJob<'_>, plan: &Plan) -> Result<()> {
 }
 
 /// Releases shared volumes that the project has stopped using. A sole claim stays, since it protects the project's data.
-pub async fn release_unused(job: &DeployJob<'_>, plan: &Plan, machines: &[Machine]) -> Result<()> {
+pub(crate) async fn release_unused(job: &DeployJob<'_>, plan: &Plan, machines: &[Machine]) -> Result<()> {
     for (name, claims) in job.context.claims() {
         let mut mounts = machines.iter().filter(|it| it.desired != Desired::Deleted).flat_map(|it| &it.spec.volumes);
         let is_used = match plan.volumes.iter().find(|volume| volume.name == name) {

@@ -21,7 +21,7 @@ use crate::context::{Claims, ORIGIN_LEVEL};
 /// The request to take a project down. Its other resources are found through its services, so they are collected before
 /// the services are deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Down {
+pub(crate) struct Down {
     networks: BTreeSet<String>,
     secrets: BTreeSet<String>,
     volumes: BTreeSet<String>,
@@ -34,7 +34,7 @@ pub struct Down {
 
 impl Down {
     /// Collects a project's resources. The plan adds those that no service uses any more.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
         mut planned: Option<Plan>,
@@ -118,7 +118,7 @@ impl Down {
     }
 
     /// Runs the remaining steps of the request.
-    pub async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         self.notes.iter().for_each(|note| job.note(note));
         for (volume, sources) in &self.claims {
             match job.context.claim(volume, name, sources).await {
@@ -152,7 +152,7 @@ impl Down {
 }
 
 /// Deletes services, and waits until their machines are gone, which frees their networks and volumes.
-pub async fn delete_services(job: &DeployJob<'_>, services: &[ExistingService]) -> Result<()> {
+pub(crate) async fn delete_services(job: &DeployJob<'_>, services: &[ExistingService]) -> Result<()> {
     for service in services {
         delete(job, Kind::Service, &service.name).await?;
     }

@@ -26,7 +26,7 @@ use crate::encoding::unpack;
 /// The label that all machines of a project have.
 pub const PROJECT_LABEL: &str = "project";
 /// Name suffix of the helper machines that fill volumes.
-pub const HELPER_SUFFIX: &str = "-fill";
+pub(crate) const HELPER_SUFFIX: &str = "-fill";
 /// A helper only needs to stay running.
 const HELPER_COMMAND: &str = "/bin/sleep";
 const MOUNT_POINT: &str = "/fill";
@@ -36,7 +36,7 @@ const SYNC_LABEL: &str = "sync";
 const DIRECTORIES_PER_HELPER: usize = 32;
 
 /// Copies a project's folders into their volumes.
-pub struct VolumeFiller<'a> {
+pub(crate) struct VolumeFiller<'a> {
     pub job: DeployJob<'a>,
     /// The plan built from the compose files.
     pub plan: &'a Plan,
@@ -76,7 +76,7 @@ impl VolumeFiller<'_> {
     }
 
     /// The volumes of folders, for a plan.
-    pub fn planned(&self) -> Vec<PlannedFolder> {
+    pub(crate) fn planned(&self) -> Vec<PlannedFolder> {
         let planned = |volume: &plan::Volume| {
             let (name, existing) = (&volume.name, self.existing.get(&volume.name));
             let size = existing.map_or(CreateVolume::named(name).size_bytes, |existing| existing.size_bytes);
@@ -107,7 +107,7 @@ impl VolumeFiller<'_> {
     }
 
     /// Fills new volumes, and with `sync` copies into the others, too.
-    pub async fn fill_all(&self, folders: &BTreeMap<String, FolderUpload>, sync: bool) -> Result<()> {
+    pub(crate) async fn fill_all(&self, folders: &BTreeMap<String, FolderUpload>, sync: bool) -> Result<()> {
         for volume in &self.plan.volumes {
             let Some(folder) = volume.filled_from.as_ref().or(volume.folder.as_ref()) else { continue };
             if let Some(helper) = self.leftover_helper(&volume.name).filter(|_| !self.is_empty(&volume.name)) {

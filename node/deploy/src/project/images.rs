@@ -15,7 +15,7 @@ use crate::client::DeployJob;
 
 /// An image in the cluster.
 #[derive(Debug, Clone)]
-pub struct Image {
+pub(crate) struct Image {
     pub name: String,
     pub digest: String,
     /// `None` if no node that has the image responds.
@@ -23,10 +23,10 @@ pub struct Image {
 }
 
 /// Images by service key.
-pub type Images = BTreeMap<String, Image>;
+pub(crate) type Images = BTreeMap<String, Image>;
 
 /// Finds or pulls a project's images.
-pub struct ImageResolver<'a> {
+pub(crate) struct ImageResolver<'a> {
     /// Cluster images by service, overriding the compose file.
     pub overrides: &'a BTreeMap<String, String>,
     /// Overrides the compose file's pull policy.
@@ -112,7 +112,7 @@ impl ImageResolver<'_> {
     }
 
     /// The images of all services, and the names of those that are, or would be, pulled.
-    pub async fn resolve_all(&self, job: &DeployJob<'_>, plan: &Plan) -> Result<(Images, Vec<String>)> {
+    pub(crate) async fn resolve_all(&self, job: &DeployJob<'_>, plan: &Plan) -> Result<(Images, Vec<String>)> {
         let (mut images, mut pulled, mut cache) = (Images::new(), vec![], Vec::<(_, Option<Image>)>::new());
         for service in &plan.services {
             let key = self.candidates(plan, service);

@@ -16,7 +16,7 @@ use super::storage::{Volumes, mount_source};
 use crate::context::{Claims, ORIGIN_LEVEL};
 
 /// The facts that decide where folders are stored.
-pub struct Layout<'a> {
+pub(crate) struct Layout<'a> {
     /// The plan for all services of the project.
     pub full_plan: &'a Plan,
     pub directory: &'a str,
@@ -71,7 +71,7 @@ impl Layout<'_> {
     }
 
     /// Rewrites the volumes and mounts of a plan.
-    pub fn apply(&self, plan: &mut Plan) {
+    pub(crate) fn apply(&self, plan: &mut Plan) {
         let mut moved = BTreeMap::new();
         for planned in std::mem::take(&mut plan.volumes) {
             let mut volume =
@@ -124,7 +124,7 @@ fn location(machines: &[Machine], volume: &str, must_write: bool) -> Option<Stri
 }
 
 /// Explains each folder whose data is split across volumes, and how to merge them without losing files.
-pub fn split_notes(plan: &Plan, machines: &[Machine], level: u32) -> Vec<String> {
+pub(crate) fn split_notes(plan: &Plan, machines: &[Machine], level: u32) -> Vec<String> {
     let folders = plan.volumes.iter().filter(|volume| !volume.is_scratch());
     let mut folders: Vec<(&String, &Volume)> =
         folders.filter_map(|it| Some((it.folder.as_ref().or(it.filled_from.as_ref())?, it))).collect();

@@ -36,18 +36,18 @@ pub fn fingerprint(mut content: impl Read, is_executable: bool) -> io::Result<St
 }
 
 /// The part of a manifest below a directory, with paths relative to that directory.
-pub fn below(manifest: Manifest, subpath: &str) -> Manifest {
+pub(crate) fn below(manifest: Manifest, subpath: &str) -> Manifest {
     let prefix = prefix(subpath);
     manifest.into_iter().filter_map(|(path, hash)| Some((path.strip_prefix(&prefix)?.to_owned(), hash))).collect()
 }
 
 /// The prefix of the paths below a directory.
-pub fn prefix(subpath: &str) -> String {
+pub(crate) fn prefix(subpath: &str) -> String {
     if subpath.is_empty() { String::new() } else { format!("{subpath}/") }
 }
 
 /// Compresses a manifest, and drops entries until it fits into the ledger. Dropped files always count as changed.
-pub fn pack_within_limit(manifest: &mut Manifest) -> Vec<u8> {
+pub(crate) fn pack_within_limit(manifest: &mut Manifest) -> Vec<u8> {
     loop {
         let packed = pack(manifest);
         if packed.len() <= PACKED_BYTES_MAX {

@@ -11,7 +11,7 @@ mod down;
 mod fill;
 mod images;
 mod layout;
-pub mod manifest;
+pub(crate) mod manifest;
 mod services;
 mod spec;
 mod steps;
@@ -29,13 +29,13 @@ use smartnode_api_types::types::{
 };
 use smartnode_compose::plan::{self, Plan};
 
-pub use self::down::Down;
+pub(crate) use self::down::Down;
 pub use self::fill::PROJECT_LABEL;
 pub use self::layout::nest_folders;
-pub use self::spec::{ProjectSpec, source_of};
+pub(crate) use self::spec::{ProjectSpec, source_of};
 use self::spec::{check_supported, compose_error, load, with_location};
 use self::steps::ExistingService;
-pub use self::up::Up;
+pub(crate) use self::up::Up;
 use self::up::{check_losses, label, secret_version};
 use crate::client::DeployJob;
 use crate::encoding::{pack, unpack};
@@ -43,7 +43,7 @@ use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// A project version stored in the ledger.
 #[derive(Debug, Clone, Copy)]
-pub struct Version<'a> {
+pub(crate) struct Version<'a> {
     pub number: u64,
     /// The packed [`ProjectSpec`].
     pub spec: &'a [u8],
@@ -53,7 +53,7 @@ pub struct Version<'a> {
 
 /// Validates a change to the project `name`. Except in a dry run, secret values are stored here, since deployment
 /// requests contain none. Running machines keep their current values.
-pub async fn accept(
+pub(crate) async fn accept(
     job: &DeployJob<'_>,
     name: &str,
     versions: &[Version<'_>],
@@ -185,7 +185,7 @@ async fn prepare_down(
 }
 
 /// The services of the tenant's projects, or of one, by project.
-pub async fn services(job: &DeployJob<'_>, only: Option<&str>) -> Result<BTreeMap<String, Vec<ProjectService>>> {
+pub(crate) async fn services(job: &DeployJob<'_>, only: Option<&str>) -> Result<BTreeMap<String, Vec<ProjectService>>> {
     let mut all: BTreeMap<String, Vec<ProjectService>> = BTreeMap::new();
     let wanted = only.map_or_else(|| PROJECT_LABEL.to_owned(), label);
     for ExistingService { name, spec, ready, wanted, .. } in job.list(Some(&wanted)).await? {

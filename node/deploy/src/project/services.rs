@@ -33,7 +33,7 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOGS_SHOWN_MAX: usize = 3;
 
 /// Reconciles a project's services with its plan.
-pub struct ServiceReconciler<'a> {
+pub(crate) struct ServiceReconciler<'a> {
     job: DeployJob<'a>,
     /// Images in the cluster, by service.
     images: &'a Images,
@@ -47,7 +47,7 @@ pub struct ServiceReconciler<'a> {
 
 /// Networks and secret versions that services need but that do not exist yet.
 #[derive(Debug, Default)]
-pub struct PendingResources {
+pub(crate) struct PendingResources {
     pub networks: BTreeSet<String>,
     /// Secret references, as written in specs.
     pub secrets: BTreeSet<String>,
@@ -74,7 +74,7 @@ impl PendingResources {
 }
 
 impl<'a> ServiceReconciler<'a> {
-    pub fn new(
+    pub(crate) fn new(
         job: DeployJob<'a>,
         images: &'a Images,
         before: &'a [ExistingService],
@@ -142,7 +142,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// Validates a service with a dry run, unless its image does not exist yet.
-    pub async fn check(&mut self, service: &Service, pending: &PendingResources) -> Result<PlannedChange> {
+    pub(crate) async fn check(&mut self, service: &Service, pending: &PendingResources) -> Result<PlannedChange> {
         let planned = |action, fields| PlannedChange { fields, ..PlannedChange::new(action, "service", &service.name) };
         let Some(mut request) = self.request(service)? else {
             return Ok(planned(PlannedAction::Keep, vec![]));
@@ -174,7 +174,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// A note about fields that were changed manually, if the file is unchanged since the last `up`.
-    pub async fn drift_note(&self, service: &Service) -> Option<String> {
+    pub(crate) async fn drift_note(&self, service: &Service) -> Option<String> {
         let (existing, desired) = (self.before(service)?, self.desired(service).ok()?);
         let (actual, expected) = (&existing.spec["machine"], &desired.spec["machine"]);
         if actual["labels"][CHECKSUM_LABEL] != expected["labels"][CHECKSUM_LABEL] {
@@ -193,7 +193,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// A note if the tenant's quota or limits do not allow all machines of these services.
-    pub fn limit_note(&self, services: &[Service], removed: &[ExistingService]) -> Option<String> {
+    pub(crate) fn limit_note(&self, services: &[Service], removed: &[ExistingService]) -> Option<String> {
         let planned = |service: &Service| {
             let (name, mut spec) = (service.name.parse().ok()?, self.desired(service).ok()?.spec);
             // A replica count that was set manually stays until the file changes.
@@ -214,7 +214,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// Creates a service, or changes it if its files or its image have changed.
-    pub async fn apply(&self, service: &Service) -> Result<()> {
+    pub(crate) async fn apply(&self, service: &Service) -> Result<()> {
         let name = &service.name;
         let Some(request) = self.request(service)? else {
             let outcome = match self.has_written("create-service", service) {
@@ -248,7 +248,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// Starts exited machines of a service again, unless this `up` creates or replaces them.
-    pub async fn rerun(&self, service: &Service, exited: &[&Machine]) -> Result<()> {
+    pub(crate) async fn rerun(&self, service: &Service, exited: &[&Machine]) -> Result<()> {
         let is_new = self.has_written("create-service", service);
         let Some(before) = self.before(service).filter(|_| !exited.is_empty() && !is_new) else { return Ok(()) };
         let now = self.job.find::<ExistingService>(&service.name).await?;
@@ -274,7 +274,7 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// Polls a service until it reaches `until`. With `await_rollout`, also waits until no old machine serves traffic.
-    pub async fn watch(&self, service: &Service, until: WaitCondition, await_rollout: bool) -> Result<()> {
+    pub(crate) async fn watch(&self, service: &Service, until: WaitCondition, await_rollout: bool) -> Result<()> {
         let (job, name) = (&self.job, &service.name);
         let inspect = format!("smartnode service inspect {name}");
         let (deadline, before) = (Instant::now() + job.timeout, self.rollout_before(service));
@@ -341,7 +341,7 @@ fn locate_error(service: &Service, failure: Failure) -> Failure {
 }
 
 /// Reports problems of machines that have been started.
-pub async fn report_problems(job: &DeployJob<'_>, machines: Vec<Machine>) {
+pub(crate) async fn report_problems(job: &DeployJob<'_>, machines: Vec<Machine>) {
     let mut shown = 0;
     for Machine { name, status, .. } in machines {
         let message = match (status.state, status.reason, status.exit_code) {

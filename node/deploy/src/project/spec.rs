@@ -28,7 +28,7 @@ const REDACTED: &str = "-";
 
 /// A version of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct ProjectSpec {
+pub(crate) struct ProjectSpec {
     /// The resolved compose file, with the files and variables that planning reads, except secret values.
     pub source: ProjectSource,
     /// Cluster images by service, overriding what the file builds or pulls.
@@ -38,20 +38,20 @@ pub struct ProjectSpec {
 }
 
 /// A resolved project and its uploaded files.
-pub struct LoadedProject {
+pub(crate) struct LoadedProject {
     pub project: Project,
     pub bundle: FileBundle,
 }
 
 /// Converts a compose error to an API failure.
-pub fn compose_error(problem: ComposeError) -> Failure {
+pub(crate) fn compose_error(problem: ComposeError) -> Failure {
     let code = if problem.is_too_large { "too-large" } else { codes::INVALID };
     let failure = Failure::new(code, problem.to_string());
     problem.hint.into_iter().fold(failure, Failure::hint)
 }
 
 /// Adds a compose file location to a failure: `field` becomes a JSON pointer to it, and `value` the item there.
-pub fn with_location(keys: &[&str], item: &str, mut failure: Failure) -> Failure {
+pub(crate) fn with_location(keys: &[&str], item: &str, mut failure: Failure) -> Failure {
     let keys = keys.iter().filter(|key| !key.is_empty());
     failure.refusal.field = Some(keys.map(|key| format!("/{}", key.replace('~', "~0").replace('/', "~1"))).collect());
     failure.refusal.value = Some(item.to_owned()).filter(|item| !item.is_empty());
@@ -59,7 +59,7 @@ pub fn with_location(keys: &[&str], item: &str, mut failure: Failure) -> Failure
 }
 
 /// Rejects a plan with unsupported settings.
-pub fn check_supported(plan: &Plan) -> Result<()> {
+pub(crate) fn check_supported(plan: &Plan) -> Result<()> {
     let unsupported: Vec<String> = plan.errors().take(LISTED_MAX).map(ToString::to_string).collect();
     if unsupported.is_empty() {
         return Ok(());
@@ -70,7 +70,7 @@ pub fn check_supported(plan: &Plan) -> Result<()> {
 }
 
 /// The absolute base directory for a source's relative paths.
-pub fn directory(source: &ProjectSource) -> String {
+pub(crate) fn directory(source: &ProjectSource) -> String {
     join(DEFAULT_DIRECTORY, &source.directory)
 }
 
@@ -115,7 +115,7 @@ fn check_paths(source: &ProjectSource) -> Result<()> {
 }
 
 /// Reads the project `name` from its source.
-pub fn load(source: &ProjectSource, name: &str) -> Result<LoadedProject> {
+pub(crate) fn load(source: &ProjectSource, name: &str) -> Result<LoadedProject> {
     let text = compose_text(&source.compose)?;
     check_paths(source)?;
     let (directory, mut bundle) = (directory(source), FileBundle::default());
@@ -131,7 +131,7 @@ pub fn load(source: &ProjectSource, name: &str) -> Result<LoadedProject> {
 
 impl LoadedProject {
     /// The source to store as a version. It contains a secret's value only if machines also get it as a plain file.
-    pub fn stored_source(&self) -> Result<ProjectSource> {
+    pub(crate) fn stored_source(&self) -> Result<ProjectSource> {
         let mut stored = FileBundle::collect(&self.bundle, &self.project).map_err(compose_error)?;
         let mut project = Project { variables: self.project.planned_variables(), ..self.project.clone() };
         let file_bytes: usize = stored.files.values().map(|file| file.bytes.len()).sum();

@@ -12,15 +12,15 @@ use smartnode_compose::plan::{DependencyGraph, Plan, Service, Update, WaitCondit
 use crate::client::{Kind, Resource};
 
 /// The machine label that holds a checksum of the file's machine settings.
-pub const CHECKSUM_LABEL: &str = "compose";
+pub(crate) const CHECKSUM_LABEL: &str = "compose";
 /// The service field that holds a checksum of the file's other service settings.
-pub const CHECKSUM_FIELD: &str = "compose_sum";
+pub(crate) const CHECKSUM_FIELD: &str = "compose_sum";
 /// How long new machines must stay up before old ones stop, if the file has no `update_config`.
 const MONITOR_MS: u64 = 2_000;
 
 /// The fields of an existing service that `up` needs.
 #[derive(Debug, Clone, Deserialize)]
-pub struct ExistingService {
+pub(crate) struct ExistingService {
     pub name: String,
     /// The requested spec.
     pub spec: Value,
@@ -62,7 +62,7 @@ struct DefaultUpdate {
 
 /// A service as the compose file defines it.
 #[derive(Debug)]
-pub struct DesiredService {
+pub(crate) struct DesiredService {
     /// The spec for the admin API, with the checksums.
     pub spec: Value,
     /// The checksum label as version 0.3 computed it: over the whole spec, including the machine count.
@@ -74,7 +74,7 @@ fn checksum(value: &Value) -> String {
 }
 
 /// The spec of a service. `image` is the name of its image in the cluster.
-pub fn desired_service(service: &Service, image: &str) -> serde_json::Result<DesiredService> {
+pub(crate) fn desired_service(service: &Service, image: &str) -> serde_json::Result<DesiredService> {
     let mut machine = serde_json::to_value(&service.machine)?;
     machine["image"] = image.into();
     let machine_checksum = checksum(&machine);
@@ -95,7 +95,7 @@ pub fn desired_service(service: &Service, image: &str) -> serde_json::Result<Des
 
 /// The patch for an existing service, or `None` if its definition in the file is unchanged. Machine settings and other
 /// settings are compared separately, so a manual change persists until the file changes that part.
-pub fn service_patch(current: &Value, desired: &DesiredService) -> Option<Value> {
+pub(crate) fn service_patch(current: &Value, desired: &DesiredService) -> Option<Value> {
     let label = &current["machine"]["labels"][CHECKSUM_LABEL];
     if label.as_str() == Some(desired.legacy_checksum.as_str()) {
         return None;
@@ -111,7 +111,7 @@ pub fn service_patch(current: &Value, desired: &DesiredService) -> Option<Value>
 
 /// Why a service will never reach the awaited state.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WaitError {
+pub(crate) enum WaitError {
     #[error("{service} does not get new machines: {reason}")]
     RolloutFailed { service: String, reason: String },
     #[error("{machine} is unhealthy: {reason}")]
@@ -122,7 +122,7 @@ pub enum WaitError {
 
 /// Whether a service has reached the state that its dependents wait for. `before` is the rollout state when this `up`
 /// started.
-pub fn is_reached(
+pub(crate) fn is_reached(
     service: &ExistingService,
     before: Option<&Rollout>,
     until: WaitCondition,
@@ -168,7 +168,7 @@ pub fn is_reached(
 
 /// The progress of a rollout once its new machines have reached the awaited state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RolloutProgress {
+pub(crate) enum RolloutProgress {
     /// There was no rollout, or it has finished: no old machine serves traffic.
     Done,
     /// Old machines are being replaced.
@@ -189,7 +189,7 @@ fn is_failing(machine: &ServiceMachine) -> bool {
 }
 
 /// The progress of the rollout that this `up` started. `before` is the rollout state at that time.
-pub fn rollout_progress(service: &ExistingService, before: Option<&Rollout>) -> RolloutProgress {
+pub(crate) fn rollout_progress(service: &ExistingService, before: Option<&Rollout>) -> RolloutProgress {
     let is_old = |machine: &ServiceMachine| machine.template != service.template && !machine.leaving;
     let has_old = service.machines.iter().any(is_old);
     let is_updated = before.is_some_and(|before| *before != service.rollout);
@@ -204,7 +204,7 @@ pub fn rollout_progress(service: &ExistingService, before: Option<&Rollout>) -> 
 
 /// Orders services that take over a port after those that release it, and returns these ports. `published` lists the
 /// project's current ports by service, and `removed` the services that are deleted first.
-pub fn hand_over_ports(plan: &mut Plan, published: &[(String, u16)], removed: &BTreeSet<&str>) -> BTreeSet<u16> {
+pub(crate) fn hand_over_ports(plan: &mut Plan, published: &[(String, u16)], removed: &BTreeSet<&str>) -> BTreeSet<u16> {
     let (mut freed, mut dependencies) = (BTreeSet::new(), DependencyGraph::new());
     for (name, port) in published {
         let publishes = |service: &&Service| service.machine.publish.iter().any(|own| own.host_port == *port);

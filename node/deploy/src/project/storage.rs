@@ -19,14 +19,14 @@ use crate::client::DeployJob;
 use crate::context::DEPLOY_LEVEL;
 
 /// The volumes of the tenant, by name.
-pub type Volumes = BTreeMap<String, Volume>;
+pub(crate) type Volumes = BTreeMap<String, Volume>;
 
-pub async fn volumes(job: &DeployJob<'_>) -> Result<Volumes> {
+pub(crate) async fn volumes(job: &DeployJob<'_>) -> Result<Volumes> {
     Ok(job.list::<Volume>(None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
 }
 
 /// The name of the volume in a mount.
-pub fn mount_source(mount: &str) -> &str {
+pub(crate) fn mount_source(mount: &str) -> &str {
     mount.split(':').next().unwrap_or(mount)
 }
 
@@ -37,7 +37,7 @@ fn is_per_machine(mount: &str) -> bool {
 
 /// Keeps services on their per-service folder volumes from before version 0.4, where these exist. `all_volumes` covers
 /// the whole project.
-pub fn keep_legacy_volumes(plan: &mut Plan, all_volumes: &[plan::Volume], existing: &Volumes) {
+pub(crate) fn keep_legacy_volumes(plan: &mut Plan, all_volumes: &[plan::Volume], existing: &Volumes) {
     for volume in std::mem::take(&mut plan.volumes) {
         let planned = all_volumes.iter().find(|planned| planned.name == volume.name).unwrap_or(&volume);
         let mut legacy = planned.formerly.clone();
@@ -93,7 +93,7 @@ fn mounts_of(present: &ExistingService) -> Vec<&str> {
 }
 
 /// The names of the volumes that existing services mount.
-pub fn mounted(services: &[ExistingService]) -> BTreeSet<String> {
+pub(crate) fn mounted(services: &[ExistingService]) -> BTreeSet<String> {
     services.iter().flat_map(mounts_of).map(|mount| mount_source(mount).to_owned()).collect()
 }
 
@@ -121,7 +121,7 @@ fn keep_disks(
 
 /// The findings of [`resolve`].
 #[derive(Debug, Default)]
-pub struct StorageReport {
+pub(crate) struct StorageReport {
     /// Data on the disks of machines that their successors will lack, each as `MACHINE:PATH`.
     pub losses: Vec<String>,
     /// Notes for the user.
@@ -129,7 +129,7 @@ pub struct StorageReport {
 }
 
 /// Adapts a plan's volumes to the cluster's state. `all_volumes` covers all services of the project.
-pub fn resolve(
+pub(crate) fn resolve(
     plan: &mut Plan,
     all_volumes: &[plan::Volume],
     existing: &Volumes,
@@ -216,7 +216,7 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
 }
 
 /// The planned volume changes. Adds a note for each volume that would have to shrink.
-pub fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<String>) -> Result<Vec<PlannedChange>> {
+pub(crate) fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<String>) -> Result<Vec<PlannedChange>> {
     let changed = volume_actions(plan, existing);
     let mut changes = vec![];
     for volume in &plan.volumes {
@@ -249,7 +249,7 @@ pub fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<String>)
 }
 
 /// Creates folder volumes, and applies the configured sizes and copies.
-pub async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes) -> Result<()> {
+pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes) -> Result<()> {
     for (volume, name, action) in volume_actions(plan, existing) {
         let updated = match &action {
             VolumeAction::Create(new) => job.create_volume(new).await,
@@ -269,7 +269,7 @@ pub async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes)
 }
 
 /// Creates the remaining named volumes, so that they can be claimed before a service writes to them.
-pub async fn create_named(job: &DeployJob<'_>, plan: &Plan, existing: &Volumes) -> Result<()> {
+pub(crate) async fn create_named(job: &DeployJob<'_>, plan: &Plan, existing: &Volumes) -> Result<()> {
     for volume in
         plan.volumes.iter().filter(|it| !it.sources.is_empty() && !it.external && !existing.contains_key(&it.name))
     {
@@ -289,7 +289,7 @@ fn is_machine_suffix(text: &str) -> bool {
 }
 
 /// The current and former per-machine volumes of these services. `patterns` are the names that contain `#`.
-pub fn per_machine_volumes(
+pub(crate) fn per_machine_volumes(
     existing: &Volumes,
     patterns: &BTreeSet<String>,
     services: &BTreeSet<String>,
@@ -316,14 +316,14 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub fn plan_of(text: &str) -> Plan {
+    pub(crate) fn plan_of(text: &str) -> Plan {
         let disk: BTreeMap<String, String> = [("/shop/compose.yaml".to_owned(), text.to_owned())].into();
         let options = LoadOptions { cwd: "/shop".into(), ..LoadOptions::default() };
         let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, options).unwrap()).unwrap();
         plan::plan(&disk, &project).unwrap()
     }
 
-    pub fn volumes_named(names: &[&str]) -> Volumes {
+    pub(crate) fn volumes_named(names: &[&str]) -> Volumes {
         let volume = |name: &&str| {
             let volume = json!({
                 "tenant": "default", "name": name, "id": "0a", "size_bytes": 1, "ready": true, "copies_wanted": 0,

@@ -32,7 +32,7 @@ const SUBNET_TRIES: u32 = 8;
 
 /// The request to deploy a version of a project.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Up {
+pub(crate) struct Up {
     pub(super) options: UpOptions,
     pub(super) folders: BTreeMap<String, FolderUpload>,
     /// Notes from planning.
@@ -54,12 +54,12 @@ struct ProjectState {
 }
 
 /// The label selector for a project's machines.
-pub fn label(project: &str) -> String {
+pub(crate) fn label(project: &str) -> String {
     format!("{PROJECT_LABEL}={project}")
 }
 
 /// Fails if data on machine disks would be lost, unless the request accepts that.
-pub fn check_losses(losses: &[String], options: &UpOptions) -> Result<()> {
+pub(crate) fn check_losses(losses: &[String], options: &UpOptions) -> Result<()> {
     let (Some(first), false) = (losses.first(), options.accept_loss) else { return Ok(()) };
     let all = losses.join(", ");
     let message = format!(
@@ -146,7 +146,7 @@ impl Up {
 
     /// Plans the deployment and validates it as far as possible. `new_secrets` are those whose version does not exist
     /// yet.
-    pub async fn plan(
+    pub(crate) async fn plan(
         &self,
         job: &DeployJob<'_>,
         name: &str,
@@ -207,7 +207,7 @@ impl Up {
     }
 
     /// Runs the remaining steps of the deployment.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         job: &DeployJob<'_>,
         name: &str,
@@ -322,7 +322,7 @@ async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: b
 
 /// The version to use of a secret that the request does not set: `preferred` if it still exists, otherwise the current
 /// one.
-pub async fn secret_version(job: &DeployJob<'_>, name: &str, preferred: Option<u64>) -> Result<u64> {
+pub(crate) async fn secret_version(job: &DeployJob<'_>, name: &str, preferred: Option<u64>) -> Result<u64> {
     let secret = job.find::<Secret>(name).await?;
     let secret = secret.ok_or_else(|| with_location(&["secrets", name], "", Failure::not_found("secret", name)))?;
     Ok(preferred.filter(|preferred| secret.earlier.contains(preferred)).unwrap_or(secret.version))

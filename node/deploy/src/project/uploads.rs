@@ -24,7 +24,7 @@ const ARCHIVE_BYTES_MAX: usize = 32 << 20;
 
 /// The content that a client has sent for a folder.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct FolderUpload {
+pub(crate) struct FolderUpload {
     /// A tar archive.
     pub chunks: Vec<Digest>,
     /// The archive contains only changes.
@@ -37,14 +37,14 @@ pub struct FolderUpload {
 }
 
 /// The inline files to copy for a folder.
-pub struct InlineFolder {
+pub(crate) struct InlineFolder {
     folder: String,
     changes: Changes,
     partial: bool,
 }
 
 /// Compares inline folders with their last copies, and adds the differences to the plan.
-pub fn compare(
+pub(crate) fn compare(
     source: &ProjectSource,
     bundle: &FileBundle,
     options: &UpOptions,
@@ -101,7 +101,7 @@ fn is_relative(path: &str) -> bool {
 }
 
 /// Stores the folders of a request as chunks, and returns them by absolute path.
-pub async fn store(
+pub(crate) async fn store(
     job: &DeployJob<'_>,
     source: &ProjectSource,
     bundle: &FileBundle,

@@ -22,7 +22,7 @@ const EVICTIONS_MAX: usize = 32;
 const STATE_CHARS: usize = 8;
 
 #[derive(Clone, Copy)]
-pub enum Kind<'a> {
+pub(crate) enum Kind<'a> {
     Session,
     /// The login with this `state`. Each tab has its own.
     Pending(&'a str),
@@ -42,7 +42,7 @@ fn parse(pair: &[u8]) -> Option<(&str, &str)> {
 }
 
 /// Removes the login cookies from a request that is forwarded to a machine.
-pub fn strip(headers: &mut HeaderMap) {
+pub(crate) fn strip(headers: &mut HeaderMap) {
     let others: Vec<&[u8]> = pairs(headers).filter(|pair| parse(pair).is_none()).collect();
     let others = HeaderValue::from_bytes(&others.join(&b"; "[..])).ok().filter(|others| !others.is_empty());
     headers.remove(COOKIE);
@@ -50,7 +50,7 @@ pub fn strip(headers: &mut HeaderMap) {
 }
 
 /// The login cookies of one request.
-pub struct Cookies<'a> {
+pub(crate) struct Cookies<'a> {
     pub request: &'a HeaderMap,
     pub is_https: bool,
 }
@@ -68,7 +68,7 @@ impl Cookies<'_> {
         }
     }
 
-    pub fn get(&self, kind: Kind) -> Option<String> {
+    pub(crate) fn get(&self, kind: Kind) -> Option<String> {
         [true, false].into_iter().find_map(|is_versioned| {
             let (wanted, mut all) = (self.name(kind, is_versioned), pairs(self.request).filter_map(parse));
             let found = all.find(|(name, value)| *name == wanted && value.starts_with(VERSION_PREFIX) == is_versioned);
@@ -85,7 +85,7 @@ impl Cookies<'_> {
     }
 
     /// Sets a cookie. A pending login evicts the oldest ones beyond the size limit.
-    pub fn set(&self, response: &mut HeaderMap, kind: Kind, value: &str) {
+    pub(crate) fn set(&self, response: &mut HeaderMap, kind: Kind, value: &str) {
         let name = self.name(kind, value.starts_with(VERSION_PREFIX));
         if matches!(kind, Kind::Session) {
             return self.write(response, &name, value, SESSION_SECONDS);
@@ -103,7 +103,7 @@ impl Cookies<'_> {
         self.write(response, &name, value, PENDING_SECONDS);
     }
 
-    pub fn remove(&self, response: &mut HeaderMap, kind: Kind) {
+    pub(crate) fn remove(&self, response: &mut HeaderMap, kind: Kind) {
         let (legacy, current) = (self.name(kind, false), self.name(kind, true));
         if legacy != current {
             self.write(response, &legacy, "", 0);

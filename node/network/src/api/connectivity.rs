@@ -1,4 +1,4 @@
-//! Admin API for VPN clients, floating addresses, routes and LAN networks.
+//! Admin API for VPN clients, floating addresses and routes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,21 +8,20 @@ use base64::engine::general_purpose::STANDARD;
 use fabric::ids::NodeId;
 use fabric::model::{AccessRole, INTERNAL_DOMAIN, Name, NetworkRecord};
 use netvirt::vpn::public_key;
-use raft_store::command::{self, Policy, PolicyCommand, PolicyKey, PolicyKind};
+use raft_store::command::{self, Policy, PolicyKey, PolicyKind};
 use raft_store::state::{GATEWAYS_MAX, PolicyRecord, State};
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::{
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{
     CreateVpnClient, FloatingAddress, NetworkReach, NetworkRoute, PutFloating, VpnClient, VpnGateway, parse_name,
 };
-use smartnode_traffic::vpn::{gateway_address, private_key};
+use smartnode_cluster::find_node;
 
-use super::{NodeBackend, views};
+use crate::handle::Network;
+use crate::vpn::{gateway_address, private_key};
 
 /// The IPv6 minimum MTU, which also works on mobile networks.
 const CLIENT_MTU: u16 = 1_280;
-/// The Ethernet MTU.
-const LAN_MTU: u16 = 1_500;
 
 fn to_strings<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
@@ -42,7 +41,7 @@ fn floating(record: &PolicyRecord) -> Option<FloatingAddress> {
 }
 
 /// A network's LAN attachment, routes, floating addresses and VPN clients.
-pub(super) fn of_network(state: &State, network: &NetworkRecord) -> NetworkReach {
+pub(crate) fn of_network(state: &State, network: &NetworkRecord) -> NetworkReach {
     let route = |(tenant, name): &(Name, Name)| {
         let other = state.peered_networks(network).filter(|other| (&other.tenant, &other.name) == (tenant, name));
         NetworkRoute { to: format!("{tenant}/{name}"), subnets: to_strings(other.flat_map(|other| &other.subnets)) }
@@ -90,29 +89,15 @@ fn client(state: &State, record: &PolicyRecord) -> Option<VpnClient> {
     })
 }
 
-impl NodeBackend {
-    /// Creates a network on a LAN. The ledger allows this only for operators.
-    pub(super) async fn attach_network(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        new: &NewNetwork,
-        interface: &str,
-    ) -> Result<u64> {
-        let key = PolicyKey::new(PolicyKind::Lan, Some(tenant), new.name.as_str());
-        let (interface, subnets, mtu) = (interface.to_owned(), new.subnets.clone(), new.mtu.unwrap_or(LAN_MTU));
-        self.write_policy(write, PolicyCommand::Attach { key, interface, subnets, mtu }).await
-    }
-
+impl Network {
     /// The named nodes or, by default, voters and standbys, preferring live ones that are not behind NAT. Only voters
     /// and standbys have the keys.
     fn gateways(&self, named: &[String], key: &[u8; 32]) -> Result<Vec<NodeId>> {
-        let status = self.cluster.ledger.status();
+        let status = self.cluster.ledger().status();
         let mut eligible: Vec<NodeId> = status.voters.iter().chain(&status.standbys).copied().collect();
         if !named.is_empty() {
             let find = |name: &String| {
-                let node =
-                    views::find_node(&self.cluster, name).ok().map(|node| node.id).filter(|id| eligible.contains(id));
+                let node = find_node(&self.cluster, name).ok().map(|node| node.id).filter(|id| eligible.contains(id));
                 node.ok_or_else(|| Failure::invalid("gateways", name, "the name of a voter or standby"))
             };
             let all: Vec<NodeId> = named.iter().map(find).collect::<Result<_>>()?;
@@ -123,13 +108,13 @@ impl NodeBackend {
                 Ok(all)
             };
         }
-        let (supplements, alive) = (self.cluster.gossip.supplements(), self.cluster.membership.active());
+        let (supplements, alive) = (self.cluster.gossip().supplements(), self.cluster.membership().active());
         let is_public = |node: &NodeId| supplements.host(*node).is_none_or(|host| host.nat.is_none());
         if eligible.iter().any(is_public) {
             eligible.retain(is_public);
         }
         // The client's key spreads clients over the gateways.
-        let is_down = |node: &NodeId| *node != self.cluster.me && !alive.contains_key(node);
+        let is_down = |node: &NodeId| *node != self.cluster.me() && !alive.contains_key(node);
         eligible.sort_by_key(|node| (is_down(node), !status.voters.contains(node), node.0[0] ^ key[0]));
         eligible.truncate(GATEWAYS_MAX);
         Ok(eligible)
@@ -146,7 +131,7 @@ impl NodeBackend {
         if write.dry_run {
             return Ok(fallback);
         }
-        let found = self.cluster.ledger.read(|state| show(state, state.policies.get(key)?));
+        let found = self.cluster.ledger().read(|state| show(state, state.policies.get(key)?));
         found.ok_or_else(|| {
             Failure::new("not-ready", format!("{} was written, but has not reached this node yet", key.name))
         })
@@ -154,14 +139,14 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl ConnectivityBackend for NodeBackend {
+impl ConnectivityBackend for Network {
     async fn create_vpn_client(&self, write: &Write, tenant: &Name, new: CreateVpnClient) -> Result<VpnClient> {
         let name = parse_name("name", &new.name)?;
         let key = STANDARD.decode(new.public_key.trim()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
         let key = key.ok_or_else(|| {
             Failure::invalid("public_key", &new.public_key, "32 bytes in base64, as `wg pubkey` prints")
         })?;
-        if self.cluster.ledger.read(|state| private_key(state, None).is_none()) {
+        if self.cluster.ledger().read(|state| private_key(state, None).is_none()) {
             return Err(Failure::new("not-ready", "this node has no replica of the ledger, and so no keys for a VPN")
                 .hint("ask a voter"));
         }
@@ -169,7 +154,7 @@ impl ConnectivityBackend for NodeBackend {
         let gateways = self.gateways(&new.gateways, &key)?;
         let policy = command::VpnClient { network, key, addresses, labels: new.labels, gateways, owner: String::new() };
         let record = PolicyKey::new(PolicyKind::Client, Some(tenant), name.as_str());
-        self.set_policy(write, record.clone(), Some(Policy::Client(policy))).await?;
+        self.requests.set_policy(write, record.clone(), Some(Policy::Client(policy))).await?;
         self.written_policy(
             write,
             &record,
@@ -179,29 +164,29 @@ impl ConnectivityBackend for NodeBackend {
     }
 
     async fn list_vpn_clients(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<VpnClient>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let all: Vec<VpnClient> = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let all: Vec<VpnClient> = self.cluster.ledger().read(|state| {
             let ahead = state
                 .policies_in(PolicyKind::Client, Some(tenant))
                 .into_iter()
                 .filter(|it| query.is_after_cursor(&it.key.name));
             ahead.take(query.limit + 1).filter_map(|record| client(state, record)).collect()
         });
-        Ok(self.page(query, all.into_iter().map(|client| (client.name.clone(), client))))
+        Ok(self.requests.page(query, all.into_iter().map(|client| (client.name.clone(), client))))
     }
 
     async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let key = PolicyKey::new(PolicyKind::Client, Some(tenant), name.as_str());
         if write.caller.role == AccessRole::Member {
-            self.cluster.ledger.linearizable().await.map_err(fabric::rpc::Refusal::from)?;
-            let owner = self.cluster.ledger.read(|state| Some(state.policies.get(&key)?.client()?.owner.clone()));
+            self.cluster.ledger().linearizable().await.map_err(fabric::rpc::Refusal::from)?;
+            let owner = self.cluster.ledger().read(|state| Some(state.policies.get(&key)?.client()?.owner.clone()));
             if let Some(owner) = owner.filter(|owner| *owner != write.caller.subject) {
                 return Err(Failure::denied(format!("the VPN client {name} was made by {owner}"))
                     .hint("ask an admin of the tenant"));
             }
         }
-        self.set_policy(write, key, None).await
+        self.requests.set_policy(write, key, None).await
     }
 
     async fn put_floating(
@@ -218,13 +203,13 @@ impl ConnectivityBackend for NodeBackend {
             machines,
         };
         let key = PolicyKey::new(PolicyKind::Floating, Some(tenant), name.as_str());
-        self.set_policy(write, key.clone(), Some(Policy::Floating(policy))).await?;
+        self.requests.set_policy(write, key.clone(), Some(Policy::Floating(policy))).await?;
         let requested = FloatingAddress { name: name.to_string(), addresses: new.addresses, machines: new.machines };
         self.written_policy(write, &key, |_, record| floating(record), requested)
     }
 
     async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
-        self.set_policy(write, PolicyKey::new(PolicyKind::Floating, Some(tenant), name.as_str()), None).await
+        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Floating, Some(tenant), name.as_str()), None).await
     }
 
     async fn set_routes(
@@ -234,13 +219,14 @@ impl ConnectivityBackend for NodeBackend {
         name: &Name,
         to: Vec<(Name, Name)>,
     ) -> Result<NetworkReach> {
-        self.set_policy(
-            write,
-            PolicyKey::new(PolicyKind::Routes, Some(tenant), name.as_str()),
-            Some(Policy::Routes(to)),
-        )
-        .await?;
-        let reach = self.cluster.ledger.read(|state| Some(of_network(state, state.network_by_name(tenant, name)?)));
+        self.requests
+            .set_policy(
+                write,
+                PolicyKey::new(PolicyKind::Routes, Some(tenant), name.as_str()),
+                Some(Policy::Routes(to)),
+            )
+            .await?;
+        let reach = self.cluster.ledger().read(|state| Some(of_network(state, state.network_by_name(tenant, name)?)));
         reach.ok_or_else(|| Failure::not_found("network", name))
     }
 }

@@ -13,14 +13,15 @@ use fabric::wire;
 use futures_util::future::join_all;
 use raft_store::command::{Command, Outcome};
 use raft_store::state::State;
-use smartnode_api::backend::*;
-use smartnode_api::failure::Failure;
-use smartnode_api::types::parse_name;
-use smartnode_member::liveness::liveness;
-use smartnode_member::rpc::{NETWORK, NetworkPathV1, NetworkRequestV1, NetworkResponseV1};
-use smartnode_traffic::overlay::trace::{self, NodeLink, TraceTarget};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::parse_name;
+use smartnode_cluster::liveness;
+use smartnode_cluster::rpc::{NETWORK, NetworkPathV1, NetworkRequestV1, NetworkResponseV1};
 
-use super::{NodeBackend, reach, views};
+use super::connectivity;
+use crate::handle::Network;
+use crate::overlay::trace::{self, NodeLink, TraceTarget};
 
 /// Time-out for nodes to report on a network.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,12 +36,12 @@ fn view(state: &State, record: NetworkRecord) -> NetworkView {
     });
     let mut members: Vec<MemberView> = members.collect();
     members.sort_by(|a, b| a.machine.cmp(&b.machine));
-    NetworkView { reach: reach::of_network(state, &record), record, members, nodes: Vec::new() }
+    NetworkView { reach: connectivity::of_network(state, &record), record, members, nodes: Vec::new() }
 }
 
-impl NodeBackend {
+impl Network {
     fn network_view(&self, tenant: &Name, name: &Name) -> Result<NetworkView> {
-        let found = self.cluster.ledger.read(|state| {
+        let found = self.cluster.ledger().read(|state| {
             let record = state.network_by_name(tenant, name)?.clone();
             Some(view(state, record))
         });
@@ -49,12 +50,12 @@ impl NodeBackend {
 
     fn written_network(&self, outcome: &Outcome, tenant: &Name, name: &Name) -> Result<NetworkView> {
         let view = self.network_view(tenant, name)?;
-        Ok(NetworkView { record: self.cluster.ledger.as_written(outcome, view.record), ..view })
+        Ok(NetworkView { record: self.cluster.ledger().as_written(outcome, view.record), ..view })
     }
 
     /// A network's status on each node that has machines in it, and the names of nodes that did not respond.
     async fn network_nodes(&self, vni: Vni) -> (Vec<NetworkNodeView>, Vec<Name>) {
-        let nodes: BTreeSet<NodeId> = self.cluster.ledger.read(|state| {
+        let nodes: BTreeSet<NodeId> = self.cluster.ledger().read(|state| {
             let placements = state.members_of(vni).filter_map(|(machine, _)| machine.placement);
             placements.map(|placement| placement.node).collect()
         });
@@ -72,15 +73,15 @@ impl NodeBackend {
     }
 
     async fn query_network(&self, node: NodeId, vni: Vni) -> Option<NetworkResponseV1> {
-        if node == self.cluster.me {
-            return Some(self.traffic.overlay.report(vni).await);
+        if node == self.cluster.me() {
+            return Some(self.overlay.report(vni).await);
         }
         // Querying a dead node would only wait for the timeout.
         if matches!(liveness(&self.cluster, node).0, Liveness::Down) {
             return None;
         }
         let request = wire::encode(&NetworkRequestV1 { vni });
-        let response = self.cluster.transport.call(node, NETWORK, request, RPC_TIMEOUT).await.ok()?;
+        let response = self.cluster.transport().call(node, NETWORK, request, RPC_TIMEOUT).await.ok()?;
         wire::decode(&response).ok()
     }
 
@@ -115,9 +116,9 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl NetworkBackend for NodeBackend {
+impl NetworkBackend for Network {
     async fn create_network(&self, write: &Write, tenant: &Name, new: NewNetwork) -> Result<NetworkView> {
-        let (outcome, subnets) = self.write_network(write, tenant, &new).await?;
+        let (outcome, subnets) = self.tenancy.write_network(write, tenant, &new).await?;
         if !write.dry_run {
             return self.written_network(&outcome, tenant, &new.name);
         }
@@ -137,45 +138,45 @@ impl NetworkBackend for NodeBackend {
     }
 
     async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>> {
-        self.prepare_read(read).await?;
-        self.check_tenant(tenant)?;
-        let all = self.cluster.ledger.read(|state| {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let all = self.cluster.ledger().read(|state| {
             let remaining = state.networks_of(tenant).filter(|record| query.is_after_cursor(record.name.as_str()));
             let records = remaining.take(query.limit + 1).cloned();
             records.map(|record| view(state, record)).collect::<Vec<_>>()
         });
-        Ok(self.page(query, all.into_iter().map(|view| (view.record.name.to_string(), view))))
+        Ok(self.requests.page(query, all.into_iter().map(|view| (view.record.name.to_string(), view))))
     }
 
     async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>> {
-        self.prepare_read(read).await?;
-        let age = self.read_age();
+        self.requests.prepare_read(read).await?;
+        let age = self.requests.read_age();
         let view = self.network_view(tenant, name)?;
         let (nodes, unreachable) = self.network_nodes(view.record.vni).await;
-        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(NetworkView { nodes, ..view }) })
+        Ok(One { unreachable, staleness_ms: age.ms(), ..self.requests.one(NetworkView { nodes, ..view }) })
     }
 
     async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, probe: TraceProbe) -> Result<TraceView> {
-        self.prepare_read(read).await?;
-        let from = self.record(tenant, name)?;
+        self.requests.prepare_read(read).await?;
+        let from = self.requests.record(tenant, name)?;
         let to = match to.parse::<IpAddr>() {
             Ok(address) => TraceTarget::Address(address),
             Err(_) => {
                 // Accept fully qualified names, as the network's DNS server does.
                 let to = to.strip_suffix(&format!(".{tenant}.internal")).unwrap_or(to);
                 let to = parse_name("to", to)?;
-                let neighbour = self.cluster.ledger.read(|state| {
+                let neighbour = self.cluster.ledger().read(|state| {
                     let neighbour = from.interfaces.iter().flat_map(|own| state.members_of(own.vni));
                     trace::resolve_name(&neighbour.map(|(machine, _)| machine).collect::<Vec<_>>(), &to).cloned()
                 });
-                TraceTarget::Machine(Box::new(neighbour.map_or_else(|| self.record(tenant, &to), Ok)?))
+                TraceTarget::Machine(Box::new(neighbour.map_or_else(|| self.requests.record(tenant, &to), Ok)?))
             }
         };
-        let endpoints = match self.cluster.ledger.read(|state| trace::find(state, &from, &to)) {
+        let endpoints = match self.cluster.ledger().read(|state| trace::find(state, &from, &to)) {
             Ok(endpoints) => endpoints,
             Err(hop) => return Ok(TraceView { reaches: hop.passes, hops: vec![hop] }),
         };
-        if endpoints.vni().is_none() && self.cluster.node_addresses(&*self.hosting.host).contains(&endpoints.target()) {
+        if endpoints.vni().is_none() && self.cluster.node_addresses(&*self.host).contains(&endpoints.target()) {
             let detail = "no network reaches a node of the cluster";
             let hop = HopView { at: endpoints.target().to_string(), detail: detail.into(), passes: false };
             return Ok(TraceView { reaches: false, hops: vec![hop] });
@@ -190,7 +191,7 @@ impl NetworkBackend for NodeBackend {
     async fn delete_network(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let expected_revision = write.if_revision;
         let command = Command::DeleteNetwork { tenant: tenant.clone(), name: name.clone(), expected_revision };
-        self.write(write, command).await.map(drop)
+        self.requests.write(write, command).await.map(drop)
     }
 
     async fn set_network_firewall(
@@ -206,7 +207,7 @@ impl NetworkBackend for NodeBackend {
             rules,
             expected_revision: write.if_revision,
         };
-        let outcome = self.write(write, command).await?;
+        let outcome = self.requests.write(write, command).await?;
         self.written_network(&outcome, tenant, name)
     }
 
@@ -217,13 +218,13 @@ impl NetworkBackend for NodeBackend {
         name: &Name,
         rules: Vec<FirewallRule>,
     ) -> Result<MachineView> {
-        let record = self.record(tenant, name)?;
+        let record = self.requests.record(tenant, name)?;
         let mut spec = record.spec.clone();
         spec.firewall.clone_from(&rules);
-        self.check_protections(tenant, Some(&record.spec), &spec)?;
+        self.tenancy.check_protections(tenant, Some(&record.spec), &spec)?;
         let command = Command::SetMachineFirewall { machine: record.id, rules, expected_revision: write.if_revision };
-        let outcome = self.write(write, command).await?;
+        let outcome = self.requests.write(write, command).await?;
         // Firewall rules are stored only in the ledger, so the owner is not polled.
-        Ok(views::machine(&self.cluster, self.written_record(&outcome, record), None))
+        Ok(smartnode_agent::machine_view(&self.cluster, self.requests.written_record(&outcome, record), None))
     }
 }

@@ -19,10 +19,9 @@ use netvirt::switch::{EgressPolicy, Port, Service};
 use netvirt::tap::Tap;
 use raft_store::feed::FeedView;
 use raft_store::ledger::Ledger;
-use smartnode_machines::context::Networks;
-use smartnode_member::cluster::NodeAddresses;
-use smartnode_member::rpc::{NetworkPathV1, NetworkResponseV1};
-use smartnode_runtime::{MachineNetworks, Runtime};
+use smartnode_cluster::NodeAddresses;
+use smartnode_cluster::rpc::{NetworkPathV1, NetworkResponseV1};
+use smartnode_runtime::{AttachError, MachineNetworks, Runtime};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,6 +32,7 @@ use super::guests::GuestListener;
 use super::plan::{NetworkPlan, desired};
 use super::ready::WarmupTracker;
 use super::{Switch, Switches};
+use crate::error::NetworkError;
 
 /// Interval between passes when the ledger does not change.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -58,7 +58,7 @@ struct Inner {
     /// The newest view that has been applied to the host.
     view: watch::Sender<Arc<FeedView>>,
     /// Errors of the last pass, by network.
-    failures: std::sync::Mutex<BTreeMap<Vni, String>>,
+    failures: std::sync::Mutex<BTreeMap<Vni, Arc<NetworkError>>>,
     guests: GuestListener,
 }
 
@@ -66,10 +66,12 @@ struct OpenNetwork {
     switch: Arc<dyn Switch>,
     /// The plan from the newest view. Its rules have been applied.
     plan: NetworkPlan,
-    /// `None` before egress setup was attempted, empty if it succeeded.
+    /// Whether the last egress setup succeeded.
+    has_egress: bool,
     egress_error: Option<String>,
-    /// The services being load-balanced, or why that failed.
-    services: Result<Vec<Service>, String>,
+    /// The services being load-balanced. `None` unless the last update succeeded.
+    services: Option<Vec<Service>>,
+    services_error: Option<String>,
     /// The subnets of other networks that it routes; none before they were set.
     routes: Option<Vec<Subnet>>,
     /// When machine attachments were last verified.
@@ -92,16 +94,15 @@ impl Overlay {
         Overlay(Arc::new(Inner { me, plane, switches, open, view, failures, guests }))
     }
 
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<Vni, String>> {
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<Vni, Arc<NetworkError>>> {
         self.0.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Why a machine cannot be in a network now.
-    fn not_ready(&self, network: &str, vni: Vni) -> String {
-        let reason =
-            self.0.switches.missing_requirement().map(str::to_owned).or_else(|| self.failures().get(&vni).cloned());
-        let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
-        format!("network {network} is not ready on this node{reason}")
+    fn not_ready(&self, network: String, vni: Vni) -> NetworkError {
+        let missing = self.0.switches.missing_requirement().map(str::to_owned);
+        let reason = missing.or_else(|| self.failures().get(&vni).map(ToString::to_string));
+        NetworkError::NotReady { network, reason }
     }
 
     /// Carries frames between nodes.
@@ -110,13 +111,13 @@ impl Overlay {
     }
 
     /// Connections from machines to this node.
-    pub fn guests(&self) -> &GuestListener {
+    pub(crate) fn guests(&self) -> &GuestListener {
         &self.0.guests
     }
 
     /// Waits until the ledger state at `index` is applied to the host, since machines are attached from that view.
     /// Gives up after [`READY_TIMEOUT`].
-    pub async fn wait_for_index(&self, index: u64) {
+    pub(crate) async fn wait_for_index(&self, index: u64) {
         let mut view = self.0.view.subscribe();
         let _timed_out = timeout(READY_TIMEOUT, view.wait_for(|view| view.at.1 >= index)).await;
     }
@@ -124,17 +125,17 @@ impl Overlay {
     /// Creates the port for a VPN client that this node serves.
     ///
     /// # Errors
-    /// A user-facing message, or `None` if the network does not list the client yet.
-    pub async fn admit(&self, vni: Vni, client: MachineId) -> Result<(Port, Tap), Option<String>> {
+    /// `None` if the network does not list the client yet.
+    pub(crate) async fn admit(&self, vni: Vni, client: MachineId) -> Result<(Port, Tap), Option<Arc<NetworkError>>> {
         let open = self.0.open.lock().await;
         let opened = open.get(&vni).ok_or_else(|| self.failures().get(&vni).cloned())?;
         let port = opened.plan.ports().into_iter().find(|port| port.machine == client).ok_or(None)?;
-        let tap = opened.switch.admit(&port).await?;
+        let tap = opened.switch.admit(&port).await.map_err(Arc::new)?;
         Ok((port, tap))
     }
 
     /// The state of a network on this node: dropped frames by reason, and the paths to its other nodes.
-    pub async fn report(&self, vni: Vni) -> NetworkResponseV1 {
+    pub(crate) async fn report(&self, vni: Vni) -> NetworkResponseV1 {
         let opened = self.0.open.lock().await.get(&vni).map(|opened| (opened.switch.clone(), opened.problem()));
         let Some((switch, problem)) = opened else { return NetworkResponseV1::default() };
         let problem = match problem {
@@ -161,7 +162,7 @@ impl Overlay {
 
     /// Reconciles until the node stops. `nodes` returns the node addresses. Services route to unready machines only if
     /// they have no others.
-    pub async fn run(
+    pub(crate) async fn run(
         self,
         ledger: Ledger,
         runtime: Arc<dyn Runtime>,
@@ -186,7 +187,7 @@ impl Overlay {
             if blocked.as_ref().is_none_or(|(at, from)| *from != wanted || at.elapsed() > FIREWALL_INTERVAL) {
                 match self.0.switches.block_addresses(&wanted).await {
                     Ok(()) => blocked = Some((Instant::now(), wanted)),
-                    Err(failure) => failures.push(failure),
+                    Err(failure) => failures.push(failure.to_string()),
                 }
             }
             let mut view = ledger.local_view();
@@ -218,7 +219,7 @@ impl Overlay {
         let mut failures = Vec::new();
         if sweep {
             let networks: BTreeSet<Vni> = wanted.keys().copied().collect();
-            failures.extend(self.0.switches.retain(&networks).await.err());
+            failures.extend(self.0.switches.retain(&networks).await.err().map(|error| error.to_string()));
         }
         let mut errors = BTreeMap::new();
         let obsolete: Vec<Vni> = open.keys().filter(|vni| !wanted.contains_key(vni)).copied().collect();
@@ -228,7 +229,7 @@ impl Overlay {
                 Ok(()) => drop(open.remove(&vni)),
                 Err(failure) => {
                     open.entry(vni).and_modify(OpenNetwork::invalidate);
-                    failures.push(failure);
+                    failures.push(failure.to_string());
                 }
             }
         }
@@ -238,9 +239,10 @@ impl Overlay {
                 Some(opened) => opened.check(vni, &view, runtime).await,
                 None => Ok(()),
             };
-            let failed: Vec<String> = result.err().into_iter().chain(checked.err()).collect();
-            errors.extend(failed.first().map(|failure| (vni, failure.clone())));
-            failures.extend(failed);
+            if let Err(error) = result.and(checked) {
+                failures.push(error.to_string());
+                errors.insert(vni, Arc::new(error));
+            }
         }
         *self.failures() = errors;
         drop(open);
@@ -254,7 +256,7 @@ impl Overlay {
         vni: Vni,
         wanted: NetworkPlan,
         revision: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), NetworkError> {
         if open.get(&vni).is_none_or(|opened| opened.plan.network != wanted.network) {
             // The device of the old network is in use until nothing refers to it any more.
             self.0.plane.remove(vni);
@@ -264,26 +266,27 @@ impl Overlay {
             let task = tokio::spawn(async move { task_switch.forward(plane, vni).await });
             let wanted = NetworkPlan::empty(wanted.network.clone());
             let _forwarder = AbortOnDropHandle::new(task);
-            let (egress_error, checked_at, accepting, services) = (None, None, None, Err(String::new()));
             open.insert(
                 vni,
                 OpenNetwork {
                     switch,
                     plan: wanted,
-                    egress_error,
-                    services,
+                    has_egress: false,
+                    egress_error: None,
+                    services: None,
+                    services_error: None,
                     routes: None,
-                    checked_at,
-                    accepting,
+                    checked_at: None,
+                    accepting: None,
                     _forwarder,
                 },
             );
         }
         let Some(opened) = open.get_mut(&vni) else { return Ok(()) };
-        if opened.egress_error.as_deref() != Some("") || opened.plan.egress != wanted.egress {
+        if !opened.has_egress || opened.plan.egress != wanted.egress {
             opened.set_egress(vni, &wanted.egress).await;
         }
-        let retained: BTreeSet<MachineId> = wanted.local_ports.iter().map(|guarded| guarded.port.machine).collect();
+        let retained: BTreeSet<MachineId> = wanted.local_ports.iter().map(|firewall| firewall.port.machine).collect();
         let changed = async {
             for port in opened.plan.ports().iter().filter(|port| !retained.contains(&port.machine)) {
                 opened.switch.detach(port.machine).await?;
@@ -292,10 +295,10 @@ impl Overlay {
             if unchanged { Ok(()) } else { opened.switch.set_firewall(&wanted.local_ports, &wanted.tagged).await }
         };
         // A failure may mean that other software removed the network's rules, so reopen the network.
-        changed.await.inspect_err(|_: &String| opened.invalidate())?;
+        changed.await.inspect_err(|_: &NetworkError| opened.invalidate())?;
         let bridge: Arc<dyn Bridge> = opened.switch.clone();
         let result = self.0.plane.set(&wanted.full_network(), bridge, revision, wanted.endpoints.clone());
-        result.map_err(|refused| refused.to_string())?;
+        result.map_err(NetworkError::Endpoints)?;
         if opened.routes.as_ref() != Some(&wanted.routes.subnets) {
             opened.switch.route(&wanted.routes.subnets).await?;
             opened.routes = Some(wanted.routes.subnets.clone());
@@ -321,8 +324,8 @@ impl OpenNetwork {
 
     /// Why egress or service addresses do not work, if known.
     fn problem(&self) -> Option<String> {
-        let egress_error = self.egress_error.as_ref().filter(|reason| !reason.is_empty());
-        let service_error = self.services.as_ref().err().filter(|reason| !reason.is_empty());
+        let egress_error = self.egress_error.as_ref();
+        let service_error = self.services_error.as_ref();
         let egress = egress_error.map(|reason| format!("no way to the outside: {reason}"));
         egress.or_else(|| service_error.map(|reason| format!("services have no addresses of their own: {reason}")))
     }
@@ -330,29 +333,33 @@ impl OpenNetwork {
     /// Routes service addresses to their machines. Returns false if this host cannot, in which case service names must
     /// resolve to machine addresses.
     async fn set_services(&mut self, vni: Vni, services: &[Service]) -> bool {
-        if self.services.as_deref() != Ok(services) {
-            let result = self.switch.set_services(services).await.map(|()| services.to_vec());
-            if let Err(why) = &result
-                && self.services.as_ref().err() != Some(why)
+        if self.services.as_deref() != Some(services) {
+            let error = self.switch.set_services(services).await.err().map(|error| error.to_string());
+            if let Some(reason) = &error
+                && self.services_error != error
             {
-                tracing::warn!(network = %vni, reason = %why, "a network does not lead to services; it is tried again");
+                tracing::warn!(network = %vni, %reason, "a network does not lead to services; it is tried again");
             }
-            self.services = result;
+            self.services = error.is_none().then(|| services.to_vec());
+            self.services_error = error;
         }
-        self.services.is_ok()
+        self.services.is_some()
     }
 
     async fn set_egress(&mut self, vni: Vni, egress: &EgressPolicy) {
-        let why = self.switch.set_egress(egress).await.err().unwrap_or_default();
-        if !why.is_empty() && self.egress_error.as_ref() != Some(&why) {
-            tracing::warn!(network = %vni, reason = %why, "a network has no way to the outside; it is tried again");
+        let error = self.switch.set_egress(egress).await.err().map(|error| error.to_string());
+        if let Some(reason) = &error
+            && self.egress_error != error
+        {
+            tracing::warn!(network = %vni, %reason, "a network has no way to the outside; it is tried again");
         }
-        self.egress_error = Some(why);
+        self.has_egress = error.is_none();
+        self.egress_error = error;
     }
 
     /// Reattaches running machines that are not fully attached, because other software removed the network or its
     /// rules.
-    async fn check(&mut self, vni: Vni, view: &FeedView, runtime: &dyn Runtime) -> Result<(), String> {
+    async fn check(&mut self, vni: Vni, view: &FeedView, runtime: &dyn Runtime) -> Result<(), NetworkError> {
         if self.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
             return Ok(());
         }
@@ -375,7 +382,7 @@ impl OpenNetwork {
 
 #[async_trait]
 impl MachineNetworks for Overlay {
-    async fn attach(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String> {
+    async fn attach(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), AttachError> {
         let mut view = self.0.view.subscribe();
         let placed = |view: &Arc<FeedView>| {
             let record = view.machines.iter().find(|record| record.id == machine);
@@ -383,7 +390,7 @@ impl MachineNetworks for Overlay {
         };
         let waited = timeout(READY_TIMEOUT, view.wait_for(placed)).await;
         let Ok(Ok(view)) = waited.map(|entry| entry.map(|view| view.clone())) else {
-            return Err("this node does not know of its networks yet".into());
+            return Err(NetworkError::NotSynced.into());
         };
         let record = view.machines.iter().find(|record| record.id == machine);
         // A machine that only uses the default network starts without networking rather than not at all. It is attached
@@ -403,9 +410,9 @@ impl MachineNetworks for Overlay {
             let (Some(opened), Some(port)) = (opened, port) else {
                 let entry = view.networks.iter().find(|entry| entry.network.vni == interface.vni);
                 let name = entry.map_or_else(|| interface.vni.to_string(), |entry| entry.network.name.to_string());
-                return Err(self.not_ready(&name, interface.vni));
+                return Err(self.not_ready(name, interface.vni).into());
             };
-            let namespace = namespace.try_clone().map_err(|error| error.to_string())?;
+            let namespace = namespace.try_clone()?;
             let name = format!("eth{number}");
             let adopted = async { if has_moved { opened.switch.adopt_connections(&port).await } else { Ok(()) } };
             tokio::try_join!(biased; opened.switch.attach(&port, namespace, &name, number == 0), adopted)?;
@@ -413,27 +420,20 @@ impl MachineNetworks for Overlay {
         Ok(())
     }
 
-    async fn prepare_incoming(&self, machine: MachineId, namespace: OwnedFd) -> Result<(), String> {
+    async fn prepare_incoming(&self, machine: MachineId, namespace: OwnedFd) -> Result<(), AttachError> {
         let view = self.0.view.borrow().clone();
         let open = self.0.open.lock().await;
         let record = view.machines.iter().find(|record| record.id == machine);
         for (number, interface) in record.iter().flat_map(|record| &record.interfaces).enumerate() {
             let Some(opened) = open.get(&interface.vni) else { continue };
             let port = Port { machine, mac: interface.mac(machine), addresses: interface.addresses.clone() };
-            let namespace = namespace.try_clone().map_err(|error| error.to_string())?;
+            let namespace = namespace.try_clone()?;
             opened.switch.prepare_attach(&port, namespace, &format!("eth{number}")).await?;
         }
         Ok(())
     }
 
-    async fn create_nics(&self, namespace: OwnedFd, nics: &[GuestNic], owner: u32) -> Result<(), String> {
-        self.0.switches.create_nics(namespace, nics, owner).await
-    }
-}
-
-#[async_trait]
-impl Networks for Overlay {
-    async fn wait_synced(&self, revision: u64) {
-        Overlay::wait_for_index(self, revision).await;
+    async fn create_nics(&self, namespace: OwnedFd, nics: &[GuestNic], owner: u32) -> Result<(), AttachError> {
+        Ok(self.0.switches.create_nics(namespace, nics, owner).await?)
     }
 }

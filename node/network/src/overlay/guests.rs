@@ -26,7 +26,7 @@ pub struct GuestConnection {
 
 /// The connections of all networks.
 #[derive(Debug)]
-pub struct GuestListener {
+pub(crate) struct GuestListener {
     sender: mpsc::Sender<GuestConnection>,
     receiver: Mutex<Option<mpsc::Receiver<GuestConnection>>>,
 }
@@ -40,12 +40,12 @@ impl Default for GuestListener {
 
 impl GuestListener {
     /// Takes the receiver of accepted connections. Returns `None` after the first call.
-    pub fn take_receiver(&self) -> Option<mpsc::Receiver<GuestConnection>> {
+    pub(crate) fn take_receiver(&self) -> Option<mpsc::Receiver<GuestConnection>> {
         self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Accepts the connections of one network, until the returned set is dropped.
-    pub fn accept(&self, tenant: &str, listeners: Vec<TcpListener>) -> JoinSet<()> {
+    pub(crate) fn accept(&self, tenant: &str, listeners: Vec<TcpListener>) -> JoinSet<()> {
         let (mut accepting, permits) = (JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         for listener in listeners {
             accepting.spawn(accept(listener, tenant.to_owned(), permits.clone(), self.sender.clone()));

@@ -6,7 +6,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Subnet, Vni};
 use netvirt::directory::Network;
@@ -23,6 +22,7 @@ use tokio::sync::Mutex;
 
 use super::lan::Lan;
 use super::{Switch, Switches};
+use crate::error::NetworkError;
 
 /// Counter name for frames dropped by the firewall, in addition to those of [`netvirt::drops::Reason`].
 const DENIED: &str = "denied";
@@ -83,13 +83,13 @@ impl HostSwitches {
 
 #[async_trait]
 impl Switches for HostSwitches {
-    async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, String> {
+    async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, NetworkError> {
         if network.lan.is_some() {
             return Ok(Arc::new(Lan(network.clone())));
         }
         let name = self.name(network.vni);
-        let switch = switch::Switch::open(&name, network, ports).await.map_err(|error| with_causes(&error))?;
-        let names = switch.start_dns().map_err(|error| with_causes(&error))?;
+        let switch = switch::Switch::open(&name, network, ports).await?;
+        let names = switch.start_dns()?;
         Ok(Arc::new(HostSwitch {
             prefix: self.prefix.clone(),
             name,
@@ -100,17 +100,17 @@ impl Switches for HostSwitches {
         }))
     }
 
-    async fn retain(&self, networks: &BTreeSet<Vni>) -> Result<(), String> {
+    async fn retain(&self, networks: &BTreeSet<Vni>) -> Result<(), NetworkError> {
         let retained: BTreeSet<String> = networks.iter().map(|vni| self.name(*vni)).collect();
-        let names = Netns::names(&self.prefix).map_err(|error| with_causes(&error))?;
+        let names = Netns::names(&self.prefix)?;
         let (mut result, had_any) = (Ok(()), !names.is_empty());
         for name in names.into_iter().filter(|name| !retained.contains(name)) {
             if let Err(error) = Netns::remove(&name) {
-                result = Err(format!("removing the network namespace {name}: {error}"));
+                result = Err(NetworkError::RemoveNamespace { name, error });
             }
         }
         if had_any && networks.is_empty() {
-            EgressGateway::close(self.egress.node).await.map_err(|error| with_causes(&error))?;
+            EgressGateway::close(self.egress.node).await?;
         }
         result
     }
@@ -124,16 +124,16 @@ impl Switches for HostSwitches {
         namespace: OwnedFd,
         nics: &[fabric::model::GuestNic],
         owner: u32,
-    ) -> Result<(), String> {
-        netvirt::switch::create_nics(&Netns::from(namespace), nics, owner).await.map_err(|error| with_causes(&error))
+    ) -> Result<(), NetworkError> {
+        netvirt::switch::create_nics(&Netns::from(namespace), nics, owner).await.map_err(NetworkError::from)
     }
 
-    async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String> {
+    async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), NetworkError> {
         // Held while the rules change, so that no network gets outdated ones.
         let mut current = self.egress.nodes.lock().await;
         current.clone_from(nodes);
         match self.egress.uplink.lock().await.as_ref() {
-            Some(uplink) => uplink.apply_rules(nodes).await.map_err(|error| with_causes(&error)),
+            Some(uplink) => uplink.apply_rules(nodes).await.map_err(NetworkError::from),
             None => Ok(()),
         }
     }
@@ -157,53 +157,59 @@ impl Bridge for HostSwitch {
 
 #[async_trait]
 impl Switch for HostSwitch {
-    async fn attach(&self, port: &Port, namespace: OwnedFd, interface: &str, is_default: bool) -> Result<(), String> {
+    async fn attach(
+        &self,
+        port: &Port,
+        namespace: OwnedFd,
+        interface: &str,
+        is_default: bool,
+    ) -> Result<(), NetworkError> {
         let namespace = Netns::from(namespace);
-        self.switch.attach(port, &namespace, interface, is_default).await.map_err(|error| with_causes(&error))
+        self.switch.attach(port, &namespace, interface, is_default).await.map_err(NetworkError::from)
     }
 
-    async fn prepare_attach(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), String> {
-        self.switch.prepare_attach(port, &Netns::from(namespace), interface).await.map_err(|error| with_causes(&error))
+    async fn prepare_attach(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), NetworkError> {
+        self.switch.prepare_attach(port, &Netns::from(namespace), interface).await.map_err(NetworkError::from)
     }
 
-    async fn adopt_connections(&self, port: &Port) -> Result<(), String> {
-        self.switch.allow_migrated(port).await.map_err(|error| with_causes(&error))
+    async fn adopt_connections(&self, port: &Port) -> Result<(), NetworkError> {
+        self.switch.allow_migrated(port).await.map_err(NetworkError::from)
     }
 
-    async fn detach(&self, machine: MachineId) -> Result<(), String> {
-        self.switch.detach(machine).await.map_err(|error| with_causes(&error))
+    async fn detach(&self, machine: MachineId) -> Result<(), NetworkError> {
+        self.switch.detach(machine).await.map_err(NetworkError::from)
     }
 
-    async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, String> {
-        self.switch.broken_ports(ports).await.map_err(|error| with_causes(&error))
+    async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, NetworkError> {
+        self.switch.broken_ports(ports).await.map_err(NetworkError::from)
     }
 
-    async fn set_firewall(&self, guarded: &[MachineFirewall], tagged: &LabelsByAddress) -> Result<(), String> {
-        self.switch.set_firewall(guarded, tagged).await.map_err(|error| with_causes(&error))
+    async fn set_firewall(&self, firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> Result<(), NetworkError> {
+        self.switch.set_firewall(firewalls, tagged).await.map_err(NetworkError::from)
     }
 
-    async fn set_services(&self, services: &[Service]) -> Result<(), String> {
-        self.switch.set_services(services).await.map_err(|error| with_causes(&error))
+    async fn set_services(&self, services: &[Service]) -> Result<(), NetworkError> {
+        self.switch.set_services(services).await.map_err(NetworkError::from)
     }
 
-    async fn route(&self, subnets: &[Subnet]) -> Result<(), String> {
-        self.switch.set_routes(subnets).await.map_err(|error| with_causes(&error))
+    async fn route(&self, subnets: &[Subnet]) -> Result<(), NetworkError> {
+        self.switch.set_routes(subnets).await.map_err(NetworkError::from)
     }
 
-    async fn admit(&self, port: &Port) -> Result<Tap, String> {
-        self.switch.add_vpn_port(port).await.map_err(|error| with_causes(&error))
+    async fn admit(&self, port: &Port) -> Result<Tap, NetworkError> {
+        self.switch.add_vpn_port(port).await.map_err(NetworkError::from)
     }
 
-    async fn set_egress(&self, config: &EgressPolicy) -> Result<(), String> {
-        self.egress.enable(&self.switch, config).await.map_err(|error| with_causes(&error))
+    async fn set_egress(&self, config: &EgressPolicy) -> Result<(), NetworkError> {
+        self.egress.enable(&self.switch, config).await.map_err(NetworkError::from)
     }
 
     fn set_names(&self, names: DnsZone) {
         self.names.set(names);
     }
 
-    fn listen(&self, port: u16) -> Result<Vec<TcpListener>, String> {
-        self.switch.listen(port).map_err(|error| with_causes(&error))
+    fn listen(&self, port: u16) -> Result<Vec<TcpListener>, NetworkError> {
+        self.switch.listen(port).map_err(NetworkError::from)
     }
 
     async fn forward(&self, plane: Plane, vni: Vni) {
@@ -222,10 +228,10 @@ impl Switch for HostSwitch {
         uplink.diagnose().await
     }
 
-    async fn close(&self) -> Result<(), String> {
-        Netns::remove(&self.name).map_err(|error| format!("removing the network namespace {}: {error}", self.name))?;
+    async fn close(&self) -> Result<(), NetworkError> {
+        Netns::remove(&self.name).map_err(|error| NetworkError::RemoveNamespace { name: self.name.clone(), error })?;
         // If the names cannot be read, assume that other networks exist and keep their egress.
         let others = Netns::names(&self.prefix).map_or(true, |names| !names.is_empty());
-        self.egress.disable(self.vni, others).await.map_err(|error| with_causes(&error))
+        self.egress.disable(self.vni, others).await.map_err(NetworkError::from)
     }
 }

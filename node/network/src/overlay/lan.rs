@@ -4,7 +4,6 @@
 use std::os::fd::OwnedFd;
 
 use async_trait::async_trait;
-use fabric::human::with_causes;
 use fabric::ids::MachineId;
 use fabric::model::Vni;
 use netvirt::directory::Network;
@@ -14,8 +13,9 @@ use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service, attach_to_lan};
 
 use super::Switch;
+use crate::error::NetworkError;
 
-pub(super) struct Lan(pub(super) Network);
+pub(crate) struct Lan(pub Network);
 
 impl Bridge for Lan {
     fn deliver(&self, _: &[&[u8]]) {}
@@ -23,23 +23,29 @@ impl Bridge for Lan {
 
 #[async_trait]
 impl Switch for Lan {
-    async fn attach(&self, port: &Port, namespace: OwnedFd, interface: &str, is_default: bool) -> Result<(), String> {
+    async fn attach(
+        &self,
+        port: &Port,
+        namespace: OwnedFd,
+        interface: &str,
+        is_default: bool,
+    ) -> Result<(), NetworkError> {
         let attached = attach_to_lan(&self.0, port, (&Netns::from(namespace), interface), is_default).await;
-        attached.map_err(|error| format!("this host cannot put it on the LAN: {}", with_causes(&error)))
+        attached.map_err(NetworkError::AttachToLan)
     }
-    async fn detach(&self, _: MachineId) -> Result<(), String> {
+    async fn detach(&self, _: MachineId) -> Result<(), NetworkError> {
         Ok(())
     }
-    async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, String> {
+    async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, NetworkError> {
         Ok(Vec::new())
     }
-    async fn set_firewall(&self, _: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), String> {
+    async fn set_firewall(&self, _: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), NetworkError> {
         Ok(())
     }
-    async fn set_services(&self, _: &[Service]) -> Result<(), String> {
+    async fn set_services(&self, _: &[Service]) -> Result<(), NetworkError> {
         Ok(())
     }
-    async fn set_egress(&self, _: &EgressPolicy) -> Result<(), String> {
+    async fn set_egress(&self, _: &EgressPolicy) -> Result<(), NetworkError> {
         Ok(())
     }
     fn set_names(&self, _: DnsZone) {}
@@ -50,7 +56,7 @@ impl Switch for Lan {
     async fn egress_obstacle(&self) -> Option<String> {
         None
     }
-    async fn close(&self) -> Result<(), String> {
+    async fn close(&self) -> Result<(), NetworkError> {
         Ok(())
     }
 }

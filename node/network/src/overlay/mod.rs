@@ -1,14 +1,13 @@
 //! Overlay networks for this node's machines. [`plan`] derives the required networks from the ledger, and [`driver`]
 //! applies them to the host.
 
-pub mod driver;
-pub mod guests;
+pub(crate) mod driver;
+pub(crate) mod guests;
 mod host;
 mod lan;
-pub mod plan;
+pub(crate) mod plan;
 mod ready;
-pub mod report;
-pub mod trace;
+pub(crate) mod trace;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,17 +25,18 @@ use netvirt::tap::Tap;
 use tokio::net::TcpListener;
 
 pub use self::host::HostSwitches;
+use crate::error::NetworkError;
 
-/// Creates this host's network switches. Errors are user-facing messages.
+/// Creates this host's network switches.
 #[async_trait]
 pub trait Switches: Send + Sync {
     /// Creates a network's switch, or reuses one left by an earlier daemon. Ports not in `ports` are detached. After an
     /// error, a retry continues from the partial state.
-    async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, String>;
+    async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, NetworkError>;
 
     /// Removes switches left by an earlier daemon, except those of `networks`. One failure does not stop the other
     /// removals.
-    async fn retain(&self, networks: &BTreeSet<Vni>) -> Result<(), String>;
+    async fn retain(&self, networks: &BTreeSet<Vni>) -> Result<(), NetworkError>;
 
     /// A networking requirement that this host does not meet, if any.
     fn missing_requirement(&self) -> Option<&'static str> {
@@ -44,64 +44,70 @@ pub trait Switches: Send + Sync {
     }
 
     /// Creates a VM's NICs in its namespace. Simulated guests have none.
-    async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), String> {
+    async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), NetworkError> {
         Ok(())
     }
 
     /// Blocks machines from reaching these node addresses, regardless of egress mode. On error, the previous addresses
     /// stay blocked.
-    async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String>;
+    async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), NetworkError>;
 }
 
-/// One network on this host. Errors are user-facing messages.
+/// One network on this host.
 #[async_trait]
 pub trait Switch: Bridge {
     /// Creates `interface` in the machine's namespace and, if `is_default`, a default route via the gateway. Safe to
     /// retry.
-    async fn attach(&self, port: &Port, namespace: OwnedFd, interface: &str, is_default: bool) -> Result<(), String>;
+    async fn attach(
+        &self,
+        port: &Port,
+        namespace: OwnedFd,
+        interface: &str,
+        is_default: bool,
+    ) -> Result<(), NetworkError>;
 
     /// Does the slow part of [`Switch::attach`] in advance, for a machine that is still on another node. After an
     /// error, `attach` does the rest.
-    async fn prepare_attach(&self, _port: &Port, _namespace: OwnedFd, _interface: &str) -> Result<(), String> {
+    async fn prepare_attach(&self, _port: &Port, _namespace: OwnedFd, _interface: &str) -> Result<(), NetworkError> {
         Ok(())
     }
 
     /// Allows the established connections of a machine that arrives by live migration.
-    async fn adopt_connections(&self, _port: &Port) -> Result<(), String> {
+    async fn adopt_connections(&self, _port: &Port) -> Result<(), NetworkError> {
         Ok(())
     }
 
     /// Detaches a machine if it is attached.
-    async fn detach(&self, machine: MachineId) -> Result<(), String>;
+    async fn detach(&self, machine: MachineId) -> Result<(), NetworkError>;
 
     /// The ports that are not fully attached. After an error, the network must be reopened.
-    async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, String>;
+    async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, NetworkError>;
 
     /// Replaces the firewall rules of all local machines. On error, the previous rules stay in force.
-    async fn set_firewall(&self, guarded: &[MachineFirewall], tagged: &LabelsByAddress) -> Result<(), String>;
+    async fn set_firewall(&self, firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> Result<(), NetworkError>;
 
     /// Replaces the set of service addresses that are routed to machines. Existing connections survive unless their
     /// machine is gone. Safe to retry.
-    async fn set_services(&self, services: &[Service]) -> Result<(), String>;
+    async fn set_services(&self, services: &[Service]) -> Result<(), NetworkError>;
 
     /// Replaces the set of other networks' subnets that are routed to the data plane. Safe to retry.
-    async fn route(&self, _subnets: &[Subnet]) -> Result<(), String> {
+    async fn route(&self, _subnets: &[Subnet]) -> Result<(), NetworkError> {
         Ok(())
     }
 
     /// Creates the port for a VPN client.
-    async fn admit(&self, _port: &Port) -> Result<Tap, String> {
-        Err("this network takes no VPN clients".into())
+    async fn admit(&self, _port: &Port) -> Result<Tap, NetworkError> {
+        Err(NetworkError::VpnUnsupported)
     }
 
     /// Configures egress for the network. On error, its machines can still reach each other. Safe to retry.
-    async fn set_egress(&self, egress: &EgressPolicy) -> Result<(), String>;
+    async fn set_egress(&self, egress: &EgressPolicy) -> Result<(), NetworkError>;
 
     /// Sets the DNS names that machines can resolve.
     fn set_names(&self, names: DnsZone);
 
     /// Listens on the gateway addresses for connections from machines to this node. Simulated networks have no sockets.
-    fn listen(&self, _port: u16) -> Result<Vec<TcpListener>, String> {
+    fn listen(&self, _port: u16) -> Result<Vec<TcpListener>, NetworkError> {
         Ok(Vec::new())
     }
 
@@ -115,5 +121,5 @@ pub trait Switch: Bridge {
     async fn egress_obstacle(&self) -> Option<String>;
 
     /// Removes the network and all its ports from this host.
-    async fn close(&self) -> Result<(), String>;
+    async fn close(&self) -> Result<(), NetworkError>;
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::ids::{MachineId, NodeId};
-pub use fabric::model::MTU;
+pub(crate) use fabric::model::MTU;
 use fabric::model::{Labels, Mac, MachineRecord, SERVICE_LABEL, Vni};
 use netvirt::directory::{Endpoint, Network, RoutedEndpoint, Routes, Tenant};
 use netvirt::dns::{DnsZone, HostTable, TASKS};
@@ -12,7 +12,7 @@ use raft_store::feed::{FeedView, Neighbour, NetworkService, NetworkView};
 use smartnode_settings::ALIASES_LABEL;
 
 /// The names that a machine shares with others, in lower case.
-pub fn shared_names(labels: &Labels) -> impl Iterator<Item = String> {
+pub(crate) fn shared_names(labels: &Labels) -> impl Iterator<Item = String> {
     let aliases = labels.get(ALIASES_LABEL).into_iter().flat_map(|aliases| aliases.split(','));
     let names = labels.get(SERVICE_LABEL).map(String::as_str).into_iter().chain(aliases);
     names.map(|name| name.trim().to_ascii_lowercase()).filter(|name| !name.is_empty())
@@ -20,7 +20,7 @@ pub fn shared_names(labels: &Labels) -> impl Iterator<Item = String> {
 
 /// The desired state of one network on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NetworkPlan {
+pub(crate) struct NetworkPlan {
     pub network: Network,
     /// All machines in the network, on any node.
     pub endpoints: Vec<Endpoint>,
@@ -124,18 +124,18 @@ impl NetworkPlan {
         }
     }
 
-    pub fn empty(network: Network) -> Self {
+    pub(crate) fn empty(network: Network) -> Self {
         let (endpoints, local_ports, tagged, services, routes, names, egress) = Default::default();
         NetworkPlan { network, endpoints, local_ports, tagged, services, routes, names, serves_api: false, egress }
     }
 
     /// The ports of this node's machines.
-    pub fn ports(&self) -> Vec<Port> {
-        self.local_ports.iter().map(|guarded| guarded.port.clone()).collect()
+    pub(crate) fn ports(&self) -> Vec<Port> {
+        self.local_ports.iter().map(|firewall| firewall.port.clone()).collect()
     }
 
     /// The network with the addresses of its services, and its routes.
-    pub fn full_network(&self) -> Network {
+    pub(crate) fn full_network(&self) -> Network {
         let mut network = self.network.clone();
         network.services = self.services.iter().flat_map(|service| &service.addresses).copied().collect();
         network.routes.clone_from(&self.routes);
@@ -143,7 +143,7 @@ impl NetworkPlan {
     }
 
     /// Fallback for a host that cannot load-balance: service names resolve to machine addresses.
-    pub fn fallback_names(&self) -> DnsZone {
+    pub(crate) fn fallback_names(&self) -> DnsZone {
         let (mut names, service_ips) = (self.names.clone(), self.full_network().services);
         for (name, addresses) in &mut names.hosts {
             if addresses.iter().any(|address| service_ips.contains(address)) {
@@ -218,7 +218,7 @@ fn records(services: &[NetworkService], neighbours: &[Neighbour]) -> HostTable {
 }
 
 /// Plans the networks in which `me` owns machines or serves VPN clients.
-pub fn desired(view: &FeedView, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
+pub(crate) fn desired(view: &FeedView, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
     let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
     let local: BTreeMap<_, _> = view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
     let plans = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, me, &local)));

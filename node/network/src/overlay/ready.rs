@@ -16,7 +16,7 @@ const START_SPREAD: Duration = Duration::from_millis(500);
 
 /// Tracks recently started machines, as observed by this node.
 #[derive(Debug, Default)]
-pub struct WarmupTracker {
+pub(crate) struct WarmupTracker {
     /// When each running machine started. `None` for those already running at the first update.
     running: Option<BTreeMap<MachineId, Option<Instant>>>,
 }
@@ -33,7 +33,7 @@ impl WarmupTracker {
     }
 
     /// Excludes unready machines, then those warming up, from services that have other machines.
-    pub fn exclude_unready(
+    pub(crate) fn exclude_unready(
         &mut self,
         networks: &mut [NetworkView],
         now: Instant,

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use fabric::model::firewall::{Action, Direction, FirewallRule, NewFlow};
 use fabric::model::{Desired, Labels, MachineRecord, Name, NetworkRecord, ServiceRecord, Vni};
 use raft_store::state::State;
-use smartnode_api::backend::{HopView, PathView, TraceProbe, TraceView};
+use smartnode_api_types::backend::{HopView, PathView, TraceProbe, TraceView};
 
 use super::plan::shared_names;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TraceTarget {
+pub(crate) enum TraceTarget {
     /// A machine of the tenant.
     Machine(Box<MachineRecord>),
     /// Any IP address.
@@ -20,7 +20,7 @@ pub enum TraceTarget {
 
 /// How the sender's node reaches the target's node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NodeLink {
+pub(crate) enum NodeLink {
     /// Both machines are on one node.
     Bridge,
     /// Through this overlay path.
@@ -33,7 +33,7 @@ pub enum NodeLink {
 
 /// A packet's source and target, according to the ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TraceEndpoints {
+pub(crate) struct TraceEndpoints {
     /// The network on which the packet is sent.
     network: Option<NetworkRecord>,
     /// Whether the packet leaves the overlay.
@@ -64,7 +64,7 @@ fn is_routable_unicast(address: IpAddr) -> bool {
 ///
 /// # Errors
 /// The hop at which the trace ends early.
-pub fn find(state: &State, from: &MachineRecord, to: &TraceTarget) -> Result<TraceEndpoints, HopView> {
+pub(crate) fn find(state: &State, from: &MachineRecord, to: &TraceTarget) -> Result<TraceEndpoints, HopView> {
     let name = from.name.as_str();
     if from.interfaces.is_empty() {
         return Err(dropped(name, "it is in no network"));
@@ -133,7 +133,7 @@ fn service_hop(state: &State, vni: Vni, service: &ServiceRecord) -> HopView {
 
 /// Resolves a name among the machines of the sender's networks: the machine of this name, or else the first running
 /// machine of this service.
-pub fn resolve_name<'a>(machines: &[&'a MachineRecord], name: &Name) -> Option<&'a MachineRecord> {
+pub(crate) fn resolve_name<'a>(machines: &[&'a MachineRecord], name: &Name) -> Option<&'a MachineRecord> {
     let runs = |machine: &MachineRecord| {
         machine.desired == Desired::Running && machine.placement.is_some_and(|placement| placement.confirmed)
     };
@@ -193,7 +193,7 @@ fn link_hop(nodes: [&str; 2], link: &NodeLink) -> HopView {
 }
 
 /// All hops up to the first that drops the packet.
-pub fn hops(
+pub(crate) fn hops(
     from: &MachineRecord,
     endpoints: &TraceEndpoints,
     probe: TraceProbe,
@@ -225,16 +225,16 @@ pub fn hops(
 
 impl TraceEndpoints {
     /// The machine that has the target address. `None` for an external address.
-    pub fn machine(&self) -> Option<&MachineRecord> {
+    pub(crate) fn machine(&self) -> Option<&MachineRecord> {
         self.machine.as_deref()
     }
 
     /// The network that both are in.
-    pub fn vni(&self) -> Option<Vni> {
+    pub(crate) fn vni(&self) -> Option<Vni> {
         self.network.as_ref().filter(|_| !self.is_egress).map(|network| network.vni)
     }
 
-    pub fn target(&self) -> IpAddr {
+    pub(crate) fn target(&self) -> IpAddr {
         self.target
     }
 }
@@ -248,7 +248,7 @@ mod tests {
     use fabric::model::{Interface, Placement};
 
     use super::*;
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     fn machine(n: u8, vni: u32) -> MachineRecord {
         let placement = Placement {

@@ -9,12 +9,11 @@ use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
 use fabric::{records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_machines::hosting::{Hosting, PortProgress};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
+use smartnode_cluster::rpc;
+use smartnode_cluster::{Starting, started};
 use tokio::time::timeout;
 
-use crate::context::{Starting, started};
+use crate::handle::{Network, PortProgress};
 
 /// Queries whether a node could open a machine's published ports.
 const PORT_CONFLICT: Kind = 324;
@@ -42,41 +41,43 @@ pub struct PortConflictResponseV1 {
 records!(PortConflictRequestV1 = (560, 1), PortConflictResponseV1 = (561, 1));
 
 /// Serves [`PORT_CONFLICT`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Network>) {
     let here = starting.clone();
     router.on(PORT_CONFLICT, move |peer, body| serve(here.clone(), peer, body));
 }
 
-async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Network>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     rpc::require_voter(peer)?;
-    let context = started(&starting)?;
-    let reason = check_local(&context.hosting, rpc::read(&body)?).await;
+    let network = started(&starting)?;
+    let reason = check_local(&network, rpc::read(&body)?).await;
     Ok(wire::encode(&PortConflictResponseV1 { reason }))
 }
 
 /// Waits for the ports to settle, then returns why the machine is unreachable through this node, if it is.
-async fn check_local(hosting: &Hosting, request: PortConflictRequestV1) -> Option<String> {
-    let mut opening = hosting.port_progress.subscribe();
+async fn check_local(network: &Network, request: PortConflictRequestV1) -> Option<String> {
+    let mut opening = network.port_progress.subscribe();
     let is_settled =
         |opening: &PortProgress| opening.index >= request.revision && !opening.machines.contains(&request.machine);
     let _timed_out = timeout(SETTLE_TIMEOUT, opening.wait_for(is_settled)).await;
-    hosting.port_errors.borrow().get(&request.machine).cloned()
+    network.port_errors.borrow().get(&request.machine).cloned()
 }
 
 /// The nodes through which a machine is not reachable, with the reasons. None when the machine publishes nothing, or
 /// all nodes that answer have opened its ports.
-pub async fn check_cluster(cluster: &Cluster, hosting: &Hosting, record: &MachineRecord) -> Option<String> {
+pub(crate) async fn check_cluster(network: &Network, record: &MachineRecord) -> Option<String> {
     record.spec.ports().next()?;
+    let cluster = &network.cluster;
     let request = PortConflictRequestV1 { machine: record.id, revision: record.revision };
     let owner = record.placement.map(|placement| placement.node);
-    let mut others: Vec<NodeId> = cluster.membership.active().into_keys().filter(|node| *node != cluster.me).collect();
+    let mut others: Vec<NodeId> =
+        cluster.membership().active().into_keys().filter(|node| *node != cluster.me()).collect();
     others.sort_by_key(|node| Some(*node) != owner);
     others.truncate(PEERS_MAX);
     let calls = others.into_iter().map(|node| async move {
-        let response = cluster.transport.call(node, PORT_CONFLICT, wire::encode(&request), RPC_TIMEOUT).await.ok()?;
+        let response = cluster.transport().call(node, PORT_CONFLICT, wire::encode(&request), RPC_TIMEOUT).await.ok()?;
         rpc::read::<PortConflictResponseV1>(&response).ok()?.reason
     });
-    let (own, others) = tokio::join!(check_local(hosting, request), join_all(calls));
+    let (own, others) = tokio::join!(check_local(network, request), join_all(calls));
     let reasons: Vec<String> = own.into_iter().chain(others.into_iter().flatten()).take(NAMED_MAX).collect();
     (!reasons.is_empty()).then(|| reasons.join("; "))
 }

@@ -10,21 +10,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use fabric::events::{Events, NewEvent};
+use fabric::events::NewEvent;
 use fabric::human::with_causes;
 use fabric::ids::MachineId;
 use fabric::model::{Name, PortKind};
+use fabric::rpc::CallError;
 use fabric::transport::Class;
 use fabric::wire;
-use smartnode_machines::hosting::{Hosting, PortProgress};
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc::{CLIENTS_LEVEL, CONNECT, ConnectRequestV1, ConnectRequestV2, DATAGRAMS};
-use smartnode_runtime::{Duplex, Runtime};
+use smartnode_cluster::Cluster;
+use smartnode_cluster::rpc::{CLIENTS_LEVEL, CONNECT, ConnectRequestV1, ConnectRequestV2, DATAGRAMS};
+use smartnode_runtime::{Duplex, Runtime, RuntimeError};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{Connect, ListenAddr, OpenPort, PortRoutes, Ports, Target, port_routes, round_robin};
+use crate::handle::{Network, PortProgress};
 
 /// Retry interval for a port that could not be opened.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,28 +42,24 @@ const BACKOFF_DIVISOR: u32 = 4;
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// Keeps the published ports open until the node stops, except those that are reserved for the daemon.
-pub async fn run(
-    cluster: Cluster,
-    hosting: Hosting,
-    (ports, reserved): (Arc<dyn Ports>, BTreeSet<u16>),
-    events: Events,
-) {
+pub(crate) async fn run(network: Arc<Network>, ports: Arc<dyn Ports>, reserved: BTreeSet<u16>) {
+    let cluster = &network.cluster;
     let current = watch::Sender::new(PortRoutes::new());
     let forwarder = Forwarder {
         cluster: cluster.clone(),
-        runtime: hosting.runtime.clone(),
+        runtime: network.runtime.clone(),
         routes: current.subscribe(),
         turn: AtomicUsize::new(0),
     };
     let forwarder = Arc::new(forwarder);
     let mut open: BTreeMap<ListenAddr, OpenPort> = BTreeMap::new();
-    let mut changes = cluster.ledger.changed();
+    let mut changes = cluster.ledger().changed();
     // Ports that this daemon may still be using, with the time of the change. They may have been published on other
     // addresses, or used by the ingress.
     let mut closing = BTreeMap::new();
     loop {
         let at = *changes.borrow_and_update();
-        let wanted = port_routes(&cluster.ledger.published_ports());
+        let wanted = port_routes(&cluster.ledger().published_ports());
         closing.retain(|_, at: &mut Instant| at.elapsed() < CLOSE_GRACE);
         let removed = open.keys().filter(|listen| !wanted.contains_key(listen));
         closing.extend(removed.map(|listen| (listen.1.port(), Instant::now())));
@@ -75,7 +72,7 @@ pub async fn run(
             }
             let (kind, port) = (listen.0, listen.1.port());
             if reserved.contains(&port) {
-                record_closed(&mut closed, &cluster.name, (kind, targets), &format!("port {port} is this node's own"));
+                record_closed(&mut closed, cluster.name(), (kind, targets), &format!("port {port} is this node's own"));
                 continue;
             }
             match ports.open(*listen, forwarder.connector(*listen)) {
@@ -84,15 +81,15 @@ pub async fn run(
                     delay = RETRY_DELAY;
                     opening.extend(targets.iter().map(|target| target.machine));
                 }
-                Err(error) => record_closed(&mut closed, &cluster.name, (kind, targets), &with_causes(&error)),
+                Err(error) => record_closed(&mut closed, cluster.name(), (kind, targets), &with_causes(&error)),
             }
         }
-        report_closed(&cluster, &hosting, &events, closed);
-        hosting.port_progress.send_replace(PortProgress { index: at, machines: opening });
+        report_closed(&network, closed);
+        network.port_progress.send_replace(PortProgress { index: at, machines: opening });
         current.send_if_modified(|routes| std::mem::replace(routes, wanted) != *routes);
         tokio::select! {
             biased;
-            () = cluster.shutdown.cancelled() => return,
+            () = cluster.shutdown().cancelled() => return,
             _ = changes.changed() => {}
             () = sleep(delay) => {}
         }
@@ -120,19 +117,32 @@ fn record_closed(
 }
 
 /// Reports changes to the set of ports that could not be opened, as events and in machine status.
-fn report_closed(cluster: &Cluster, hosting: &Hosting, events: &Events, closed: BTreeMap<MachineId, String>) {
-    let current = hosting.port_errors.borrow().clone();
+fn report_closed(network: &Network, closed: BTreeMap<MachineId, String>) {
+    let (cluster, current) = (&network.cluster, network.port_errors());
     if closed == current {
         return;
     }
     for (id, reason) in closed.iter().filter(|(id, reason)| current.get(*id) != Some(*reason)) {
-        let name = cluster.ledger.read(|state| state.machines.get(id).map(|record| record.name.to_string()));
+        let name = cluster.ledger().read(|state| state.machines.get(id).map(|record| record.name.to_string()));
         let name = name.unwrap_or_else(|| id.short());
         let message = format!("{name} is {reason}");
         tracing::warn!("{message}");
-        events.record(NewEvent { kind: "port-taken", subject: name, message, data: vec![] });
+        cluster.events().record(NewEvent { kind: "port-taken", subject: name, message, data: vec![] });
     }
-    hosting.port_errors.send_replace(closed);
+    network.port_errors.send_replace(closed);
+}
+
+/// Why a machine did not accept a connection.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("it has no place")]
+    Unplaced,
+    #[error(transparent)]
+    Local(#[from] RuntimeError),
+    #[error(transparent)]
+    Remote(#[from] CallError),
+    #[error(transparent)]
+    ProxyHeader(#[from] io::Error),
 }
 
 /// Forwards connections from local ports to their machines.
@@ -160,9 +170,9 @@ impl Forwarder {
         loop {
             let targets = routes.borrow_and_update().get(&listen).cloned();
             let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-            let active = self.cluster.membership.active();
-            let is_up = |node| node == self.cluster.me || active.contains_key(&node);
-            let supplements = self.cluster.gossip.supplements();
+            let active = self.cluster.membership().active();
+            let is_up = |node| node == self.cluster.me() || active.contains_key(&node);
+            let supplements = self.cluster.gossip().supplements();
             let is_ready = |node, machine| !supplements.is_unready(node, machine);
             let candidates = round_robin(targets.as_deref().unwrap_or_default(), turn, is_up, is_ready);
             let attempt = async {
@@ -199,35 +209,39 @@ impl Forwarder {
                 let is_proxy = target.kind == PortKind::Proxy;
                 let mut stream = self.connect_target(target, Some(client).filter(|_| !is_proxy)).await?;
                 if is_proxy {
-                    stream
-                        .write_all(proxy_header(client, listen).as_bytes())
-                        .await
-                        .map_err(|error| with_causes(&error))?;
+                    stream.write_all(proxy_header(client, listen).as_bytes()).await?;
                 }
-                Ok::<_, String>(stream)
+                Ok::<_, ConnectError>(stream)
             };
             match stream.await {
                 Ok(stream) => return Some(stream),
-                Err(reason) => tracing::debug!(machine = %target.machine.short(), reason, "does not take a connection"),
+                Err(error) => {
+                    let reason = with_causes(&error);
+                    tracing::debug!(machine = %target.machine.short(), reason, "does not take a connection");
+                }
             }
         }
         None
     }
 
-    async fn connect_target(&self, target: &Target, client: Option<SocketAddr>) -> Result<Box<dyn Duplex>, String> {
-        let Target { machine, node: Some(node), port, kind } = *target else { return Err("it has no place".into()) };
-        if node == self.cluster.me {
+    async fn connect_target(
+        &self,
+        target: &Target,
+        client: Option<SocketAddr>,
+    ) -> Result<Box<dyn Duplex>, ConnectError> {
+        let Target { machine, node: Some(node), port, kind } = *target else { return Err(ConnectError::Unplaced) };
+        if node == self.cluster.me() {
             let stream = self.runtime.connect_client(machine, kind, port, client).await;
-            return stream.map_err(|error| with_causes(&error));
+            return Ok(stream?);
         }
         let rpc = if kind == PortKind::Udp { DATAGRAMS } else { CONNECT };
-        let can_read = self.cluster.ledger.read(|state| state.settings.feature_level >= CLIENTS_LEVEL);
+        let can_read = self.cluster.ledger().read(|state| state.settings.feature_level >= CLIENTS_LEVEL);
         let header = match client.filter(|_| can_read) {
             Some(client) => wire::encode(&ConnectRequestV2 { machine, port, client }),
             None => wire::encode(&ConnectRequestV1 { machine, port }),
         };
-        let opened = self.cluster.transport.open(node, Class::Published, rpc, header, CONNECT_TIMEOUT).await;
-        Ok(Box::new(opened.map_err(|error| with_causes(&error))?))
+        let opened = self.cluster.transport().open(node, Class::Published, rpc, header, CONNECT_TIMEOUT).await;
+        Ok(Box::new(opened?))
     }
 }
 

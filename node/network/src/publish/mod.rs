@@ -2,9 +2,12 @@
 //!
 //! [`port_routes`] derives the ports and their targets from the ledger and is pure. [`driver`] listens and connects.
 //! [`conflicts`] reports ports that another process is using.
+//!
+//! A published port belongs to the whole cluster, so placement need not consider ports. Forwarded connections have
+//! their own transport class, so external clients cannot exhaust the fabric's streams.
 
-pub mod conflicts;
-pub mod driver;
+pub(crate) mod conflicts;
+pub(crate) mod driver;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +56,7 @@ impl Ports for HostPorts {
 
 /// A machine behind a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target {
+pub(crate) struct Target {
     pub machine: MachineId,
     /// The owner node. `None` while the machine is unplaced.
     pub node: Option<NodeId>,
@@ -63,11 +66,11 @@ pub struct Target {
 }
 
 /// The ports that are to be open, and the machines behind each.
-pub type PortRoutes = BTreeMap<ListenAddr, Vec<Target>>;
+pub(crate) type PortRoutes = BTreeMap<ListenAddr, Vec<Target>>;
 
 /// Maps listen addresses to the machines that publish them. A service's machines may share a port. If one publishes it
 /// on all addresses, so do the others, since a specific address cannot be bound alongside the wildcard.
-pub fn port_routes(published: &[PublishedPort]) -> PortRoutes {
+pub(crate) fn port_routes(published: &[PublishedPort]) -> PortRoutes {
     let ip_of = |entry: &PublishedPort| entry.port.ip.filter(|ip| !ip.is_unspecified());
     let number = |entry: &PublishedPort| (entry.kind.host_protocol(), entry.port.host_port);
     let wildcard: BTreeSet<(PortKind, u16)> =
@@ -86,7 +89,7 @@ pub fn port_routes(published: &[PublishedPort]) -> PortRoutes {
 
 /// The order in which to try machines: round-robin, with unready machines after ready ones and those on unreachable
 /// nodes last.
-pub fn round_robin(
+pub(crate) fn round_robin(
     targets: &[Target],
     turn: usize,
     is_up: impl Fn(NodeId) -> bool,

@@ -6,7 +6,7 @@ use super::policy::PolicyError;
 use crate::limits::REDIRECTS_MAX;
 
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub(crate) enum CallError {
     #[error(transparent)]
     Method(#[from] hyper::http::method::InvalidMethod),
     #[error(transparent)]

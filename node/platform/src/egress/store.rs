@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A key-value store client. Requests beyond [`STORE_CONNECTIONS_MAX`] are queued.
-pub struct Store {
+pub(crate) struct Store {
     socket: PathBuf,
     client: OnceCell<Client>,
     permits: Arc<Semaphore>,
@@ -42,7 +42,7 @@ fn is_closed_early(error: &reqwest::Error) -> bool {
 
 impl Store {
     /// Connects lazily, on the first request.
-    pub fn new(socket: PathBuf) -> Self {
+    pub(crate) fn new(socket: PathBuf) -> Self {
         Store { socket, client: OnceCell::new(), permits: Arc::new(Semaphore::new(STORE_CONNECTIONS_MAX)) }
     }
 
@@ -55,7 +55,7 @@ impl Store {
     }
 
     /// Sends a request, retrying on connection failures. The caller holds the permit until it has read the response.
-    pub async fn send(&self, app_request: AppRequest) -> CallResult {
+    pub(crate) async fn send(&self, app_request: AppRequest) -> CallResult {
         // The semaphore is never closed.
         let permit = self.permits.clone().acquire_owned().await.ok();
         let client = self.client.get_or_try_init(|| async { self.client() }).await?;

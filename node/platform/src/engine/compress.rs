@@ -28,7 +28,7 @@ impl Write for OutputBuffer {
 }
 
 /// Compresses or decompresses a stream.
-pub trait Coder {
+pub(crate) trait Coder {
     /// Processes the next input chunk, or `None` at EOF, and returns the output so far.
     ///
     /// # Errors
@@ -52,7 +52,7 @@ macro_rules! coders {
 coders!(DeflateDecoder DeflateEncoder GzDecoder GzEncoder ZlibDecoder ZlibEncoder);
 
 /// The coder for a Web API format (`gzip`, `deflate`, `deflate-raw`), or `None` for other formats.
-pub fn coder(format: &str, decompress: bool) -> Option<Box<dyn Coder>> {
+pub(crate) fn coder(format: &str, decompress: bool) -> Option<Box<dyn Coder>> {
     let (out, level) = (OutputBuffer::default(), Compression::default());
     let coder: Box<dyn Coder> = match (format, decompress) {
         ("gzip", false) => Box::new(GzEncoder::new(out, level)),

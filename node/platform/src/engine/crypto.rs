@@ -22,7 +22,7 @@ const SCRYPT_WORK_MAX: u64 = 1 << 20;
 const SCRYPT_BYTES_MAX: usize = 1 << 20;
 
 /// Cryptographically secure random bytes; none if `count` is too large, or if the host provides none.
-pub fn random(count: usize) -> Option<Vec<u8>> {
+pub(crate) fn random(count: usize) -> Option<Vec<u8>> {
     if count > RANDOM_BYTES_MAX {
         return None;
     }
@@ -49,7 +49,7 @@ fn hash(name: &str) -> Option<Hash> {
 }
 
 /// Hashes data with the algorithm of this Web Crypto name. MD5 is for checksums in legacy protocols.
-pub fn digest(name: &str, data: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn digest(name: &str, data: &[u8]) -> Option<Vec<u8>> {
     if name == "MD5" {
         return Some(Md5::digest(data).to_vec());
     }
@@ -57,7 +57,7 @@ pub fn digest(name: &str, data: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Signs data: by HMAC if `name` is a digest, else by a private key in PKCS #8, with `name` as in RFC 7518.
-pub fn sign(name: &str, key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn sign(name: &str, key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     if let Some(hash) = hash(name) {
         return Some(hmac::sign(&hmac::Key::new(hash.hmac, key), data).as_ref().to_vec());
     }
@@ -83,7 +83,7 @@ pub fn sign(name: &str, key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Verifies a signature in constant time. A public key is given as the bit string of its SPKI.
-pub fn verify(name: &str, key: &[u8], data: &[u8], signature: &[u8]) -> Option<bool> {
+pub(crate) fn verify(name: &str, key: &[u8], data: &[u8], signature: &[u8]) -> Option<bool> {
     if let Some(hash) = hash(name) {
         return Some(hmac::verify(&hmac::Key::new(hash.hmac, key), data, signature).is_ok());
     }
@@ -111,7 +111,7 @@ fn curve(name: &str) -> Option<&'static EcdsaSigningAlgorithm> {
 }
 
 /// Generates a private key.
-pub fn generate(name: &str) -> Option<Vec<u8>> {
+pub(crate) fn generate(name: &str) -> Option<Vec<u8>> {
     let random = SystemRandom::new();
     let key = match curve(name) {
         Some(curve) => EcdsaKeyPair::generate_pkcs8(curve, &random),
@@ -122,7 +122,7 @@ pub fn generate(name: &str) -> Option<Vec<u8>> {
 }
 
 /// The public key that belongs to a private key; none if `key` is not a private key.
-pub fn public_key(name: &str, key: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn public_key(name: &str, key: &[u8]) -> Option<Vec<u8>> {
     if let Some(curve) = curve(name) {
         let pair = EcdsaKeyPair::from_pkcs8(curve, key, &SystemRandom::new()).ok()?;
         return Some(pair.public_key().as_ref().to_vec());
@@ -139,14 +139,14 @@ fn aes(key: &[u8]) -> Option<LessSafeKey> {
 }
 
 /// Encrypts by AES-GCM and appends the tag; none if the key or the nonce has a wrong length.
-pub fn seal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
+pub(crate) fn seal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
     aes(key)?.seal_in_place_append_tag(nonce, Aad::from(aad), &mut data).ok()?;
     Some(data)
 }
 
 /// The reverse of [`seal`]. Also returns `None` if the data was modified.
-pub fn unseal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
+pub(crate) fn unseal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
     let length = aes(key)?.open_in_place(nonce, Aad::from(aad), &mut data).ok()?.len();
     data.truncate(length);
@@ -154,7 +154,7 @@ pub fn unseal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option
 }
 
 /// Derives a key from a password by PBKDF2; none if that would take too long.
-pub fn derive(name: &str, password: &[u8], salt: &[u8], rounds: u32, length: usize) -> Option<Vec<u8>> {
+pub(crate) fn derive(name: &str, password: &[u8], salt: &[u8], rounds: u32, length: usize) -> Option<Vec<u8>> {
     let work = length.div_ceil(BLOCK_BYTES).checked_mul(rounds as usize)?;
     let (hash, rounds) = (hash(name)?, NonZeroU32::new(rounds).filter(|_| length > 0 && work <= ROUNDS_MAX)?);
     let mut key = vec![0; length];
@@ -164,7 +164,14 @@ pub fn derive(name: &str, password: &[u8], salt: &[u8], rounds: u32, length: usi
 
 /// Derives a key from a password by scrypt (RFC 7914), where `cost` is the binary logarithm of N; none if that would take too long
 /// or too much memory.
-pub fn scrypt(password: &[u8], salt: &[u8], cost: u8, size: u32, parallel: u32, length: usize) -> Option<Vec<u8>> {
+pub(crate) fn scrypt(
+    password: &[u8],
+    salt: &[u8],
+    cost: u8,
+    size: u32,
+    parallel: u32,
+    length: usize,
+) -> Option<Vec<u8>> {
     let blocks = 1_u64.checked_shl(cost.into())?.checked_mul(size.into())?;
     let work = blocks.checked_mul(parallel.into())?;
     if blocks > SCRYPT_BLOCKS_MAX || work > SCRYPT_WORK_MAX || length > SCRYPT_BYTES_MAX {

@@ -2,7 +2,7 @@
 
 /// A field of a form.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Field {
+pub(crate) struct Field {
     pub name: String,
     /// Name of the file, if the field is a file.
     pub file_name: Option<String>,
@@ -47,7 +47,7 @@ fn field(head: &str, content: &[u8]) -> Option<Field> {
 }
 
 /// Parses a form. Returns `None` if the body is malformed or incomplete.
-pub fn fields(body: &[u8], boundary: &str) -> Option<Vec<Field>> {
+pub(crate) fn fields(body: &[u8], boundary: &str) -> Option<Vec<Field>> {
     let delimiter = format!("\r\n--{boundary}");
     let first = find(body, &delimiter.as_bytes()[2..])?;
     let mut rest = &body[first + delimiter.len() - 2..];

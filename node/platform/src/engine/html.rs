@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::limits::{HTML_BUFFER_BYTES_MAX, SELECTOR_BYTES_MAX, SELECTOR_PARENTHESES_MAX};
 
 #[derive(Debug, thiserror::Error)]
-pub enum HtmlError {
+pub(crate) enum HtmlError {
     #[error("invalid selector {selector:?}: {cause}")]
     Selector { selector: String, cause: SelectorError },
     #[error("invalid selector: expected at most {SELECTOR_BYTES_MAX} bytes and {SELECTOR_PARENTHESES_MAX} parentheses")]
@@ -33,7 +33,7 @@ pub enum HtmlError {
     Ended,
 }
 
-pub fn parse_selector(selector: &str) -> Result<Selector, HtmlError> {
+pub(crate) fn parse_selector(selector: &str) -> Result<Selector, HtmlError> {
     if selector.len() > SELECTOR_BYTES_MAX || selector.matches('(').count() > SELECTOR_PARENTHESES_MAX {
         return Err(HtmlError::SelectorTooLarge);
     }
@@ -214,13 +214,13 @@ impl Pass {
     }
 }
 
-pub struct Scanner {
+pub(crate) struct Scanner {
     pass: Pass,
     tokens: Rc<RefCell<Vec<Value>>>,
 }
 
 impl Scanner {
-    pub fn new(rules: &str) -> Result<Self, HtmlError> {
+    pub(crate) fn new(rules: &str) -> Result<Self, HtmlError> {
         let tokens: Rc<RefCell<Vec<Value>>> = Rc::default();
         let found = tokens.clone();
         let visit: Visitor = Rc::new(move |rule, token| {
@@ -231,13 +231,13 @@ impl Scanner {
     }
 
     /// Parses a chunk, or `None` at the end, and returns the matches. A token's later matches have no `fields`.
-    pub fn scan(&mut self, chunk: Option<&[u8]>) -> Result<String, HtmlError> {
+    pub(crate) fn scan(&mut self, chunk: Option<&[u8]>) -> Result<String, HtmlError> {
         self.pass.write(chunk)?;
         Ok(Value::Array(self.tokens.take()).to_string())
     }
 }
 
-pub struct Editor {
+pub(crate) struct Editor {
     pass: Pass,
     /// The edits for each match that this pass has not reached yet.
     edits: Rc<RefCell<VecDeque<Vec<Edit>>>>,
@@ -245,7 +245,7 @@ pub struct Editor {
 }
 
 impl Editor {
-    pub fn new(rules: &str) -> Result<Self, HtmlError> {
+    pub(crate) fn new(rules: &str) -> Result<Self, HtmlError> {
         let edits: Rc<RefCell<VecDeque<Vec<Edit>>>> = Rc::default();
         let output: Rc<RefCell<Vec<u8>>> = Rc::default();
         let (queue, written) = (edits.clone(), output.clone());
@@ -257,7 +257,7 @@ impl Editor {
     }
 
     /// Rewrites a scanned chunk, or `None` at the end. `edits` has one list for each match.
-    pub fn edit(&mut self, chunk: Option<&[u8]>, edits: &str) -> Result<Vec<u8>, HtmlError> {
+    pub(crate) fn edit(&mut self, chunk: Option<&[u8]>, edits: &str) -> Result<Vec<u8>, HtmlError> {
         self.edits.borrow_mut().extend(serde_json::from_str::<Vec<Vec<Edit>>>(edits)?);
         self.pass.write(chunk)?;
         Ok(self.output.take())

@@ -12,24 +12,24 @@ fn cpu_time() -> Duration {
 
 /// Measures the CPU time of one event.
 #[derive(Debug, Default)]
-pub struct Meter {
+pub(crate) struct Meter {
     start: Cell<Duration>,
     deadline: Cell<Duration>,
 }
 
 impl Meter {
-    pub fn begin(&self, budget: Duration) {
+    pub(crate) fn begin(&self, budget: Duration) {
         self.start.set(cpu_time());
         self.deadline.set(self.start.get() + budget);
     }
 
     /// Whether the budget is used up. The engine polls this and then interrupts the JavaScript.
-    pub fn is_spent(&self) -> bool {
+    pub(crate) fn is_spent(&self) -> bool {
         cpu_time() >= self.deadline.get()
     }
 
     /// CPU time since [`Meter::begin`].
-    pub fn used(&self) -> Duration {
+    pub(crate) fn used(&self) -> Duration {
         cpu_time().saturating_sub(self.start.get())
     }
 }

@@ -56,11 +56,11 @@ const CLDR: &str = "smartnode:cldr";
 
 const LIBRARY_PREFIX: &str = "smartnode:";
 /// The library module that calls the app.
-pub const MAIN: &str = "smartnode:main";
+pub(crate) const MAIN: &str = "smartnode:main";
 
 /// Loads a library module on demand and returns its exports. Library modules never await, so they are fully evaluated
 /// on return.
-pub fn load<'js>(ctx: Ctx<'js>, name: String) -> Result<Object<'js>> {
+pub(crate) fn load<'js>(ctx: Ctx<'js>, name: String) -> Result<Object<'js>> {
     // The parser leaves a pending error when it first mistakes a regex for a division, as in `if (a) /#/.test(b)`.
     ctx.catch();
     let mut library = LIBRARY;
@@ -75,7 +75,7 @@ pub fn load<'js>(ctx: Ctx<'js>, name: String) -> Result<Object<'js>> {
 
 /// The modules of one app.
 #[derive(Clone)]
-pub struct Modules(pub Arc<Program>);
+pub(crate) struct Modules(pub Arc<Program>);
 
 impl Resolver for Modules {
     fn resolve<'js>(

@@ -26,7 +26,7 @@ impl<'js> FromJs<'js> for Bytes {
 }
 
 /// Copies bytes into an ArrayBuffer. Its memory counts as the app's.
-pub fn buffer<'js>(ctx: &Ctx<'js>, bytes: &[u8]) -> Result<ArrayBuffer<'js>> {
+pub(crate) fn buffer<'js>(ctx: &Ctx<'js>, bytes: &[u8]) -> Result<ArrayBuffer<'js>> {
     ArrayBuffer::new_copy::<u8>(ctx.clone(), bytes)
 }
 
@@ -39,7 +39,7 @@ fn buffer_or_throw<'js>(ctx: &Ctx<'js>, bytes: Option<Vec<u8>>, message: &str) -
 }
 
 /// All functions, as the properties of one object.
-pub fn functions<'js>(ctx: &Ctx<'js>, state: &Rc<State>) -> Result<Object<'js>> {
+pub(crate) fn functions<'js>(ctx: &Ctx<'js>, state: &Rc<State>) -> Result<Object<'js>> {
     let native = Object::new(ctx.clone())?;
     register_text(ctx, &native)?;
     register_compression(ctx, &native)?;

@@ -31,7 +31,7 @@ const GC_THRESHOLD_BYTES: usize = 1 << 20;
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The channels and handles of the engine's thread.
-pub struct EngineChannels {
+pub(crate) struct EngineChannels {
     /// Sends the responses to the app's outgoing requests back to this thread.
     pub inbox: Sender<Event>,
     /// Events for the app.
@@ -65,7 +65,7 @@ struct Script {
 }
 
 /// Runs an app until its handle is dropped.
-pub fn run(
+pub(crate) fn run(
     program: &Arc<Program>,
     settings: Settings,
     channels: EngineChannels,

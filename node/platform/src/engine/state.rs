@@ -18,7 +18,7 @@ use crate::socket::{Socket, SocketHandle, pair};
 
 /// A limit that the app reached. JavaScript receives it as a `RangeError`.
 #[derive(Debug, thiserror::Error)]
-pub enum LimitError {
+pub(crate) enum LimitError {
     #[error("the app has more than {TIMERS_MAX} timers")]
     Timers,
     #[error("this request has sent more than {max} requests by fetch")]
@@ -45,7 +45,7 @@ struct ActiveRequest {
 }
 
 /// Shared by the engine's thread and the functions that its JavaScript calls there.
-pub struct State {
+pub(crate) struct State {
     /// CPU time of the event that is being handled.
     pub meter: Meter,
     /// A promise was rejected without a handler.
@@ -82,7 +82,7 @@ fn min_fill_time(memory_bytes: usize) -> Duration {
 }
 
 impl State {
-    pub fn new(settings: &Settings, source_map: LocationMap, egress: Egress, inbox: Sender<Event>) -> Self {
+    pub(crate) fn new(settings: &Settings, source_map: LocationMap, egress: Egress, inbox: Sender<Event>) -> Self {
         State {
             meter: Meter::default(),
             has_rejected: Cell::new(false),
@@ -104,12 +104,12 @@ impl State {
     }
 
     /// Prints the app's output, with bundle locations mapped to source locations.
-    pub fn log(&self, is_error: bool, message: &str) {
+    pub(crate) fn log(&self, is_error: bool, message: &str) {
         (self.log)(is_error, &self.source_map.map_locations(message));
     }
 
     /// Maps the bundle locations in a fault to source locations.
-    pub fn map_locations(&self, fault: Fault) -> Fault {
+    pub(crate) fn map_locations(&self, fault: Fault) -> Fault {
         let remap = |message: &str| self.source_map.map_locations(message);
         match fault {
             Fault::App(message) => Fault::App(remap(&message)),
@@ -120,7 +120,7 @@ impl State {
     }
 
     /// Charges everything that follows to this request.
-    pub fn enter(&self, owner: u32) {
+    pub(crate) fn enter(&self, owner: u32) {
         self.owner.set(owner);
         let mut running = self.running.borrow_mut();
         let left = running.get_mut(&owner).map(|running| {
@@ -133,12 +133,12 @@ impl State {
     }
 
     /// The request whose event is being handled.
-    pub fn owner(&self) -> u32 {
+    pub(crate) fn owner(&self) -> u32 {
         self.owner.get()
     }
 
     /// Charges the CPU time of the event to its request.
-    pub fn leave(&self) {
+    pub(crate) fn leave(&self) {
         if let Some(running) = self.running.borrow_mut().get_mut(&self.owner.get()) {
             running.cpu_left = running.cpu_left.saturating_sub(self.meter.used());
             if running.reply.is_some() {
@@ -149,7 +149,7 @@ impl State {
 
     /// Takes the requests that have no response and no pending I/O or timers. They may be stuck: only a garbage
     /// collection shows whether another request could still settle their promise.
-    pub fn take_stalled(&self, now: Instant) -> Vec<u32> {
+    pub(crate) fn take_stalled(&self, now: Instant) -> Vec<u32> {
         if self.unanswered.borrow().is_empty() || self.next_gc.get().is_some_and(|next| now < next) {
             return vec![];
         }
@@ -162,16 +162,16 @@ impl State {
     }
 
     /// Delays the next garbage collection in proportion to the duration of the last one.
-    pub fn record_gc(&self, started: Instant, now: Instant) {
+    pub(crate) fn record_gc(&self, started: Instant, now: Instant) {
         self.next_gc.set(Some(now + now.saturating_duration_since(started) * GC_TIME_DIVISOR));
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.running.borrow().is_empty()
     }
 
     /// Registers a new request.
-    pub fn open(&self, id: u32, reply: Reply, now: Instant) {
+    pub(crate) fn open(&self, id: u32, reply: Reply, now: Instant) {
         let (reply, left) = (Some(reply), self.limits.cpu);
         let running = ActiveRequest {
             reply,
@@ -187,7 +187,7 @@ impl State {
     }
 
     /// Sends the response, or only its head if the body is streamed.
-    pub fn respond(&self, id: u32, status: u16, headers: Vec<String>, body: Option<Vec<u8>>, now: Instant) {
+    pub(crate) fn respond(&self, id: u32, status: u16, headers: Vec<String>, body: Option<Vec<u8>>, now: Instant) {
         let mut running = self.running.borrow_mut();
         let Some(running) = running.get_mut(&id) else { return };
         let Some(reply) = running.reply.take() else { return };
@@ -209,7 +209,7 @@ impl State {
     }
 
     /// Sends a chunk of a streamed response.
-    pub fn send_chunk(&self, id: u32, bytes: Vec<u8>) {
+    pub(crate) fn send_chunk(&self, id: u32, bytes: Vec<u8>) {
         if let Some(running) = self.running.borrow_mut().get_mut(&id) {
             running.cpu_left = self.limits.cpu;
             if let Some(chunks) = &running.chunks {
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// Ends a streamed response, successfully or with an error.
-    pub fn finish(&self, id: u32, error: Option<String>, now: Instant) {
+    pub(crate) fn finish(&self, id: u32, error: Option<String>, now: Instant) {
         if let Some(running) = self.running.borrow_mut().get_mut(&id)
             && let Some(chunks) = running.chunks.take()
         {
@@ -233,7 +233,7 @@ impl State {
 
     /// Fails a request with an error thrown by the app. The engine throws null if there is no memory left for an error
     /// object, but the app may throw null too; the CPU time used distinguishes the cases.
-    pub fn reject(&self, id: u32, message: String, is_null: bool) {
+    pub(crate) fn reject(&self, id: u32, message: String, is_null: bool) {
         self.maybe_out_of_memory.set(self.maybe_out_of_memory.get() || is_null);
         let left = self.running.borrow().get(&id).map_or(self.limits.cpu, |running| running.cpu_left);
         let used = self.limits.cpu.saturating_sub(left) + self.meter.used();
@@ -245,7 +245,7 @@ impl State {
     }
 
     /// Fails a request before or during its response.
-    pub fn fail(&self, id: u32, fault: Fault) {
+    pub(crate) fn fail(&self, id: u32, fault: Fault) {
         let fault = self.map_locations(fault);
         (self.log)(true, &fault.to_string());
         for (_, handle) in self.sockets.borrow().values().filter(|(owner, _)| *owner == id) {
@@ -262,7 +262,7 @@ impl State {
     }
 
     /// Handles a timeout, either of the response or of background work after the response.
-    pub fn expire(&self, id: u32) {
+    pub(crate) fn expire(&self, id: u32) {
         let is_answered = self.running.borrow().get(&id).is_none_or(|running| running.reply.is_none());
         let limit = self.limits.wall_time;
         if is_answered {
@@ -286,7 +286,7 @@ impl State {
 
     /// Removes a request and cancels its pending work. Returns its timer ids and call ids, or `None` if it never
     /// started any.
-    pub fn close(&self, id: u32) -> Option<(Vec<u32>, Vec<u32>)> {
+    pub(crate) fn close(&self, id: u32) -> Option<(Vec<u32>, Vec<u32>)> {
         let ended = self.running.borrow_mut().remove(&id);
         self.unanswered.borrow_mut().remove(&id);
         let mut timers = self.timers.borrow_mut();
@@ -301,7 +301,7 @@ impl State {
     }
 
     /// Sets a timer for the app. Fails if there are too many.
-    pub fn set_timer(&self, id: u32, wait: Duration, now: Instant) -> Result<(), LimitError> {
+    pub(crate) fn set_timer(&self, id: u32, wait: Duration, now: Instant) -> Result<(), LimitError> {
         let mut timers = self.timers.borrow_mut();
         if timers.count() >= TIMERS_MAX {
             return Err(LimitError::Timers);
@@ -311,23 +311,23 @@ impl State {
         Ok(())
     }
 
-    pub fn clear_timer(&self, id: u32) {
+    pub(crate) fn clear_timer(&self, id: u32) {
         self.timers.borrow_mut().clear(TimerId::Timer(id));
     }
 
     /// When the next timer is due or [`State::take_stalled`] may run again, whichever is earlier.
-    pub fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         let gc_at = self.next_gc.get().filter(|_| !self.unanswered.borrow().is_empty());
         self.timers.borrow().next().into_iter().chain(gc_at).min()
     }
 
     /// Takes a timer that is due, with the request that it belongs to.
-    pub fn take_due(&self, now: Instant) -> Option<(TimerId, u32)> {
+    pub(crate) fn take_due(&self, now: Instant) -> Option<(TimerId, u32)> {
         self.timers.borrow_mut().take(now)
     }
 
     /// Starts a `fetch`. Fails if the current request has reached its subrequest limit.
-    pub fn call(&self, request: AppRequest, redirect: Redirect) -> Result<u32, LimitError> {
+    pub(crate) fn call(&self, request: AppRequest, redirect: Redirect) -> Result<u32, LimitError> {
         let max = self.limits.subrequests;
         if !self.within_limit(|running| &mut running.subrequests, max) {
             return Err(LimitError::Subrequests { max });
@@ -363,7 +363,7 @@ impl State {
 
     /// Upgrades a request to a websocket and returns the socket id. The request lasts as long as the websocket. Fails
     /// if there are too many websockets.
-    pub fn upgrade(&self, id: u32, headers: Vec<String>) -> Result<u32, LimitError> {
+    pub(crate) fn upgrade(&self, id: u32, headers: Vec<String>) -> Result<u32, LimitError> {
         let (number, socket) = self.socket(id)?;
         if let Some(running) = self.running.borrow_mut().get_mut(&id)
             && let Some(reply) = running.reply.take()
@@ -376,12 +376,12 @@ impl State {
     }
 
     /// The request that a websocket belongs to.
-    pub fn socket_owner(&self, socket: u32) -> Option<u32> {
+    pub(crate) fn socket_owner(&self, socket: u32) -> Option<u32> {
         self.sockets.borrow().get(&socket).map(|(owner, _)| *owner)
     }
 
     /// Sends a message through a websocket.
-    pub fn send_message(&self, socket: u32, message: Message) {
+    pub(crate) fn send_message(&self, socket: u32, message: Message) {
         let is_sent = self.sockets.borrow().get(&socket).is_none_or(|(_, handle)| handle.try_send(message));
         if !is_sent {
             let max_mib = SOCKET_QUEUE_BYTES_MAX >> 20;
@@ -392,20 +392,20 @@ impl State {
         }
     }
 
-    pub fn close_socket(&self, socket: u32, code: u16, reason: &str) {
+    pub(crate) fn close_socket(&self, socket: u32, code: u16, reason: &str) {
         if let Some((_, handle)) = self.sockets.borrow().get(&socket) {
             handle.close(code, reason);
         }
     }
 
     /// Closes all websockets because the app is stopping or restarting.
-    pub fn close_all_sockets(&self) {
+    pub(crate) fn close_all_sockets(&self) {
         self.sockets.borrow().values().for_each(|(_, handle)| handle.close(1001, "the app ends, or is started anew"));
     }
 
     /// Removes a closed websocket. If it came from an upgraded request, starts the timeout for that request's
     /// `waitUntil` promises.
-    pub fn remove_socket(&self, socket: u32, now: Instant) {
+    pub(crate) fn remove_socket(&self, socket: u32, now: Instant) {
         let Some((owner, _)) = self.sockets.borrow_mut().remove(&socket) else { return };
         if let Some(running) = self.running.borrow_mut().get_mut(&owner)
             && running.socket == Some(socket)
@@ -416,26 +416,26 @@ impl State {
     }
 
     /// Capacity of the app's `caches`, in bytes.
-    pub fn cache_bytes(&self) -> f64 {
+    pub(crate) fn cache_bytes(&self) -> f64 {
         (self.limits.memory_bytes / CACHE_MEMORY_DIVISOR) as f64
     }
 
-    pub fn has_store(&self) -> bool {
+    pub(crate) fn has_store(&self) -> bool {
         self.egress.has_store()
     }
 
     /// Starts a key-value store query. Fails if the current request has reached its query limit.
-    pub fn query_store(&self, request: AppRequest) -> Result<u32, LimitError> {
+    pub(crate) fn query_store(&self, request: AppRequest) -> Result<u32, LimitError> {
         self.charge_query()?;
         Ok(self.start_call(|call| self.egress.query_store(call, request)))
     }
 
-    pub fn has_database(&self) -> bool {
+    pub(crate) fn has_database(&self) -> bool {
         self.egress.has_database()
     }
 
     /// Starts a database query. Shares its limit with [`State::query_store`].
-    pub fn query_database(&self, query: String) -> Result<u32, LimitError> {
+    pub(crate) fn query_database(&self, query: String) -> Result<u32, LimitError> {
         self.charge_query()?;
         Ok(self.start_call(|call| self.egress.query_database(call, query)))
     }
@@ -470,18 +470,18 @@ impl State {
     }
 
     /// The request that a call belongs to.
-    pub fn caller(&self, call: u32) -> Option<u32> {
+    pub(crate) fn caller(&self, call: u32) -> Option<u32> {
         self.calls.borrow().get(&call).map(|(owner, _)| *owner)
     }
 
     /// Requests the next chunk of a `fetch` response.
-    pub fn request_chunk(&self, call: u32) {
+    pub(crate) fn request_chunk(&self, call: u32) {
         if let Some((_, call)) = self.calls.borrow().get(&call) {
             let _ = call.pull.send(());
         }
     }
 
-    pub fn cancel(&self, call: u32) {
+    pub(crate) fn cancel(&self, call: u32) {
         if let Some((_, call)) = self.calls.borrow_mut().remove(&call) {
             call.task.abort();
         }

@@ -11,7 +11,7 @@ const WINDOWS_1252: [char; 32] = [
 ];
 
 /// Decodes bytes as text. With `is_strict`, returns `None` for invalid UTF-8.
-pub fn decode(encoding: &str, bytes: &[u8], is_strict: bool) -> Option<String> {
+pub(crate) fn decode(encoding: &str, bytes: &[u8], is_strict: bool) -> Option<String> {
     match encoding {
         "utf-8" if is_strict => std::str::from_utf8(bytes).ok().map(str::to_owned),
         "utf-8" => Some(String::from_utf8_lossy(bytes).into_owned()),
@@ -44,7 +44,7 @@ fn parts(url: &Url) -> Vec<String> {
 }
 
 /// Parses a URL and returns its parts.
-pub fn parse_url(text: &str, base: Option<&str>) -> Option<Vec<String>> {
+pub(crate) fn parse_url(text: &str, base: Option<&str>) -> Option<Vec<String>> {
     let base = base.map(Url::parse).transpose().ok()?;
     let text = base.as_ref().map_or(Cow::Borrowed(text), |base| with_scheme(text, base));
     Url::options().base_url(base.as_ref()).parse(&text).ok().map(|url| parts(&encode_caret(url)))
@@ -73,7 +73,7 @@ fn encode_caret(mut url: Url) -> Url {
 }
 
 /// Replaces a part of a URL; none if the new value is invalid.
-pub fn with_part(address: &str, part: &str, value: &str) -> Option<Vec<String>> {
+pub(crate) fn with_part(address: &str, part: &str, value: &str) -> Option<Vec<String>> {
     let mut url = Url::parse(address).ok()?;
     match part {
         "href" => quirks::set_href(&mut url, value).ok()?,
@@ -92,13 +92,13 @@ pub fn with_part(address: &str, part: &str, value: &str) -> Option<Vec<String>> 
 }
 
 /// Parses a query or a form into names and values, alternating.
-pub fn parse_form(form: &str) -> Vec<String> {
+pub(crate) fn parse_form(form: &str) -> Vec<String> {
     let pairs = form_urlencoded::parse(form.as_bytes());
     pairs.flat_map(|(name, value)| [name.into_owned(), value.into_owned()]).collect()
 }
 
 /// The inverse of [`parse_form`].
-pub fn form(pairs: &[String]) -> String {
+pub(crate) fn form(pairs: &[String]) -> String {
     let mut form = form_urlencoded::Serializer::new(String::new());
     form.extend_pairs(pairs.chunks_exact(2).map(|pair| (&pair[0], &pair[1])));
     form.finish()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TimerId {
+pub(crate) enum TimerId {
     /// A timer set by the app.
     Timer(u32),
     /// A request's timeout.
@@ -13,36 +13,36 @@ pub enum TimerId {
 
 /// All timers, each with its time and the request that it belongs to.
 #[derive(Debug, Default)]
-pub struct Timers {
+pub(crate) struct Timers {
     order: BTreeSet<(Instant, TimerId)>,
     entries: BTreeMap<TimerId, (Instant, u32)>,
 }
 
 impl Timers {
     /// Adds a timer, or changes its time.
-    pub fn set(&mut self, due: TimerId, at: Instant, owner: u32) {
+    pub(crate) fn set(&mut self, due: TimerId, at: Instant, owner: u32) {
         self.clear(due);
         self.order.insert((at, due));
         self.entries.insert(due, (at, owner));
     }
 
-    pub fn clear(&mut self, due: TimerId) {
+    pub(crate) fn clear(&mut self, due: TimerId) {
         if let Some((at, _)) = self.entries.remove(&due) {
             self.order.remove(&(at, due));
         }
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.entries.len()
     }
 
     /// The time at which the next timer is due.
-    pub fn next(&self) -> Option<Instant> {
+    pub(crate) fn next(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
     /// Takes the first timer that is due, with its request.
-    pub fn take(&mut self, now: Instant) -> Option<(TimerId, u32)> {
+    pub(crate) fn take(&mut self, now: Instant) -> Option<(TimerId, u32)> {
         let (_, due) = self.order.first().copied().filter(|(at, _)| *at <= now)?;
         let owner = self.entries.get(&due).map_or(0, |(_, owner)| *owner);
         self.clear(due);
@@ -50,7 +50,7 @@ impl Timers {
     }
 
     /// The timers that the app has set in a request.
-    pub fn owned_by(&self, owner: u32) -> Vec<u32> {
+    pub(crate) fn owned_by(&self, owner: u32) -> Vec<u32> {
         let own = self.entries.iter().filter(|(_, (_, theirs))| *theirs == owner);
         own.filter_map(|(due, _)| if let TimerId::Timer(id) = due { Some(*id) } else { None }).collect()
     }

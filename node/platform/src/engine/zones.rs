@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use jiff::tz::{TimeZone, db};
 
 /// Returns the canonical name of a time zone, by default the system's. `None` if the zone does not exist.
-pub fn canonical_name(requested: Option<&str>) -> Option<String> {
+pub(crate) fn canonical_name(requested: Option<&str>) -> Option<String> {
     match requested {
         Some(requested) => Some(TimeZone::get(requested).ok()?.iana_name()?.to_owned()),
         None => {
@@ -15,12 +15,12 @@ pub fn canonical_name(requested: Option<&str>) -> Option<String> {
 }
 
 /// A zone's UTC offset in seconds at the given time. `None` for unknown zones and for years with more than four digits.
-pub fn utc_offset(zone: &str, time_ms: f64) -> Option<i32> {
+pub(crate) fn utc_offset(zone: &str, time_ms: f64) -> Option<i32> {
     let time = Timestamp::from_millisecond(time_ms as i64).ok()?;
     Some(TimeZone::get(zone).ok()?.to_offset(time).seconds())
 }
 
-pub fn all_names() -> Vec<String> {
+pub(crate) fn all_names() -> Vec<String> {
     db().available().map(|name| name.to_string()).filter(|name| name.contains('/') || name == "UTC").collect()
 }
 

@@ -86,7 +86,7 @@ fn external_flags(folder: &Path) -> impl Iterator<Item = String> {
 }
 
 /// Bundles a main module with everything that it imports.
-pub fn bundle(folder: &Path, main: &str) -> Result<Program, ProgramError> {
+pub(crate) fn bundle(folder: &Path, main: &str) -> Result<Program, ProgramError> {
     let [first, second] = CONDITIONS;
     let (code, conditions) = match run(folder, main, &[first]) {
         // If the browser builds fail too, report the errors of the first attempt.

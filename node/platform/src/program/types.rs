@@ -33,7 +33,7 @@ impl Emitter for FirstError {
 ///
 /// # Errors
 /// A syntax error, or a TypeScript feature beyond type annotations, with file, line and column.
-pub fn strip_types(name: &str, source: &str) -> Result<String, SyntaxError> {
+pub(crate) fn strip_types(name: &str, source: &str) -> Result<String, SyntaxError> {
     let sources: Lrc<SourceMap> = Lrc::default();
     let reported = Rc::new(RefCell::new(None));
     let first = FirstError { name: name.to_owned(), sources: sources.clone(), error: reported.clone() };

@@ -9,7 +9,7 @@ use hyper::body::{Bytes, Frame, SizeHint};
 use crate::engine::{BodyStream, ResponseBody};
 
 /// A complete body, or a stream of chunks.
-pub enum Body {
+pub(crate) enum Body {
     Full(Option<Bytes>),
     Stream(BodyStream),
 }

@@ -72,7 +72,7 @@ pub(super) struct Weights {
 impl Weights {
     /// Updates the weight of a machine's parent group. For a restricted machine, the pool's weight is left to the
     /// daemon: a tenant could otherwise undo [`BurstLimits`] by restarting.
-    pub fn update_parent(self, group: &Path) -> io::Result<()> {
+    pub(crate) fn update_parent(self, group: &Path) -> io::Result<()> {
         match parents(group) {
             (Some(tenant), _) => write_sum(tenant, self.file, |sum| sum.clamp(self.min, self.max)),
             (None, all) => self.update_pool(all, None),

@@ -4,7 +4,7 @@ use crate::limits::UIDS_PER_MACHINE;
 
 /// A user with its groups, as numbers inside the machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
+pub(crate) struct Identity {
     pub uid: u32,
     /// The primary group.
     pub gid: u32,
@@ -47,7 +47,7 @@ impl<'a> Group<'a> {
 impl Identity {
     /// Resolves `spec`: `USER` or `USER:GROUP`, by name or number; empty means root. As in Docker, an explicit group is
     /// the only group, and a number needs no entry.
-    pub fn find(spec: &str, passwd: &str, group: &str) -> Result<Self, IdentityError> {
+    pub(crate) fn find(spec: &str, passwd: &str, group: &str) -> Result<Self, IdentityError> {
         let (user, explicit_group) = spec.split_once(':').map_or((spec, None), |(user, group)| (user, Some(group)));
         let user = if user.is_empty() { "0" } else { user };
         let number = user.parse::<u32>().ok();
@@ -88,7 +88,7 @@ impl Identity {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
+pub(crate) enum IdentityError {
     #[error("the machine has no user {name:?} in its /etc/passwd: name one that it has, or a number")]
     UnknownUser { name: String },
     #[error("the machine has no group {name:?} in its /etc/group: name one that it has, or a number")]

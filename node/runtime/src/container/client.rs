@@ -19,7 +19,7 @@ use crate::record::SOCKET;
 
 /// Why a request to a supervisor has failed.
 #[derive(Debug)]
-pub enum ClientError {
+pub(crate) enum ClientError {
     /// The supervisor is gone.
     Gone(io::Error),
     /// The supervisor rejected the request, for this reason.
@@ -36,14 +36,18 @@ impl From<io::Error> for ClientError {
 }
 
 /// Connects to the supervisor of a directory, however long the directory's path is.
-pub async fn dial(dir: &Path) -> io::Result<UnixStream> {
+pub(crate) async fn dial(dir: &Path) -> io::Result<UnixStream> {
     // The address of a socket has at most 107 bytes, so a descriptor stands for the directory.
     let dir = File::options().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(dir)?;
     UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd())).await
 }
 
 /// Sends a request and waits for `ok`. Returns the descriptor that came with it, if any.
-pub async fn send_request(dir: &Path, request: Request, limit: Duration) -> Result<Option<OwnedFd>, ClientError> {
+pub(crate) async fn send_request(
+    dir: &Path,
+    request: Request,
+    limit: Duration,
+) -> Result<Option<OwnedFd>, ClientError> {
     let exchange = async {
         let mut stream = dial(dir).await?;
         stream.write_all(format!("{request}\n").as_bytes()).await?;
@@ -60,7 +64,7 @@ pub async fn send_request(dir: &Path, request: Request, limit: Duration) -> Resu
 }
 
 /// The next line from the supervisor, with the descriptor that came with it, if any.
-pub async fn read_response(stream: &UnixStream) -> io::Result<(String, Option<OwnedFd>)> {
+pub(crate) async fn read_response(stream: &UnixStream) -> io::Result<(String, Option<OwnedFd>)> {
     let mut bytes = Vec::new();
     let mut passed = None;
     while bytes.last() != Some(&b'\n') && bytes.len() <= CONTROL_LINE_BYTES_MAX {
@@ -81,25 +85,25 @@ pub async fn read_response(stream: &UnixStream) -> io::Result<(String, Option<Ow
 
 /// The status lines of a supervisor, each of a bounded length.
 #[derive(Debug)]
-pub struct StatusFeed {
+pub(crate) struct StatusFeed {
     stream: UnixStream,
     buffer: Vec<u8>,
 }
 
 impl StatusFeed {
     /// Subscribes to the supervisor's status.
-    pub async fn subscribe(mut stream: UnixStream) -> io::Result<Self> {
+    pub(crate) async fn subscribe(mut stream: UnixStream) -> io::Result<Self> {
         stream.write_all(format!("{}\n", Request::Watch).as_bytes()).await?;
         Ok(StatusFeed { stream, buffer: Vec::new() })
     }
 
     /// Pid of the process at the other end.
-    pub fn peer_pid(&self) -> Option<u32> {
+    pub(crate) fn peer_pid(&self) -> Option<u32> {
         self.stream.peer_cred().ok()?.pid().and_then(|pid| u32::try_from(pid).ok())
     }
 
     /// The next line; `None` at the end of the stream or on a protocol violation.
-    pub async fn next(&mut self) -> Option<String> {
+    pub(crate) async fn next(&mut self) -> Option<String> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();

@@ -17,7 +17,7 @@ const LISTEN_STATE: &str = "0A";
 const OPEN_STATES: [&str; 4] = ["01", "03", "04", "08"];
 
 /// Whether the machine with this pid has open client connections. Fails if the process has exited.
-pub fn are_open(pid: u32) -> io::Result<bool> {
+pub(crate) fn are_open(pid: u32) -> io::Result<bool> {
     let list = |name: &str| File::open(format!("/proc/{pid}/net/{name}")).map(BufReader::new);
     if has_client(list("tcp")?)? {
         return Ok(true);

@@ -28,7 +28,7 @@ const NO_RECORD_REASON: &str =
     "its launch record is missing or damaged: it runs on, and is not started again once it has ended";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LastStatus {
+pub(crate) struct LastStatus {
     /// The supervisor's status line.
     pub line: StatusLine,
     /// Whether the supervisor is alive.
@@ -48,7 +48,7 @@ struct Entry {
 
 /// Everything that the runtime's tasks share.
 #[derive(Debug)]
-pub struct Shared {
+pub(crate) struct Shared {
     data: PathBuf,
     /// Prefix of everything that this node creates on the host.
     pub prefix: String,
@@ -63,23 +63,23 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(data: PathBuf, prefix: String, host: Host) -> Arc<Self> {
+    pub(crate) fn new(data: PathBuf, prefix: String, host: Host) -> Arc<Self> {
         let (changed, adopted) = (watch::Sender::new(0), OnceCell::new());
         Arc::new(Shared { data, prefix, host, changed, entries: Mutex::default(), roots: Mutex::default(), adopted })
     }
 
     /// The directory of all machines.
-    pub fn machines(&self) -> PathBuf {
+    pub(crate) fn machines(&self) -> PathBuf {
         self.data.join("machines")
     }
 
     /// The directory of quarantined disks.
-    pub fn quarantine(&self) -> PathBuf {
+    pub(crate) fn quarantine(&self) -> PathBuf {
         self.data.join("quarantine")
     }
 
     /// The directory of a machine.
-    pub fn dir(&self, id: MachineId) -> PathBuf {
+    pub(crate) fn dir(&self, id: MachineId) -> PathBuf {
         machine_dir(&self.data, id)
     }
 
@@ -93,7 +93,7 @@ impl Shared {
     }
 
     /// Adds or replaces a machine, whose launch record is on the disk.
-    pub fn insert(&self, launch: LaunchRecord, line: StatusLine, up: bool) -> watch::Receiver<LastStatus> {
+    pub(crate) fn insert(&self, launch: LaunchRecord, line: StatusLine, up: bool) -> watch::Receiver<LastStatus> {
         let id = launch.id;
         self.put(id, (Some(launch), true), LastStatus { line, up, lost: false })
     }
@@ -112,14 +112,14 @@ impl Shared {
     }
 
     /// Whether a machine's directory has this launch record on the disk, apart from fields that are for a single start.
-    pub fn has_saved(&self, dir: &Path, launch: &LaunchRecord) -> bool {
+    pub(crate) fn has_saved(&self, dir: &Path, launch: &LaunchRecord) -> bool {
         let is_saved = self.entries().get(&launch.id).is_some_and(|entry| entry.is_saved);
         let is_same = || read_launch(dir).is_some_and(|saved| saved.persistent() == launch.persistent());
         is_saved && dir == self.dir(launch.id) && is_same()
     }
 
     /// Replaces a machine's launch record after its limits changed.
-    pub fn set_launch(&self, launch: LaunchRecord) {
+    pub(crate) fn set_launch(&self, launch: LaunchRecord) {
         if let Some(entry) = self.entries().get_mut(&launch.id) {
             (entry.launch, entry.is_saved) = (Some(launch), true);
         }
@@ -127,7 +127,7 @@ impl Shared {
     }
 
     /// Replaces the launch record, lease deadline and frozen state of a machine that continues under a new launch.
-    pub fn apply_reload(&self, launch: LaunchRecord) {
+    pub(crate) fn apply_reload(&self, launch: LaunchRecord) {
         let deadline = launch.lease_deadline_ns.map(Duration::from_nanos);
         self.update(launch.id, |status| {
             (status.line.deadline, status.line.frozen) = (deadline, crate::Frozen::default())
@@ -136,29 +136,29 @@ impl Shared {
     }
 
     /// A virtual machine's monitor binary and guest address. `None` for other machines.
-    pub fn guest(&self, id: MachineId) -> Option<(String, Option<std::net::IpAddr>)> {
+    pub(crate) fn guest(&self, id: MachineId) -> Option<(String, Option<std::net::IpAddr>)> {
         let entries = self.entries();
         let launch = entries.get(&id)?.launch.as_ref().filter(|launch| launch.spec.options.is_vm())?;
         Some((launch.command.first()?.clone(), launch.spec.options.guest_address()))
     }
 
     /// Drops a machine whose directory is gone.
-    pub fn forget(&self, id: MachineId) {
+    pub(crate) fn forget(&self, id: MachineId) {
         self.entries().remove(&id);
         self.bump();
     }
 
     /// Follows the status of a machine.
-    pub fn watch(&self, id: MachineId) -> Result<watch::Receiver<LastStatus>, RuntimeError> {
+    pub(crate) fn watch(&self, id: MachineId) -> Result<watch::Receiver<LastStatus>, RuntimeError> {
         self.entries().get(&id).map(|entry| entry.status.subscribe()).ok_or(RuntimeError::NotFound(id))
     }
 
-    pub fn last_status(&self, id: MachineId) -> Result<LastStatus, RuntimeError> {
+    pub(crate) fn last_status(&self, id: MachineId) -> Result<LastStatus, RuntimeError> {
         self.entries().get(&id).map(|entry| entry.status.borrow().clone()).ok_or(RuntimeError::NotFound(id))
     }
 
     /// The epoch for which the machine was last prepared.
-    pub fn epoch(&self, id: MachineId) -> Option<u64> {
+    pub(crate) fn epoch(&self, id: MachineId) -> Option<u64> {
         self.launch_counters(id).map(|(epoch, _)| epoch)
     }
 
@@ -168,7 +168,7 @@ impl Shared {
     }
 
     /// The name of a machine's control group. Without a launch record it is searched for.
-    pub fn group_name(&self, id: MachineId) -> String {
+    pub(crate) fn group_name(&self, id: MachineId) -> String {
         let recorded = self.entries().get(&id).and_then(|entry| entry.launch.as_ref()).map(LaunchRecord::group_name);
         recorded.unwrap_or_else(|| {
             let machine = id.to_string();
@@ -181,12 +181,12 @@ impl Shared {
     }
 
     /// The control group of a machine; it need not exist.
-    pub fn group(&self, id: MachineId) -> Box<dyn Group> {
+    pub(crate) fn group(&self, id: MachineId) -> Box<dyn Group> {
         self.host.group(&self.prefix, &self.group_name(id))
     }
 
     /// An error that reports the machine's actual state.
-    pub fn wrong_state(&self, id: MachineId, hint: &str) -> RuntimeError {
+    pub(crate) fn wrong_state(&self, id: MachineId, hint: &str) -> RuntimeError {
         match self.last_status(id) {
             Ok(status) => {
                 let state = format!("{:?}", status.line.display_state()).to_lowercase();
@@ -197,7 +197,7 @@ impl Shared {
     }
 
     /// Mirrors a deadline change in the supervisor, without waking status watchers.
-    pub fn set_deadline(&self, id: MachineId, change: impl FnOnce(Duration) -> Duration) {
+    pub(crate) fn set_deadline(&self, id: MachineId, change: impl FnOnce(Duration) -> Duration) {
         if let Some(entry) = self.entries().get(&id) {
             entry.status.send_if_modified(|status| {
                 status.line.deadline = status.line.deadline.map(change);
@@ -207,7 +207,7 @@ impl Shared {
     }
 
     /// Follows a supervisor's status lines until it exits, then records its final status.
-    pub fn listen(self: &Arc<Self>, id: MachineId, mut feed: StatusFeed) {
+    pub(crate) fn listen(self: &Arc<Self>, id: MachineId, mut feed: StatusFeed) {
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             loop {
@@ -234,7 +234,7 @@ impl Shared {
     }
 
     /// Records that a supervisor could not be executed.
-    pub fn on_spawn_error(&self, id: MachineId, error: &std::io::Error) {
+    pub(crate) fn on_spawn_error(&self, id: MachineId, error: &std::io::Error) {
         let line = StatusLine::down(MachineState::Failed, Some(error.to_string()));
         self.update(id, |status| *status = LastStatus { line, up: false, lost: false });
     }
@@ -266,12 +266,12 @@ impl Shared {
 
     /// Kills leftover processes of a dead supervisor, and removes their control group. The machine's pid 1 has received
     /// its parent-death signal, but a frozen process dies only when thawed.
-    pub async fn reap(&self, id: MachineId) -> Result<(), RuntimeError> {
+    pub(crate) async fn reap(&self, id: MachineId) -> Result<(), RuntimeError> {
         self.reap_group(&self.group_name(id)).await
     }
 
     /// Like [`Shared::reap`], by control group name.
-    pub async fn reap_group(&self, name: &str) -> Result<(), RuntimeError> {
+    pub(crate) async fn reap_group(&self, name: &str) -> Result<(), RuntimeError> {
         let group = self.host.group(&self.prefix, name);
         let remove = async {
             loop {
@@ -291,7 +291,7 @@ impl Shared {
 
     /// Adopts the machines of a previous daemon, once and before anything else. Directories that appear later are this
     /// daemon's own, and must not be mistaken for leftovers while they are being created.
-    pub async fn adopt(self: &Arc<Self>) -> Result<(), RuntimeError> {
+    pub(crate) async fn adopt(self: &Arc<Self>) -> Result<(), RuntimeError> {
         self.adopted.get_or_try_init(|| self.adopt_all()).await.copied()
     }
 
@@ -359,13 +359,13 @@ impl Shared {
 
     /// Kills the supervisor, which takes its machine with it, and all processes in the machine's control group. The
     /// task in [`Shared::listen`] cleans up afterwards.
-    pub fn kill(&self, id: MachineId) {
+    pub(crate) fn kill(&self, id: MachineId) {
         self.kill_supervisor(id);
         self.group(id).kill();
     }
 
     /// See [`crate::Runtime::fence`].
-    pub fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
+    pub(crate) fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
         let LastStatus { line, up, .. } = self.last_status(id)?;
         let held = line.frozen.by_lease || line.frozen.by_request;
         let group = self.group(id);
@@ -400,11 +400,11 @@ impl Shared {
     }
 
     /// Ids of the machines whose supervisors are alive.
-    pub fn up(&self) -> Vec<String> {
+    pub(crate) fn up(&self) -> Vec<String> {
         self.entries().iter().filter(|(_, entry)| entry.status.borrow().up).map(|(id, _)| id.to_string()).collect()
     }
 
-    pub fn observed(&self) -> Vec<Observed> {
+    pub(crate) fn observed(&self) -> Vec<Observed> {
         let ids: Vec<MachineId> = self.entries().keys().copied().collect();
         ids.into_iter().filter_map(|id| self.observe(id)).collect()
     }
@@ -432,7 +432,7 @@ impl Shared {
     }
 
     /// The status of a machine with its use of CPU and memory now.
-    pub fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
+    pub(crate) fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
         let LastStatus { line, up, .. } = self.last_status(id)?;
         let launched = self.launch_counters(id);
         let unrecorded = || (up && launched.is_none()).then(|| NO_RECORD_REASON.to_owned());
@@ -455,12 +455,12 @@ impl Shared {
     }
 
     /// How a machine's recent runs exited.
-    pub fn past_runs(&self, id: MachineId) -> Vec<PastRun> {
+    pub(crate) fn past_runs(&self, id: MachineId) -> Vec<PastRun> {
         PastRun::read(&fs::read(self.dir(id).join(RUNS)).unwrap_or_default())
     }
 
     /// A machine's stop signal and its own grace period.
-    pub fn stop_settings(&self, id: MachineId) -> (i32, Option<Duration>) {
+    pub(crate) fn stop_settings(&self, id: MachineId) -> (i32, Option<Duration>) {
         let entries = self.entries();
         let launch = entries.get(&id).and_then(|entry| entry.launch.as_ref());
         let timeout_ms = launch.and_then(|launch| launch.spec.options.stop_timeout_ms);
@@ -469,7 +469,7 @@ impl Shared {
 }
 
 /// The launch record in a machine's directory; none when it is missing or damaged.
-pub fn read_launch(dir: &Path) -> Option<LaunchRecord> {
+pub(crate) fn read_launch(dir: &Path) -> Option<LaunchRecord> {
     let record = fs::read(dir.join(LAUNCH)).ok()?;
     fabric::extension::decode::<LaunchRecord>(&record).ok()
 }

@@ -31,12 +31,12 @@ fn command(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> Comm
 }
 
 /// Starts a command with pipes.
-pub fn start(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<ExecStream> {
+pub(crate) fn start(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<ExecStream> {
     with_pipes(command(exe, process, dir, program))
 }
 
 /// Starts a child of the daemon, which is killed when the returned stream is dropped.
-pub fn with_pipes(mut command: Command) -> io::Result<ExecStream> {
+pub(crate) fn with_pipes(mut command: Command) -> io::Result<ExecStream> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn()?;
     let missing = || io::Error::other("a pipe is missing");
@@ -61,7 +61,7 @@ pub fn with_pipes(mut command: Command) -> io::Result<ExecStream> {
 ///
 /// # Errors
 /// When the machine has exited or has no terminals, or this binary cannot be executed.
-pub async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<Session> {
+pub(crate) async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<Session> {
     let (control, theirs) = UnixStream::pair()?;
     let theirs: OwnedFd = theirs.into_std()?.into();
     let mut command = command(exe, process, dir, program);
@@ -89,7 +89,7 @@ pub async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &Exe
 }
 
 /// Starts copying files out of or into a machine, running or not.
-pub fn copy(exe: &Path, process: Option<Process>, dir: &Path, files: &CopySpec) -> io::Result<Session> {
+pub(crate) fn copy(exe: &Path, process: Option<Process>, dir: &Path, files: &CopySpec) -> io::Result<Session> {
     let mut command = Command::new(exe);
     let process = process.map(|process| process.to_string()).unwrap_or_default();
     command.arg0(ARGV0_COPY).arg(process).arg(dir).arg(copy_helper::encode_switches(files)).arg(&files.path);

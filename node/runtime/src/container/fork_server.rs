@@ -14,11 +14,11 @@ use crate::supervisor::{ARGV0, ARGV0_FORK_SERVER};
 
 /// The connection to the fork server, if it is running. The server exits when this is dropped.
 #[derive(Debug, Default)]
-pub struct ForkServer(Mutex<Option<OwnedFd>>);
+pub(crate) struct ForkServer(Mutex<Option<OwnedFd>>);
 
 impl ForkServer {
     /// Starts the server ahead of need. A failure is reported by the next [`ForkServer::fork`].
-    pub fn warm(&self, exe: &Path, dir: &Path) {
+    pub(crate) fn warm(&self, exe: &Path, dir: &Path) {
         let mut socket = self.0.lock().expect("no holder of this lock panics");
         if socket.is_none() {
             *socket = start(exe, dir).ok();
@@ -27,7 +27,7 @@ impl ForkServer {
 
     /// Forks a supervisor for a machine's directory, with `stdio` as its standard streams. Starts the server if
     /// necessary.
-    pub fn fork(&self, exe: &Path, dir: &Path, stdio: [BorrowedFd<'_>; 3]) -> io::Result<()> {
+    pub(crate) fn fork(&self, exe: &Path, dir: &Path, stdio: [BorrowedFd<'_>; 3]) -> io::Result<()> {
         use std::os::unix::ffi::OsStrExt;
         let mut socket = self.0.lock().expect("no holder of this lock panics");
         let send = |socket: &OwnedFd| fd_passing::send_all(socket, dir.as_os_str().as_bytes(), &stdio);

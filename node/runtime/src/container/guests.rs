@@ -28,7 +28,11 @@ const UNPACK: &str = r#"[ -d "$1" ] && exec tar x$2f - -C "$1"
 
 /// Translates a session request into a container session that performs it in the guest. `monitor` is the smartnode
 /// binary in the container.
-pub fn session(id: MachineId, monitor: String, request: &session::Request) -> Result<session::Request, RuntimeError> {
+pub(crate) fn session(
+    id: MachineId,
+    monitor: String,
+    request: &session::Request,
+) -> Result<session::Request, RuntimeError> {
     let strings = |strings: &[&str]| strings.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let refuse = |hint: &str| Err(RuntimeError::State { id, state: "a virtual machine".into(), hint: hint.into() });
     let program = match request {
@@ -109,7 +113,7 @@ impl ContainerRuntime {
         let (id, dir) = (launch.id, self.shared.dir(launch.id));
         let namespace = self.namespace(id).await?;
         // Connect the network first: a daemon that finds the new launch record assumes that the guest is running.
-        let plugged = self.plugs.attach(id, launch.epoch, namespace).await;
+        let plugged = self.networks.attach(id, launch.epoch, namespace).await;
         plugged.map_err(|error| RuntimeError::Start { id, reason: error.to_string() })?;
         let record = self.write_launch(&dir, launch)?;
         let written = std::fs::write(dir.join(START), fabric::extension::encode(&record));

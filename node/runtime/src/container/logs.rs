@@ -167,7 +167,7 @@ fn open(dir: &Path, selection: &Selection) -> io::Result<[Tail; 2]> {
 /// Streams a machine's log from a task that exits when the receiver is dropped. Little is buffered, since readers may
 /// be slow and numerous. A following reader gets new lines until the machine is down or, without `status`, until its
 /// directory is gone.
-pub fn read(
+pub(crate) fn read(
     dir: PathBuf,
     selection: Selection,
     status: Option<watch::Receiver<LastStatus>>,
@@ -186,7 +186,7 @@ pub fn read(
 }
 
 /// Like [`read`], but line by line. A following reader gets new lines until the machine's directory is gone.
-pub fn lines(dir: PathBuf, query: LogQuery) -> io::Result<mpsc::Receiver<LogLine>> {
+pub(crate) fn lines(dir: PathBuf, query: LogQuery) -> io::Result<mpsc::Receiver<LogLine>> {
     let tail = query.tail.map(|tail| u32::try_from(tail).unwrap_or(u32::MAX));
     let mut parts = read(dir, Selection { tail, follow: query.follow, ..Selection::default() }, None)?;
     let (sender, receiver) = mpsc::channel(LOG_LINES_QUEUED_MAX);
@@ -303,7 +303,7 @@ async fn feed(
 
 /// Stores the log that a machine has left on another node as the older file of its log. If this node has written an
 /// older file in the meantime, that one is newer and stays.
-pub async fn import(dir: &Path, from: &str, mut parts: mpsc::Receiver<LogChunk>) -> io::Result<()> {
+pub(crate) async fn import(dir: &Path, from: &str, mut parts: mpsc::Receiver<LogChunk>) -> io::Result<()> {
     let temporary = dir.join(LOG_IMPORTING);
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     file.write_all(format!("{IMPORT_MARKER}{from}\n").as_bytes())?;

@@ -13,7 +13,7 @@ const PROCESSES_MAX: usize = 64;
 const FILE_BYTES_MAX: u64 = 16 << 10;
 
 /// The meters of the machine in a group.
-pub fn collect(group: &dyn Group) -> Meters {
+pub(crate) fn collect(group: &dyn Group) -> Meters {
     let (usage, mut processes) = (group.usage(), group.processes());
     processes.sort_unstable();
     let read = |pid: &u32, name: &str| {

@@ -63,7 +63,7 @@ pub struct ContainerConfig {
     /// The binary for supervisors. None means the running one, even if its file has been replaced.
     pub exe: Option<PathBuf>,
     /// Connects machines to their networks.
-    pub plugs: Arc<dyn MachineNetworks>,
+    pub networks: Arc<dyn MachineNetworks>,
 }
 
 /// Runs machines as containers.
@@ -72,7 +72,7 @@ pub struct ContainerRuntime {
     shared: Arc<Shared>,
     exe: PathBuf,
     fork_server: Arc<ForkServer>,
-    plugs: Arc<dyn MachineNetworks>,
+    networks: Arc<dyn MachineNetworks>,
     plain_ports: Arc<PlainPorts>,
     udp_rules: Arc<UdpReplyRules>,
 }
@@ -105,7 +105,7 @@ impl ContainerRuntime {
         create(&shared.quarantine())?;
         tables::raise_host_limits();
         let (fork_server, plain_ports, udp_rules) = (Arc::default(), Arc::default(), Arc::default());
-        Ok(ContainerRuntime { shared, exe, fork_server, plugs: config.plugs, plain_ports, udp_rules })
+        Ok(ContainerRuntime { shared, exe, fork_server, networks: config.networks, plain_ports, udp_rules })
     }
 
     /// Prepares `dir` as the machine's directory for this launch.
@@ -206,14 +206,14 @@ impl ContainerRuntime {
         let failed = |error: crate::AttachError| RuntimeError::Start { id, reason: error.to_string() };
         if launch.spec.options.is_vm() {
             let namespace = namespace.try_clone().map_err(io_error("open the network of a machine"))?;
-            self.plugs
+            self.networks
                 .create_nics(namespace, &launch.spec.options.cards, record::uid_base(id))
                 .await
                 .map_err(failed)?;
         }
         match launch.spec.options.is_vm() && launch.epoch == INCOMING_EPOCH {
-            true => self.plugs.prepare_incoming(id, namespace).await.map_err(failed)?,
-            false => self.plugs.attach(id, launch.epoch, namespace).await.map_err(failed)?,
+            true => self.networks.prepare_incoming(id, namespace).await.map_err(failed)?,
+            false => self.networks.attach(id, launch.epoch, namespace).await.map_err(failed)?,
         }
         self.call(id, Request::NetworkReady, "go", CONTROL_TIMEOUT).await.map(drop)
     }

@@ -58,20 +58,20 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 
 impl Shared {
     /// See [`crate::Runtime::quarantined_disks`].
-    pub fn quarantined_disks(&self) -> Vec<QuarantinedDisk> {
+    pub(crate) fn quarantined_disks(&self) -> Vec<QuarantinedDisk> {
         let mut dirs = list_matching(&self.quarantine(), |name| quarantined_since(name).is_some());
         dirs.sort_unstable();
         dirs.iter().filter_map(|dir| read(dir)).take(LISTED_MAX).collect()
     }
 
     /// The directory of a quarantined disk.
-    pub fn quarantined_dir(&self, id: &str) -> Result<PathBuf, RuntimeError> {
+    pub(crate) fn quarantined_dir(&self, id: &str) -> Result<PathBuf, RuntimeError> {
         let found = list_matching(&self.quarantine(), |name| quarantined_since(name).is_some() && id_of(name) == id);
         found.into_iter().next().ok_or_else(|| RuntimeError::NoDisk(id.to_owned()))
     }
 
     /// Shifts the owners of a quarantined layer to the user ids that start at `base`.
-    pub async fn shift_layer(&self, dir: &Path, base: u32) -> Result<(), RuntimeError> {
+    pub(crate) async fn shift_layer(&self, dir: &Path, base: u32) -> Result<(), RuntimeError> {
         // The size is no longer valid once the machine uses the disk.
         let _ = fs::remove_file(dir.join(SIZE_FILE));
         let upper = dir.join(UPPER);
@@ -80,7 +80,7 @@ impl Shared {
     }
 
     /// Swaps a quarantined directory with the machine's own, which is quarantined as of `now`.
-    pub fn exchange(&self, id: MachineId, restored: &Path, now: DualTimestamp) -> Result<(), RuntimeError> {
+    pub(crate) fn exchange(&self, id: MachineId, restored: &Path, now: DualTimestamp) -> Result<(), RuntimeError> {
         let (dir, staged) = (self.dir(id), self.quarantine_path(id, now));
         // First give the restored directory the name that the machine's own will have in quarantine. Under the old
         // name, with its older timestamp, the machine's own would be removed too soon.
@@ -97,7 +97,7 @@ impl Shared {
     }
 
     /// Syncs the directories in which disks were renamed.
-    pub fn sync_dirs(&self) -> Result<(), RuntimeError> {
+    pub(crate) fn sync_dirs(&self) -> Result<(), RuntimeError> {
         for dir in [self.machines(), self.quarantine()] {
             let synced = fs::File::open(&dir).and_then(|dir| dir.sync_all());
             synced.map_err(io_error(format!("sync {}", dir.display())))?;
@@ -106,7 +106,7 @@ impl Shared {
     }
 
     /// Measures one quarantined disk that was not measured yet, so that a list of disks need not wait for it.
-    pub async fn measure_quarantined(&self) {
+    pub(crate) async fn measure_quarantined(&self) {
         let unmeasured = |dir: &PathBuf| !dir.join(SIZE_FILE).exists();
         let all = list_matching(&self.quarantine(), |name| quarantined_since(name).is_some());
         let Some(dir) = all.into_iter().find(unmeasured) else { return };

@@ -21,7 +21,7 @@ use crate::limits::{CLIENT_FALLBACK_TTL, REPLY_RULES_TIMEOUT, REPLY_RULES_TTL};
 /// Machine ports that accept connections only without the client's address, because the machine forwards them with its
 /// own rules. Each has the time of detection.
 #[derive(Debug, Default)]
-pub struct PlainPorts(Mutex<BTreeMap<(MachineId, u16), Instant>>);
+pub(crate) struct PlainPorts(Mutex<BTreeMap<(MachineId, u16), Instant>>);
 
 impl PlainPorts {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<(MachineId, u16), Instant>> {
@@ -29,11 +29,11 @@ impl PlainPorts {
     }
 
     /// Whether the port has an unexpired entry.
-    pub fn has(&self, id: MachineId, port: u16) -> bool {
+    pub(crate) fn has(&self, id: MachineId, port: u16) -> bool {
         self.entries().get(&(id, port)).is_some_and(|at| at.elapsed() < CLIENT_FALLBACK_TTL)
     }
 
-    pub fn add(&self, id: MachineId, port: u16) {
+    pub(crate) fn add(&self, id: MachineId, port: u16) {
         let mut entries = self.entries();
         entries.retain(|_, at| at.elapsed() < CLIENT_FALLBACK_TTL);
         entries.insert((id, port), Instant::now());
@@ -48,7 +48,7 @@ type LoadAttempt = (Option<u32>, Instant, Loaded);
 
 /// Tracks which machines have the UDP reply rules.
 #[derive(Debug, Default)]
-pub struct UdpReplyRules(Mutex<BTreeMap<MachineId, LoadAttempt>>);
+pub(crate) struct UdpReplyRules(Mutex<BTreeMap<MachineId, LoadAttempt>>);
 
 impl UdpReplyRules {
     fn entry(&self, id: MachineId, run: Option<u32>) -> Loaded {
@@ -62,7 +62,7 @@ impl UdpReplyRules {
 
     /// Loads the rules into a machine's network namespace, unless that was done recently. Returns whether they are
     /// loaded. Other clients of the machine wait meanwhile, since replies to them would be lost.
-    pub async fn load(&self, id: MachineId, run: Option<u32>, namespace: &OwnedFd) -> bool {
+    pub(crate) async fn load(&self, id: MachineId, run: Option<u32>, namespace: &OwnedFd) -> bool {
         let loading = async {
             let loaded = load_rules(namespace).await;
             if let Err(error) = &loaded {
@@ -97,7 +97,7 @@ async fn load_rules(namespace: &OwnedFd) -> io::Result<()> {
 }
 
 /// Runs `work` in another network namespace. A namespace belongs to a thread, so a short-lived one enters it.
-pub fn in_namespace<T: Send>(namespace: &OwnedFd, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn in_namespace<T: Send>(namespace: &OwnedFd, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let runtime = Handle::current();
     let inside = || -> io::Result<T> {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;

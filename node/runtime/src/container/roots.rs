@@ -13,7 +13,7 @@ const HOLD_TIME: Duration = Duration::from_secs(5);
 
 impl Shared {
     /// Holds the root of a machine that was stopped.
-    pub fn hold_root(self: &Arc<Self>, id: MachineId, root: OwnedFd) {
+    pub(crate) fn hold_root(self: &Arc<Self>, id: MachineId, root: OwnedFd) {
         close(self.roots.lock().unwrap_or_else(PoisonError::into_inner).insert(id, root));
         let shared = Arc::clone(self);
         tokio::spawn(async move {
@@ -23,7 +23,7 @@ impl Shared {
     }
 
     /// Closes a machine's root before its directory is used again.
-    pub fn release_root(&self, id: MachineId) {
+    pub(crate) fn release_root(&self, id: MachineId) {
         close(self.roots.lock().unwrap_or_else(PoisonError::into_inner).remove(&id));
     }
 }

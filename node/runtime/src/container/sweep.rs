@@ -22,7 +22,7 @@ fn unix_now() -> Duration {
 }
 
 /// Renames a file or directory. False if there was none.
-pub fn rename(from: &Path, to: &Path) -> Result<bool, RuntimeError> {
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<bool, RuntimeError> {
     match fs::rename(from, to) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -31,7 +31,7 @@ pub fn rename(from: &Path, to: &Path) -> Result<bool, RuntimeError> {
 }
 
 /// Removes a directory without holding up other tasks.
-pub async fn remove_tree(dir: PathBuf) -> Result<(), RuntimeError> {
+pub(crate) async fn remove_tree(dir: PathBuf) -> Result<(), RuntimeError> {
     let name = dir.display().to_string();
     let removed = tokio::task::spawn_blocking(move || removal::remove_tree(&dir)).await;
     match removed.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
@@ -42,18 +42,18 @@ pub async fn remove_tree(dir: PathBuf) -> Result<(), RuntimeError> {
 
 impl Shared {
     /// Renames a machine's directory before its removal, so that an interrupted removal does not leave half a machine.
-    pub fn move_to_trash(&self, id: MachineId) -> Result<Option<PathBuf>, RuntimeError> {
+    pub(crate) fn move_to_trash(&self, id: MachineId) -> Result<Option<PathBuf>, RuntimeError> {
         let trash = self.machines().join(format!("{TRASH_PREFIX}{id}-{}", unix_now().as_nanos()));
         Ok(rename(&self.dir(id), &trash)?.then_some(trash))
     }
 
     /// Moves a machine's directory into quarantine.
-    pub fn move_to_quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
+    pub(crate) fn move_to_quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
         rename(&self.dir(id), &self.quarantine_path(id, now)).map(drop)
     }
 
     /// An unused path for a machine's directory that is quarantined at `now`.
-    pub fn quarantine_path(&self, id: MachineId, now: DualTimestamp) -> PathBuf {
+    pub(crate) fn quarantine_path(&self, id: MachineId, now: DualTimestamp) -> PathBuf {
         let epoch = self.epoch(id).unwrap_or(0);
         let base = format!("{id}-{epoch}-{}-{}", now.host.as_secs(), now.ledger.as_secs());
         let mut to = self.quarantine().join(&base);
@@ -66,13 +66,13 @@ impl Shared {
     }
 
     /// Removes a disk from quarantine. Its files are removed by the next sweep.
-    pub fn discard(&self, dir: &Path) -> Result<(), RuntimeError> {
+    pub(crate) fn discard(&self, dir: &Path) -> Result<(), RuntimeError> {
         let name = dir.file_name().unwrap_or_default().to_string_lossy();
         rename(dir, &self.machines().join(format!("{TRASH_PREFIX}{name}"))).map(drop)
     }
 
     /// See `Runtime::sweep`.
-    pub async fn sweep(&self, now: DualTimestamp, retention: Duration) -> Result<(), RuntimeError> {
+    pub(crate) async fn sweep(&self, now: DualTimestamp, retention: Duration) -> Result<(), RuntimeError> {
         let mut outcome = Ok(());
         let mut record = |what: &str, name: String, result: Result<(), RuntimeError>| match result {
             Ok(()) => tracing::info!(%name, "removed {what}"),
@@ -100,13 +100,13 @@ impl Shared {
     }
 }
 
-pub fn list_matching(dir: &Path, filter: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+pub(crate) fn list_matching(dir: &Path, filter: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name().to_str().is_some_and(&filter)).map(|entry| entry.path()).collect()
 }
 
 /// Start of a disk's quarantine, from its name `<id>-<epoch>-<host's clock>-<ledger's clock>[.n]`, in Unix seconds.
-pub fn quarantined_since(name: &str) -> Option<DualTimestamp> {
+pub(crate) fn quarantined_since(name: &str) -> Option<DualTimestamp> {
     let mut parts = name.split('.').next()?.rsplit('-').map(|part| part.parse().ok().map(Duration::from_secs));
     let (ledger, host) = (parts.next()??, parts.next()??);
     Some(DualTimestamp { host, ledger })

@@ -27,7 +27,7 @@ const BLOCK_BYTES: u64 = 512;
 /// Returns `u64::MAX` if the tree has more than [`LAYER_ENTRIES_MAX`] entries, directory paths of more than
 /// [`NAMES_BYTES_MAX`], or a directory too deep for any path. Otherwise a machine could fill the disk beyond these
 /// limits, and others would be stopped for it.
-pub fn tree_bytes(root: &Path) -> io::Result<u64> {
+pub(crate) fn tree_bytes(root: &Path) -> io::Result<u64> {
     let Some(tree) = if_found(fs::File::open(root))? else { return Ok(0) };
     let min_bytes = min_file_bytes(root);
     let (mut bytes, mut left) = (0u64, LAYER_ENTRIES_MAX);
@@ -92,7 +92,7 @@ fn min_file_bytes(root: &Path) -> u64 {
 }
 
 /// Bytes of deleted files that these processes still have open. They take space until they are closed.
-pub fn unlinked_bytes(pids: &[u32]) -> u64 {
+pub(crate) fn unlinked_bytes(pids: &[u32]) -> u64 {
     let open = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
     let (mut bytes, mut inodes) = (0u64, BTreeSet::new());
     for path in open.take(LAYER_ENTRIES_MAX).map(|entry| entry.path()) {
@@ -106,7 +106,7 @@ pub fn unlinked_bytes(pids: &[u32]) -> u64 {
     bytes
 }
 
-pub fn is_empty(dir: &Path) -> io::Result<bool> {
+pub(crate) fn is_empty(dir: &Path) -> io::Result<bool> {
     Ok(if_found(fs::read_dir(dir))?.is_none_or(|mut listing| listing.next().is_none()))
 }
 

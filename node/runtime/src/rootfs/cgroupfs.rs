@@ -21,7 +21,7 @@ const PER_MACHINE: [&str; 4] = ["cpu", "cpuacct", "memory", "pids"];
 
 /// Mounts the machine's cgroups read-only. With `delegate`, mounts cgroup v2 writable, so that systemd can create
 /// cgroups for its services.
-pub fn mount_cgroups(delegate: bool) -> io::Result<()> {
+pub(crate) fn mount_cgroups(delegate: bool) -> io::Result<()> {
     if !Path::new(MOUNT_POINT).is_dir() {
         return Err(io::Error::other("this host's /sys is hidden"));
     }

@@ -19,7 +19,7 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Delimit the generated section of `/etc/hosts`.
 const MARKERS: (&str, &str) = ("# Written by smartnode at every start; lines outside of this part stay.\n", "# End.\n");
 
-pub fn ensure_dir(path: &str, mode: u32) -> io::Result<()> {
+pub(crate) fn ensure_dir(path: &str, mode: u32) -> io::Result<()> {
     if Path::new(path).is_dir() {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub fn ensure_dir(path: &str, mode: u32) -> io::Result<()> {
 }
 
 /// Creates the file unless it exists.
-pub fn ensure_file(path: &str, content: &str) -> io::Result<()> {
+pub(crate) fn ensure_file(path: &str, content: &str) -> io::Result<()> {
     match fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(path) {
         Ok(mut file) => file.write_all(content.as_bytes()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -37,7 +37,7 @@ pub fn ensure_file(path: &str, content: &str) -> io::Result<()> {
 
 /// Reads a machine's file, or returns an empty string if it is not a regular file. The machine controls the path, so
 /// the read is bounded and never blocks.
-pub fn read_text(path: &str) -> String {
+pub(crate) fn read_text(path: &str) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let file = fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let mut bytes = vec![];
@@ -62,7 +62,7 @@ fn replace(path: &str, content: &str) -> io::Result<()> {
 }
 
 /// Creates missing standard files and writes the host name and host entries.
-pub fn populate(launch: &LaunchRecord, resolv_conf: Option<String>) -> io::Result<()> {
+pub(crate) fn populate(launch: &LaunchRecord, resolv_conf: Option<String>) -> io::Result<()> {
     ensure_dir("/etc", 0o755)?;
     ensure_dir("/tmp", 0o1777)?;
     ensure_dir("/run", 0o755)?;

@@ -19,7 +19,7 @@ use super::{SecretFiles, attr, io_context, sys};
 const STAGING_DIR: &str = "/dev/.given";
 
 /// Mounts each file and secret at its path.
-pub fn mount_files(files: &BTreeMap<String, String>, secrets: &SecretFiles) -> io::Result<()> {
+pub(crate) fn mount_files(files: &BTreeMap<String, String>, secrets: &SecretFiles) -> io::Result<()> {
     if files.is_empty() && secrets.files.is_empty() {
         return Ok(());
     }

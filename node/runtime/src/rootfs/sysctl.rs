@@ -16,14 +16,14 @@ fn path(name: &str) -> String {
 
 /// Sets the IPC sysctls while the process is still the host's root, inside the machine's namespaces, as kernels before
 /// 6.10 require. Later kernels only allow the machine's root, so errors are ignored.
-pub fn set_early(sysctls: &BTreeMap<String, String>) {
+pub(crate) fn set_early(sysctls: &BTreeMap<String, String>) {
     for (name, value) in sysctls.iter().filter(|(name, _)| sysctl_namespace(name) == Some(SysctlNamespace::Ipc)) {
         let _ = fs::write(path(name), value);
     }
 }
 
 /// Sets the default and configured sysctls. The process must be the machine's root.
-pub fn set(sysctls: &BTreeMap<String, String>) -> io::Result<()> {
+pub(crate) fn set(sysctls: &BTreeMap<String, String>) -> io::Result<()> {
     // Like other container runtimes, let any process bind low ports and send pings.
     let defaults = [
         ("net.ipv4.ip_unprivileged_port_start", "0".to_owned()),

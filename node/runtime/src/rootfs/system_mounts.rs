@@ -15,10 +15,10 @@ use super::{attr, io_context, sys};
 use crate::limits::SHM_BYTES;
 
 /// Mount attributes for file systems without executables.
-pub const HARDENED: u64 = attr::NOSUID | attr::NODEV | attr::NOEXEC;
+pub(crate) const HARDENED: u64 = attr::NOSUID | attr::NODEV | attr::NOEXEC;
 
 /// Mounts that are created while the host's are still visible, and attached after `pivot_root`.
-pub struct SystemMounts {
+pub(crate) struct SystemMounts {
     proc: OwnedFd,
     sysfs: Option<OwnedFd>,
     dev: OwnedFd,
@@ -30,7 +30,7 @@ pub struct SystemMounts {
 
 impl SystemMounts {
     /// `shm_bytes` is the size of /dev/shm. A host has only 4,096 PTYs, so a restricted machine gets few.
-    pub fn create(shm_bytes: Option<u64>, restricted: bool) -> io::Result<Self> {
+    pub(crate) fn create(shm_bytes: Option<u64>, restricted: bool) -> io::Result<Self> {
         // The kernel lets a user namespace mount proc or sysfs only while an unmasked one is visible.
         let size = CString::new(shm_bytes.unwrap_or(SHM_BYTES).to_string())?;
         let terminals = if restricted { c"64" } else { c"1048576" };
@@ -59,7 +59,7 @@ impl SystemMounts {
         })
     }
 
-    pub fn attach(&self) -> io::Result<()> {
+    pub(crate) fn attach(&self) -> io::Result<()> {
         for dir in ["/proc", "/sys", "/dev"] {
             ensure_dir(dir, 0o755)?;
         }
@@ -91,7 +91,7 @@ impl SystemMounts {
 }
 
 /// Attaches host devices at their configured paths.
-pub fn attach_devices(devices: &[(String, OwnedFd)]) -> io::Result<()> {
+pub(crate) fn attach_devices(devices: &[(String, OwnedFd)]) -> io::Result<()> {
     for (path, device) in devices {
         let parent = Path::new(path).parent().unwrap_or(Path::new("/dev"));
         io_context(path, fs::create_dir_all(parent).and_then(|()| ensure_file(path, "")))?;
@@ -101,7 +101,7 @@ pub fn attach_devices(devices: &[(String, OwnedFd)]) -> io::Result<()> {
 }
 
 /// Mounts the node's socket directory read-only, which still allows connecting.
-pub fn attach_sockets(sockets: &OwnedFd) -> io::Result<()> {
+pub(crate) fn attach_sockets(sockets: &OwnedFd) -> io::Result<()> {
     io_context(NODE_SOCKETS, sys::set_mount_attr(sockets, HARDENED | attr::RDONLY, None))?;
     io_context(NODE_SOCKETS, fs::create_dir_all(NODE_SOCKETS))?;
     io_context(NODE_SOCKETS, sys::attach(sockets, &CString::new(NODE_SOCKETS)?))
@@ -110,7 +110,7 @@ pub fn attach_sockets(sockets: &OwnedFd) -> io::Result<()> {
 /// The tmpfs mounts that systemd requires, with their modes.
 const SYSTEMD_TMPFS: [(&str, &str); 3] = [("/run", "755"), ("/run/lock", "1777"), ("/tmp", "1777")];
 
-pub fn tmpfs_mounts(options: &MachineOptions) -> impl Iterator<Item = TmpfsMount> + '_ {
+pub(crate) fn tmpfs_mounts(options: &MachineOptions) -> impl Iterator<Item = TmpfsMount> + '_ {
     let systemd =
         SYSTEMD_TMPFS.into_iter().filter(move |_| options.init == Init::Systemd).map(|(path, mode)| TmpfsMount {
             path: path.to_owned(),
@@ -123,7 +123,7 @@ pub fn tmpfs_mounts(options: &MachineOptions) -> impl Iterator<Item = TmpfsMount
 }
 
 /// The mount point must exist.
-pub fn mount_tmpfs(mount: &TmpfsMount) -> io::Result<()> {
+pub(crate) fn mount_tmpfs(mount: &TmpfsMount) -> io::Result<()> {
     let text = |text: &String| CString::new(text.as_str());
     let pair = |(key, value): &(String, String)| -> io::Result<_> { Ok((text(key)?, text(value)?)) };
     let pairs: Vec<(CString, CString)> = mount.options.iter().map(pair).collect::<io::Result<_>>()?;
@@ -166,7 +166,7 @@ const MASKED_IF_RESTRICTED: [&CStr; 8] = [
 const READ_ONLY: [&CStr; 5] = [c"/proc/bus", c"/proc/fs", c"/proc/irq", c"/proc/sys", c"/proc/sysrq-trigger"];
 
 /// Covers the parts of /proc and /sys that a machine must not see, and protects those that it must not write.
-pub fn mask(restricted: bool) -> io::Result<()> {
+pub(crate) fn mask(restricted: bool) -> io::Result<()> {
     for path in MASKED.into_iter().chain(MASKED_IF_RESTRICTED.into_iter().filter(|_| restricted)) {
         let Ok(meta) = fs::symlink_metadata(Path::new(&*path.to_string_lossy())) else { continue };
         let cover = if meta.is_dir() {
@@ -189,7 +189,7 @@ pub fn mask(restricted: bool) -> io::Result<()> {
 
 /// Links `/proc/1/fd` to the main process's stdio, since the machine cannot access init's descriptors. Applications
 /// assume that PID 1 is the main process and that `/proc/1/fd/1` reaches the log.
-pub fn link_pid1_stdio() -> io::Result<()> {
+pub(crate) fn link_pid1_stdio() -> io::Result<()> {
     let tmpfs = sys::new_mount(c"tmpfs", &[(c"mode", c"755"), (c"size", c"4096")], HARDENED)?;
     sys::attach(&tmpfs, c"/proc/1/fd")?;
     // The main process is the first child of PID 1, so it has PID 2.

@@ -44,7 +44,7 @@ fn open(device: &str) -> io::Result<OwnedFd> {
 
 /// Mounts the root disk volume, if any, and chowns its files to the machine's users, since another machine may have
 /// used it. Returns the relative directory that contains the writable layer.
-pub fn mount_disk(options: &MachineOptions, uid_base: u32) -> io::Result<&'static str> {
+pub(crate) fn mount_disk(options: &MachineOptions, uid_base: u32) -> io::Result<&'static str> {
     let Some(spec) = options.disk() else { return Ok(".") };
     ensure_dir(DISK)?;
     io_context(&spec.source, sys::attach(&open(&spec.source)?, c"disk"))?;
@@ -61,7 +61,7 @@ fn data_volumes(options: &MachineOptions) -> impl Iterator<Item = (usize, Volume
 }
 
 /// Mounts the data volumes at `./volumes/<index>`, idmapped through `users` like the image.
-pub fn mount(options: &MachineOptions, users: &OwnedFd) -> io::Result<()> {
+pub(crate) fn mount(options: &MachineOptions, users: &OwnedFd) -> io::Result<()> {
     for (number, spec) in data_volumes(options) {
         ensure_dir(VOLUMES)?;
         let target = format!("{VOLUMES}/{number}");

@@ -25,7 +25,7 @@ use crate::sys;
 const INITIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Time of the next check.
-pub enum NextCheck {
+pub(crate) enum NextCheck {
     /// Now; see [`HealthChecker::fork`].
     Now,
     /// Poll again at this time.
@@ -43,7 +43,7 @@ struct RunningCheck {
     deadline: Option<Duration>,
 }
 
-pub struct HealthChecker {
+pub(crate) struct HealthChecker {
     check: HealthCheck,
     probe: Probe,
     /// None before the first run.
@@ -55,34 +55,34 @@ pub struct HealthChecker {
 
 impl HealthChecker {
     /// Returns `None` if no probe is configured.
-    pub fn new(check: &HealthCheck) -> Option<Self> {
+    pub(crate) fn new(check: &HealthCheck) -> Option<Self> {
         let probe = check.probe().ok().flatten()?;
         let (tracker, next_at, running, last_error) = (None, Duration::ZERO, None, String::new());
         Some(HealthChecker { check: check.clone(), probe, tracker, next_at, running, last_error })
     }
 
-    pub fn health(&self) -> Health {
+    pub(crate) fn health(&self) -> Health {
         self.tracker.as_ref().map_or(Health::Starting, |tracker| tracker.health)
     }
 
     /// Whether the process must be restarted because it is unhealthy.
-    pub fn needs_restart(&self, now: Duration) -> bool {
+    pub(crate) fn needs_restart(&self, now: Duration) -> bool {
         !self.check.report_only && self.tracker.as_ref().is_some_and(|tracker| tracker.is_stuck(now))
     }
 
     /// User-facing reason why the process is unhealthy.
-    pub fn failure_reason(&self) -> String {
+    pub(crate) fn failure_reason(&self) -> String {
         format!("its health check failed {} times: {}", self.check.retries, self.last_error)
     }
 
     /// Resets the health state for a new run.
-    pub fn start_run(&mut self, now: Duration) {
+    pub(crate) fn start_run(&mut self, now: Duration) {
         self.tracker = Some(HealthTracker::new(&self.check, now));
         self.next_at = now + INITIAL_DELAY;
     }
 
     /// Suspends checks while the process is down or frozen. A running check is discarded.
-    pub fn pause(&mut self, now: Duration) {
+    pub(crate) fn pause(&mut self, now: Duration) {
         if let Some(running) = self.running.take() {
             let _ = sys::signal(running.pid, libc::SIGKILL);
         }
@@ -90,7 +90,7 @@ impl HealthChecker {
     }
 
     /// Returns when the next check is due. Kills a check that has timed out.
-    pub fn due(&mut self, now: Duration) -> NextCheck {
+    pub(crate) fn due(&mut self, now: Duration) -> NextCheck {
         let Some(running) = &mut self.running else {
             return if self.next_at > now { NextCheck::At(self.next_at) } else { NextCheck::Now };
         };
@@ -104,7 +104,13 @@ impl HealthChecker {
     }
 
     /// Starts a check of the machine whose PID 1 is `machine`.
-    pub fn fork(&mut self, now: Duration, launch: &LaunchRecord, machine: Pid, network: &OwnedFd) -> io::Result<()> {
+    pub(crate) fn fork(
+        &mut self,
+        now: Duration,
+        launch: &LaunchRecord,
+        machine: Pid,
+        network: &OwnedFd,
+    ) -> io::Result<()> {
         let timeout = Duration::from_millis(self.check.timeout_ms);
         self.next_at = now + timeout;
         let process = u32::try_from(machine.as_raw()).ok().and_then(Process::from_pid);
@@ -120,19 +126,19 @@ impl HealthChecker {
     }
 
     /// The running check's output, for polling.
-    pub fn output(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn output(&self) -> Option<BorrowedFd<'_>> {
         self.running.as_ref()?.output.as_ref().map(AsFd::as_fd)
     }
 
     /// Drains the output, so that the check never blocks on a full pipe.
-    pub fn read(&mut self) {
+    pub(crate) fn read(&mut self) {
         if let Some(running) = &mut self.running {
             running.read();
         }
     }
 
     /// Handles a child's exit. Returns true if it was a check, in which case the health may have changed.
-    pub fn on_child_exit(&mut self, now: Duration, pid: Pid, status: WaitStatus) -> bool {
+    pub(crate) fn on_child_exit(&mut self, now: Duration, pid: Pid, status: WaitStatus) -> bool {
         let Some(mut running) = self.running.take_if(|running| running.pid == pid) else { return false };
         running.read();
         let code = sys::exit_code(status).unwrap_or(1);

@@ -4,13 +4,13 @@
 use std::time::{Duration, SystemTime};
 
 /// Time on the clock of leases, `CLOCK_BOOTTIME`.
-pub fn boottime() -> Duration {
+pub(crate) fn boottime() -> Duration {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("Linux has CLOCK_BOOTTIME");
     Duration::from(now)
 }
 
 /// Milliseconds since 1970.
-pub fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

@@ -16,7 +16,7 @@ use crate::record::SOCKET;
 
 /// The event for which a connection waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WaitingFor {
+pub(crate) enum WaitingFor {
     Nothing,
     /// The machine's exit.
     Stop,
@@ -26,7 +26,7 @@ pub enum WaitingFor {
 
 /// One connection of a daemon.
 #[derive(Debug)]
-pub struct Connection {
+pub(crate) struct Connection {
     socket: OwnedFd,
     partial_line: Vec<u8>,
     /// Whether this is the connection of the daemon that started the supervisor.
@@ -40,7 +40,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn new(socket: OwnedFd) -> Self {
+    pub(crate) fn new(socket: OwnedFd) -> Self {
         Connection {
             socket,
             partial_line: vec![],
@@ -51,12 +51,12 @@ impl Connection {
         }
     }
 
-    pub fn fd(&self) -> BorrowedFd<'_> {
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
     /// Reads the available data and returns the complete lines.
-    pub fn read_lines(&mut self) -> Vec<String> {
+    pub(crate) fn read_lines(&mut self) -> Vec<String> {
         let mut chunk = [0; CONTROL_LINE_BYTES_MAX];
         match recv(self.socket.as_raw_fd(), &mut chunk, MsgFlags::MSG_DONTWAIT) {
             Ok(0) => self.should_close = true,
@@ -76,7 +76,7 @@ impl Connection {
     }
 
     /// Sends a line. If the peer does not read, the connection is closed.
-    pub fn send_line(&mut self, line: &str) {
+    pub(crate) fn send_line(&mut self, line: &str) {
         let text = format!("{line}\n");
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         if send(self.socket.as_raw_fd(), text.as_bytes(), flags) != Ok(text.len()) {
@@ -85,7 +85,7 @@ impl Connection {
     }
 
     /// Sends a line with a descriptor.
-    pub fn send_with_fd(&mut self, line: &str, fd: &OwnedFd) {
+    pub(crate) fn send_with_fd(&mut self, line: &str, fd: &OwnedFd) {
         let text = format!("{line}\n");
         if fd_passing::send(&self.socket, text.as_bytes(), Some(fd.as_fd())) != Ok(text.len()) {
             self.should_close = true;
@@ -95,11 +95,11 @@ impl Connection {
 
 /// The listening socket in the current directory.
 #[derive(Debug)]
-pub struct Listener(OwnedFd);
+pub(crate) struct Listener(OwnedFd);
 
 impl Listener {
     /// Creates the socket, replacing one left by an earlier supervisor.
-    pub fn bind() -> io::Result<Self> {
+    pub(crate) fn bind() -> io::Result<Self> {
         let _ = nix::unistd::unlink(SOCKET);
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let listener = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
@@ -114,12 +114,12 @@ impl Listener {
         Ok(Listener(listener))
     }
 
-    pub fn fd(&self) -> BorrowedFd<'_> {
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 
     /// Accepts one connection, and closes it immediately if the limit is reached.
-    pub fn accept(&self, connections: &mut Vec<Connection>) {
+    pub(crate) fn accept(&self, connections: &mut Vec<Connection>) {
         use std::os::fd::FromRawFd;
         let Ok(fd) = accept4(self.0.as_raw_fd(), SockFlag::SOCK_CLOEXEC) else { return };
         #[expect(unsafe_code, reason = "nix gives a bare number here")]
@@ -136,7 +136,7 @@ impl Listener {
 ///
 /// # Panics
 /// Panics if switching back fails: a supervisor must not keep running in a machine's network.
-pub fn socket_in(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>, v6: bool) -> io::Result<OwnedFd> {
+pub(crate) fn socket_in(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>, v6: bool) -> io::Result<OwnedFd> {
     let family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
     let result = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None);

@@ -17,7 +17,7 @@ use crate::{fd_passing, process, sys};
 const PATH_BYTES_MAX: usize = 4096;
 
 /// Forks a supervisor for each request on stdin. A request is a directory with three stdio descriptors.
-pub fn main() -> i32 {
+pub(crate) fn main() -> i32 {
     match serve(&sys::first_connection()) {
         Ok(()) => 0,
         Err(error) => {

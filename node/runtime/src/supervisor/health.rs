@@ -8,7 +8,7 @@ use crate::limits::{HEALTH_START_GRACE, HEALTH_START_INTERVAL};
 
 /// Health state of one run.
 #[derive(Debug, Clone)]
-pub struct HealthTracker {
+pub(crate) struct HealthTracker {
     pub health: Health,
     interval: Duration,
     start_period: Duration,
@@ -22,7 +22,7 @@ pub struct HealthTracker {
 }
 
 impl HealthTracker {
-    pub fn new(check: &HealthCheck, now: Duration) -> Self {
+    pub(crate) fn new(check: &HealthCheck, now: Duration) -> Self {
         HealthTracker {
             health: Health::Starting,
             interval: Duration::from_millis(check.interval_ms),
@@ -39,7 +39,7 @@ impl HealthTracker {
     ///
     /// The first checks run in quick succession, so that readiness is detected early. At most one failure per interval
     /// counts, so a slow starter becomes unhealthy no sooner than under Docker.
-    pub fn record(&mut self, now: Duration, passed: bool) -> Duration {
+    pub(crate) fn record(&mut self, now: Duration, passed: bool) -> Duration {
         if passed {
             (self.health, self.failures, self.last_counted) = (Health::Healthy, 0, now);
             self.has_passed = true;
@@ -58,7 +58,7 @@ impl HealthTracker {
 
     /// Whether the process must be restarted. It gets more time until its first check passes: a database that is
     /// initializing or recovering fails all checks, and would never finish if it were restarted.
-    pub fn is_stuck(&self, now: Duration) -> bool {
+    pub(crate) fn is_stuck(&self, now: Duration) -> bool {
         self.health == Health::Unhealthy && (self.has_passed || now >= self.started_at + HEALTH_START_GRACE)
     }
 }

@@ -13,7 +13,7 @@ use crate::record::{LOG, RUNS};
 /// Size of the log tail that is searched for a run's last lines.
 const TAIL_BYTES: u64 = 16 * 1024;
 
-pub struct RunHistory {
+pub(crate) struct RunHistory {
     runs: Vec<PastRun>,
     /// The newest run is not saved yet, since its last lines may not have reached the log.
     unsaved: bool,
@@ -23,12 +23,12 @@ pub struct RunHistory {
 
 impl RunHistory {
     /// Loads the history written by earlier supervisors.
-    pub fn load(now_ms: u64) -> Self {
+    pub(crate) fn load(now_ms: u64) -> Self {
         RunHistory { runs: PastRun::read(&fs::read(RUNS).unwrap_or_default()), unsaved: false, since_ms: now_ms }
     }
 
     /// Adds a run, which [`RunHistory::save`] completes.
-    pub fn add(&mut self, run: PastRun) {
+    pub(crate) fn add(&mut self, run: PastRun) {
         self.runs.push(run);
         let excess = self.runs.len().saturating_sub(PAST_RUNS_MAX);
         self.runs.drain(..excess);
@@ -37,7 +37,7 @@ impl RunHistory {
 
     /// Attaches the last log lines to the newest run and writes the history. Must be called while the machine has no
     /// processes.
-    pub fn save(&mut self, now_ms: u64) -> io::Result<()> {
+    pub(crate) fn save(&mut self, now_ms: u64) -> io::Result<()> {
         if !std::mem::take(&mut self.unsaved) {
             return Ok(());
         }

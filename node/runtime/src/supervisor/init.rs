@@ -27,22 +27,22 @@ use crate::record::LaunchRecord;
 use crate::{SecretFiles, process, rootfs, sys, tables, terminal};
 
 /// From the supervisor: namespaces are mapped and the overlay is mounted.
-pub const PROCEED: u8 = b'G';
+pub(crate) const PROCEED: u8 = b'G';
 /// From the supervisor: forward the signal in the next byte to the main process.
-pub const SIGNAL: u8 = b'S';
+pub(crate) const SIGNAL: u8 = b'S';
 /// From PID 1: the main process is running.
-pub const RUNNING: u8 = b'R';
+pub(crate) const RUNNING: u8 = b'R';
 /// From PID 1: the start failed; the reason follows.
-pub const FAILED: u8 = b'F';
+pub(crate) const FAILED: u8 = b'F';
 /// From PID 1: the main process exited; a four-byte exit code follows.
-pub const EXITED: u8 = b'X';
+pub(crate) const EXITED: u8 = b'X';
 /// From PID 1: about to exec the main process. It is running once the socket closes, unless [`FAILED`] arrives first.
-pub const WILL_EXEC: u8 = b'Y';
+pub(crate) const WILL_EXEC: u8 = b'Y';
 
 /// Process title of PID 1. Replaces the supervisor's arguments, which contain a host path.
 const NAME: &CStr = c"init";
 
-pub struct InitArguments<'a> {
+pub(crate) struct InitArguments<'a> {
     pub launch: &'a LaunchRecord,
     /// Files whose content is not in the launch record.
     pub secrets: &'a SecretFiles,
@@ -64,7 +64,7 @@ impl InitArguments<'_> {
 }
 
 /// Runs pid 1. Never returns: the caller is a fork of the supervisor.
-pub fn main(args: &InitArguments<'_>) -> ! {
+pub(crate) fn main(args: &InitArguments<'_>) -> ! {
     let code = match run(args) {
         Ok(()) => 0,
         Err(error) => {
@@ -118,7 +118,7 @@ fn run(args: &InitArguments<'_>) -> io::Result<()> {
 }
 
 /// Makes this process root of its user namespace.
-pub fn become_root() -> io::Result<()> {
+pub(crate) fn become_root() -> io::Result<()> {
     setgroups(&[])?;
     setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
     setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;

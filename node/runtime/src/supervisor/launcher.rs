@@ -25,7 +25,7 @@ use crate::terminal;
 const INTERPRETERS_MAX: u32 = 4;
 
 /// Switches to the machine's user, applies confinement and execs the command. Returns only on failure.
-pub fn execute(command: &[String], launch: &LaunchRecord) -> io::Error {
+pub(crate) fn execute(command: &[String], launch: &LaunchRecord) -> io::Error {
     let attempt = || -> io::Result<Infallible> {
         let options = &launch.spec.options;
         let user = Identity::find(&options.user, &read_text("/etc/passwd"), &read_text("/etc/group"));

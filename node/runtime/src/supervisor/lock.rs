@@ -14,7 +14,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locks the machine's directory. Waits briefly, since a dying supervisor or its cleanup process may still hold the
 /// lock.
-pub fn lock(file: File) -> io::Result<Flock<File>> {
+pub(crate) fn lock(file: File) -> io::Result<Flock<File>> {
     let deadline = boottime() + LOCK_TIMEOUT;
     let mut file = file;
     loop {

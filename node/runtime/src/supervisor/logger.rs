@@ -26,11 +26,11 @@ use crate::limits::{CONSOLES_MAX, LOG_FILE_BYTES_MAX, LOG_LINE_BYTES_MAX, OUTPUT
 use crate::record::{LOG, LOG_OLD};
 
 /// From the supervisor: the machine shut down cleanly.
-pub const SHUTDOWN: u8 = b'F';
+pub(crate) const SHUTDOWN: u8 = b'F';
 /// From the supervisor: all processes of a run have exited. Echoed once their output is written.
-pub const DRAIN: u8 = b'S';
+pub(crate) const DRAIN: u8 = b'S';
 /// From the supervisor: a new console, with its socket attached.
-pub const ADD_CONSOLE: u8 = b'C';
+pub(crate) const ADD_CONSOLE: u8 = b'C';
 
 /// The rotating log files.
 struct LogFiles {
@@ -225,7 +225,7 @@ impl Writer {
 ///
 /// If the `supervisor` socket closes without [`SHUTDOWN`], the supervisor was killed and `kill_machine` is called. The
 /// parent-death signal alone does not kill a frozen machine.
-pub fn run(
+pub(crate) fn run(
     [stdout, stderr, supervisor]: [OwnedFd; 3],
     bytes_per_second: u64,
     kill_machine: impl FnOnce(),

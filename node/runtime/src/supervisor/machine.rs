@@ -32,7 +32,7 @@ const MACHINE_NAMESPACES: i32 = libc::CLONE_NEWUSER | libc::CLONE_NEWNET;
 /// Namespaces that persist across restarts, so that a machine stays connected even while no daemon runs. A network
 /// namespace is owned by the user namespace that created it, so both are needed.
 #[derive(Debug)]
-pub struct PersistentNamespaces {
+pub(crate) struct PersistentNamespaces {
     pub user: OwnedFd,
     pub network: OwnedFd,
 }
@@ -52,7 +52,7 @@ impl PersistentNamespaces {
 
 /// Input and outputs of the machine, kept across its restarts.
 #[derive(Debug)]
-pub struct MachineStdio {
+pub(crate) struct MachineStdio {
     /// `None` means /dev/null.
     pub stdin: Option<OwnedFd>,
     pub stdout: OwnedFd,
@@ -61,7 +61,7 @@ pub struct MachineStdio {
 
 /// A message from pid 1.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Message {
+pub(crate) enum Message {
     /// The main process is running.
     Running,
     /// The main process failed to start.
@@ -74,7 +74,7 @@ pub enum Message {
 
 /// A running pid 1. It must be reaped by the supervisor's loop.
 #[derive(Debug)]
-pub struct Machine {
+pub(crate) struct Machine {
     /// Host PID. It cannot be reused until the process is reaped.
     pub pid: Pid,
     /// OOM kill count before this run.
@@ -87,7 +87,7 @@ pub struct Machine {
 impl Machine {
     /// Clones PID 1 into its namespaces and cgroup, and mounts the overlay on the first run. PID 1 then waits for
     /// [`Machine::proceed`]. On error, nothing is left running.
-    pub fn launch(
+    pub(crate) fn launch(
         (launch, secrets): (&LaunchRecord, &SecretFiles),
         group: &dyn Group,
         stdio: &MachineStdio,
@@ -142,17 +142,17 @@ impl Machine {
     }
 
     /// Lets PID 1 start the main process.
-    pub fn proceed(&self) -> io::Result<()> {
+    pub(crate) fn proceed(&self) -> io::Result<()> {
         write(&self.socket, &[init::PROCEED])?;
         Ok(())
     }
 
-    pub fn fd(&self) -> BorrowedFd<'_> {
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
     /// The next message, if there is one.
-    pub fn message(&self) -> Option<Message> {
+    pub(crate) fn message(&self) -> Option<Message> {
         let mut bytes = [0; 512];
         let count = recv(self.socket.as_raw_fd(), &mut bytes, MsgFlags::MSG_DONTWAIT).ok()?;
         match bytes[..count] {
@@ -165,7 +165,7 @@ impl Machine {
     }
 
     /// Signals the main process, through PID 1 if that is a different process.
-    pub fn signal(&self, signal: i32) {
+    pub(crate) fn signal(&self, signal: i32) {
         if self.is_main_process {
             let _ = sys::signal(self.pid, signal);
         } else {
@@ -174,7 +174,7 @@ impl Machine {
     }
 
     /// Kills pid 1, and so everything in its pid namespace.
-    pub fn kill(&self) {
+    pub(crate) fn kill(&self) {
         let _ = kill(self.pid, Signal::SIGKILL);
     }
 }
@@ -205,7 +205,7 @@ fn fork_for_restart(retained: &PersistentNamespaces, cgroup_fd: Option<BorrowedF
 }
 
 /// Reaps one exited child.
-pub fn reap() -> Option<(Pid, WaitStatus)> {
+pub(crate) fn reap() -> Option<(Pid, WaitStatus)> {
     let status = waitpid(None, Some(nix::sys::wait::WaitPidFlag::WNOHANG)).ok()?;
     Some((status.pid()?, status))
 }

@@ -15,7 +15,7 @@ use crate::limits::ADDRESSES_TRIED_MAX;
 const STATUS_BYTES_MAX: u64 = 1_024;
 
 /// A bounded list of the current network namespace's routable addresses.
-pub fn addresses() -> Vec<IpAddr> {
+pub(crate) fn addresses() -> Vec<IpAddr> {
     let Ok(interfaces) = getifaddrs() else { return vec![] };
     interfaces.filter_map(|interface| address(&interface)).take(ADDRESSES_TRIED_MAX).collect()
 }
@@ -33,7 +33,7 @@ fn address(interface: &InterfaceAddress) -> Option<IpAddr> {
 ///
 /// # Panics
 /// Panics if switching back fails: a supervisor must not keep running in a machine's network.
-pub fn prepare(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>) -> (Vec<IpAddr>, io::Result<()>) {
+pub(crate) fn prepare(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>) -> (Vec<IpAddr>, io::Result<()>) {
     if let Err(errno) = setns(namespace, CloneFlags::CLONE_NEWNET) {
         return (vec![], Err(errno.into()));
     }
@@ -44,7 +44,7 @@ pub fn prepare(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>) -> (Vec<IpAddr>, 
 
 /// Connects to `port` on the guest if one is given, otherwise on each local address in turn. Returns the last error if
 /// all fail.
-pub fn dial((guest, port): (Option<IpAddr>, u16), timeout: Duration) -> io::Result<TcpStream> {
+pub(crate) fn dial((guest, port): (Option<IpAddr>, u16), timeout: Duration) -> io::Result<TcpStream> {
     if let Some(guest) = guest {
         return TcpStream::connect_timeout(&SocketAddr::new(guest, port), timeout);
     }
@@ -60,7 +60,7 @@ pub fn dial((guest, port): (Option<IpAddr>, u16), timeout: Duration) -> io::Resu
 }
 
 /// Sends an HTTP GET and succeeds on a status of 200 to 399.
-pub fn http_check(target: (Option<IpAddr>, u16), path: &str, timeout: Duration) -> io::Result<()> {
+pub(crate) fn http_check(target: (Option<IpAddr>, u16), path: &str, timeout: Duration) -> io::Result<()> {
     let mut stream = dial(target, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;

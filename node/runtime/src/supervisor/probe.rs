@@ -19,7 +19,7 @@ use crate::{rootfs, sys};
 const PROBE_DIR: &str = ".probe";
 
 /// Runs the test, and returns the exit code. The reason of a failure goes to standard error.
-pub fn main(dir: &Path) -> i32 {
+pub(crate) fn main(dir: &Path) -> i32 {
     let probe_dir = dir.join(format!("{PROBE_DIR}-{}", std::process::id()));
     let result = fs::create_dir(&probe_dir).and_then(|()| mount_in_child(&probe_dir));
     // The mounts disappeared when the child exited.

@@ -28,7 +28,7 @@ const RESPAWN_DELAY: Duration = Duration::from_millis(100);
 
 /// Handle to the log writer. Its descriptors stay open for a replacement, because writing to a pipe without a reader
 /// kills a process.
-pub struct LogWriter {
+pub(crate) struct LogWriter {
     /// Rate limit for the machine's output.
     bytes_per_second: u64,
     pub pid: Pid,
@@ -44,7 +44,7 @@ pub struct LogWriter {
 
 impl LogWriter {
     /// Starts a log writer. Also returns the machine's stdio.
-    pub fn start(group: &dyn Group, launch: &LaunchRecord) -> io::Result<(MachineStdio, Self)> {
+    pub(crate) fn start(group: &dyn Group, launch: &LaunchRecord) -> io::Result<(MachineStdio, Self)> {
         let StdioFds { output, read: [stdout, stderr], input } = match launch.spec.options.tty {
             true => StdioFds::pty(launch.uid_base())?,
             false => StdioFds::pipes(launch.uid_base(), launch.spec.options.stdin)?,
@@ -58,7 +58,7 @@ impl LogWriter {
         Ok((output, writer))
     }
 
-    pub fn fork(&mut self, group: &dyn Group) -> io::Result<()> {
+    pub(crate) fn fork(&mut self, group: &dyn Group) -> io::Result<()> {
         let Some(pid) = sys::fork()? else {
             let _ = nix::sys::prctl::set_name(c"smartnode-log");
             let fds = sys::keep_only(self.fds.each_ref());
@@ -70,13 +70,13 @@ impl LogWriter {
     }
 
     /// Records the writer's exit and returns the respawn time.
-    pub fn on_exit(&mut self, now: Duration) -> Duration {
+    pub(crate) fn on_exit(&mut self, now: Duration) -> Duration {
         *self.respawn_at.insert(now + RESPAWN_DELAY)
     }
 
     /// Waits, with a timeout, until all output of a run is in the log. Must be called while the machine has no
     /// processes.
-    pub fn drain(&self) {
+    pub(crate) fn drain(&self) {
         if self.respawn_at.is_some() {
             return;
         }
@@ -89,7 +89,7 @@ impl LogWriter {
     }
 
     /// Opens a console; see [`crate::protocol::Request::Console`].
-    pub fn open_console(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn open_console(&self) -> io::Result<OwnedFd> {
         let (console, writer_end) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         fd_passing::send(&writer_end, &[logger::ADD_CONSOLE], self.input.as_ref().map(AsFd::as_fd))?;
         fd_passing::send(&self.control, &[logger::ADD_CONSOLE], Some(writer_end.as_fd()))?;
@@ -97,7 +97,7 @@ impl LogWriter {
     }
 
     /// Reports a clean shutdown to the writer.
-    pub fn shut_down(&self) {
+    pub(crate) fn shut_down(&self) {
         let _ = fd_passing::send(&self.control, &[logger::SHUTDOWN], None);
     }
 }
@@ -147,7 +147,7 @@ fn output_pipe(uid_base: u32) -> io::Result<(OwnedFd, OwnedFd)> {
 
 /// Lets a machine's processes reopen a pipe by path, such as `/dev/stdout`, even after changing user. The machine's
 /// root becomes its owner. Does nothing for other file types.
-pub fn share_pipe(pipe: impl AsFd, uid_base: u32) -> io::Result<()> {
+pub(crate) fn share_pipe(pipe: impl AsFd, uid_base: u32) -> io::Result<()> {
     if fstat(&pipe)?.st_mode & libc::S_IFMT != libc::S_IFIFO {
         return Ok(());
     }

@@ -17,11 +17,11 @@ use smartnode_cluster::OwnerState;
 
 use crate::placement::{self, Inventory, ScheduleError};
 
-pub mod driver;
+pub(crate) mod driver;
 
 /// The actions that a sweep has planned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sweep {
+pub(crate) struct Sweep {
     /// Machines that have no owner and may be placed now.
     pub place: Vec<MachineId>,
     /// Machines to take from an owner that is dead, with that owner and its epoch.
@@ -47,7 +47,7 @@ pub fn rescheduler_of(machine: MachineId, reschedulers: &BTreeSet<NodeId>) -> Op
 /// During an unsettled move only the source and destination have the disk, so only they are proposed, even if they
 /// accept no new machines. Nodes on which the machine has failed come last: a node where everything fails is idle, and
 /// would otherwise score best.
-pub fn candidates(machine: &MachineRecord, inventory: &Inventory) -> (Vec<NodeId>, Option<ScheduleError>) {
+pub(crate) fn candidates(machine: &MachineRecord, inventory: &Inventory) -> (Vec<NodeId>, Option<ScheduleError>) {
     let ends = machine.placement.as_ref().and_then(unsettled_move);
     if let Some((owner, source)) = ends.filter(|(_, source)| inventory.contains_key(source)) {
         let alive = |node: &NodeId| inventory.get(node).is_some_and(|node| node.alive);
@@ -76,7 +76,7 @@ fn truncate_fairly<T>(items: &mut Vec<T>, limit: usize, pass: usize) {
 }
 
 /// Plans actions for the machines assigned to this rescheduler. `pass` counts the sweeps.
-pub fn sweep<'a>(
+pub(crate) fn sweep<'a>(
     pass: usize,
     now_ms: u64,
     machines: impl Iterator<Item = &'a MachineRecord>,
@@ -111,13 +111,13 @@ pub fn sweep<'a>(
 }
 
 /// The representative of a placement group, so that all members have the same rescheduler.
-pub fn first_of_group(state: &State, machine: &MachineRecord) -> MachineId {
+pub(crate) fn first_of_group(state: &State, machine: &MachineRecord) -> MachineId {
     state.group(machine).iter().map(|other| other.id).min().unwrap_or(machine.id)
 }
 
 /// Keeps one proposal per placement group, since the ledger places its machines together. If a machine waits for a
 /// volume that a stopped machine holds on a dead node, the stopped machine is taken over.
-pub fn merge_groups(state: &State, plan: Sweep, owners: &BTreeMap<NodeId, OwnerState>) -> Sweep {
+pub(crate) fn merge_groups(state: &State, plan: Sweep, owners: &BTreeMap<NodeId, OwnerState>) -> Sweep {
     let is_dead = |node: &NodeId| !matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
     let (mut place, mut take, mut groups) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     // Prefer a machine with an unsettled move: its disk restricts the whole group to the source and destination.

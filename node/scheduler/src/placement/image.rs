@@ -39,6 +39,6 @@ impl ImageFit {
 }
 
 /// Why an image does not fit on a node. The free space there is left out, since it changes all the time.
-pub fn too_large(node: &Name, needed: u64) -> String {
+pub(crate) fn too_large(node: &Name, needed: u64) -> String {
     format!("the disk of {node} has no room for its image, which takes {}", human::bytes(needed))
 }

@@ -5,7 +5,7 @@
 
 pub mod balance;
 mod image;
-pub mod inventory;
+pub(crate) mod inventory;
 pub mod preflight;
 
 use std::collections::BTreeMap;

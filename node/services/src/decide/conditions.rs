@@ -6,7 +6,7 @@ use fabric::model::{Health, MachineRecord, MachineState, MachineStatus};
 const STARTS_MAX: u32 = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Condition {
+pub(crate) enum Condition {
     /// Stays up or passes its health check, or exited successfully and will not run again.
     Ready,
     /// Not ready yet.
@@ -21,7 +21,7 @@ pub enum Condition {
 
 impl Condition {
     /// The reason, if the machine is broken or unhealthy.
-    pub fn problem(&self) -> Option<&str> {
+    pub(crate) fn problem(&self) -> Option<&str> {
         match self {
             Condition::Broken(reason) | Condition::Unhealthy(reason) => Some(reason),
             Condition::Ready | Condition::Starting | Condition::Unknown => None,
@@ -30,7 +30,7 @@ impl Condition {
 }
 
 /// `status` is `None` if the owner did not respond or did not report the machine.
-pub fn condition_of(record: &MachineRecord, status: Option<&MachineStatus>) -> Condition {
+pub(crate) fn condition_of(record: &MachineRecord, status: Option<&MachineStatus>) -> Condition {
     let wait_reason = || record.wait_reason.clone().unwrap_or_else(|| "it does not start".to_owned());
     match (record.exit_code, &record.placement) {
         (Some(0), _) => return Condition::Ready,

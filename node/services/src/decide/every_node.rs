@@ -6,7 +6,7 @@ use raft_store::command::ServiceStep;
 
 use super::{ActiveMachine, Facts};
 
-pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
+pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let service = facts.service;
     let mut steps = facts.remove_drained();
     let active = facts.active();

@@ -11,7 +11,7 @@ use super::{ActiveMachine, Facts};
 /// How long the last run's machine is retained, so that its log can be read.
 const RETENTION_MS: u64 = 3_600_000;
 
-pub fn decide(facts: &Facts<'_>, job: &Job) -> Vec<ServiceStep> {
+pub(crate) fn decide(facts: &Facts<'_>, job: &Job) -> Vec<ServiceStep> {
     let service = facts.service;
     let active = facts.active();
     let open: Vec<&JobRun> = service.runs.iter().filter(|run| run.ended_ms.is_none()).collect();

@@ -23,7 +23,7 @@ use fabric::model::{
 use raft_store::command::ServiceStep;
 use raft_store::state::{Purpose, State};
 
-pub use conditions::{Condition, condition_of};
+pub(crate) use conditions::{Condition, condition_of};
 
 /// Maximum steps per pass. The rest follow in the next pass.
 const STEPS_MAX: usize = 64;
@@ -34,7 +34,7 @@ const NETWORK_IDLE_DRAIN_MS: u64 = 6_000;
 
 /// The decision inputs for one machine of a service.
 #[derive(Debug, Clone)]
-pub struct MachineFacts {
+pub(crate) struct MachineFacts {
     pub record: MachineRecord,
     pub condition: Condition,
     /// How long the machine has been observed to be ready.
@@ -49,7 +49,7 @@ pub struct MachineFacts {
 
 /// A node's zone and eligibility for machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeFacts {
+pub(crate) struct NodeFacts {
     /// Failure domain.
     pub zone: String,
     /// The node can run machines and is not drained.
@@ -60,7 +60,7 @@ pub struct NodeFacts {
 
 /// The inputs of [`decide`].
 #[derive(Debug)]
-pub struct Facts<'a> {
+pub(crate) struct Facts<'a> {
     pub service: &'a ServiceRecord,
     pub machines: &'a BTreeMap<MachineId, MachineFacts>,
     /// Numeric suffixes of the service's name that machines or other services already use.
@@ -79,7 +79,7 @@ pub struct Facts<'a> {
 }
 
 /// The admitted nodes and their eligibility for a tenant's machines at a cluster time.
-pub fn node_facts(state: &State, tenant: &Name, now_ms: u64) -> BTreeMap<NodeId, NodeFacts> {
+pub(crate) fn node_facts(state: &State, tenant: &Name, now_ms: u64) -> BTreeMap<NodeId, NodeFacts> {
     let facts_of = |node: &NodeRecord| {
         let keeps_machines = state.eligibility(node.id, tenant, Purpose::Running).is_ok();
         let open = state.eligibility(node.id, tenant, Purpose::Placement { now_ms }).is_ok();
@@ -89,14 +89,14 @@ pub fn node_facts(state: &State, tenant: &Name, now_ms: u64) -> BTreeMap<NodeId,
 }
 
 /// The desired machine count of an every-node service. A closed node counts while it still has its machine.
-pub fn every_node_count(state: &State, service: &ServiceRecord, now_ms: u64) -> usize {
+pub(crate) fn every_node_count(state: &State, service: &ServiceRecord, now_ms: u64) -> usize {
     let occupied: BTreeSet<NodeId> = service.members.values().filter_map(|member| member.node).collect();
     let purpose = |node| if occupied.contains(node) { Purpose::Running } else { Purpose::Placement { now_ms } };
     state.nodes.keys().filter(|node| state.eligibility(**node, &service.tenant, purpose(*node)).is_ok()).count()
 }
 
 /// The next steps towards the service's desired state.
-pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
+pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let mut steps = match &facts.service.spec.job {
         Some(job) => jobs::decide(facts, job),
         None if facts.service.spec.every_node => every_node::decide(facts),

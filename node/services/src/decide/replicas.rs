@@ -8,7 +8,7 @@ use raft_store::command::ServiceStep;
 
 use super::{ActiveMachine, Facts};
 
-pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
+pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let service = facts.service;
     let desired = service.replicas() as usize;
     let mut steps = facts.remove_drained();

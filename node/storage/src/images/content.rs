@@ -18,7 +18,7 @@ use crate::tree::entry::{
 const OVERLAY_XATTR_PREFIX: &[u8] = b"trusted.";
 
 /// Whether an extended attribute may be part of an image.
-pub fn is_allowed_xattr(name: &[u8]) -> bool {
+pub(crate) fn is_allowed_xattr(name: &[u8]) -> bool {
     is_portable_xattr(name) && !name.starts_with(OVERLAY_XATTR_PREFIX)
 }
 

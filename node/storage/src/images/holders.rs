@@ -16,7 +16,7 @@ use super::manifest::{ChunkRequestV1, ImageRequestV1};
 use crate::stream::{self, IDLE_TIMEOUT, StreamError, read_block, read_frame, write_record};
 
 /// A chunk and its length.
-pub type ChunkRef = (Digest, usize);
+pub(crate) type ChunkRef = (Digest, usize);
 
 /// Why a peer did not send the image.
 #[derive(Debug, Error)]
@@ -50,7 +50,7 @@ impl PeerError {
 }
 
 /// Opens a stream to a peer that holds the image, and reads the image's record.
-pub async fn open(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, Pipe), PeerError> {
+pub(crate) async fn open(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, Pipe), PeerError> {
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial.open(peer)).await;
     let mut pipe = dialled.map_err(|_| StreamError::Idle(DIAL_TIMEOUT))??;
     write_record(&mut pipe.writer, &ImageRequestV1 { digest }).await?;
@@ -65,7 +65,7 @@ pub async fn open(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Imag
 }
 
 /// An image that a peer holds, and its configuration.
-pub async fn describe(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, ImageConfig), PeerError> {
+pub(crate) async fn describe(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, ImageConfig), PeerError> {
     let (image, mut pipe) = open(dial, digest, peer).await?;
     let config = match &image {
         Image::V1(manifest) => ImageConfig::from_manifest(manifest),
@@ -86,7 +86,7 @@ pub async fn describe(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(
     Ok((image, config))
 }
 
-pub enum FetchEvent {
+pub(crate) enum FetchEvent {
     /// A chunk and its expected digest.
     Chunk(Digest, Vec<u8>),
     /// A peer failed to send all requested chunks.
@@ -94,7 +94,7 @@ pub enum FetchEvent {
 }
 
 /// The chunks to fetch, and the peers to fetch them from.
-pub struct Job {
+pub(crate) struct Job {
     digest: Digest,
     dial: Arc<dyn Dial>,
     /// Chunks that no stream has requested yet.
@@ -110,12 +110,12 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Job {
     /// `others` are additional peers to try.
-    pub fn new(digest: Digest, dial: Arc<dyn Dial>, chunks: Vec<ChunkRef>, others: &[NodeId]) -> Self {
+    pub(crate) fn new(digest: Digest, dial: Arc<dyn Dial>, chunks: Vec<ChunkRef>, others: &[NodeId]) -> Self {
         Job { digest, dial, pending: Mutex::new(chunks), untried_peers: Mutex::new(others.iter().copied().collect()) }
     }
 
     /// Number and total bytes of the chunks that no stream has requested yet.
-    pub fn pending(&self) -> (usize, usize) {
+    pub(crate) fn pending(&self) -> (usize, usize) {
         let open = lock(&self.pending);
         (open.len(), open.iter().map(|(_, length)| length).sum())
     }
@@ -176,7 +176,7 @@ impl Job {
 }
 
 /// Fetches chunks from one peer after the other, beginning with `first`, until no chunk or no peer is left.
-pub async fn download(job: Arc<Job>, mut first: Option<(NodeId, Pipe)>, sender: mpsc::Sender<FetchEvent>) {
+pub(crate) async fn download(job: Arc<Job>, mut first: Option<(NodeId, Pipe)>, sender: mpsc::Sender<FetchEvent>) {
     loop {
         let (peer, opened) = match first.take() {
             Some((peer, pipe)) => (peer, Ok(pipe)),

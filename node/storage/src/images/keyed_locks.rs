@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 type KeyLock = tokio::sync::Mutex<()>;
 
 #[derive(Debug)]
-pub struct KeyedLocks<K> {
+pub(crate) struct KeyedLocks<K> {
     locks: Mutex<BTreeMap<K, Weak<KeyLock>>>,
 }
 
@@ -18,7 +18,7 @@ impl<K> Default for KeyedLocks<K> {
 
 impl<K: Ord> KeyedLocks<K> {
     /// The lock to hold while working on `key`.
-    pub fn get(&self, key: K) -> Arc<KeyLock> {
+    pub(crate) fn get(&self, key: K) -> Arc<KeyLock> {
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| lock.strong_count() > 0);
         let slot = locks.entry(key).or_default();

@@ -18,13 +18,13 @@ use fabric::wire::MAGIC;
 const ENTRIES_MAX: usize = 1_024;
 
 #[derive(Debug)]
-pub struct NodeDataFound {
+pub(crate) struct NodeDataFound {
     pub path: PathBuf,
 }
 
 /// Recognises the data of this host's nodes.
 #[derive(Debug, Default)]
-pub struct NodeDataGuard {
+pub(crate) struct NodeDataGuard {
     /// Device and inode of each data directory and of its direct entries.
     inodes: BTreeMap<(u64, u64), PathBuf>,
     /// The data directories, with links resolved.
@@ -33,7 +33,7 @@ pub struct NodeDataGuard {
 
 impl NodeDataGuard {
     /// A guard for these data directories. Missing ones are ignored: they cannot be packed either.
-    pub fn new(directories: &[PathBuf]) -> Self {
+    pub(crate) fn new(directories: &[PathBuf]) -> Self {
         let mut guard = NodeDataGuard::default();
         for directory in directories {
             let Ok(real) = fs::canonicalize(directory) else { continue };
@@ -49,7 +49,7 @@ impl NodeDataGuard {
     }
 
     /// Refuses a directory that contains a known data directory.
-    pub fn check_subtree(&self, directory: &Path) -> Result<(), NodeDataFound> {
+    pub(crate) fn check_subtree(&self, directory: &Path) -> Result<(), NodeDataFound> {
         let Ok(real) = fs::canonicalize(directory) else { return Ok(()) };
         match self.directories.iter().find(|data_dir| data_dir.starts_with(&real)) {
             Some(data_dir) => Err(NodeDataFound { path: data_dir.to_owned() }),
@@ -58,7 +58,7 @@ impl NodeDataGuard {
     }
 
     /// Refuses files and directories that belong to a node's data.
-    pub fn check_entry(&self, path: &Path, meta: &Metadata) -> Result<(), NodeDataFound> {
+    pub(crate) fn check_entry(&self, path: &Path, meta: &Metadata) -> Result<(), NodeDataFound> {
         if let Some(protected) = self.inodes.get(&(meta.dev(), meta.ino())) {
             return Err(NodeDataFound { path: protected.to_owned() });
         }

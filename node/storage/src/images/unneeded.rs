@@ -7,19 +7,19 @@ use fabric::ids::Digest;
 
 /// Tracks since when each image has been unneeded, so that one being packed, fetched or registered is not removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UnneededImages {
+pub(crate) struct UnneededImages {
     since: BTreeMap<Digest, Duration>,
 }
 
 impl UnneededImages {
     /// Records that the image is needed now.
-    pub fn mark_needed(&mut self, digest: &Digest) {
+    pub(crate) fn mark_needed(&mut self, digest: &Digest) {
         self.since.remove(digest);
     }
 
     /// Updates the list of unneeded images among `held` at time `now`. Returns those that were unneeded for `grace`, the
     /// longest unneeded first.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         now: Duration,
         grace: Duration,
@@ -36,7 +36,7 @@ impl UnneededImages {
     }
 
     /// Whether the image is still unneeded; checked again right before its removal.
-    pub fn is_unneeded(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_unneeded(&self, digest: &Digest) -> bool {
         self.since.contains_key(digest)
     }
 }

@@ -37,7 +37,7 @@ pub struct ImportOptions {
 }
 
 /// Imports an image from an archive; reads `from` to its end.
-pub async fn import(
+pub(crate) async fn import(
     store: &Store,
     mut from: impl AsyncRead + Unpin,
     options: ImportOptions,

@@ -67,7 +67,7 @@ pub(super) fn check_json(json: &[u8]) -> Result<(), ImportError> {
 }
 
 /// Reads an image's configuration and checks that it runs on a platform.
-pub fn config_for(platform: &Platform, json: &[u8]) -> Result<ImageConfig, ImportError> {
+pub(crate) fn config_for(platform: &Platform, json: &[u8]) -> Result<ImageConfig, ImportError> {
     check_json(json)?;
     let config = ImageConfig::read(json);
     let config = config.map_err(|error| ImportError::Document(format!("it has no image configuration: {error}")))?;
@@ -84,7 +84,7 @@ pub fn config_for(platform: &Platform, json: &[u8]) -> Result<ImageConfig, Impor
 }
 
 /// Makes an image from its layers, lowest first. Their content must be in the store, and be kept there until this returns.
-pub fn assemble(
+pub(crate) fn assemble(
     store: &Store,
     layers: Vec<ReadLayer>,
     config: &[u8],

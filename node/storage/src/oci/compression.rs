@@ -13,7 +13,7 @@ use super::xz::XzReader;
 
 /// Tracks resource use while unpacking one image. Its layers share the limits.
 #[derive(Debug, Default)]
-pub struct Budget {
+pub(crate) struct Budget {
     bytes: AtomicU64,
     members: AtomicUsize,
     text: AtomicUsize,
@@ -25,7 +25,7 @@ impl Budget {
     ///
     /// # Errors
     /// When a bound is exceeded.
-    pub fn charge_member(&self, text: usize, blocks: u64) -> io::Result<()> {
+    pub(crate) fn charge_member(&self, text: usize, blocks: u64) -> io::Result<()> {
         if self.members.fetch_add(1, Ordering::Relaxed) >= MEMBERS_MAX {
             return Err(io::Error::other(format!("its layers have more than {MEMBERS_MAX} files")));
         }
@@ -107,12 +107,12 @@ fn compression(head: &[u8]) -> Compression {
 }
 
 /// Whether a stream with this beginning is compressed.
-pub fn is_compressed(head: &[u8]) -> bool {
+pub(crate) fn is_compressed(head: &[u8]) -> bool {
     compression(head) != Compression::None
 }
 
 /// Reads until the buffer is full or the stream ends; returns the number of bytes read.
-pub fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
+pub(crate) fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     let mut done = 0;
     while done < buffer.len() {
         match from.read(&mut buffer[done..]) {
@@ -129,7 +129,7 @@ pub fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
 ///
 /// # Errors
 /// On a read error or an unsupported compression.
-pub fn decompress<'a>(mut from: impl Read + 'a, budget: &'a Budget) -> io::Result<(impl Read + 'a, bool)> {
+pub(crate) fn decompress<'a>(mut from: impl Read + 'a, budget: &'a Budget) -> io::Result<(impl Read + 'a, bool)> {
     let mut head = [0; 6];
     let length = fill(&mut from, &mut head)?;
     let packing = compression(&head[..length]);

@@ -7,19 +7,19 @@ use ring::digest::{Context, SHA256, SHA384, SHA512};
 
 /// A digest that is being computed.
 #[derive(Clone)]
-pub struct Digester {
+pub(crate) struct Digester {
     name: &'static str,
     context: Context,
 }
 
 impl Digester {
     /// SHA-256, which nearly all registries use.
-    pub fn sha256() -> Self {
+    pub(crate) fn sha256() -> Self {
         Digester { name: "sha256", context: Context::new(&SHA256) }
     }
 
     /// Uses the same algorithm as `digest`; `None` if it is unsupported.
-    pub fn for_digest(digest: &str) -> Option<Self> {
+    pub(crate) fn for_digest(digest: &str) -> Option<Self> {
         let (name, algorithm) = match digest.split_once(':')?.0 {
             "sha256" => return Some(Digester::sha256()),
             "sha384" => ("sha384", &SHA384),
@@ -29,12 +29,12 @@ impl Digester {
         Some(Digester { name, context: Context::new(algorithm) })
     }
 
-    pub fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.context.update(bytes);
     }
 
     /// The digest as text.
-    pub fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         let mut text = format!("{}:", self.name);
         for byte in self.context.finish().as_ref() {
             let _ = write!(text, "{byte:02x}");
@@ -43,14 +43,14 @@ impl Digester {
     }
 }
 
-pub fn sha256(bytes: &[u8]) -> String {
+pub(crate) fn sha256(bytes: &[u8]) -> String {
     let mut sum = Digester::sha256();
     sum.update(bytes);
     sum.finish()
 }
 
 /// Whether bytes have this digest; false if its algorithm is not supported.
-pub fn matches_digest(digest: &str, bytes: &[u8]) -> bool {
+pub(crate) fn matches_digest(digest: &str, bytes: &[u8]) -> bool {
     Digester::for_digest(digest).is_some_and(|mut sum| {
         sum.update(bytes);
         sum.finish() == digest
@@ -58,19 +58,19 @@ pub fn matches_digest(digest: &str, bytes: &[u8]) -> bool {
 }
 
 /// A reader that computes the digest of all bytes read from it.
-pub struct DigestReader<R> {
+pub(crate) struct DigestReader<R> {
     inner: R,
     sum: Option<Digester>,
 }
 
 impl<R: Read> DigestReader<R> {
     /// Without a `sum`, it computes nothing.
-    pub fn new(inner: R, sum: Option<Digester>) -> Self {
+    pub(crate) fn new(inner: R, sum: Option<Digester>) -> Self {
         DigestReader { inner, sum }
     }
 
     /// Reads to the end and returns the digest of the whole stream.
-    pub fn finish(mut self) -> io::Result<Option<String>> {
+    pub(crate) fn finish(mut self) -> io::Result<Option<String>> {
         io::copy(&mut self, &mut io::sink())?;
         Ok(self.sum.map(Digester::finish))
     }

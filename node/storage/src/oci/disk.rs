@@ -20,14 +20,14 @@ use crate::images::{Session, Store};
 use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1};
 
 /// Leading bytes used to detect the format.
-pub const HEAD_BYTES: usize = 64 << 10;
+pub(crate) const HEAD_BYTES: usize = 64 << 10;
 /// The maximum volume size, less file system overhead.
 const DISK_BYTES_MAX: u64 = 14 << 40;
 /// Offset of the ISO 9660 volume descriptor.
 const ISO_DESCRIPTOR: usize = 32_768;
 
 /// A disk's format as QEMU names it, and its size if the header gives one.
-pub type Format = (&'static str, Option<u64>);
+pub(crate) type Format = (&'static str, Option<u64>);
 
 fn refuse<T>(message: impl Into<String>) -> Result<T, ImportError> {
     Err(ImportError::Disk(message.into()))
@@ -107,13 +107,13 @@ pub const TOO_LARGE: &str = "the disk image is larger than the limit of 64 GiB";
 pub const TOO_LARGE_HINT: &str = "leave out unused space: qemu-img convert -c -O qcow2 FILE disk.qcow2";
 
 /// Whether this begins an OVA: a tar archive whose first file describes a virtual machine.
-pub fn is_appliance(head: &[u8]) -> bool {
+pub(crate) fn is_appliance(head: &[u8]) -> bool {
     let first = TarReader::new(head).advance().ok().flatten();
     first.is_some_and(|member| member.path.to_ascii_lowercase().ends_with(b".ovf"))
 }
 
 /// Imports the disk of an OVA, which must contain exactly one.
-pub fn import_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image), ImportError> {
+pub(crate) fn import_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image), ImportError> {
     let (mut members, mut session, mut found) = (TarReader::new(from), store.session(), None);
     while let Some(member) = members.advance()? {
         let mut head = vec![0; HEAD_BYTES];
@@ -131,7 +131,7 @@ pub fn import_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image
     create_image(session, format, content)
 }
 
-pub fn import(store: &Store, format: Format, from: impl Read) -> Result<(Digest, Image), ImportError> {
+pub(crate) fn import(store: &Store, format: Format, from: impl Read) -> Result<(Digest, Image), ImportError> {
     let mut session = store.session();
     let content = store_chunks(&mut session, from)?;
     create_image(session, format, content)

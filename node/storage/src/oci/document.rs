@@ -40,13 +40,13 @@ impl Document {
 }
 
 /// The layers of an image, lowest first. Alternative URLs of a layer are ignored.
-pub fn layers(manifest: &ImageManifest) -> Vec<SourceLayerV1> {
+pub(crate) fn layers(manifest: &ImageManifest) -> Vec<SourceLayerV1> {
     let layer = |layer: &Descriptor| SourceLayerV1 { digest: layer.digest.clone(), size: layer.size, cached: None };
     manifest.layers.iter().map(layer).collect()
 }
 
 /// The path of a blob in an OCI layout.
-pub fn blob_path(digest: &str) -> String {
+pub(crate) fn blob_path(digest: &str) -> String {
     format!("blobs/{}", digest.replacen(':', "/", 1))
 }
 

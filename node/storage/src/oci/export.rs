@@ -26,7 +26,7 @@ use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_len};
 
 /// Why an image could not be exported.
 #[derive(Debug, Error)]
-pub enum ExportError {
+pub(crate) enum ExportError {
     /// The image is missing or damaged.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -35,7 +35,7 @@ pub enum ExportError {
 }
 
 /// Writes an image as an archive, under `name` or its original name.
-pub async fn export(
+pub(crate) async fn export(
     store: &Store,
     digest: Digest,
     name: Option<Reference>,

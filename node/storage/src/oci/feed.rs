@@ -9,42 +9,42 @@ use super::limits::QUEUED_CHUNKS_MAX;
 
 /// The reader has failed, and reports the reason itself.
 #[derive(Debug, PartialEq, Eq)]
-pub struct ReaderGone;
+pub(crate) struct ReaderGone;
 
 #[derive(Debug)]
-pub struct FeedWriter {
+pub(crate) struct FeedWriter {
     /// An empty chunk marks the end.
     sender: mpsc::Sender<Vec<u8>>,
 }
 
 /// The reading end; its reads block.
 #[derive(Debug)]
-pub struct FeedReader {
+pub(crate) struct FeedReader {
     receiver: mpsc::Receiver<Vec<u8>>,
     current: Cursor<Vec<u8>>,
     ended: bool,
 }
 
 /// Creates a connected pair.
-pub fn feed() -> (FeedWriter, FeedReader) {
+pub(crate) fn feed() -> (FeedWriter, FeedReader) {
     let (to, from) = mpsc::channel(QUEUED_CHUNKS_MAX);
     (FeedWriter { sender: to }, FeedReader { receiver: from, current: Cursor::default(), ended: false })
 }
 
 impl FeedWriter {
     /// Writes bytes; waits while too many are unread.
-    pub async fn put(&self, bytes: Vec<u8>) -> Result<(), ReaderGone> {
+    pub(crate) async fn put(&self, bytes: Vec<u8>) -> Result<(), ReaderGone> {
         if bytes.is_empty() { Ok(()) } else { self.sender.send(bytes).await.map_err(|_| ReaderGone) }
     }
 
     /// Marks the end of the stream.
-    pub async fn end(self) {
+    pub(crate) async fn end(self) {
         // A dropped reader does not need the end marker.
         let _ = self.sender.send(Vec::new()).await;
     }
 
     /// Marks the end of the stream from blocking code.
-    pub fn end_blocking(self) {
+    pub(crate) fn end_blocking(self) {
         let _ = self.sender.blocking_send(Vec::new());
     }
 }
@@ -64,7 +64,7 @@ impl Write for FeedWriter {
 
 impl FeedReader {
     /// Returns the next chunk, or `None` at the end. Fails if the stream was aborted.
-    pub async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let chunk = self.receiver.recv().await.ok_or_else(aborted)?;
         Ok((!chunk.is_empty()).then_some(chunk))
     }

@@ -12,14 +12,14 @@ use crate::images::Store;
 use crate::tree::entry::{Layer, LayerEntryV1};
 
 /// An empty store, which exists as long as the directory.
-pub fn store() -> (tempfile::TempDir, Store) {
+pub(crate) fn store() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(&dir.path().join("images")).unwrap();
     (dir, store)
 }
 
 /// Builds a layer. Its members are owned by user 7 and group 8.
-pub struct Tar(Builder<Vec<u8>>);
+pub(crate) struct Tar(Builder<Vec<u8>>);
 
 fn header(kind: EntryType, mode: u32, size: usize) -> Header {
     let mut header = Header::new_gnu();
@@ -33,12 +33,12 @@ fn header(kind: EntryType, mode: u32, size: usize) -> Header {
 }
 
 impl Tar {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Tar(Builder::new(Vec::new()))
     }
 
     /// Adds a member of any type; its path is not checked.
-    pub fn member(mut self, path: &str, kind: EntryType, mode: u32, content: &[u8]) -> Self {
+    pub(crate) fn member(mut self, path: &str, kind: EntryType, mode: u32, content: &[u8]) -> Self {
         let mut header = header(kind, mode, content.len());
         header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
         header.set_cksum();
@@ -46,16 +46,16 @@ impl Tar {
         self
     }
 
-    pub fn file(self, path: &str, content: &[u8]) -> Self {
+    pub(crate) fn file(self, path: &str, content: &[u8]) -> Self {
         self.member(path, EntryType::Regular, 0o644, content)
     }
 
-    pub fn dir(self, path: &str) -> Self {
+    pub(crate) fn dir(self, path: &str) -> Self {
         self.member(path, EntryType::Directory, 0o755, b"")
     }
 
     /// A symbolic or hard link.
-    pub fn link(mut self, path: &str, kind: EntryType, target: &str) -> Self {
+    pub(crate) fn link(mut self, path: &str, kind: EntryType, target: &str) -> Self {
         let mut header = header(kind, 0o777, 0);
         header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
         header.as_old_mut().linkname[..target.len()].copy_from_slice(target.as_bytes());
@@ -65,29 +65,29 @@ impl Tar {
     }
 
     /// Adds extended headers for the next member.
-    pub fn pax(mut self, records: &[(&str, &[u8])]) -> Self {
+    pub(crate) fn pax(mut self, records: &[(&str, &[u8])]) -> Self {
         self.0.append_pax_extensions(records.iter().copied()).unwrap();
         self
     }
 
-    pub fn finish(self) -> Vec<u8> {
+    pub(crate) fn finish(self) -> Vec<u8> {
         self.0.into_inner().unwrap()
     }
 }
 
-pub fn gzip(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(bytes).unwrap();
     encoder.finish().unwrap()
 }
 
 /// Reads a layer into a store.
-pub fn read_layer(store: &Store, layer: impl Read) -> Result<ReadLayer, layer::LayerReadError> {
+pub(crate) fn read_layer(store: &Store, layer: impl Read) -> Result<ReadLayer, layer::LayerReadError> {
     layer::read(layer, Digester::sha256(), true, &mut store.session(), &Budget::default())
 }
 
 /// The tree that results from these layers.
-pub fn tree(store: &Store, layers: &[Vec<u8>]) -> Layer {
+pub(crate) fn tree(store: &Store, layers: &[Vec<u8>]) -> Layer {
     let mut flat = MergedTree::default();
     for layer in layers {
         flat.apply(read_layer(store, &layer[..]).unwrap().changes).unwrap();
@@ -95,6 +95,6 @@ pub fn tree(store: &Store, layers: &[Vec<u8>]) -> Layer {
     flat.finish().unwrap()
 }
 
-pub fn entry<'a>(tree: &'a Layer, path: &str) -> &'a LayerEntryV1 {
+pub(crate) fn entry<'a>(tree: &'a Layer, path: &str) -> &'a LayerEntryV1 {
     tree.entries.iter().find(|entry| entry.path == path.as_bytes()).unwrap_or_else(|| panic!("no {path}"))
 }

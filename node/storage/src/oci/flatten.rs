@@ -15,11 +15,11 @@ use crate::tree::entry::{Layer, LayerEntryV1, LayerError, LayerKindV1, LimitCoun
 use crate::tree::limits::{PATH_BYTES_MAX, TREE_ENTRIES_MAX, TREE_TEXT_BYTES_MAX};
 
 /// File name that marks a directory as opaque: it hides the directory's entries from lower layers.
-pub const OPAQUE: &[u8] = b".wh..wh..opq";
+pub(crate) const OPAQUE: &[u8] = b".wh..wh..opq";
 
 /// A change by one member of a layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     /// Adds an entry, replacing an existing one; an existing directory keeps its content.
     Put(LayerEntryV1),
     /// Adds a hard link to a file.
@@ -61,7 +61,7 @@ struct Dentry {
 
 /// The tree to which layers are applied.
 #[derive(Debug)]
-pub struct MergedTree {
+pub(crate) struct MergedTree {
     /// All nodes ever added, without their paths.
     nodes: Vec<LayerEntryV1>,
     /// The names that exist now.
@@ -81,7 +81,7 @@ fn directory() -> LayerEntryV1 {
 
 impl Change {
     /// The change as an entry, the form in which layers are stored. Removals become whiteouts.
-    pub fn into_entry(self) -> LayerEntryV1 {
+    pub(crate) fn into_entry(self) -> LayerEntryV1 {
         match self {
             Change::Put(entry) => entry,
             Change::Link { path, of } => LayerEntryV1 { path, kind: LayerKindV1::Hardlink { of }, ..directory() },
@@ -92,7 +92,7 @@ impl Change {
     }
 
     /// The inverse of [`Change::into_entry`].
-    pub fn from_entry(entry: LayerEntryV1) -> Self {
+    pub(crate) fn from_entry(entry: LayerEntryV1) -> Self {
         let is_opaque = entry.path.rsplit(|byte| *byte == b'/').next() == Some(OPAQUE);
         match entry.kind {
             LayerKindV1::Hardlink { of } => Change::Link { path: entry.path, of },
@@ -116,7 +116,7 @@ impl Default for MergedTree {
 
 impl MergedTree {
     /// Applies the next layer.
-    pub fn apply(&mut self, changes: Vec<Change>) -> Result<(), FlattenError> {
+    pub(crate) fn apply(&mut self, changes: Vec<Change>) -> Result<(), FlattenError> {
         self.layer += 1;
         self.last_dir = None;
         for change in changes {
@@ -295,7 +295,7 @@ impl MergedTree {
     ///
     /// # Errors
     /// When it exceeds the bounds of a tree.
-    pub fn finish(self) -> Result<Layer, LayerError> {
+    pub(crate) fn finish(self) -> Result<Layer, LayerError> {
         let mut uses = vec![0u32; self.nodes.len()];
         self.names.values().for_each(|name| uses[name.node] += 1);
         let mut nodes: Vec<Option<LayerEntryV1>> = self.nodes.into_iter().map(Some).collect();

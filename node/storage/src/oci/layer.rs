@@ -27,7 +27,7 @@ const META_PREFIX: &[u8] = b".wh..wh.";
 const XATTR_OVERHEAD_BYTES: usize = 96;
 
 #[derive(Debug, Clone, Default)]
-pub struct ReadLayer {
+pub(crate) struct ReadLayer {
     /// In archive order.
     pub changes: Vec<Change>,
     /// Digest of the layer as received, usually compressed.
@@ -64,7 +64,7 @@ impl ReadLayer {
     }
 
     /// Stores the layer's changes, so that other images with this layer need not fetch it.
-    pub fn cache(&mut self, session: &mut Session) -> Result<(), StoreError> {
+    pub(crate) fn cache(&mut self, session: &mut Session) -> Result<(), StoreError> {
         let entries = std::mem::take(&mut self.changes).into_iter().map(Change::into_entry).collect();
         let layer = Layer { entries };
         self.cached = session.put_layer(&layer)?.map(|pages| CachedLayerV1 { pages, skipped: self.skipped });
@@ -75,7 +75,7 @@ impl ReadLayer {
 
 /// Loads a layer cached by a local image, and pins it in the session. It counts against the budget like any other
 /// layer.
-pub fn cached(source: SourceLayerV1, mut session: Session, budget: &Budget) -> Option<(ReadLayer, Session)> {
+pub(crate) fn cached(source: SourceLayerV1, mut session: Session, budget: &Budget) -> Option<(ReadLayer, Session)> {
     let (digest, known) = (source.digest, source.cached?);
     let entries = session.layer(&known)?;
     for entry in &entries {
@@ -99,7 +99,7 @@ fn xattr_bytes(xattrs: &[(Vec<u8>, Vec<u8>)]) -> usize {
 }
 
 /// Normalises an archive path to a relative one; `None` if it escapes the root. The root becomes the empty path.
-pub fn normalize_path(path: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn normalize_path(path: &[u8]) -> Option<Vec<u8>> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
         match part {
@@ -115,7 +115,7 @@ pub fn normalize_path(path: &[u8]) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// See [`LayerReadError`]. Chunks stored until then stay until the next collection.
-pub fn read(
+pub(crate) fn read(
     from: impl Read,
     sum: Digester,
     with_diff_id: bool,

@@ -49,7 +49,7 @@ pub struct ImagePlatform {
 }
 
 /// The number of hexadecimal digits in a hash, if the algorithm is supported.
-pub fn hash_digits(algorithm: &str) -> Option<usize> {
+pub(crate) fn hash_digits(algorithm: &str) -> Option<usize> {
     match algorithm {
         "sha256" => Some(64),
         "sha384" => Some(96),

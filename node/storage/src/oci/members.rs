@@ -82,7 +82,7 @@ fn signed(field: &[u8]) -> io::Result<i64> {
 }
 
 /// Parses a non-negative header number; see `signed`.
-pub fn number(field: &[u8]) -> io::Result<u64> {
+pub(crate) fn number(field: &[u8]) -> io::Result<u64> {
     u64::try_from(signed(field)?).map_err(|_| damaged("a size is negative"))
 }
 
@@ -97,7 +97,7 @@ fn checksum_matches(header: &Header) -> io::Result<bool> {
 }
 
 /// Whether these bytes begin a tar archive, which may be an empty one.
-pub fn is_archive(head: &[u8]) -> bool {
+pub(crate) fn is_archive(head: &[u8]) -> bool {
     let Ok(bytes) = <&[u8; BLOCK_BYTES]>::try_from(head) else { return false };
     let mut header = Header::new_old();
     header.as_mut_bytes().copy_from_slice(bytes);

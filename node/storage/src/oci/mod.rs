@@ -3,22 +3,22 @@
 //! This module does no networking. Layers are merged when an image is added (`flatten.rs`), so the code that runs
 //! images never sees layers or whiteouts.
 
-pub mod archive;
-pub mod assemble;
-pub mod compression;
-pub mod digest;
-pub mod disk;
-pub mod document;
-pub mod export;
-pub mod feed;
-pub mod flatten;
-pub mod layer;
-pub mod limits;
-pub mod manifest;
-pub mod members;
-pub mod pax;
-pub mod sparse;
+pub(crate) mod archive;
+pub(crate) mod assemble;
+pub(crate) mod compression;
+pub(crate) mod digest;
+pub(crate) mod disk;
+pub(crate) mod document;
+pub(crate) mod export;
+pub(crate) mod feed;
+pub(crate) mod flatten;
+pub(crate) mod layer;
+pub(crate) mod limits;
+pub(crate) mod manifest;
+pub(crate) mod members;
+pub(crate) mod pax;
+pub(crate) mod sparse;
 mod xz;
 
 #[cfg(test)]
-pub mod fixtures;
+pub(crate) mod fixtures;

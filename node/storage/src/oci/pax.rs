@@ -10,7 +10,7 @@ const XATTR: &[u8] = b"SCHILY.xattr.";
 
 /// The records of one extended header, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Pax(Vec<(Vec<u8>, Vec<u8>)>);
+pub(crate) struct Pax(Vec<(Vec<u8>, Vec<u8>)>);
 
 fn damaged() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "an extended header of the archive is damaged")
@@ -22,7 +22,7 @@ fn decimal<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
 
 impl Pax {
     /// Reads the content of an extended header.
-    pub fn read(mut text: &[u8]) -> io::Result<Self> {
+    pub(crate) fn read(mut text: &[u8]) -> io::Result<Self> {
         let mut records = Vec::new();
         while !text.is_empty() {
             let space = text.iter().position(|byte| *byte == b' ').ok_or_else(damaged)?;
@@ -36,33 +36,33 @@ impl Pax {
         Ok(Pax(records))
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The value of a key; that of its last record, if there are several.
-    pub fn get(&self, key: &str) -> Option<&[u8]> {
+    pub(crate) fn get(&self, key: &str) -> Option<&[u8]> {
         self.0.iter().rev().find(|(name, _)| name == key.as_bytes()).map(|(_, value)| value.as_slice())
     }
 
     /// The value of a key as a number.
-    pub fn number(&self, key: &str) -> io::Result<Option<u64>> {
+    pub(crate) fn number(&self, key: &str) -> io::Result<Option<u64>> {
         self.get(key).map(|value| decimal(value).ok_or_else(damaged)).transpose()
     }
 
     /// The values of these keys as numbers, in order.
-    pub fn numbers(&self, keys: [&str; 2]) -> io::Result<Vec<u64>> {
+    pub(crate) fn numbers(&self, keys: [&str; 2]) -> io::Result<Vec<u64>> {
         let matching = self.0.iter().filter(|(name, _)| keys.iter().any(|key| name == key.as_bytes()));
         matching.map(|(_, value)| decimal(value).ok_or_else(damaged)).collect()
     }
 
     /// The modification time, seconds and nanoseconds.
-    pub fn mtime(&self) -> io::Result<Option<(i64, u32)>> {
+    pub(crate) fn mtime(&self) -> io::Result<Option<(i64, u32)>> {
         self.get("mtime").map(|text| parse_time(text).ok_or_else(damaged)).transpose()
     }
 
     /// Extended attributes: names and values.
-    pub fn xattrs(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub(crate) fn xattrs(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.0.iter().filter_map(|(key, value)| Some((key.strip_prefix(XATTR)?, value.as_slice())))
     }
 }
@@ -82,7 +82,7 @@ fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
 }
 
 /// Formats one record, for writing an extended header.
-pub fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
+pub(crate) fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
     // The length includes its own digits.
     let rest = key.len() + value.len() + 3;
     let mut length = rest + 1;
@@ -93,7 +93,7 @@ pub fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
 }
 
 /// The key of an extended attribute.
-pub fn xattr_key(name: &[u8]) -> Vec<u8> {
+pub(crate) fn xattr_key(name: &[u8]) -> Vec<u8> {
     [XATTR, name].concat()
 }
 

@@ -9,7 +9,7 @@ use super::members::number;
 use super::pax::Pax;
 
 /// A range of a file with data: offset and length. Everything else reads as zeros.
-pub type Span = (u64, u64);
+pub(crate) type Span = (u64, u64);
 
 fn damaged(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the map of a sparse file is damaged: {what}"))
@@ -27,7 +27,7 @@ fn add(spans: &mut Vec<Span>, headers: &[GnuSparseHeader]) -> io::Result<()> {
 }
 
 /// Reads the map in a GNU sparse file's header and the blocks after it; returns the file's size and its ranges.
-pub fn read_gnu_map(header: &Header, from: &mut impl Read) -> io::Result<(u64, Vec<Span>)> {
+pub(crate) fn read_gnu_map(header: &Header, from: &mut impl Read) -> io::Result<(u64, Vec<Span>)> {
     let gnu = header.as_gnu().ok_or_else(|| damaged("its header is none of GNU tar"))?;
     let mut spans = Vec::new();
     add(&mut spans, &gnu.sparse)?;
@@ -49,13 +49,13 @@ fn pairs(numbers: &[u64]) -> io::Result<Vec<Span>> {
 }
 
 /// Whether an extended header marks its file as sparse.
-pub fn is_pax_sparse(pax: &Pax) -> bool {
+pub(crate) fn is_pax_sparse(pax: &Pax) -> bool {
     ["GNU.sparse.major", "GNU.sparse.map", "GNU.sparse.numblocks"].iter().any(|key| pax.get(key).is_some())
 }
 
 /// Reads the map that an extended header contains or announces; returns the file's size and its ranges. `left` is the size
 /// of the member's data; a map before the file's own content is subtracted from it.
-pub fn read_pax_map(pax: &Pax, from: &mut impl Read, left: &mut u64) -> io::Result<(u64, Vec<Span>)> {
+pub(crate) fn read_pax_map(pax: &Pax, from: &mut impl Read, left: &mut u64) -> io::Result<(u64, Vec<Span>)> {
     let size = pax.number("GNU.sparse.realsize")?.or(pax.number("GNU.sparse.size")?);
     let size = size.ok_or_else(|| damaged("it has no size"))?;
     if pax.get("GNU.sparse.major") == Some(&b"1"[..]) {
@@ -100,7 +100,7 @@ fn read_inline_map(from: &mut impl Read, left: &mut u64) -> io::Result<Vec<Span>
 }
 
 /// Checks that the ranges are in order and within the file, and that they hold `data` bytes in total.
-pub fn check(spans: &[Span], size: u64, data: u64) -> io::Result<()> {
+pub(crate) fn check(spans: &[Span], size: u64, data: u64) -> io::Result<()> {
     let (mut end, mut bytes) = (0u64, 0u64);
     for (offset, length) in spans {
         let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);

@@ -6,7 +6,7 @@ use super::policy::RegistryPolicy;
 
 /// The authentication that a registry requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Challenge {
+pub(crate) enum Challenge {
     /// User and password with each request.
     Basic,
     /// A token from another service.
@@ -36,7 +36,7 @@ fn parameters(mut text: &str) -> Vec<(String, String)> {
 
 impl Challenge {
     /// Reads one header; none if the scheme is not supported.
-    pub fn read(header: &str) -> Option<Self> {
+    pub(crate) fn read(header: &str) -> Option<Self> {
         let (scheme, rest) = header.trim().split_once(' ').unwrap_or((header.trim(), ""));
         if scheme.eq_ignore_ascii_case("basic") {
             return Some(Challenge::Basic);
@@ -51,7 +51,7 @@ impl Challenge {
 /// Whether a registry may redirect to `to`. The host must be allowed by `policy`, and must use TLS unless it is the
 /// plain HTTP registry's own host. This stops a registry from using a node to reach internal servers, and keeps
 /// passwords within TLS.
-pub fn may_redirect(policy: &RegistryPolicy, from: &Url, to: &Url) -> bool {
+pub(crate) fn may_redirect(policy: &RegistryPolicy, from: &Url, to: &Url) -> bool {
     let is_same = from.scheme() == "http" && to.scheme() == "http" && from.host_str() == to.host_str();
     (to.scheme() == "https" || is_same) && to.host_str().is_some_and(|host| policy.allows(host))
 }

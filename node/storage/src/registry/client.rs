@@ -37,7 +37,7 @@ enum Auth {
 }
 
 /// A client for one image of a registry.
-pub struct Registry {
+pub(crate) struct Registry {
     http: reqwest::Client,
     /// Base URL of the API.
     address: Url,
@@ -96,7 +96,7 @@ pub async fn fetch_page(address: &str, policy: &RegistryPolicy, bytes_max: usize
 ///
 /// # Errors
 /// When this host has no certificate authorities, and the server's address requires TLS.
-pub fn connect_to(
+pub(crate) fn connect_to(
     address: &Url,
     timeouts: &Timeouts,
     redirects: impl Fn() -> redirect::Policy,
@@ -153,7 +153,7 @@ impl Registry {
     ///
     /// # Errors
     /// When the reference yields no valid address, or this host has no certificate authorities.
-    pub fn new(
+    pub(crate) fn new(
         reference: &Reference,
         credentials: &Credentials,
         timeouts: Timeouts,
@@ -311,7 +311,7 @@ impl Registry {
     ///
     /// # Errors
     /// See [`RegistryError`]. The digest is not checked here.
-    pub async fn manifest(&self, version: &str, max: usize) -> Result<Vec<u8>, RegistryError> {
+    pub(crate) async fn manifest(&self, version: &str, max: usize) -> Result<Vec<u8>, RegistryError> {
         let url = self.url("manifests", version)?;
         self.with_retries(|| async {
             let response = self.send(|http| http.get(url.clone()).header(ACCEPT, MANIFEST_TYPES)).await?;
@@ -321,7 +321,7 @@ impl Registry {
     }
 
     /// The digest to which the reference refers now, if the registry returns it without the manifest.
-    pub async fn digest(&self) -> Result<Option<String>, RegistryError> {
+    pub(crate) async fn digest(&self) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", self.reference.version())?;
         self.with_retries(|| async {
             let response = self.send(|http| http.head(url.clone()).header(ACCEPT, MANIFEST_TYPES)).await?;
@@ -334,7 +334,7 @@ impl Registry {
     ///
     /// # Errors
     /// See [`RegistryError`]; in particular [`RegistryError::Login`].
-    pub async fn check_login(mut self) -> Result<(), RegistryError> {
+    pub(crate) async fn check_login(mut self) -> Result<(), RegistryError> {
         self.scope = None;
         self.with_retries(|| async { self.send(|http| http.get(self.address.clone())).await.map(drop) }).await
     }
@@ -343,7 +343,7 @@ impl Registry {
     ///
     /// # Errors
     /// See [`RegistryError`]. The digest is not checked here.
-    pub async fn blob(&self, digest: &str, max: usize) -> Result<Vec<u8>, RegistryError> {
+    pub(crate) async fn blob(&self, digest: &str, max: usize) -> Result<Vec<u8>, RegistryError> {
         let url = self.url("blobs", digest)?;
         self.with_retries(|| async { read(self.send(|http| http.get(url.clone())).await?, max).await }).await
     }
@@ -352,7 +352,7 @@ impl Registry {
     ///
     /// # Errors
     /// See [`RegistryError`]. The digest is not checked here, but by the reader of the stream.
-    pub async fn stream(
+    pub(crate) async fn stream(
         &self,
         digest: &str,
         size: u64,

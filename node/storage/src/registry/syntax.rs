@@ -8,13 +8,13 @@ use thiserror::Error;
 use crate::oci::manifest::hash_digits;
 
 /// The registry of references that name none.
-pub const HUB: &str = "docker.io";
+pub(crate) const HUB: &str = "docker.io";
 const REPOSITORY_BYTES_MAX: usize = 255;
 const TAG_CHARS_MAX: usize = 128;
 
 /// A normalized reference. Image names in the ledger are derived from its text, so that text must never change.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Parts {
+pub(crate) struct Parts {
     pub registry: String,
     pub repository: String,
     pub tag: Option<String>,
@@ -22,7 +22,7 @@ pub struct Parts {
 }
 
 #[derive(Debug, Error, PartialEq, Eq)]
-pub enum SyntaxError {
+pub(crate) enum SyntaxError {
     #[error("invalid registry or repository")]
     Name,
     #[error("the repository is longer than {REPOSITORY_BYTES_MAX} characters")]

@@ -38,7 +38,7 @@ const AUTH_ERROR_CODES: [&str; 5] =
 const PROTECTION_KEYWORDS: [&str; 5] = ["lock", "retention", "retain", "immutable", "worm"];
 
 /// A bucket, or the part of it below a prefix.
-pub struct Bucket {
+pub(crate) struct Bucket {
     http: reqwest::Client,
     /// The URL of the bucket.
     address: Url,
@@ -98,7 +98,7 @@ impl Bucket {
     ///
     /// # Errors
     /// When the name is invalid, or there are no credentials.
-    pub fn open(target: &StoreConfig, to: &str, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
+    pub(crate) fn open(target: &StoreConfig, to: &str, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
         let timeouts = Timeouts { idle: IDLE_TIMEOUT, ..Timeouts::default() };
         Self::with_timeouts(target, to, clock, timeouts)
     }

@@ -153,7 +153,7 @@ fn patch(bits: [u64; 4], chunk: &[u8]) -> Vec<u8> {
 }
 
 /// Decodes a [`patch`] into blocks, each with its index in the chunk. `None` if it is invalid.
-pub fn decode_patch(patch: &[u8]) -> Option<Vec<(u64, &[u8])>> {
+pub(crate) fn decode_patch(patch: &[u8]) -> Option<Vec<(u64, &[u8])>> {
     let (head, blocks) = patch.split_at_checked(32)?;
     let is_new = |block: &u64| (head[*block as usize / 8] >> (block % 8)) & 1 == 1;
     let numbers: Vec<u64> = (0..CHUNK_BLOCKS).filter(is_new).collect();

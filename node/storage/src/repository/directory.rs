@@ -18,7 +18,7 @@ const TEMP_SUFFIX: &str = ".new";
 
 /// A directory. It is never created here: otherwise a disk that is not mounted would look like an empty one.
 #[derive(Debug)]
-pub struct Directory(PathBuf);
+pub(crate) struct Directory(PathBuf);
 
 /// Adds the failed action to an error.
 fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) -> Result<T, StoreError> {
@@ -84,7 +84,7 @@ fn folders(root: &Path) -> io::Result<Vec<String>> {
 
 impl Directory {
     /// Opens an existing directory.
-    pub fn open(path: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
         if path.is_absolute() && path.is_dir() {
             return Ok(Directory(path.to_owned()));
         }

@@ -22,7 +22,7 @@ pub struct IndexHeader {
 }
 
 /// The head and the tables of an index object for these packs.
-pub fn encode_index(packs: &[(Digest, Table)]) -> (IndexHeader, Vec<u8>) {
+pub(crate) fn encode_index(packs: &[(Digest, Table)]) -> (IndexHeader, Vec<u8>) {
     let mut tables = Vec::new();
     packs.iter().for_each(|(_, table)| write_table(table, &mut tables));
     let packs = packs.iter().map(|(pack, table)| (*pack, table.len())).collect();
@@ -30,7 +30,7 @@ pub fn encode_index(packs: &[(Digest, Table)]) -> (IndexHeader, Vec<u8>) {
 }
 
 /// The packs in the index, without those that are about to be removed.
-pub fn packs_of(objects: &[(IndexHeader, Vec<u8>)]) -> BTreeSet<Digest> {
+pub(crate) fn packs_of(objects: &[(IndexHeader, Vec<u8>)]) -> BTreeSet<Digest> {
     let dropped: BTreeSet<Digest> =
         objects.iter().flat_map(|(header, _)| header.dropped.iter().map(|(pack, _)| *pack)).collect();
     let packs = objects.iter().flat_map(|(header, _)| header.packs.iter().map(|(pack, _)| *pack));

@@ -23,7 +23,7 @@ const METADATA_CONTEXT: &str = "smartnode volume backups v1: notes";
 /// Compression level: most of the gain for little time.
 const ZSTD_LEVEL: i32 = 3;
 /// Largest block, in bytes.
-pub const BLOCK_BYTES_MAX: usize = 1 << 20;
+pub(crate) const BLOCK_BYTES_MAX: usize = 1 << 20;
 
 /// An invalid key. The error does not include the input.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

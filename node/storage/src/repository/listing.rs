@@ -16,7 +16,7 @@ const S3_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 /// Where a list continues.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Continuation {
+pub(crate) enum Continuation {
     /// At a token from the server.
     Token(String),
     /// After a name. This is for servers that only support the first version of the request.
@@ -25,7 +25,7 @@ pub enum Continuation {
 
 /// The objects and folders directly below a folder, or some of them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Page {
+pub(crate) struct Page {
     /// Names are relative to the target's prefix.
     pub objects: Vec<Object>,
     /// The names of the folders, without a slash.
@@ -35,13 +35,13 @@ pub struct Page {
 }
 
 /// The raw text of the first element with this name, for the fields that `rusty-s3` does not expose.
-pub fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     Some(rest.split_once(&format!("</{name}>"))?.0)
 }
 
 /// The query for a page of the objects and folders directly below a prefix.
-pub fn query<'a>(prefix: &'a str, next: Option<&'a Continuation>) -> Vec<(&'a str, &'a str)> {
+pub(crate) fn query<'a>(prefix: &'a str, next: Option<&'a Continuation>) -> Vec<(&'a str, &'a str)> {
     let mut query = vec![("delimiter", "/"), ("prefix", prefix)];
     match next {
         None => query.push(("list-type", "2")),
@@ -80,7 +80,7 @@ fn parse(xml: &str) -> Result<(ListObjectsV2Response, Option<Continuation>), Lis
 
 /// Parses a page of the listing below `prefix`, and strips the target's prefix, the first `base_len` bytes, from each
 /// name.
-pub fn read(xml: &str, prefix: &str, base_len: usize) -> Result<Page, ListError> {
+pub(crate) fn read(xml: &str, prefix: &str, base_len: usize) -> Result<Page, ListError> {
     let (response, next) = parse(xml)?;
     let mut page = Page { next, ..Page::default() };
     let mut add_folder = |name: &str| -> Result<bool, ListError> {

@@ -42,7 +42,7 @@ struct Claim {
 }
 
 /// The right to write, until this is dropped.
-pub struct Lock {
+pub(crate) struct Lock {
     repository: Repository,
     object: String,
     claim: Claim,
@@ -107,7 +107,7 @@ impl Lock {
     /// # Errors
     /// [`RepoError::Locked`] while another writer holds it; [`RepoError::Unlisted`] when the target's listings are
     /// unreliable.
-    pub async fn acquire(repository: &Repository, holder: &LockHolder) -> Result<Self, RepoError> {
+    pub(crate) async fn acquire(repository: &Repository, holder: &LockHolder) -> Result<Self, RepoError> {
         let free = claims(repository).await?.into_iter().find(|(_, claim)| claim.void && claim.by.id == holder.id);
         let object = match free {
             Some((object, _)) => object.name,
@@ -131,12 +131,12 @@ impl Lock {
     }
 
     /// Fails with [`RepoError::LockLost`] if another writer has removed the lock as expired.
-    pub async fn check(&self) -> Result<(), RepoError> {
+    pub(crate) async fn check(&self) -> Result<(), RepoError> {
         if is_valid(&self.repository, &self.object).await? { Ok(()) } else { Err(RepoError::LockLost) }
     }
 
     /// Releases the lock. If that fails, the lock expires by age.
-    pub async fn release(mut self) -> Result<(), RepoError> {
+    pub(crate) async fn release(mut self) -> Result<(), RepoError> {
         self.refresh_task.abort();
         clear(&self.repository, &self.object, &self.claim).await?;
         self.released = true;

@@ -15,7 +15,7 @@ const BLOCKS_MAX: usize = 1024;
 /// Bytes of one entry of a table.
 const ENTRY_BYTES: usize = 24;
 /// The table lies within this many last bytes of a pack.
-pub const TAIL_BYTES: u64 = 32 << 10;
+pub(crate) const TAIL_BYTES: u64 = 32 << 10;
 /// Associated data for sealing tables.
 const TABLE_CONTEXT: &str = "table";
 
@@ -27,10 +27,10 @@ pub struct Extent {
 }
 
 /// The blocks of a pack, with their positions.
-pub type Table = Vec<(BlockName, Extent)>;
+pub(crate) type Table = Vec<(BlockName, Extent)>;
 
 /// Appends a table to `to`.
-pub fn write_table(table: &[(BlockName, Extent)], to: &mut Vec<u8>) {
+pub(crate) fn write_table(table: &[(BlockName, Extent)], to: &mut Vec<u8>) {
     for (name, extent) in table {
         to.extend_from_slice(&name.0);
         to.extend_from_slice(&extent.offset.to_le_bytes());
@@ -39,7 +39,7 @@ pub fn write_table(table: &[(BlockName, Extent)], to: &mut Vec<u8>) {
 }
 
 /// Consumes a table of `count` entries from the start of `from`; `None` if there are too few bytes.
-pub fn take_table(from: &mut &[u8], count: usize) -> Option<Table> {
+pub(crate) fn take_table(from: &mut &[u8], count: usize) -> Option<Table> {
     let (table, rest) = from.split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
     *from = rest;
     let entry = |entry: &[u8]| {
@@ -51,14 +51,14 @@ pub fn take_table(from: &mut &[u8], count: usize) -> Option<Table> {
 
 /// A pack that is being filled.
 #[derive(Debug, Default)]
-pub struct Pack {
+pub(crate) struct Pack {
     content: Vec<u8>,
     table: Table,
 }
 
 /// A finished pack, ready to be stored.
 #[derive(Debug)]
-pub struct FinishedPack {
+pub(crate) struct FinishedPack {
     pub name: Digest,
     pub content: Vec<u8>,
     pub table: Table,
@@ -66,26 +66,26 @@ pub struct FinishedPack {
 
 impl Pack {
     /// Adds an encrypted block.
-    pub fn add(&mut self, name: BlockName, encrypted: &[u8]) {
+    pub(crate) fn add(&mut self, name: BlockName, encrypted: &[u8]) {
         self.table.push((name, Extent { offset: self.content.len() as u32, bytes: encrypted.len() as u32 }));
         self.content.extend_from_slice(encrypted);
     }
 
     /// Whether the pack should be finished.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.content.len() >= FULL_BYTES || self.table.len() >= BLOCKS_MAX
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    pub fn has(&self, name: BlockName) -> bool {
+    pub(crate) fn has(&self, name: BlockName) -> bool {
         self.table.iter().any(|(other, _)| *other == name)
     }
 
     /// Finishes the pack: appends the table.
-    pub fn finish(self, key: &WriteKey, entropy: &dyn Entropy) -> FinishedPack {
+    pub(crate) fn finish(self, key: &WriteKey, entropy: &dyn Entropy) -> FinishedPack {
         let Pack { mut content, table } = self;
         let mut encoded = Vec::with_capacity(table.len() * ENTRY_BYTES);
         write_table(&table, &mut encoded);
@@ -97,7 +97,7 @@ impl Pack {
 }
 
 /// The table of a pack, from its last [`TAIL_BYTES`]; none when it is damaged.
-pub fn read_table(key: &WriteKey, tail: &[u8]) -> Option<Table> {
+pub(crate) fn read_table(key: &WriteKey, tail: &[u8]) -> Option<Table> {
     let (rest, length) = tail.split_last_chunk()?;
     let start = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
     let encoded = key.open(TABLE_CONTEXT, rest[start..].to_vec())?;

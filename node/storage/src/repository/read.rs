@@ -28,7 +28,7 @@ const READ_AHEAD: usize = 4;
 
 /// Receives blocks while they are read.
 #[async_trait]
-pub trait BlockHandler: Send {
+pub(crate) trait BlockHandler: Send {
     /// Handles one block; `chunks` are the volume chunks with this content. An error stops the read.
     async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError>;
 }

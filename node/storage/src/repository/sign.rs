@@ -34,7 +34,7 @@ impl fmt::Debug for S3Credentials {
 }
 
 #[derive(Debug, Clone)]
-pub struct UnsignedRequest<'a> {
+pub(crate) struct UnsignedRequest<'a> {
     pub method: Method,
     /// An HTTP or HTTPS URL without a query.
     pub url: Url,
@@ -44,12 +44,12 @@ pub struct UnsignedRequest<'a> {
 }
 
 impl UnsignedRequest<'_> {
-    pub fn new(method: Method, url: Url) -> Self {
+    pub(crate) fn new(method: Method, url: Url) -> Self {
         UnsignedRequest { method, url, query: Vec::new(), checksum: None }
     }
 
     /// Returns the signed URL. `now` is the time since the Unix epoch.
-    pub fn sign(&self, login: &S3Credentials, region: &str, now: Duration) -> Url {
+    pub(crate) fn sign(&self, login: &S3Credentials, region: &str, now: Duration) -> Url {
         let mut query = self.query.clone();
         query.sort_unstable();
         rusty_s3::signing::sign(
@@ -69,14 +69,14 @@ impl UnsignedRequest<'_> {
 
 /// The checksum of a body, sent in a header. Buckets with Object Lock require one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyChecksum {
+pub(crate) enum BodyChecksum {
     Sha256,
     /// For servers that do not support SHA-256.
     Md5,
 }
 
 impl BodyChecksum {
-    pub fn header(self, body: &[u8]) -> (&'static str, String) {
+    pub(crate) fn header(self, body: &[u8]) -> (&'static str, String) {
         match self {
             BodyChecksum::Sha256 => ("x-amz-checksum-sha256", STANDARD.encode(digest::digest(&digest::SHA256, body))),
             BodyChecksum::Md5 => ("content-md5", STANDARD.encode(Md5::digest(body))),

@@ -3,6 +3,7 @@
 
 mod buckets;
 #[path = "../../../../tests/src/bucket.rs"]
+#[expect(unreachable_pub, reason = "public in the end-to-end tests, which share the file")]
 mod server;
 
 use std::fs;

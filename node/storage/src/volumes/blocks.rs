@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 /// Bytes of a block: the size of a page, and of the blocks of most file systems.
-pub const BLOCK: u64 = 4096;
+pub(crate) const BLOCK: u64 = 4096;
 /// Blocks in one section of a set: 128 MiB of a volume take 4 KiB of memory.
 const SECTION: u64 = 32_768;
 const WORDS: usize = SECTION as usize / 64;
 
 /// A set of blocks. Its memory depends on the positions of the blocks, not on the size of the volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BlockSet(BTreeMap<u64, Box<[u64; WORDS]>>);
+pub(crate) struct BlockSet(BTreeMap<u64, Box<[u64; WORDS]>>);
 
 /// A mask of `count` bits, beginning with `bit`; `count` is 1 to 64.
 fn mask(bit: u64, count: u64) -> u64 {
@@ -19,7 +19,7 @@ fn mask(bit: u64, count: u64) -> u64 {
 
 impl BlockSet {
     /// Adds `count` blocks, beginning with `first`; returns how many of them are new.
-    pub fn insert(&mut self, first: u64, count: u64) -> u64 {
+    pub(crate) fn insert(&mut self, first: u64, count: u64) -> u64 {
         let (mut at, end, mut new) = (first, first.saturating_add(count), 0);
         while at < end {
             let words = self.0.entry(at / SECTION).or_insert_with(|| Box::new([0; WORDS]));
@@ -34,30 +34,30 @@ impl BlockSet {
     }
 
     /// Adds all blocks of another set.
-    pub fn add(&mut self, other: &BlockSet) {
+    pub(crate) fn add(&mut self, other: &BlockSet) {
         for (section, added) in &other.0 {
             let words = self.0.entry(*section).or_insert_with(|| Box::new([0; WORDS]));
             words.iter_mut().zip(added.iter()).for_each(|(word, added)| *word |= added);
         }
     }
 
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.0.values().flat_map(|words| words.iter()).map(|word| u64::from(word.count_ones())).sum()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.count() == 0
     }
 
     /// A bitmap of the 256 blocks that begin with `first`, which must be a multiple of 256.
-    pub fn bits(&self, first: u64) -> [u64; 4] {
+    pub(crate) fn bits(&self, first: u64) -> [u64; 4] {
         let word = (first % SECTION / 64) as usize;
         let words = self.0.get(&(first / SECTION)).and_then(|words| words[word..].first_chunk());
         words.copied().unwrap_or_default()
     }
 
     /// Removes and returns the first `count` blocks, or somewhat more.
-    pub fn split(&mut self, count: u64) -> BlockSet {
+    pub(crate) fn split(&mut self, count: u64) -> BlockSet {
         let mut taken = BlockSet::default();
         while taken.count() < count {
             let Some((section, words)) = self.0.pop_first() else { break };
@@ -67,7 +67,7 @@ impl BlockSet {
     }
 
     /// The blocks as ascending runs of at most `longest` blocks, each with its first block and its length.
-    pub fn runs(&self, longest: u64) -> Vec<(u64, u64)> {
+    pub(crate) fn runs(&self, longest: u64) -> Vec<(u64, u64)> {
         let mut runs: Vec<(u64, u64)> = Vec::new();
         for (section, words) in &self.0 {
             for (at, word) in words.iter().enumerate() {

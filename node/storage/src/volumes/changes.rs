@@ -16,17 +16,17 @@ use super::messages::Stamp;
 use super::trace::Tracer;
 
 /// The node's tracer, shared by its volumes.
-pub type SharedTracer = Arc<Mutex<Tracer>>;
+pub(crate) type SharedTracer = Arc<Mutex<Tracer>>;
 
 /// Locks the tracer for one call.
-pub fn lock_tracer(tracer: &SharedTracer) -> MutexGuard<'_, Tracer> {
+pub(crate) fn lock_tracer(tracer: &SharedTracer) -> MutexGuard<'_, Tracer> {
     tracer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// How changes are detected. Both methods are exact: an unreported block is unchanged since the last query, or since it
 /// was last read.
 #[derive(Debug)]
-pub enum ChangeTracker {
+pub(crate) enum ChangeTracker {
     /// The kernel reports writes to the device.
     Traced {
         tracer: SharedTracer,
@@ -50,7 +50,7 @@ const SCAN_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 impl ChangeTracker {
     /// Starts with a device that was not written to since its content was last known.
-    pub fn new(tracer: Option<&SharedTracer>, device: u32) -> Self {
+    pub(crate) fn new(tracer: Option<&SharedTracer>, device: u32) -> Self {
         match tracer {
             Some(tracer) => {
                 lock_tracer(tracer).watch(device);
@@ -62,7 +62,7 @@ impl ChangeTracker {
 
     /// Restores the volume's history from its dirty log, and continues that log. `current` is the checkpoint that the
     /// image equals, if any.
-    pub fn restore_history(&self, dir: &VolumeDir, device: &Device, current: Option<Stamp>) -> History {
+    pub(crate) fn restore_history(&self, dir: &VolumeDir, device: &Device, current: Option<Stamp>) -> History {
         let mut history = match self {
             ChangeTracker::Traced { tracer, .. } => lock_tracer(tracer).open_log(dir, device),
             ChangeTracker::Scanned { .. } => History::default(),
@@ -75,19 +75,19 @@ impl ChangeTracker {
     }
 
     /// Logs a checkpoint as of the last call of [`Self::take`].
-    pub fn checkpoint(&self, stamp: Stamp) {
+    pub(crate) fn checkpoint(&self, stamp: Stamp) {
         if let ChangeTracker::Traced { tracer, device } = self {
             lock_tracer(tracer).checkpoint(*device, stamp);
         }
     }
 
     /// Whether the kernel reports changes; otherwise each call of [`Self::take`] reads the whole volume.
-    pub fn is_traced(&self) -> bool {
+    pub(crate) fn is_traced(&self) -> bool {
         matches!(self, ChangeTracker::Traced { .. })
     }
 
     /// The longest pause of writers.
-    pub fn pause_max(&self) -> Duration {
+    pub(crate) fn pause_max(&self) -> Duration {
         match self {
             ChangeTracker::Traced { .. } => PAUSE_MAX,
             ChangeTracker::Scanned { .. } => SCAN_PAUSE_MAX,
@@ -96,7 +96,7 @@ impl ChangeTracker {
 
     /// Records that a chunk was read between two calls of [`Self::take`], and that its content is relied upon. If the
     /// chunk then reverts to its earlier content, that must be reported too.
-    pub fn record_read(&mut self, chunk: u64, digest: &Digest) {
+    pub(crate) fn record_read(&mut self, chunk: u64, digest: &Digest) {
         if let ChangeTracker::Scanned { digests, dirty } = self
             && digests.get(chunk as usize) != Some(digest)
         {
@@ -105,7 +105,7 @@ impl ChangeTracker {
     }
 
     /// The blocks that may have changed since the last call; none when any block may have.
-    pub fn take(&mut self, image: &Image) -> io::Result<Option<BlockSet>> {
+    pub(crate) fn take(&mut self, image: &Image) -> io::Result<Option<BlockSet>> {
         let (digests, dirty) = match self {
             ChangeTracker::Traced { tracer, device } => return Ok(lock_tracer(tracer).take(*device)),
             ChangeTracker::Scanned { digests, dirty } => (digests, dirty),

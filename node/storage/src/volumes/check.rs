@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FSCK_OK_CODES: [i32; 3] = [0, 1, 2];
 
 /// A description of the repairs; none if none were needed.
-pub type RepairReport = Option<String>;
+pub(crate) type RepairReport = Option<String>;
 
 /// Why a file system needs `e2fsck`.
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +82,7 @@ async fn try_mount_async(device: &Arc<Device>) -> io::Result<Result<OwnedFd, Nee
 ///
 /// # Errors
 /// [`VolumeError::Damaged`] when it cannot be repaired.
-pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport), VolumeError> {
+pub(crate) async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport), VolumeError> {
     let problem = match try_mount_async(device).await? {
         Ok(root) => return Ok((root, None)),
         Err(problem) => problem,
@@ -107,7 +107,7 @@ pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport), Volu
 }
 
 /// Extends a file system to `size` bytes. Returns false if that must wait until its machine exits.
-pub async fn grow(dir: &VolumeDir, size: u64) -> Result<(bool, RepairReport), VolumeError> {
+pub(crate) async fn grow(dir: &VolumeDir, size: u64) -> Result<(bool, RepairReport), VolumeError> {
     let owned_dir = dir.clone();
     let device = blocking(move || {
         owned_dir.extend_image(size)?;

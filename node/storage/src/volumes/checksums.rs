@@ -75,14 +75,14 @@ fn blocks_in(image: &Image, chunk: u64) -> io::Result<u64> {
 
 /// The checksum file of one copy.
 #[derive(Debug)]
-pub struct Checksums {
+pub(crate) struct Checksums {
     file: File,
     header: ChecksumHeaderV1,
 }
 
 impl Checksums {
     /// Opens the checksums of the copy at `stamp`, if there are any.
-    pub fn find(dir: &VolumeDir, stamp: Stamp) -> Option<Self> {
+    pub(crate) fn find(dir: &VolumeDir, stamp: Stamp) -> Option<Self> {
         let file = OpenOptions::new().read(true).write(true).open(dir.file(CHECKSUMS)).ok()?;
         let mut frame = wire::encode(&ChecksumHeaderV1::default());
         file.read_exact_at(&mut frame, 0).ok()?;
@@ -92,7 +92,7 @@ impl Checksums {
     }
 
     /// Like [`Checksums::find`], but falls back to a new file. `stamp` is `None` for an incomplete copy.
-    pub fn open(dir: &VolumeDir, stamp: Option<Stamp>) -> io::Result<Self> {
+    pub(crate) fn open(dir: &VolumeDir, stamp: Option<Stamp>) -> io::Result<Self> {
         if let Some(found) = stamp.and_then(|stamp| Self::find(dir, stamp)) {
             return Ok(found);
         }
@@ -106,7 +106,7 @@ impl Checksums {
     }
 
     /// Records blocks that are written to the image; without `bytes` they are zeros.
-    pub fn record(&self, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
+    pub(crate) fn record(&self, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
         let sums = match bytes {
             Some(bytes) => bytes.chunks(BLOCK as usize).map(checksum).collect(),
             None => vec![ZEROS; count as usize],
@@ -115,7 +115,7 @@ impl Checksums {
     }
 
     /// Assigns the checksums to the next checkpoint. [`VolumeDir::flush_with_meta`] flushes them with the image.
-    pub fn advance(&mut self, stamp: Stamp) -> io::Result<()> {
+    pub(crate) fn advance(&mut self, stamp: Stamp) -> io::Result<()> {
         self.header.previous = self.header.current.replace(stamp);
         self.file.write_all_at(&wire::encode(&self.header), 0)
     }
@@ -129,7 +129,7 @@ impl Checksums {
     }
 
     /// Adds the missing checksums of a chunk, provided that it has the primary's digest.
-    pub fn backfill(&self, image: &Image, chunk: u64, expected: Digest) -> io::Result<()> {
+    pub(crate) fn backfill(&self, image: &Image, chunk: u64, expected: Digest) -> io::Result<()> {
         if self.header.is_complete || expected == Digest::default() {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl Checksums {
     }
 
     /// Serves a request of the primary.
-    pub fn check(&self, image: &Image, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
+    pub(crate) fn check(&self, image: &Image, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
         request.matching.iter().try_for_each(|(chunk, digest)| self.backfill(image, *chunk, *digest))?;
         let mut checked = CheckedChunksV1::default();
         for chunk in &request.differing {
@@ -186,7 +186,7 @@ impl Checksums {
     }
 
     /// Reads the whole copy, and returns the byte offset of its first corrupt chunk.
-    pub fn first_corrupt(&self, image: &Image) -> io::Result<Option<u64>> {
+    pub(crate) fn first_corrupt(&self, image: &Image) -> io::Result<Option<u64>> {
         for chunk in 0..image.blocks()?.div_ceil(CHUNK_BLOCKS) {
             if self.integrity(image, chunk)? == Integrity::Corrupt {
                 return Ok(Some(chunk * CHUNK_BLOCKS * BLOCK));

@@ -30,7 +30,7 @@ struct CorruptionV1 {
 records!(CorruptionV1 = (603, 1));
 
 /// Returns the known damage. Reads only metadata.
-pub fn find(dir: &VolumeDir) -> io::Result<Option<Damage>> {
+pub(crate) fn find(dir: &VolumeDir) -> io::Result<Option<Damage>> {
     // A primary rewrites damaged metadata from the ledger; its data is unaffected.
     let structural = if dir.has_bad_meta() { dir.truncation() } else { dir.damage()? };
     if let Some(reason) = structural {
@@ -46,14 +46,14 @@ pub fn find(dir: &VolumeDir) -> io::Result<Option<Damage>> {
 }
 
 /// Records that a primary differs from its good copies.
-pub fn mark_primary(dir: &VolumeDir, bytes: u64) -> io::Result<()> {
+pub(crate) fn mark_primary(dir: &VolumeDir, bytes: u64) -> io::Result<()> {
     let reason = format!("corrupt blocks in {} of data", human::bytes(bytes));
     dir.write(CORRUPT, &CorruptionV1 { epoch: dir.meta()?.epoch, reason })?;
     forget_checkpoint(dir)
 }
 
 /// Checks a copy against its checksums, and records a mismatch.
-pub fn verify_copy(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn verify_copy(dir: &VolumeDir) -> io::Result<()> {
     let meta = dir.meta()?;
     let Some(checksums) = meta.stamp.and_then(|stamp| Checksums::find(dir, stamp)) else { return Ok(()) };
     let Some(offset) = checksums.first_corrupt(&Image::open(&dir.file(IMAGE))?)? else { return Ok(()) };
@@ -62,7 +62,7 @@ pub fn verify_copy(dir: &VolumeDir) -> io::Result<()> {
 }
 
 /// Records that the image no longer derives from a checkpoint by logged writes, so copies must be compared in full.
-pub fn forget_checkpoint(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn forget_checkpoint(dir: &VolumeDir) -> io::Result<()> {
     let meta = dir.meta()?;
     if meta.stamp.is_some() {
         dir.set_meta(VolumeMeta { stamp: None, ..meta })?;
@@ -71,20 +71,20 @@ pub fn forget_checkpoint(dir: &VolumeDir) -> io::Result<()> {
 }
 
 /// Accepts the content as it is.
-pub fn clear(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn clear(dir: &VolumeDir) -> io::Result<()> {
     forget_checkpoint(dir)?;
     dir.remove(CORRUPT)
 }
 
 /// Prepares the directory for receiving a copy. Suspect content is compared in full.
-pub fn prepare_for_copy(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn prepare_for_copy(dir: &VolumeDir) -> io::Result<()> {
     let is_suspect = dir.file(CORRUPT).try_exists()? || dir.file(UNVERIFIED).try_exists()?;
     if is_suspect { clear(dir) } else { dir.remove(DIRTY) }
 }
 
 /// Handles an image whose modification time changed while it had no device. With `can_verify` the history stays, and
 /// the image must match a copy before anything is sent. Otherwise the image is trusted, as before feature level 5.
-pub fn detect_external_writes(dir: &VolumeDir, can_verify: bool) -> io::Result<()> {
+pub(crate) fn detect_external_writes(dir: &VolumeDir, can_verify: bool) -> io::Result<()> {
     let meta = dir.meta()?;
     let is_meta_stale = meta.stamp.is_some() && dir.checkpoint()?.is_none();
     let is_detached = DirtyLog::open(dir).is_some_and(|log| log.cursor == DETACHED);

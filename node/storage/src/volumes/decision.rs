@@ -16,7 +16,7 @@ use super::messages::{DecideV1, Stamp};
 const DECISION: &str = "decision";
 
 /// Commits the prepared syncs in these directories. Even on error, either all are committed or none.
-pub fn record(dirs: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
+pub(crate) fn record(dirs: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
     let Some((first, others)) = dirs.split_first() else { return Ok(()) };
     // An old file is never overwritten: a former member may still need it.
     dirs.iter().try_for_each(remove)?;
@@ -29,7 +29,7 @@ pub fn record(dirs: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
 }
 
 /// Whether the sync prepared with this stamp is committed.
-pub fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
+pub(crate) fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
     let mut file = match File::open(dir.file(DECISION)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         opened => opened?,
@@ -43,7 +43,7 @@ pub fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
 }
 
 /// Removes a member's link to the decision.
-pub fn remove(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn remove(dir: &VolumeDir) -> io::Result<()> {
     match fs::remove_file(dir.file(DECISION)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -22,7 +22,7 @@ use rustix::mount::{
 use super::superblock::{self, Superblock};
 
 /// Major number of loop devices.
-pub const MAJOR: u32 = 7;
+pub(crate) const MAJOR: u32 = 7;
 /// Free devices to try: other processes may take them first.
 const TRIES: u32 = 16;
 
@@ -77,7 +77,7 @@ struct LoopConfig {
 }
 
 /// The kernel reads or fills `argument`.
-pub fn ioctl<T>(fd: impl AsFd, request: u32, argument: Option<&mut T>) -> io::Result<u32> {
+pub(crate) fn ioctl<T>(fd: impl AsFd, request: u32, argument: Option<&mut T>) -> io::Result<u32> {
     let argument = argument.map_or(std::ptr::null_mut(), std::ptr::from_mut);
     // SAFETY: each caller passes the argument that its request takes, with the kernel's layout, and it outlives the call.
     let result = unsafe { libc::ioctl(fd.as_fd().as_raw_fd(), request as _, argument) };
@@ -95,7 +95,7 @@ fn tag(image: &Path, inode: u64) -> [u8; 64] {
 
 /// A loop device for the file of a volume. It exists at least as long as this value.
 #[derive(Debug)]
-pub struct Device {
+pub(crate) struct Device {
     file: File,
     pub path: PathBuf,
     /// Minor number.
@@ -107,7 +107,7 @@ impl Device {
     ///
     /// # Errors
     /// When the host has no loop devices, or none is free.
-    pub fn attach(image: &Path) -> io::Result<Self> {
+    pub(crate) fn attach(image: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(image)?;
         let meta = file.metadata()?;
         if let Some(device) = Self::find_attached(image, &meta)? {
@@ -132,7 +132,7 @@ impl Device {
     }
 
     /// The existing device of a file, if there is one.
-    pub fn find(image: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn find(image: &Path) -> io::Result<Option<Self>> {
         match fs::metadata(image) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             found => Self::find_attached(image, &found?),
@@ -164,7 +164,7 @@ impl Device {
 
     /// Whether the device with this number may still write to the file. Unlike [`Device::is_mounted`], this covers the
     /// last writes of an unmount.
-    pub fn is_attached(number: u32, image: &Path) -> bool {
+    pub(crate) fn is_attached(number: u32, image: &Path) -> bool {
         match fs::metadata(image).and_then(|meta| Ok(Self::open(number, false)?.is_backed_by(image, &meta))) {
             Ok(is_attached) => is_attached,
             Err(error) => !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENXIO)),
@@ -172,7 +172,7 @@ impl Device {
     }
 
     /// The files of all loop devices on this host.
-    pub fn backing_files() -> io::Result<Vec<PathBuf>> {
+    pub(crate) fn backing_files() -> io::Result<Vec<PathBuf>> {
         let file = |entry: fs::DirEntry| fs::read_to_string(entry.path().join("loop/backing_file")).ok();
         Ok(fs::read_dir("/sys/block")?.flatten().filter_map(file).map(|path| path.trim_end().into()).collect())
     }
@@ -191,12 +191,12 @@ impl Device {
     }
 
     /// Whether its file system is mounted anywhere.
-    pub fn is_mounted(&self) -> bool {
+    pub(crate) fn is_mounted(&self) -> bool {
         Path::new("/sys/fs/ext4").join(format!("loop{}", self.number)).exists()
     }
 
     /// Opens the device exclusively: nothing can mount it while the file is open. None when it is mounted.
-    pub fn claim(&self) -> io::Result<Option<File>> {
+    pub(crate) fn claim(&self) -> io::Result<Option<File>> {
         match OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(&self.path) {
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(None),
             claimed => claimed.map(Some),
@@ -205,7 +205,7 @@ impl Device {
 
     /// The root directory of the file system, mounted outside of the directory tree. It is the same file system that
     /// machines mount.
-    pub fn root(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn root(&self) -> io::Result<OwnedFd> {
         let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&context, "source", &self.path)?;
         // The file was sparse when the file system was created, so its unwritten inode tables are already zeros.
@@ -222,7 +222,7 @@ impl Device {
     /// # Errors
     /// `PermissionDenied` when the node lacks `CAP_SYS_RESOURCE`: then the file system has to be extended while it is not
     /// mounted.
-    pub fn grow(&self, root: impl AsFd, blocks: u64) -> io::Result<()> {
+    pub(crate) fn grow(&self, root: impl AsFd, blocks: u64) -> io::Result<()> {
         self.update_capacity()?;
         let mut blocks = blocks;
         ioctl(&root, EXT4_IOC_RESIZE_FS, Some(&mut blocks))?;
@@ -231,12 +231,12 @@ impl Device {
     }
 
     /// Updates the length of the device to that of its file.
-    pub fn update_capacity(&self) -> io::Result<()> {
+    pub(crate) fn update_capacity(&self) -> io::Result<()> {
         ioctl::<u8>(&self.file, LOOP_SET_CAPACITY, None).map(drop)
     }
 
     /// Whether the file system is marked as having errors, by the kernel or by its last check.
-    pub fn has_errors(&self) -> io::Result<bool> {
+    pub(crate) fn has_errors(&self) -> io::Result<bool> {
         let mut block = [0; superblock::BYTES];
         self.file.read_exact_at(&mut block, superblock::OFFSET)?;
         Ok(Superblock::read(&block).is_some_and(|found| found.has_errors))

@@ -27,17 +27,17 @@ use super::{VolumeError, journal};
 use crate::tree::flush;
 
 /// The file with the file system.
-pub const IMAGE: &str = "image";
+pub(crate) const IMAGE: &str = "image";
 /// A complete update of a copy that is being put into the image; a framed Commit, written by versions before 0.4.
-pub const COMMIT: &str = "commit";
+pub(crate) const COMMIT: &str = "commit";
 /// The block checksums of a copy.
-pub const CHECKSUMS: &str = "checksums";
+pub(crate) const CHECKSUMS: &str = "checksums";
 /// The dirty log of a primary.
-pub const DIRTY: &str = "dirty";
+pub(crate) const DIRTY: &str = "dirty";
 /// Marks an image with corrupt blocks.
-pub const CORRUPT: &str = "corrupt";
+pub(crate) const CORRUPT: &str = "corrupt";
 /// Marks an image that may have been modified outside its device.
-pub const UNVERIFIED: &str = "unverified";
+pub(crate) const UNVERIFIED: &str = "unverified";
 const META: &str = "note";
 /// A file system that cannot be mounted.
 const DAMAGED: &str = "damaged";
@@ -46,11 +46,11 @@ const NEW_IMAGE: &str = "image.new";
 
 /// The directory of a volume on this node.
 #[derive(Debug, Clone)]
-pub struct VolumeDir(pub PathBuf);
+pub(crate) struct VolumeDir(pub PathBuf);
 
 /// An image that has not been written to, although its metadata has no checkpoint.
 #[derive(Debug, Clone, Copy)]
-pub struct UnwrittenImage {
+pub(crate) struct UnwrittenImage {
     /// The checkpoint that the image equals.
     pub stamp: Stamp,
     modified: SystemTime,
@@ -58,24 +58,24 @@ pub struct UnwrittenImage {
 
 impl UnwrittenImage {
     /// Whether the image is still unchanged.
-    pub fn is_unchanged(&self, dir: &VolumeDir) -> bool {
+    pub(crate) fn is_unchanged(&self, dir: &VolumeDir) -> bool {
         let modified = fs::metadata(dir.file(IMAGE)).and_then(|meta| meta.modified());
         modified.is_ok_and(|modified| modified == self.modified)
     }
 }
 
 /// Adds the failed action to an error.
-pub fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) -> Result<T, VolumeError> {
+pub(crate) fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) -> Result<T, VolumeError> {
     result.map_err(|source| VolumeError::Io { what: format!("{what} {}", path.display()), source })
 }
 
 impl VolumeDir {
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
     /// Creates the directory if it does not exist.
-    pub fn make_dir(&self) -> io::Result<()> {
+    pub(crate) fn make_dir(&self) -> io::Result<()> {
         if self.0.is_dir() {
             return Ok(());
         }
@@ -88,7 +88,7 @@ impl VolumeDir {
     ///
     /// # Errors
     /// When it cannot be read, or is damaged.
-    pub fn read<T: Record>(&self, name: &str) -> io::Result<Option<T>>
+    pub(crate) fn read<T: Record>(&self, name: &str) -> io::Result<Option<T>>
     where
         T::Archived: Readable<T>,
     {
@@ -102,7 +102,7 @@ impl VolumeDir {
     }
 
     /// Writes a framed record durably and atomically.
-    pub fn write<T: Record>(&self, name: &str, record: &T) -> io::Result<()> {
+    pub(crate) fn write<T: Record>(&self, name: &str, record: &T) -> io::Result<()> {
         self.write_with(name, record, Vec::new())
     }
 
@@ -117,19 +117,19 @@ impl VolumeDir {
     }
 
     /// Reads the volume metadata. The epoch is 0 if the content is damaged.
-    pub fn meta(&self) -> io::Result<VolumeMeta> {
+    pub(crate) fn meta(&self) -> io::Result<VolumeMeta> {
         // Without the image, stale metadata would describe content that is gone.
         let is_usable = self.file(IMAGE).try_exists()? && self.damage()?.is_none();
         if is_usable { Ok(self.read(META)?.unwrap_or_default()) } else { Ok(VolumeMeta::default()) }
     }
 
     /// Whether the metadata file exists but is corrupt.
-    pub fn has_bad_meta(&self) -> bool {
+    pub(crate) fn has_bad_meta(&self) -> bool {
         self.read::<VolumeMeta>(META).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
     }
 
     /// Describes known damage to the content. Examines only the metadata and the superblock, so it is cheap.
-    pub fn damage(&self) -> io::Result<Option<String>> {
+    pub(crate) fn damage(&self) -> io::Result<Option<String>> {
         let commit = self.read::<CommitV1>(COMMIT);
         let meta = match self.read::<VolumeMeta>(META).and_then(|meta| commit.map(|commit| (meta, commit))) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -161,7 +161,7 @@ impl VolumeDir {
     }
 
     /// Length of the image, and its superblock; none if it has no file system.
-    pub fn superblock(&self) -> io::Result<(u64, Option<Superblock>)> {
+    pub(crate) fn superblock(&self) -> io::Result<(u64, Option<Superblock>)> {
         let image = File::open(self.file(IMAGE))?;
         let (length, mut block) = (image.metadata()?.len(), [0; superblock::BYTES]);
         match image.read_exact_at(&mut block, superblock::OFFSET) {
@@ -171,24 +171,24 @@ impl VolumeDir {
     }
 
     /// Renames a file system that cannot be mounted, so that a copy can take its place.
-    pub fn quarantine(&self) -> io::Result<()> {
+    pub(crate) fn quarantine(&self) -> io::Result<()> {
         fs::rename(self.file(IMAGE), self.file(DAMAGED))?;
         File::open(&self.0)?.sync_all()
     }
 
     /// The checkpoint that the image equals, if known.
-    pub fn checkpoint(&self) -> io::Result<Option<Stamp>> {
+    pub(crate) fn checkpoint(&self) -> io::Result<Option<Stamp>> {
         let Some(stamp) = self.meta()?.stamp else { return Ok(None) };
         // Metadata that is older than the image no longer describes it.
         Ok((!self.is_modified_after(META)?).then_some(stamp))
     }
 
-    pub fn set_meta(&self, meta: VolumeMeta) -> io::Result<()> {
+    pub(crate) fn set_meta(&self, meta: VolumeMeta) -> io::Result<()> {
         self.write(META, &meta)
     }
 
     /// Writes the metadata of a changed image, and flushes the image and its checksums.
-    pub fn flush_with_meta(&self, meta: VolumeMeta, image: File) -> io::Result<()> {
+    pub(crate) fn flush_with_meta(&self, meta: VolumeMeta, image: File) -> io::Result<()> {
         let files = match File::open(self.file(CHECKSUMS)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => vec![image],
             checksums => vec![image, checksums?],
@@ -197,7 +197,7 @@ impl VolumeDir {
     }
 
     /// Removes a file if it exists.
-    pub fn remove(&self, name: &str) -> io::Result<()> {
+    pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
         match fs::remove_file(self.file(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -205,30 +205,30 @@ impl VolumeDir {
     }
 
     /// Requires a comparison with a copy before the next sync.
-    pub fn mark_unverified(&self) -> io::Result<()> {
+    pub(crate) fn mark_unverified(&self) -> io::Result<()> {
         File::create(self.file(UNVERIFIED)).map(drop)
     }
 
     /// Whether the image was modified after this file.
-    pub fn is_modified_after(&self, name: &str) -> io::Result<bool> {
+    pub(crate) fn is_modified_after(&self, name: &str) -> io::Result<bool> {
         let modified = |name: &str| fs::metadata(self.file(name))?.modified();
         Ok(modified(IMAGE)? > modified(name)?)
     }
 
     /// Describes an image that is shorter than its file system.
-    pub fn truncation(&self) -> Option<String> {
+    pub(crate) fn truncation(&self) -> Option<String> {
         let (length, found) = self.superblock().ok()?;
         let bytes = found?.bytes;
         (bytes > length).then(|| format!("its file has {} of {}", human::bytes(length), human::bytes(bytes)))
     }
 
     /// Disk space that the file system takes, in bytes.
-    pub fn disk_usage(&self) -> u64 {
+    pub(crate) fn disk_usage(&self) -> u64 {
         fs::metadata(self.file(IMAGE)).map_or(0, |meta| meta.blocks() * 512)
     }
 
     /// Removes an image that was quarantined before this time, in Unix milliseconds.
-    pub fn prune_quarantined(&self, before_ms: u64) -> io::Result<()> {
+    pub(crate) fn prune_quarantined(&self, before_ms: u64) -> io::Result<()> {
         let path = self.file(DAMAGED);
         match fs::symlink_metadata(&path) {
             // The file's status changed when it was renamed.
@@ -244,7 +244,7 @@ impl VolumeDir {
     ///
     /// # Errors
     /// [`VolumeError::WrongEpoch`] or [`VolumeError::Damaged`].
-    pub fn begin_epoch(
+    pub(crate) fn begin_epoch(
         &self,
         (epoch, origin, size): (u64, EpochOrigin, u64),
         for_use: bool,
@@ -316,25 +316,25 @@ impl VolumeDir {
     }
 
     /// Present size of the file system in bytes; none if there is none.
-    pub fn size(&self) -> io::Result<Option<u64>> {
+    pub(crate) fn size(&self) -> io::Result<Option<u64>> {
         let (length, found) = self.superblock()?;
         Ok(found.map(|found| found.effective_size(length)))
     }
 
     /// Whether the file system has at least `size` bytes.
-    pub fn has_size(&self, size: u64) -> io::Result<bool> {
+    pub(crate) fn has_size(&self, size: u64) -> io::Result<bool> {
         Ok(self.size()?.is_some_and(|bytes| bytes >= size))
     }
 
     /// Extends the file; the file system is unchanged.
-    pub fn extend_image(&self, size: u64) -> io::Result<()> {
+    pub(crate) fn extend_image(&self, size: u64) -> io::Result<()> {
         let file = OpenOptions::new().write(true).open(self.file(IMAGE))?;
         if file.metadata()?.len() < size { file.set_len(size) } else { Ok(()) }
     }
 }
 
 /// Runs a file system tool on a file or device. Returns its exit code, and fails unless that is in `ok_codes`.
-pub fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[i32]) -> io::Result<i32> {
+pub(crate) fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[i32]) -> io::Result<i32> {
     let output = Command::new(binaries::find(tool)).args(arguments).arg(file).output().map_err(|error| {
         let hint = if error.kind() == io::ErrorKind::NotFound { ": install e2fsprogs" } else { "" };
         io::Error::new(error.kind(), format!("{tool}: {error}{hint}"))

@@ -21,7 +21,7 @@ const SLACK_BYTES: u64 = 256 << 10;
 /// A longer log is rejected, since replaying it needs as much memory.
 const BYTES_MAX: u64 = 256 << 20;
 /// The cursor of a log whose volume has no device, and therefore gets no writes.
-pub const DETACHED: u64 = u64::MAX;
+pub(crate) const DETACHED: u64 = u64::MAX;
 
 // An entry is four words, of which the first is one of these tags.
 const WRITTEN: u64 = 1;
@@ -49,7 +49,7 @@ fn boot_id() -> io::Result<u64> {
 
 /// An open dirty log. Entries are buffered until [`DirtyLog::save`].
 #[derive(Debug)]
-pub struct DirtyLog {
+pub(crate) struct DirtyLog {
     pub dir: VolumeDir,
     /// Minor number of the volume's loop device.
     pub device: u32,
@@ -82,14 +82,14 @@ impl DirtyLog {
     }
 
     /// Replaces the volume's log with an empty one.
-    pub fn create(dir: &VolumeDir) -> io::Result<Self> {
+    pub(crate) fn create(dir: &VolumeDir) -> io::Result<Self> {
         dir.remove(DIRTY)?;
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(dir.file(DIRTY))?;
         Self::empty(dir, file)
     }
 
     /// Opens the volume's log, if it has one from this boot.
-    pub fn open(dir: &VolumeDir) -> Option<Self> {
+    pub(crate) fn open(dir: &VolumeDir) -> Option<Self> {
         let file = OpenOptions::new().read(true).write(true).open(dir.file(DIRTY)).ok()?;
         let header = read_words(&file, 0, HEADER_BYTES).ok()?;
         let [FORMAT, boot_id, device, cursor, saved_bytes, checksum] = header[..] else { return None };
@@ -97,29 +97,29 @@ impl DirtyLog {
         Some(DirtyLog { device: device.try_into().ok()?, cursor, saved_bytes, checksum, ..log })
     }
 
-    pub fn log_write(&mut self, first: u64, count: u64) {
+    pub(crate) fn log_write(&mut self, first: u64, count: u64) {
         if self.logged.insert(first, count) > 0 {
             self.unsaved.extend([WRITTEN, first, count, 0]);
         }
     }
 
     /// Logs a write to each of these blocks.
-    pub fn log_writes(&mut self, blocks: &BlockSet) {
+    pub(crate) fn log_writes(&mut self, blocks: &BlockSet) {
         blocks.runs(u64::MAX).into_iter().for_each(|(first, count)| self.log_write(first, count));
     }
 
     /// Logs that trace events were lost.
-    pub fn overflow(&mut self) {
+    pub(crate) fn overflow(&mut self) {
         self.unsaved.extend([OVERFLOW, 0, 0, 0]);
     }
 
-    pub fn checkpoint(&mut self, stamp: Stamp) {
+    pub(crate) fn checkpoint(&mut self, stamp: Stamp) {
         self.logged = BlockSet::default();
         self.unsaved.extend([CHECKPOINT, stamp.epoch, stamp.at_ms, stamp.nonce]);
     }
 
     /// Writes the buffered entries, then the header that makes them valid. The log must be dropped after an error.
-    pub fn save(&mut self, cursor: u64) -> io::Result<()> {
+    pub(crate) fn save(&mut self, cursor: u64) -> io::Result<()> {
         if self.unsaved.is_empty() && cursor == self.cursor {
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl DirtyLog {
     }
 
     /// Rebuilds the history from the saved entries.
-    pub fn replay(&self) -> io::Result<History> {
+    pub(crate) fn replay(&self) -> io::Result<History> {
         let words = read_words(&self.file, HEADER_BYTES, self.saved_bytes)?;
         if words.iter().copied().fold(0, mix) != self.checksum {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
@@ -163,7 +163,7 @@ impl DirtyLog {
     }
 
     /// Drops expired checkpoints from a log that has grown. After a crash in between, the checksum rejects the log.
-    pub fn compact(&mut self) -> io::Result<()> {
+    pub(crate) fn compact(&mut self) -> io::Result<()> {
         if self.saved_bytes < 2 * self.compacted_bytes + SLACK_BYTES {
             return Ok(());
         }

@@ -21,14 +21,14 @@ const FIFREEZE: u32 = 0xC004_5877;
 const FITHAW: u32 = 0xC004_5878;
 
 /// Thaws a file system if it is frozen.
-pub fn thaw(root: impl AsFd) {
+pub(crate) fn thaw(root: impl AsFd) {
     // Fails if it is not frozen.
     let _ = ioctl::<u8>(root, FITHAW, None);
 }
 
 /// A frozen file system. Dropping this thaws it.
 #[derive(Debug)]
-pub struct FreezeGuard {
+pub(crate) struct FreezeGuard {
     /// Time since boot when it was frozen.
     pub since: Duration,
     root: OwnedFd,
@@ -41,7 +41,7 @@ impl FreezeGuard {
     ///
     /// # Errors
     /// When the kernel refuses; then no writer is paused.
-    pub fn freeze(root: OwnedFd, limit: Duration) -> io::Result<Self> {
+    pub(crate) fn freeze(root: OwnedFd, limit: Duration) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         let limit_ms = c_int::try_from(limit.as_millis()).unwrap_or(c_int::MAX);
         // SAFETY: the child only makes system calls and does not allocate, which is safe after forking a threaded
@@ -68,7 +68,7 @@ impl FreezeGuard {
 
     /// Resumes writers. Returns false if they may have resumed earlier, because the timeout expired or the watcher was
     /// killed.
-    pub fn thaw(mut self) -> bool {
+    pub(crate) fn thaw(mut self) -> bool {
         self.release()
     }
 

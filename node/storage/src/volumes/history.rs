@@ -11,11 +11,11 @@ const CHECKPOINTS_MAX: usize = 8;
 
 /// Recent checkpoints, oldest first, each with the blocks written until the next one.
 #[derive(Debug, Default)]
-pub struct History(VecDeque<(Stamp, BlockSet)>);
+pub(crate) struct History(VecDeque<(Stamp, BlockSet)>);
 
 impl History {
     /// Starts a checkpoint at the volume's current content.
-    pub fn begin(&mut self, stamp: Stamp) {
+    pub(crate) fn begin(&mut self, stamp: Stamp) {
         self.0.push_back((stamp, BlockSet::default()));
         if self.0.len() > CHECKPOINTS_MAX {
             self.0.pop_front();
@@ -23,7 +23,7 @@ impl History {
     }
 
     /// Records written blocks; none when any block may have been written.
-    pub fn record(&mut self, written: Option<&BlockSet>) {
+    pub(crate) fn record(&mut self, written: Option<&BlockSet>) {
         match (written, self.0.back_mut()) {
             (Some(written), Some((_, since))) => since.add(written),
             (Some(_), None) => {}
@@ -32,12 +32,12 @@ impl History {
     }
 
     /// The checkpoints, oldest first, each with the blocks written until the next one.
-    pub fn checkpoints(&self) -> impl Iterator<Item = &(Stamp, BlockSet)> {
+    pub(crate) fn checkpoints(&self) -> impl Iterator<Item = &(Stamp, BlockSet)> {
         self.0.iter()
     }
 
     /// The blocks written since a checkpoint; `None` if unknown.
-    pub fn since(&self, stamp: Stamp) -> Option<BlockSet> {
+    pub(crate) fn since(&self, stamp: Stamp) -> Option<BlockSet> {
         let first = self.0.iter().position(|(other, _)| *other == stamp)?;
         let mut written = BlockSet::default();
         self.0.range(first..).for_each(|(_, blocks)| written.add(blocks));
@@ -46,7 +46,7 @@ impl History {
 
     /// The last checkpoint, if only the first block was written since. After each checkpoint the kernel marks the file
     /// system as in use there; any other write also changes other blocks.
-    pub fn unchanged(&self) -> Option<Stamp> {
+    pub(crate) fn unchanged(&self) -> Option<Stamp> {
         let is_same = |written: &BlockSet| written.count() == written.bits(0)[0] & 1;
         self.0.back().filter(|(_, written)| is_same(written)).map(|(stamp, _)| *stamp)
     }

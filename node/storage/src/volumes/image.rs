@@ -13,19 +13,19 @@ use rustix::io::Errno;
 use super::blocks::BLOCK;
 
 /// Blocks per chunk (1 MiB): the unit of digests, and the largest part of a stream.
-pub const CHUNK_BLOCKS: u64 = 256;
+pub(crate) const CHUNK_BLOCKS: u64 = 256;
 const CHUNK_BYTES: u64 = CHUNK_BLOCKS * BLOCK;
 
 /// A volume's file, open for reading.
 #[derive(Debug)]
-pub struct Image {
+pub(crate) struct Image {
     file: File,
 }
 
 impl Image {
     /// Opens the file. Bypasses the page cache if the file system allows that: so it sees what a loop device writes
     /// directly, and reading a whole volume does not displace other data from memory.
-    pub fn open(path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path);
         let file = match direct {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => File::open(path)?,
@@ -35,7 +35,7 @@ impl Image {
     }
 
     /// The number of whole blocks.
-    pub fn blocks(&self) -> io::Result<u64> {
+    pub(crate) fn blocks(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len() / BLOCK)
     }
 
@@ -43,7 +43,7 @@ impl Image {
     ///
     /// # Errors
     /// When the disk fails, or the file ends before.
-    pub fn read(&self, first: u64, count: u64) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&self, first: u64, count: u64) -> io::Result<Vec<u8>> {
         let length = (count * BLOCK) as usize;
         // Reads that bypass the page cache need page-aligned memory.
         let mut bytes = vec![0; length + BLOCK as usize];
@@ -55,7 +55,7 @@ impl Image {
     }
 
     /// Whether the range was never written to, according to the file system.
-    pub fn is_hole(&self, from: u64, to: u64) -> bool {
+    pub(crate) fn is_hole(&self, from: u64, to: u64) -> bool {
         match rustix::fs::seek(&self.file, SeekFrom::Data(from)) {
             Ok(next) => next >= to,
             Err(error) => error == Errno::NXIO,
@@ -63,7 +63,7 @@ impl Image {
     }
 
     /// Whether a part of the range has no disk space allocated yet, according to the file system.
-    pub fn has_hole(&self, from: u64, to: u64) -> bool {
+    pub(crate) fn has_hole(&self, from: u64, to: u64) -> bool {
         match rustix::fs::seek(&self.file, SeekFrom::Hole(from)) {
             Ok(next) => next < to,
             // The range begins after the end of the file.
@@ -72,20 +72,20 @@ impl Image {
     }
 
     /// The digests of `count` chunks from `first`, up to the end of the volume; the default digest for zeros.
-    pub fn digests(&self, first: u64, count: u64) -> io::Result<Vec<Digest>> {
+    pub(crate) fn digests(&self, first: u64, count: u64) -> io::Result<Vec<Digest>> {
         let blocks = self.blocks()?;
         (first..(first + count).min(blocks.div_ceil(CHUNK_BLOCKS))).map(|chunk| self.chunk(chunk, blocks)).collect()
     }
 
     /// The digests of these chunks; the default digest for zeros, and for chunks past the end.
-    pub fn chunks(&self, pieces: &[u64]) -> io::Result<Vec<Digest>> {
+    pub(crate) fn chunks(&self, pieces: &[u64]) -> io::Result<Vec<Digest>> {
         let blocks = self.blocks()?;
         pieces.iter().map(|chunk| self.chunk(*chunk, blocks)).collect()
     }
 
     /// The number of chunks from `first` up to `end` to compare in one request. Holes need no reading, so a sparse range
     /// takes fewer round trips.
-    pub fn batch_length(&self, first: u64, end: u64) -> u64 {
+    pub(crate) fn batch_length(&self, first: u64, end: u64) -> u64 {
         const CHUNKS_MAX: u64 = 1_024;
         const DATA_CHUNKS_MAX: usize = 64;
         let end = end.min(first + CHUNKS_MAX);
@@ -103,7 +103,7 @@ impl Image {
 }
 
 /// The digest of some blocks; the default digest for zeros.
-pub fn digest(bytes: &[u8]) -> Digest {
+pub(crate) fn digest(bytes: &[u8]) -> Digest {
     let is_zero = crate::zeros::is_zero(bytes);
     if is_zero { Digest::default() } else { Digest::of(bytes) }
 }

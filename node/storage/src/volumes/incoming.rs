@@ -28,7 +28,7 @@ use super::messages::{BlockRunV1, CommitV1, CompareRequestV1, Stamp, VolumeMeta}
 const WASTED_BLOCKS_MAX: u64 = 262_144;
 
 #[derive(Debug)]
-pub struct IncomingCopy {
+pub(crate) struct IncomingCopy {
     dir: VolumeDir,
     meta: VolumeMeta,
     image: File,
@@ -50,14 +50,14 @@ pub struct IncomingCopy {
 }
 
 /// Like [`replay`], and also removes the journal.
-pub fn recover(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn recover(dir: &VolumeDir) -> io::Result<()> {
     replay(dir)?;
     journal::remove(dir)
 }
 
 /// Completes an interrupted update of a complete copy; the journal is obsolete afterwards. A damaged copy is left
 /// unchanged. After an error the content must not be used.
-pub fn replay(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn replay(dir: &VolumeDir) -> io::Result<()> {
     if dir.damage()?.is_some() {
         return Ok(());
     }
@@ -90,7 +90,7 @@ fn apply_journal(dir: &VolumeDir, image: File, checksums: &mut Checksums, commit
 impl IncomingCopy {
     /// Opens the copy in a volume's directory; creates an empty one if there is none. A damaged copy counts as incomplete,
     /// and is compared completely.
-    pub fn open(dir: VolumeDir) -> io::Result<Self> {
+    pub(crate) fn open(dir: VolumeDir) -> io::Result<Self> {
         dir.make_dir()?;
         let damage = dir.damage()?;
         if let Some(damage) = &damage {
@@ -125,13 +125,13 @@ impl IncomingCopy {
     }
 
     /// The checkpoint of this copy, if it is complete.
-    pub fn stamp(&self) -> Option<Stamp> {
+    pub(crate) fn stamp(&self) -> Option<Stamp> {
         self.meta.stamp
     }
 
     /// Disk space that must be free before more blocks are accepted: a sealed journal that does not fit into the image
     /// would fill the disk permanently.
-    pub fn reserved_bytes(&self) -> u64 {
+    pub(crate) fn reserved_bytes(&self) -> u64 {
         self.reserved_bytes
     }
 
@@ -141,7 +141,7 @@ impl IncomingCopy {
     }
 
     /// Returns the compared chunks that differ locally.
-    pub fn differing(&self, compared: &CompareRequestV1) -> io::Result<Vec<u64>> {
+    pub(crate) fn differing(&self, compared: &CompareRequestV1) -> io::Result<Vec<u64>> {
         let local = self.reader.digests(compared.first, compared.digests.len() as u64)?;
         for (chunk, (local, expected)) in (compared.first..).zip(local.iter().zip(&compared.digests)) {
             if local == expected {
@@ -156,7 +156,7 @@ impl IncomingCopy {
     }
 
     /// The digests of `chunks`; empty if the copy is incomplete or has received blocks since its last checkpoint.
-    pub fn digests(&self, chunks: &[u64]) -> io::Result<Vec<Digest>> {
+    pub(crate) fn digests(&self, chunks: &[u64]) -> io::Result<Vec<Digest>> {
         if self.meta.stamp.is_none() || !self.staged.is_empty() {
             return Ok(Vec::new());
         }
@@ -164,7 +164,7 @@ impl IncomingCopy {
     }
 
     /// Checks chunks against their checksums.
-    pub fn check(&self, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
+    pub(crate) fn check(&self, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
         self.checksums.check(&self.reader, request)
     }
 
@@ -172,7 +172,7 @@ impl IncomingCopy {
     ///
     /// # Errors
     /// On a disk error, or when the journal grows too large: the copy must then restart from its last checkpoint.
-    pub fn put(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
+    pub(crate) fn put(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
         let Some(since) = self.meta.stamp else {
             self.mark_incomplete()?;
             self.checksums.record(part.first, part.count, bytes)?;
@@ -205,7 +205,7 @@ impl IncomingCopy {
 
     /// Stores the received blocks durably, so that the volume set's decision can commit them. A first copy stays
     /// incomplete until [`Self::commit_prepared`].
-    pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
+    pub(crate) fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
         let Some(since) = self.meta.stamp else { return self.mark_incomplete() };
         if let Some(damage) = self.dir.damage()? {
             return Err(io::Error::other(format!("the copy is damaged: {damage}")));
@@ -214,7 +214,7 @@ impl IncomingCopy {
     }
 
     /// Like [`Self::commit`], for a prepared checkpoint. Fails if the set was not committed.
-    pub fn commit_prepared(&mut self, commit: &CommitV1) -> io::Result<()> {
+    pub(crate) fn commit_prepared(&mut self, commit: &CommitV1) -> io::Result<()> {
         if !decision::is_committed(&self.dir, commit.stamp)? {
             return Err(io::Error::other("the update of another volume of the placement group was aborted"));
         }
@@ -234,7 +234,7 @@ impl IncomingCopy {
 
     /// Durably commits a checkpoint with the blocks received since the last one. [`Self::apply`] must follow. After an
     /// error the copy is at either the old or the new checkpoint.
-    pub fn commit(&mut self, commit: &CommitV1) -> io::Result<()> {
+    pub(crate) fn commit(&mut self, commit: &CommitV1) -> io::Result<()> {
         if let Some(since) = self.meta.stamp {
             if self.dir.damage()?.is_some() {
                 return Err(io::Error::other("the copy was damaged meanwhile"));
@@ -252,7 +252,7 @@ impl IncomingCopy {
     }
 
     /// Applies the committed checkpoint to the image. After an error this is redone when the copy is needed.
-    pub fn apply(&mut self) -> io::Result<()> {
+    pub(crate) fn apply(&mut self) -> io::Result<()> {
         let Some(commit) = self.sealed.take() else { return Ok(()) };
         apply_journal(&self.dir, self.image.try_clone()?, &mut self.checksums, &commit)?;
         (self.staged, self.received, self.received_max, self.reserved_bytes) =

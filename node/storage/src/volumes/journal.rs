@@ -35,7 +35,7 @@ const REUSE_BYTES_MAX: u64 = 64 << 20;
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Writes some blocks of a volume; without `bytes` they are zeros.
-pub fn write(image: &File, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
+pub(crate) fn write(image: &File, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
     match bytes {
         Some(bytes) => write_sparsely(image, first * BLOCK, bytes),
         None => punch_hole(image, first * BLOCK, count as usize * BLOCK as usize),
@@ -58,14 +58,14 @@ impl Checksum {
 
 /// A journal that is being written.
 #[derive(Debug)]
-pub struct Journal {
+pub(crate) struct Journal {
     file: BufWriter<File>,
     sum: Checksum,
 }
 
 impl Journal {
     /// Creates the journal for a copy at checkpoint `since`.
-    pub fn begin(dir: &VolumeDir, since: Stamp) -> io::Result<Self> {
+    pub(crate) fn begin(dir: &VolumeDir, since: Stamp) -> io::Result<Self> {
         let path = dir.file(JOURNAL_FILE);
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         let mut journal = Journal { file: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Checksum::default() };
@@ -80,7 +80,7 @@ impl Journal {
     }
 
     /// Adds some blocks whose digest was verified; without `bytes` they are zeros.
-    pub fn add(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
+    pub(crate) fn add(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
         self.sum.add(part.first, part.count, &part.digest);
         let rest = u64::from(part.count) | (u64::from(bytes.is_none()) << 32);
         self.file.write_all(&part.first.to_le_bytes())?;
@@ -89,12 +89,12 @@ impl Journal {
     }
 
     /// Durably seals the journal: with its parts, the copy is at the checkpoint of `commit`.
-    pub fn seal(&mut self, commit: &CommitV1) -> io::Result<()> {
+    pub(crate) fn seal(&mut self, commit: &CommitV1) -> io::Result<()> {
         self.seal_with(&wire::encode(commit))
     }
 
     /// Like [`Journal::seal`], but takes effect only once the volume set's decision is recorded.
-    pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
+    pub(crate) fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
         self.seal_with(&wire::encode(&PrepareV1 { commit: *commit }))
     }
 
@@ -105,7 +105,7 @@ impl Journal {
     }
 
     /// Restarts the journal, after the copy's metadata has advanced to `since`.
-    pub fn restart(&mut self, since: Stamp) -> io::Result<()> {
+    pub(crate) fn restart(&mut self, since: Stamp) -> io::Result<()> {
         self.sum = Checksum::default();
         if self.file.get_ref().metadata()?.len() > REUSE_BYTES_MAX {
             self.file.get_ref().set_len(0)?;
@@ -116,7 +116,7 @@ impl Journal {
 }
 
 /// Removes the journal and its decision.
-pub fn remove(dir: &VolumeDir) -> io::Result<()> {
+pub(crate) fn remove(dir: &VolumeDir) -> io::Result<()> {
     match fs::remove_file(dir.file(JOURNAL_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => decision::remove(dir),
@@ -169,7 +169,7 @@ impl Entries {
 }
 
 /// The commit of a sealed journal that starts at checkpoint `since`, if there is one.
-pub fn sealed(dir: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<CommitV1>> {
+pub(crate) fn sealed(dir: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<CommitV1>> {
     let (Some(since), Some(mut entries)) = (since, Entries::open(dir)?) else { return Ok(None) };
     let Some(Entry::Since(before)) = entries.next()? else { return Ok(None) };
     if wire::decode(&before) != Ok(CommitAckV1 { stamp: since }) {
@@ -194,7 +194,7 @@ pub fn sealed(dir: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<Commit
 }
 
 /// Applies a sealed journal to the image, without flushing it. Idempotent.
-pub fn apply(
+pub(crate) fn apply(
     dir: &VolumeDir,
     image: &File,
     commit: &CommitV1,

@@ -24,7 +24,7 @@ pub struct VolumeMetaV1 {
     /// The checkpoint that the content equals; `None` while it is being written to.
     pub stamp: Option<StampV1>,
 }
-pub type VolumeMeta = VolumeMetaV1;
+pub(crate) type VolumeMeta = VolumeMetaV1;
 
 /// The copy's first message.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]

@@ -25,7 +25,7 @@ use super::{SyncResult, VolumeError, boottime};
 use crate::images::Pipe;
 use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_record, write_block, write_record};
 
-pub mod checkpoint;
+pub(crate) mod checkpoint;
 mod pause;
 
 /// Comparison requests in one pass.
@@ -43,7 +43,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of tasks that wait for the volume and must not wait for copies, such as the start of a machine.
-pub type Preemption = watch::Receiver<usize>;
+pub(crate) type Preemption = watch::Receiver<usize>;
 
 /// Awaits responses from copies, unless more urgent work needs the volume. Only such waits may be preempted: reading
 /// the volume and recording its changes must finish before other work starts.
@@ -213,7 +213,7 @@ impl Replica {
 
 /// Runtime state of a volume on its primary, while it is in use or has copies.
 #[derive(Default)]
-pub struct LiveVolume {
+pub(crate) struct LiveVolume {
     pub device: Option<Arc<Device>>,
     /// Incremented whenever other work in the volume's directory begins.
     pub generation: u64,
@@ -241,7 +241,7 @@ pub struct LiveVolume {
 
 impl LiveVolume {
     /// Releases everything. The device disappears with its last mount.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         // The old device has to be unwatched before the next one is watched.
         self.watch = None;
         let (generation, received_generation, device_lock) =
@@ -253,7 +253,7 @@ impl LiveVolume {
     ///
     /// # Errors
     /// When the volume is not here, or there is no free device.
-    pub fn open(&mut self, dir: &VolumeDir) -> io::Result<Arc<Device>> {
+    pub(crate) fn open(&mut self, dir: &VolumeDir) -> io::Result<Arc<Device>> {
         if let Some(device) = &self.device {
             return Ok(device.clone());
         }
@@ -262,7 +262,7 @@ impl LiveVolume {
     }
 
     /// Starts to record writes to the volume.
-    pub fn watch(&mut self, dir: &VolumeDir, tracer: Option<&SharedTracer>) -> io::Result<()> {
+    pub(crate) fn watch(&mut self, dir: &VolumeDir, tracer: Option<&SharedTracer>) -> io::Result<()> {
         let device = self.open(dir)?;
         if self.watch.is_some() {
             return Ok(());
@@ -287,7 +287,12 @@ impl LiveVolume {
     }
 
     /// Adds a copy, after reading which checkpoint it has.
-    pub async fn join(&mut self, node: NodeId, mut pipe: Pipe, preempt: &mut Preemption) -> Result<(), VolumeError> {
+    pub(crate) async fn join(
+        &mut self,
+        node: NodeId,
+        mut pipe: Pipe,
+        preempt: &mut Preemption,
+    ) -> Result<(), VolumeError> {
         let have: CopyHelloV1 = preemptible(preempt, read_record(&mut pipe.reader, IDLE_TIMEOUT)).await??;
         let written = have.stamp.and_then(|stamp| self.history.since(stamp));
         let compared = if written.is_some() { u64::MAX } else { 0 };
@@ -300,7 +305,7 @@ impl LiveVolume {
     }
 
     /// Removes a copy, which keeps its content; returns its pipe, which the caller has to close.
-    pub fn leave(&mut self, node: NodeId) -> Option<Pipe> {
+    pub(crate) fn leave(&mut self, node: NodeId) -> Option<Pipe> {
         let removed = self.replicas.remove(&node);
         let is_used = self.device.as_ref().is_some_and(|device| device.is_mounted());
         if self.replicas.is_empty() && !is_used {
@@ -331,7 +336,7 @@ impl LiveVolume {
 
     /// The largest lag of an active copy in bytes, including unflushed data; 0 if measuring it would take as long as a
     /// sync.
-    pub async fn unsent_bytes(&mut self) -> Result<u64, VolumeError> {
+    pub(crate) async fn unsent_bytes(&mut self) -> Result<u64, VolumeError> {
         let Some(handles) = self.handles().filter(|(_, _, watch)| lock_watch(watch).changes.is_traced()) else {
             return Ok(0);
         };

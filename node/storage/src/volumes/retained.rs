@@ -86,7 +86,7 @@ struct SavedRecordV1 {
 records!(SavedRecordV1 = (610, 1));
 
 /// Saves a deleted volume's record beside its content, if this node has any.
-pub fn save_record(dir: &VolumeDir, record: &VolumeRecord) -> io::Result<()> {
+pub(crate) fn save_record(dir: &VolumeDir, record: &VolumeRecord) -> io::Result<()> {
     if !dir.0.is_dir() {
         return Ok(());
     }
@@ -94,13 +94,13 @@ pub fn save_record(dir: &VolumeDir, record: &VolumeRecord) -> io::Result<()> {
 }
 
 /// The record saved with retained content. An unreadable record counts as missing, so the data stays recoverable.
-pub fn saved_record(root: &Path, id: VolumeId) -> Option<VolumeRecord> {
+pub(crate) fn saved_record(root: &Path, id: VolumeId) -> Option<VolumeRecord> {
     let saved: SavedRecordV1 = VolumeDir(find(root, id).ok()?).read(RECORD_FILE).ok()??;
     extension::decode(&saved.frames).ok()
 }
 
 /// Records the owner and the name of a volume.
-pub fn save_identity(volume_dir: &VolumeDir, identity: &VolumeIdentity) -> io::Result<()> {
+pub(crate) fn save_identity(volume_dir: &VolumeDir, identity: &VolumeIdentity) -> io::Result<()> {
     if !volume_dir.0.is_dir()
         || volume_dir.read::<VolumeIdentity>(IDENTITY_FILE).is_ok_and(|saved| saved.as_ref() == Some(identity))
     {
@@ -156,7 +156,7 @@ fn read(dir: PathBuf) -> Option<RetainedContent> {
 }
 
 /// Lists the retained content below `root`, oldest first.
-pub fn list(root: &Path) -> io::Result<Vec<RetainedContent>> {
+pub(crate) fn list(root: &Path) -> io::Result<Vec<RetainedContent>> {
     let mut all: Vec<RetainedContent> = entries(root)?.into_iter().filter_map(read).collect();
     all.sort_by_key(|retained| (retained.retention.since_ms, retained.retention.id));
     all.truncate(LISTED_MAX);
@@ -164,7 +164,7 @@ pub fn list(root: &Path) -> io::Result<Vec<RetainedContent>> {
 }
 
 /// Whether only this node has the latest content: it has writes that were never copied.
-pub fn has_unsynced_writes(volume_dir: &VolumeDir) -> io::Result<bool> {
+pub(crate) fn has_unsynced_writes(volume_dir: &VolumeDir) -> io::Result<bool> {
     let meta = volume_dir.meta()?;
     Ok(meta.epoch > 0 && meta.stamp.is_none())
 }
@@ -180,7 +180,7 @@ fn recover_if_intact(volume_dir: &VolumeDir) -> io::Result<()> {
 }
 
 /// Retains a volume's content if it is complete, and returns whether it did. Incomplete content is removed.
-pub fn retain(volume_dir: &VolumeDir, volume: VolumeId, retention: &RetentionInfo) -> io::Result<bool> {
+pub(crate) fn retain(volume_dir: &VolumeDir, volume: VolumeId, retention: &RetentionInfo) -> io::Result<bool> {
     if !volume_dir.0.is_dir() {
         return Ok(false);
     }
@@ -198,7 +198,7 @@ pub fn retain(volume_dir: &VolumeDir, volume: VolumeId, retention: &RetentionInf
 
 /// Seeds a new copy with a reflink of content that was just retained, so that few blocks have to be sent. Creates
 /// nothing if the file system has no reflinks or the disk fails.
-pub fn seed(volume_dir: &VolumeDir, volume: VolumeId, id: VolumeId) -> io::Result<()> {
+pub(crate) fn seed(volume_dir: &VolumeDir, volume: VolumeId, id: VolumeId) -> io::Result<()> {
     let from = File::open(retained_path(volume_dir.0.parent().unwrap_or(&volume_dir.0), volume, id).join(IMAGE))?;
     volume_dir.make_dir()?;
     let path = volume_dir.file(IMAGE);
@@ -216,7 +216,7 @@ fn find(root: &Path, id: VolumeId) -> Result<PathBuf, VolumeError> {
 
 /// Atomically swaps a volume's content with retained content, for this epoch; the current content is retained instead.
 /// The volume must not be in use.
-pub fn restore(
+pub(crate) fn restore(
     id: VolumeId,
     volume_dir: &VolumeDir,
     (volume, epoch): (VolumeId, u64),
@@ -245,7 +245,7 @@ pub fn restore(
     with_context("restore", &retained.0, exchange())
 }
 
-pub fn remove(root: &Path, id: VolumeId) -> Result<(), VolumeError> {
+pub(crate) fn remove(root: &Path, id: VolumeId) -> Result<(), VolumeError> {
     let dir = find(root, id)?;
     with_context("remove", &dir, fs::remove_dir_all(&dir))
 }
@@ -272,7 +272,7 @@ pub fn in_data_dir(data_dir: &Path) -> Vec<String> {
 ///
 /// # Errors
 /// When the directory is on another file system, or on a disk error. Volumes adopted until then stay.
-pub fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> Result<usize, VolumeError> {
+pub(crate) fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> Result<usize, VolumeError> {
     let from = data_dir.join("volumes");
     let is_same = fs::canonicalize(&from).ok() == fs::canonicalize(root).ok();
     let found = with_context("read", &from, fs::read_dir(&from).map(drop).and_then(|()| entries(&from)))?;

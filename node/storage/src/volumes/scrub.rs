@@ -22,7 +22,7 @@ use crate::stream::{self, blocking, read_record, write_record};
 /// Chunks compared per batch: 64 MiB.
 const BATCH_CHUNKS: u64 = 64;
 /// A copy always serves requests of up to this many chunks, so that a recheck does not wait for its disk to be idle.
-pub const RECHECK_CHUNKS: usize = 4;
+pub(crate) const RECHECK_CHUNKS: usize = 4;
 /// Interval between two complete comparisons of a copy.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Timeout for a copy to read a batch.
@@ -52,7 +52,7 @@ pub enum CopyCheck {
 
 /// Progress of comparing a copy.
 #[derive(Debug, Default)]
-pub struct ScrubProgress {
+pub(crate) struct ScrubProgress {
     /// The next chunk to compare.
     next: u64,
     /// Time since boot when the first chunk was compared.
@@ -63,7 +63,7 @@ pub struct ScrubProgress {
 
 impl ScrubProgress {
     /// Whether chunks must be rechecked immediately.
-    pub fn is_urgent(&self) -> bool {
+    pub(crate) fn is_urgent(&self) -> bool {
         !self.suspects.is_empty()
     }
 
@@ -190,7 +190,7 @@ impl LiveVolume {
     ///
     /// # Errors
     /// When the copy is disconnected, or more urgent work is waiting.
-    pub async fn check_copy(
+    pub(crate) async fn check_copy(
         &mut self,
         node: NodeId,
         first: u64,
@@ -223,7 +223,7 @@ impl LiveVolume {
     ///
     /// # Errors
     /// When the comparison is interrupted; `next` is where it resumes.
-    pub async fn verify_against(
+    pub(crate) async fn verify_against(
         &mut self,
         node: NodeId,
         next: &mut u64,
@@ -263,7 +263,7 @@ impl LiveVolume {
     ///
     /// # Errors
     /// When the volume cannot be read, or more urgent work is waiting.
-    pub async fn compare(
+    pub(crate) async fn compare(
         &mut self,
         progress: &mut BTreeMap<NodeId, ScrubProgress>,
         has_checksums: bool,

@@ -1,9 +1,9 @@
 //! Reads the superblock of an ext4 file system: its size, and whether it has errors. Pure.
 
 /// Offset of the superblock in the file system.
-pub const OFFSET: u64 = 1024;
+pub(crate) const OFFSET: u64 = 1024;
 /// Size of the superblock.
-pub const BYTES: usize = 1024;
+pub(crate) const BYTES: usize = 1024;
 
 const MAGIC: u16 = 0xEF53;
 /// `s_state`: the kernel or an interrupted tool has found errors.
@@ -14,7 +14,7 @@ const CHECKSUM_AT: usize = 0x3FC;
 
 /// The first superblock of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Superblock {
+pub(crate) struct Superblock {
     /// Bytes of the file system.
     pub bytes: u64,
     /// The file system has to be checked before it is used.
@@ -30,14 +30,14 @@ const LAST_GROUP_BYTES_MIN: u64 = 8 << 20;
 impl Superblock {
     /// The file system's size in a file of `length` bytes. Counts as the whole file if only a too-short last group is
     /// unused.
-    pub fn effective_size(&self, length: u64) -> u64 {
+    pub(crate) fn effective_size(&self, length: u64) -> u64 {
         let fills_file =
             self.bytes.is_multiple_of(GROUP_BYTES) && (self.bytes..self.bytes + LAST_GROUP_BYTES_MIN).contains(&length);
         if fills_file { length } else { self.bytes }
     }
 
     /// Parses the superblock; `None` if this is not ext4.
-    pub fn read(block: &[u8; BYTES]) -> Option<Self> {
+    pub(crate) fn read(block: &[u8; BYTES]) -> Option<Self> {
         let half = |at: usize| u16::from_le_bytes([block[at], block[at + 1]]);
         let word = |at: usize| u32::from(half(at)) | (u32::from(half(at + 2)) << 16);
         let blocks = u64::from(word(0x4)) | (u64::from(word(0x150)) << 32);
@@ -59,7 +59,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 
 /// A minimal superblock, for tests without a file system.
 #[cfg(test)]
-pub fn fake(bytes: u64) -> Vec<u8> {
+pub(crate) fn fake(bytes: u64) -> Vec<u8> {
     let mut block = vec![0; 4096];
     let at = OFFSET as usize;
     block[at + 0x4..at + 0x8].copy_from_slice(&((bytes / 4096) as u32).to_le_bytes());

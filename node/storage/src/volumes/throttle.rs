@@ -7,18 +7,18 @@ const IDLE_FACTOR: u32 = 200;
 
 /// The schedule of one disk's comparisons, shared by all volumes and copies on the node.
 #[derive(Debug, Default)]
-pub struct ScrubThrottle {
+pub(crate) struct ScrubThrottle {
     free_at: Duration,
 }
 
 impl ScrubThrottle {
     /// Whether another comparison may start. Times are since boot.
-    pub fn is_due(&self, now: Duration) -> bool {
+    pub(crate) fn is_due(&self, now: Duration) -> bool {
         now >= self.free_at
     }
 
     /// Records that a comparison of this duration has ended.
-    pub fn record(&mut self, spent: Duration, now: Duration) {
+    pub(crate) fn record(&mut self, spent: Duration, now: Duration) {
         self.free_at = self.free_at.max(now) + spent * IDLE_FACTOR;
     }
 }

@@ -47,7 +47,7 @@ struct DeviceWrites {
 
 /// Receives the events for this node.
 #[derive(Debug)]
-pub struct Tracer {
+pub(crate) struct Tracer {
     /// The root of tracefs, which contains the instances.
     tracefs: OwnedFd,
     name: String,
@@ -176,7 +176,7 @@ impl Tracer {
     ///
     /// # Errors
     /// When the kernel of this host cannot report writes reliably.
-    pub fn open(name: &str, root: &Path, volumes: &[VolumeDir]) -> io::Result<Self> {
+    pub(crate) fn open(name: &str, root: &Path, volumes: &[VolumeDir]) -> io::Result<Self> {
         if barrier(MEMBARRIER_CMD_QUERY)? & libc::c_long::from(MEMBARRIER_CMD_GLOBAL) == 0 {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -229,7 +229,7 @@ impl Tracer {
     }
 
     /// Starts to record writes to a device.
-    pub fn watch(&mut self, device: u32) {
+    pub(crate) fn watch(&mut self, device: u32) {
         // Earlier writes belong to another volume that used this device, which may have had blocks that this one lacks.
         self.drain();
         self.close_detached_logs();
@@ -238,13 +238,13 @@ impl Tracer {
     }
 
     /// Stops recording writes to a device once it is detached.
-    pub fn unwatch(&mut self, device: u32) {
+    pub(crate) fn unwatch(&mut self, device: u32) {
         self.devices.entry(device).and_modify(|writes| writes.is_released = true);
     }
 
     /// Reads the events so far, if any device is watched. Must be called regularly, so that the kernel's buffer does not
     /// overflow.
-    pub fn poll(&mut self) {
+    pub(crate) fn poll(&mut self) {
         if !self.devices.is_empty() {
             self.read_and_log();
             self.close_detached_logs();
@@ -324,7 +324,7 @@ impl Tracer {
 
     /// The blocks of a device that were written since the last call; none when any block may have been. Includes every
     /// write that ended before this call.
-    pub fn take(&mut self, device: u32) -> Option<BlockSet> {
+    pub(crate) fn take(&mut self, device: u32) -> Option<BlockSet> {
         self.drain();
         let Some(written) = self.devices.get_mut(&device) else {
             // Another volume that used the device before has stopped watching it only now. From here on it is watched

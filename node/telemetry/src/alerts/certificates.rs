@@ -33,7 +33,7 @@ fn check(record: &CertificateRecord, now_ms: u64) -> Option<(&'static str, Strin
 }
 
 /// Only certificates in use raise alerts.
-pub fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     if state.certificates.is_empty() {
         return Vec::new();
     }

@@ -17,7 +17,7 @@ const OVERLOAD_MILLIS: u32 = 3_000;
 const MEMORY_LEFT_PERCENT: u64 = 5;
 
 /// Problems with voters and with the connection to a leader.
-pub fn quorum(observed: &Observed) -> Vec<Alert> {
+pub(crate) fn quorum(observed: &Observed) -> Vec<Alert> {
     let Some(Quorum { tolerance, message, wanted, alive, cut_off_ms }) = &observed.quorum else { return Vec::new() };
     let alert = |name: &str, code, reason: String, hint: &str| Alert {
         kind: AlertKind::Cluster,
@@ -44,7 +44,7 @@ pub fn quorum(observed: &Observed) -> Vec<Alert> {
 }
 
 /// Whether the cluster's own backups are late or have failed.
-pub fn backups(state: &State, now_ms: u64) -> Option<Alert> {
+pub(crate) fn backups(state: &State, now_ms: u64) -> Option<Alert> {
     let reason = backup_warning(state.settings.extension.backup.as_deref()?, now_ms)?;
     Some(Alert {
         kind: AlertKind::Cluster,
@@ -131,7 +131,7 @@ fn node_alerts(record: &NodeRecord, view: &NodeView, now_ms: u64) -> Vec<Alert> 
 }
 
 /// Alerts for all nodes. An announced absence raises none.
-pub fn nodes(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
+pub(crate) fn nodes(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let view = state.nodes.values().filter_map(|record| Some((record, observed.nodes.get(&record.id)?)));
     view.flat_map(|(record, view)| node_alerts(record, view, now_ms)).collect()
 }

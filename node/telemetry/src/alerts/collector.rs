@@ -27,7 +27,7 @@ const PARTITION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The result of one evaluation.
 #[derive(Debug, Clone, Default)]
-pub struct AlertSnapshot {
+pub(crate) struct AlertSnapshot {
     pub report: AlertReport,
     /// Live nodes that did not respond in time.
     pub unreachable: Vec<Name>,
@@ -81,7 +81,7 @@ fn quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Option<Quoru
 }
 
 /// Evaluates all alerts. Only nodes that gossip a problem are queried for details, with a timeout.
-pub async fn collect(telemetry: &Telemetry) -> AlertSnapshot {
+pub(crate) async fn collect(telemetry: &Telemetry) -> AlertSnapshot {
     let cluster = &telemetry.cluster;
     let ids: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
     let nodes: BTreeMap<NodeId, NodeView> = ids.into_iter().map(|node| (node, node_view(telemetry, node))).collect();
@@ -115,7 +115,7 @@ fn fill_since(state: &State, alert: &mut Alert) {
 }
 
 /// The problems that a caller with these rights may see.
-pub fn visible_to(
+pub(crate) fn visible_to(
     cluster: &Cluster,
     AlertSnapshot { mut report, unreachable }: AlertSnapshot,
     rights: &Rights,

@@ -6,7 +6,7 @@ use smartnode_api_types::types::AlertKind;
 
 use super::Alert;
 
-pub fn alerts(state: &State) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State) -> Vec<Alert> {
     if !state.has_pools() {
         return Vec::new();
     }

@@ -89,7 +89,7 @@ impl Telemetry {
 }
 
 /// Checks the clock and the certificate until the node stops.
-pub async fn watch_host(telemetry: Arc<Telemetry>) {
+pub(crate) async fn watch_host(telemetry: Arc<Telemetry>) {
     let cluster = &telemetry.cluster;
     let (mut checked, mut was_skewed) = (cluster.clock().boottime(), false);
     loop {

@@ -18,7 +18,7 @@ const PLACED_WITHIN_MS: u64 = 10_000;
 
 /// A machine's problem. The fields correspond to those of [`Alert`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fault {
+pub(crate) struct Fault {
     pub code: &'static str,
     pub reason: String,
     pub since_ms: Option<u64>,
@@ -26,13 +26,13 @@ pub struct Fault {
     pub hint: String,
 }
 
-pub fn should_run(record: &MachineRecord) -> bool {
+pub(crate) fn should_run(record: &MachineRecord) -> bool {
     record.desired == Desired::Running && record.exit_code.is_none()
 }
 
 /// The alert code and reason for a machine that should run, or `None` if its status is healthy. A machine that has just
 /// restarted after a crash counts as crashing, since it may soon crash again.
-pub fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'static str, String)> {
+pub(crate) fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'static str, String)> {
     let crashed = status.exit_code.is_some_and(|code| code != 0);
     let reason = || status.reason.clone().unwrap_or_else(|| exit_reason(status));
     match status.state {
@@ -107,12 +107,12 @@ fn fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms: u64
 }
 
 /// All machines that should run but are unhealthy.
-pub fn faults(state: &State, observed: &Observed, now_ms: u64) -> BTreeMap<MachineId, Fault> {
+pub(crate) fn faults(state: &State, observed: &Observed, now_ms: u64) -> BTreeMap<MachineId, Fault> {
     let wanted = state.machines.values().filter(|record| should_run(record));
     wanted.filter_map(|record| Some((record.id, fault(state, record, observed, now_ms)?))).collect()
 }
 
-pub fn alerts(state: &State, faults: BTreeMap<MachineId, Fault>) -> impl Iterator<Item = Alert> + '_ {
+pub(crate) fn alerts(state: &State, faults: BTreeMap<MachineId, Fault>) -> impl Iterator<Item = Alert> + '_ {
     faults.into_iter().filter_map(|(id, Fault { code, reason, since_ms, hint })| {
         let record = state.machines.get(&id)?;
         let (tenant, name) = (Some(record.tenant.clone()), record.name.to_string());

@@ -14,13 +14,13 @@
 
 mod certificates;
 mod cluster;
-pub mod collector;
+pub(crate) mod collector;
 mod dedication;
-pub mod local;
+pub(crate) mod local;
 mod machines;
-pub mod notifier;
+pub(crate) mod notifier;
 mod placement;
-pub mod policies;
+pub(crate) mod policies;
 mod services;
 mod tenants;
 mod volumes;
@@ -37,7 +37,7 @@ use smartnode_api_types::types::{self, AlertKind};
 
 /// A problem of a resource or of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Alert {
+pub(crate) struct Alert {
     pub kind: AlertKind,
     /// Tenant of the resource; none if it belongs to the cluster.
     pub tenant: Option<Name>,
@@ -53,12 +53,12 @@ pub struct Alert {
 
 impl Alert {
     /// Identifies the alert in the ledger.
-    pub fn key(&self) -> AlertKey {
+    pub(crate) fn key(&self) -> AlertKey {
         let (kind, code) = (self.kind.as_str().to_owned(), self.code.to_owned());
         AlertKey { tenant: self.tenant.clone(), kind, name: self.name.clone(), code }
     }
 
-    pub fn into_api(self) -> types::Alert {
+    pub(crate) fn into_api(self) -> types::Alert {
         let name = match &self.tenant {
             Some(tenant) => format!("{tenant}/{}", self.name),
             None => self.name,
@@ -70,7 +70,7 @@ impl Alert {
 
 /// The local view of a node.
 #[derive(Debug, Clone)]
-pub struct NodeView {
+pub(crate) struct NodeView {
     pub liveness: Liveness,
     /// When the liveness last changed, in Unix milliseconds.
     pub since_ms: u64,
@@ -81,7 +81,7 @@ pub struct NodeView {
 
 /// The voters, as this node sees them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Quorum {
+pub(crate) struct Quorum {
     /// Live voters that may be lost before writes stop; none when they have stopped.
     pub tolerance: Option<u32>,
     /// Describes `tolerance`, with a remedy.
@@ -96,7 +96,7 @@ pub struct Quorum {
 
 /// Observations of all nodes, as far as this one has received them.
 #[derive(Debug, Clone, Default)]
-pub struct Observed {
+pub(crate) struct Observed {
     /// Admitted nodes.
     pub nodes: BTreeMap<NodeId, NodeView>,
     /// Statuses of the machines that were polled.
@@ -114,7 +114,7 @@ impl Observed {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AlertReport {
+pub(crate) struct AlertReport {
     /// Sorted by urgency of the kind, then by name.
     pub alerts: Vec<Alert>,
     /// Unhealthy machines per tenant. A service's machines count individually, although the service has one entry in
@@ -123,7 +123,7 @@ pub struct AlertReport {
 }
 
 /// Compares desired with observed state at the cluster time `now_ms`.
-pub fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> AlertReport {
+pub(crate) fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> AlertReport {
     let mut faults = machines::faults(state, observed, now_ms);
     let mut machines = BTreeMap::new();
     for record in faults.keys().filter_map(|id| state.machines.get(id)) {

@@ -31,7 +31,7 @@ type ByTenant = BTreeMap<Option<Name>, Vec<AlertUpdate>>;
 
 /// Changes that the leader has seen and not reported yet.
 #[derive(Debug, Default)]
-pub struct Pending {
+pub(crate) struct Pending {
     /// New alerts and when each was first seen.
     firing: BTreeMap<AlertKey, Duration>,
     /// Reported alerts that have disappeared, and since when.
@@ -41,7 +41,7 @@ pub struct Pending {
 impl Pending {
     /// The ledger commands due at `now`, given the current `alerts` and those already `reported`. Each command covers
     /// one tenant or the cluster.
-    pub fn due_commands(
+    pub(crate) fn due_commands(
         &mut self,
         (now, now_ms): (Duration, u64),
         reported: &BTreeMap<AlertKey, AlertRecord>,
@@ -81,7 +81,7 @@ impl Pending {
 }
 
 /// Reports changes while this node leads. Returns when the node stops.
-pub async fn run(telemetry: Arc<Telemetry>) {
+pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let (cluster, mut pending) = (&telemetry.cluster, Pending::default());
     loop {
         tokio::select! {

@@ -8,7 +8,7 @@ use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, command};
 
-pub fn alerts(state: &State) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State) -> Vec<Alert> {
     let mut alerts = unprotected(state);
     alerts.extend(state.volumes.values().filter_map(|volume| unusable_copies(state, volume)));
     alerts.extend(state.services.values().filter_map(|service| blocked_update(state, service)));

@@ -9,7 +9,7 @@ use super::{Alert, command};
 /// A sink raises an alert only after failing this long, since retries often succeed.
 const FAILING_MS: u64 = 60_000;
 
-pub fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let all = state.policies_of(PolicyKind::Sink).chain(state.policies_of(PolicyKind::Budget));
     let alerts = all.filter_map(|record| {
         let ((reason, since_ms), tenant) = (state.policy_error(record)?, record.key.tenant.clone());
@@ -29,7 +29,7 @@ pub fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
 }
 
 /// When an alert's mute expires. The cluster, the alert's tenant or an ancestor tenant may mute it.
-pub fn muted_until(state: &State, alert: &Alert, now_ms: u64) -> Option<u64> {
+pub(crate) fn muted_until(state: &State, alert: &Alert, now_ms: u64) -> Option<u64> {
     let kind = alert.kind.as_str();
     let qualified = format!("{kind}/{}", alert.clone().into_api().name);
     let names = ["all", kind, alert.code, &qualified, &format!("{kind}/{}", alert.name)];

@@ -93,7 +93,7 @@ fn job(service: &ServiceRecord, job: &Job, now_ms: u64) -> Option<Problem> {
     Some(("late", "it should have begun, and has not".to_owned(), Some(due_ms)))
 }
 
-pub fn alerts(state: &State, faults: &mut BTreeMap<MachineId, Fault>, now_ms: u64) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State, faults: &mut BTreeMap<MachineId, Fault>, now_ms: u64) -> Vec<Alert> {
     let mut all = Vec::new();
     for service in state.services.values() {
         let problems = check_machines(state, service, faults).into_iter().chain(check_update(service, now_ms));

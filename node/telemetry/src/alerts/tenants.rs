@@ -6,7 +6,7 @@ use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, command};
 
-pub fn alerts(state: &State) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State) -> Vec<Alert> {
     let kind = AlertKind::Tenant;
     let ports = state.tenant_policies.values().flat_map(|policy| {
         state.published_without_grant(policy).into_iter().map(|port| Alert {

@@ -39,7 +39,7 @@ fn damage(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Optio
     })
 }
 
-pub fn alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let mut all = Vec::new();
     for volume in state.volumes.values().filter(|volume| !volume.deleted) {
         let Some(primary) = volume.primary else { continue };

@@ -20,7 +20,7 @@ use smartnode_api_types::backend::EventView;
 
 /// The position up to which a client has received all events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cursor {
+pub(crate) struct Cursor {
     /// The cluster's epoch, which grows when the ledger is recovered after the loss of a majority.
     pub epoch: u64,
     /// Index in the log.
@@ -51,7 +51,7 @@ impl FromStr for Cursor {
 
 /// Events that were read and not sent yet. They are merged in the order of time; each source keeps its own order.
 #[derive(Debug)]
-pub struct EventMerger {
+pub(crate) struct EventMerger {
     cursor: Cursor,
     ledger: VecDeque<EventView>,
     local: VecDeque<Event>,
@@ -63,7 +63,7 @@ pub struct EventMerger {
 
 impl EventMerger {
     /// Starts after `cursor`, with empty buffers.
-    pub fn new(cursor: Cursor) -> Self {
+    pub(crate) fn new(cursor: Cursor) -> Self {
         EventMerger {
             cursor,
             ledger: VecDeque::new(),
@@ -74,18 +74,18 @@ impl EventMerger {
     }
 
     /// The position up to which all events have been sent.
-    pub fn cursor(&self) -> Cursor {
+    pub(crate) fn cursor(&self) -> Cursor {
         self.cursor
     }
 
     /// Whether the ledger buffer and the local buffer are empty and need refilling.
-    pub fn needs_refill(&self) -> (bool, bool) {
+    pub(crate) fn needs_refill(&self) -> (bool, bool) {
         (self.ledger.is_empty(), self.local.is_empty())
     }
 
     /// Adds ledger events that follow the cursor. The audit log was read up to `read_to`; its refusals produce no
     /// events.
-    pub fn add_ledger(&mut self, events: Vec<(u64, EventView)>, read_to: u64) {
+    pub(crate) fn add_ledger(&mut self, events: Vec<(u64, EventView)>, read_to: u64) {
         if events.is_empty() {
             self.cursor.index = self.cursor.index.max(read_to);
         }
@@ -96,12 +96,12 @@ impl EventMerger {
     }
 
     /// Adds events of the ring that follow the cursor.
-    pub fn add_local(&mut self, events: Vec<Event>) {
+    pub(crate) fn add_local(&mut self, events: Vec<Event>) {
         self.local.extend(events);
     }
 
     /// The next event, with the cursor positioned after it.
-    pub fn pop(&mut self) -> Option<EventView> {
+    pub(crate) fn pop(&mut self) -> Option<EventView> {
         let from_ledger = match (self.ledger.front(), self.local.front()) {
             (Some(ledger), Some(local)) => ledger.at_ms.cmp(&local.at_ms) != Ordering::Greater,
             (ledger, _) => ledger.is_some(),
@@ -198,7 +198,7 @@ fn describe<'a>(entry: &'a AuditEntry, node: &str, details: &'a str, is_waiting:
 
 /// Converts an audit entry to an event. `None` for refusals, unless a machine has to wait. The cursor is set when the
 /// event is sent.
-pub fn from_audit(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
+pub(crate) fn from_audit(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
     // Details follow the result, after a colon.
     let (result, details) = entry.result.split_once(": ").unwrap_or((entry.result.as_str(), ""));
     let is_waiting = match entry.verb.as_str() {

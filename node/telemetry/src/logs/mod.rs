@@ -3,5 +3,5 @@
 //! Workers retain no logs, since their root could then read those of all tenants.
 
 mod api;
-pub mod retention;
-pub mod ship;
+pub(crate) mod retention;
+pub(crate) mod ship;

@@ -18,13 +18,13 @@ use smartnode_storage::stream::blocking;
 use crate::handle::Telemetry;
 
 /// Ships log lines to a voter for retention.
-pub const RETAIN_LOGS: Kind = 378;
+pub(crate) const RETAIN_LOGS: Kind = 378;
 /// Searches a node's retained logs.
-pub const SEARCH_LOGS: Kind = 379;
+pub(crate) const SEARCH_LOGS: Kind = 379;
 /// Retention in bytes and milliseconds for a tenant without a policy.
 const DEFAULT_RETENTION: (u64, u64) = (256 << 20, 7 * 24 * 3_600_000);
 /// Limit for all tenants' logs on a node, further capped at 5 % of the disk.
-pub const TOTAL_BYTES_MAX: u64 = 16 << 30;
+pub(crate) const TOTAL_BYTES_MAX: u64 = 16 << 30;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ fn lineage<'a>(state: &'a State, tenant: &'a Name) -> impl Iterator<Item = &'a N
 }
 
 /// A tenant's log retention in bytes and milliseconds: the minimum over it and its ancestors.
-pub fn retention(state: &State, tenant: &Name) -> (u64, u64) {
+pub(crate) fn retention(state: &State, tenant: &Name) -> (u64, u64) {
     let limits =
         lineage(state, tenant).filter_map(|tenant| match state.policy(PolicyKind::Logs, Some(tenant), "")? {
             Policy::Logs { bytes, for_ms } => Some((*bytes, *for_ms)),
@@ -55,7 +55,7 @@ fn root_tenant(state: &State, owner: &str) -> Option<Name> {
 }
 
 /// Serves [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
-pub fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(RETAIN_LOGS, move |peer, body| serve_retain(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -119,7 +119,7 @@ pub(super) async fn store_lines(
 }
 
 /// Searches this node's retained logs. Fails on a node without a log store.
-pub async fn search(telemetry: &Telemetry, query: LogQueryV1) -> Result<LogMatchesV1, Refusal> {
+pub(crate) async fn search(telemetry: &Telemetry, query: LogQueryV1) -> Result<LogMatchesV1, Refusal> {
     let (store, top) = (store(telemetry)?, telemetry.cluster.ledger().read(|state| root_tenant(state, &query.owner)));
     let permit = telemetry.logs.searches.wait(&top).await;
     // Hold the permit until the thread finishes, even if the client disconnects.
@@ -128,7 +128,7 @@ pub async fn search(telemetry: &Telemetry, query: LogQueryV1) -> Result<LogMatch
 }
 
 /// Removes old lines until the node stops.
-pub async fn prune(telemetry: Arc<Telemetry>) {
+pub(crate) async fn prune(telemetry: Arc<Telemetry>) {
     let Telemetry { cluster, host, .. } = &*telemetry;
     while pause(cluster, PRUNE_INTERVAL).await {
         let Ok(store) = store(&telemetry) else { return };

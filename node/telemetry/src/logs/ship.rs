@@ -151,7 +151,7 @@ async fn send(telemetry: &Telemetry) {
 }
 
 /// Ships a machine's last lines before its disk is removed.
-pub async fn flush_machine(telemetry: &Telemetry, machine: MachineId) {
+pub(crate) async fn flush_machine(telemetry: &Telemetry, machine: MachineId) {
     let logs = &telemetry.logs;
     let saving = async {
         if logs.store.get().is_some() {
@@ -168,7 +168,7 @@ pub async fn flush_machine(telemetry: &Telemetry, machine: MachineId) {
 }
 
 /// Sends lines until the node stops.
-pub async fn run(telemetry: Arc<Telemetry>) {
+pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let logs = &telemetry.logs;
     let Some(store) = logs.store.get().cloned() else { return };
     let (mut saved, mut offset) = (store.load_cursors(CHECKPOINT), 0_usize);

@@ -16,7 +16,7 @@ const READ_MAX: [usize; 2] = [512, 4];
 
 /// The messages that a sink has not received yet.
 #[derive(Debug, Default)]
-pub struct Unsent {
+pub(crate) struct Unsent {
     /// Messages with the ledger index of their entry.
     pub messages: Vec<(u64, Message)>,
     /// The ledger was read up to this index.
@@ -68,7 +68,7 @@ fn from_usage(record: &UsageRecord) -> Message {
 }
 
 /// An alarm about the cluster itself.
-pub fn notice(id: String, at_ms: u64, kind: &str, subject: &str, text: String) -> Message {
+pub(crate) fn notice(id: String, at_ms: u64, kind: &str, subject: &str, text: String) -> Message {
     let (cursor, kind, subject) = (String::new(), kind.to_owned(), subject.to_owned());
     from_event(
         id,
@@ -78,7 +78,7 @@ pub fn notice(id: String, at_ms: u64, kind: &str, subject: &str, text: String) -
 }
 
 /// One message per line of a log chunk.
-pub fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<Item = Message> + 'a {
+pub(crate) fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<Item = Message> + 'a {
     chunk.lines.iter().map(move |line| Message {
         id: format!("{}-{:x}-{:x}", chunk.machine, line.at_ms, line.ordinal),
         at_ms: line.at_ms,
@@ -92,7 +92,7 @@ pub fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<It
 }
 
 /// The next messages after `cursor`. `epoch` is the cluster epoch, and `redaction` applies to the sink's tenant.
-pub fn unsent(
+pub(crate) fn unsent(
     state: &State,
     record: &PolicyRecord,
     (epoch, cursor): (u64, u64),

@@ -5,7 +5,7 @@
 mod commands;
 mod messages;
 mod progress;
-pub mod sending;
+pub(crate) mod sending;
 mod target;
 
 use async_trait::async_trait;

@@ -12,14 +12,14 @@ const BATCH_MAX: usize = 128;
 
 /// The origin of a task's messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub(crate) enum Source {
     Ledger,
     Logs,
 }
 
 /// The state of one sink task.
 #[derive(Clone, Default)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// The sink's revision when the task started.
     pub revision: u64,
     /// The ledger index up to which all messages are done.
@@ -33,12 +33,12 @@ pub struct Progress {
 }
 
 impl Progress {
-    pub fn of(record: &PolicyRecord) -> Self {
+    pub(crate) fn of(record: &PolicyRecord) -> Self {
         let ledger_error = record.problem.clone().map(|(reason, _)| reason);
         Progress { revision: record.revision, cursor: record.watermark, ledger_error, ..Progress::default() }
     }
 
-    pub fn record(&mut self, source: Source, delivery: &Delivery) {
+    pub(crate) fn record(&mut self, source: Source, delivery: &Delivery) {
         match source {
             Source::Ledger => self.ledger_error.clone_from(&delivery.error),
             Source::Logs => self.log_error.clone_from(&delivery.error),
@@ -62,13 +62,13 @@ impl Progress {
     }
 }
 
-pub fn log_drop(key: &PolicyKey, count: u64, reason: &str) {
+pub(crate) fn log_drop(key: &PolicyKey, count: u64, reason: &str) {
     let tenant = key.tenant.as_ref().map(|tenant| tenant.as_str());
     tracing::warn!(sink = key.name, tenant, count, reason, "dropped messages that a sink rejected");
 }
 
 /// Saves all changes. Drops are saved before the cursor that passes them. After a failure, the next call retries.
-pub async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watch::Sender<Progress>)]) {
+pub(crate) async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watch::Sender<Progress>)]) {
     let submit = |command| cluster.submit(Command::Policy(Box::new(command)));
     for batch in tasks.chunks(BATCH_MAX) {
         let (mut reports, mut statuses, mut drops) = (Vec::new(), Vec::new(), Vec::new());

@@ -201,7 +201,7 @@ async fn send_logs(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progres
 }
 
 /// Runs the sink tasks and saves their progress until the node stops.
-pub async fn run(telemetry: Arc<Telemetry>) {
+pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let (cluster, [mut ledger_tasks, mut command_tasks, mut log_tasks]) = (&telemetry.cluster, <[Tasks; 3]>::default());
     let mut last_cursors = None;
     while pause(cluster, POLL_INTERVAL).await {
@@ -227,7 +227,7 @@ pub async fn run(telemetry: Arc<Telemetry>) {
 
 /// Notifies the cluster's sinks when this voter loses and regains a leader, which the ledger cannot report. Runs until
 /// the node stops.
-pub async fn watch_leader(telemetry: Arc<Telemetry>) {
+pub(crate) async fn watch_leader(telemetry: Arc<Telemetry>) {
     let cluster = &telemetry.cluster;
     let (mut notified, mut since_ms) = (BTreeMap::<PolicyKey, u64>::new(), None);
     let mut retry_at_ms = BTreeMap::<PolicyKey, u64>::new();

@@ -16,7 +16,7 @@ use crate::transport::formats::Message;
 use crate::transport::target::{HostFilter, Target};
 
 #[derive(Debug, thiserror::Error)]
-pub enum TargetError {
+pub(crate) enum TargetError {
     #[error("it is no sink")]
     NotASink,
     #[error("its address cannot be decrypted: make it again")]
@@ -28,7 +28,7 @@ pub enum TargetError {
 }
 
 /// The label that identifies a sink, also used for encryption.
-pub fn label(key: &PolicyKey) -> String {
+pub(crate) fn label(key: &PolicyKey) -> String {
     raft_store::state::encryption::sink_label(key)
 }
 

@@ -12,7 +12,7 @@ const GROUP_ENTRIES_MAX: usize = 250;
 const CALLER_ENTRIES_MAX: usize = 50;
 
 #[derive(Default)]
-pub struct DenialLog {
+pub(crate) struct DenialLog {
     groups: Vec<Group>,
     /// Whether the log has changed since it was saved.
     pub is_dirty: bool,
@@ -102,7 +102,7 @@ impl Group {
 }
 
 impl DenialLog {
-    pub fn add(&mut self, entry: DeniedRequest) {
+    pub(crate) fn add(&mut self, entry: DeniedRequest) {
         let key = group_key(&entry);
         let mut group = match self.groups.iter().position(|group| group.key == key) {
             Some(index) => self.groups.remove(index),
@@ -121,7 +121,7 @@ impl DenialLog {
     }
 
     /// All entries. Adding them to an empty log in this order restores the log.
-    pub fn entries(&self) -> impl Iterator<Item = &DeniedRequest> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &DeniedRequest> {
         self.groups.iter().flat_map(|group| &group.callers).flat_map(|caller| &caller.entries)
     }
 }

@@ -14,7 +14,7 @@ const SEARCHES_MAX: usize = 4;
 
 /// How far the log of a machine has been read.
 #[derive(Debug)]
-pub struct LogCursor {
+pub(crate) struct LogCursor {
     pub tenant: Name,
     /// A chunk without lines.
     pub template: LogChunkV1,
@@ -27,7 +27,7 @@ pub struct LogCursor {
 
 /// Lines that no voter has yet.
 #[derive(Debug, Default)]
-pub struct Outbox {
+pub(crate) struct Outbox {
     pub chunks: VecDeque<(Name, LogChunkV1)>,
     pub bytes: usize,
     /// Timestamp of each machine's last delivered line.
@@ -35,7 +35,7 @@ pub struct Outbox {
 }
 
 #[derive(Debug)]
-pub struct Logs {
+pub(crate) struct Logs {
     /// Set at the start, unless the host is simulated.
     pub store: OnceLock<Arc<LogStore>>,
     pub cursors: tokio::sync::Mutex<BTreeMap<MachineId, LogCursor>>,
@@ -53,7 +53,7 @@ impl Default for Logs {
 }
 
 impl Logs {
-    pub fn outbox(&self) -> MutexGuard<'_, Outbox> {
+    pub(crate) fn outbox(&self) -> MutexGuard<'_, Outbox> {
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

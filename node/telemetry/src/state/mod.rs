@@ -1,6 +1,6 @@
 //! The telemetry data that a node holds in memory. No IO.
 
-pub mod denials;
-pub mod history;
-pub mod logs;
-pub mod usage;
+pub(crate) mod denials;
+pub(crate) mod history;
+pub(crate) mod logs;
+pub(crate) mod usage;

@@ -31,7 +31,7 @@ const STARTING_MS: u64 = 10_000;
 
 /// The subject of a usage record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Billable {
+pub(crate) struct Billable {
     /// See [`UsageRecordV1::source`].
     pub source: String,
     /// The tenant that is billed.
@@ -44,7 +44,7 @@ pub struct Billable {
 
 /// A machine that is up.
 #[derive(Debug, Clone)]
-pub struct RunningMachine {
+pub(crate) struct RunningMachine {
     pub id: MachineId,
     pub billable: Billable,
     /// Guaranteed millicores and memory bytes.
@@ -58,7 +58,7 @@ pub struct RunningMachine {
 
 /// A node's usage at one point in time.
 #[derive(Debug, Clone, Default)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// The cluster's time.
     pub now_ms: u64,
     /// The ledger's stamp, which distinguishes a tenant from an earlier one with the same name.
@@ -91,7 +91,7 @@ records!(MeterHeadV1 = (585, 1), UsageBatchV1 = (586, 1));
 
 /// Usage that this node has counted but the ledger does not have yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UsageMeter {
+pub(crate) struct UsageMeter {
     head: MeterHeadV1,
     open: BTreeMap<String, UsageRecord>,
     /// Oldest first.
@@ -99,7 +99,7 @@ pub struct UsageMeter {
 }
 
 /// Converts bytes held for `ms` to MiB-milliseconds, the unit of meters.
-pub fn mib_ms(bytes: u64, ms: u64) -> u64 {
+pub(crate) fn mib_ms(bytes: u64, ms: u64) -> u64 {
     u64::try_from((u128::from(bytes) * u128::from(ms)) >> 20).unwrap_or(u64::MAX)
 }
 
@@ -138,7 +138,7 @@ fn usage_since(machine: &RunningMachine, before: Option<&[u64; 3]>, wall_ms: u64
 impl UsageMeter {
     /// Counts a sample. Closes all records if the hour is over, and otherwise those for which `has_left` is true. Returns whether
     /// it has closed any.
-    pub fn count(&mut self, sample: Sample, has_left: impl Fn(&UsageRecord) -> bool) -> bool {
+    pub(crate) fn count(&mut self, sample: Sample, has_left: impl Fn(&UsageRecord) -> bool) -> bool {
         let Sample { now_ms, stamp_ms, wall_ms, elapsed_ms, running, others } = sample;
         let hour = now_ms / HOUR_MS;
         let gap_ms = if self.head.wall_ms == 0 {
@@ -198,27 +198,27 @@ impl UsageMeter {
     }
 
     /// Whether there is nothing to keep.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.open.is_empty() && self.closed.is_empty()
     }
 
     /// All batches that the ledger may lack. Open records get the lowest number that their batch can have, so that a
     /// reader skips them if the ledger has that batch by then.
-    pub fn unsent(&self) -> impl Iterator<Item = UsageBatchV1> + '_ {
+    pub(crate) fn unsent(&self) -> impl Iterator<Item = UsageBatchV1> + '_ {
         self.closed
             .iter()
             .cloned()
             .chain([UsageBatchV1(self.head.last_batch + 1, self.open.values().cloned().collect())])
     }
 
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let open: Vec<UsageRecord> = self.open.values().cloned().collect();
         let open = open.chunks(USAGE_BATCH_MAX).flat_map(|records| wire::encode(&UsageBatchV1(0, records.to_vec())));
         wire::encode(&self.head).into_iter().chain(open).chain(self.closed.iter().flat_map(wire::encode)).collect()
     }
 
     /// Returns `None` if the file is damaged.
-    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut frames = Vec::new();
         while !bytes.is_empty() {
             let (frame, rest) = bytes.split_at_checked(wire::frame_bytes(bytes.first_chunk()?).ok()?)?;

@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use tokio::time::{Instant, timeout};
 
 use self::connection::{Connection, EMPTY_TABLE, HEARTBEAT_INTERVAL, RESERVED};
-pub use self::error::Error;
+pub(crate) use self::error::Error;
 use self::frame::Field::{self, Short, U8, U16, U32, U64};
 use self::frame::{Properties, method};
 use super::delivery::{Delivery, START_WINDOW};
@@ -91,7 +91,7 @@ async fn publish(
 }
 
 /// Publishes messages, and counts those that the broker confirms.
-pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), Error> {
+pub(crate) async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), Error> {
     let mut connection = Connection::open(target).await?;
     let published = publish(&mut connection, target, messages, delivery).await;
     connection.close().await;
@@ -121,7 +121,7 @@ async fn handle_request(connection: &mut Connection, commands: &dyn CommandHandl
 }
 
 /// Handles the requests in the queue one by one, and acknowledges each after its reply.
-pub async fn consume_commands(target: &Target, commands: &dyn CommandHandler) -> Result<Infallible, Error> {
+pub(crate) async fn consume_commands(target: &Target, commands: &dyn CommandHandler) -> Result<Infallible, Error> {
     let (mut connection, [.., queue]) = (Connection::open(target).await?, target.address.amqp_names());
     let (queue, prefetch_count) = (Short(queue.as_bytes()), U16(1));
     declare(&mut connection, method::QUEUE_DECLARE, &[queue]).await?;

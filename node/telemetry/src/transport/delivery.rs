@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// An attempt starts no further request after this time, so that its timeout does not interrupt a slow, healthy sink.
-pub const START_WINDOW: Duration = Duration::from_secs(9);
+pub(crate) const START_WINDOW: Duration = Duration::from_secs(9);
 
 /// The outcome of one attempt to send messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use super::target::Target;
 const ADDRESSES_MAX: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
-pub enum DialError {
+pub(crate) enum DialError {
     #[error("{host} has no address that is open to this tenant")]
     NoAllowedAddress { host: String },
     #[error("{host} has no address")]
@@ -32,7 +32,7 @@ pub enum DialError {
 }
 
 /// Resolves the sink's host to the addresses that it may use.
-pub async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, DialError> {
+pub(crate) async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, DialError> {
     let host = target.address.host();
     let allows = |host: &str| target.host_filter.as_ref().is_none_or(|allows| allows(host));
     let mut found = Vec::new();
@@ -48,7 +48,7 @@ pub async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, DialError> {
     }
 }
 
-pub async fn connect(target: &Target) -> Result<TcpStream, DialError> {
+pub(crate) async fn connect(target: &Target) -> Result<TcpStream, DialError> {
     let mut last_error = DialError::TimedOut;
     for address in addresses(target).await? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {

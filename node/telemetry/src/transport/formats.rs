@@ -43,7 +43,7 @@ fn time(at_ms: u64) -> String {
     format!("{time:.3}")
 }
 
-pub fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\t', " ")
 }
 
@@ -117,19 +117,19 @@ impl Message {
 }
 
 /// The Standard Webhooks `webhook-signature` header.
-pub fn signature(secret: &[u8], id: &str, seconds: u64, body: &str) -> String {
+pub(crate) fn signature(secret: &[u8], id: &str, seconds: u64, body: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), format!("{id}.{seconds}.{body}").as_bytes());
     format!("v1,{}", STANDARD.encode(tag))
 }
 
 /// Encodes the signing key as Standard Webhooks libraries expect it.
-pub fn secret_text(secret: &[u8]) -> String {
+pub(crate) fn secret_text(secret: &[u8]) -> String {
     format!("whsec_{}", STANDARD.encode(secret))
 }
 
 /// Joins as many leading messages as fit into one chat message. Returns the text and the message count, which is at
 /// least one.
-pub fn chat(messages: &[Message]) -> (String, usize) {
+pub(crate) fn chat(messages: &[Message]) -> (String, usize) {
     let (mut text, mut count) = (String::new(), 0);
     for line in messages.iter().map(Message::line) {
         if count > 0 && text.len() + line.len() >= CHAT_BYTES_MAX {
@@ -146,18 +146,18 @@ fn code_block(text: &str) -> String {
 }
 
 /// A Slack or Mattermost message without mentions or markup. Mattermost ignores `mrkdwn: false`, hence the code block.
-pub fn slack(text: &str) -> String {
+pub(crate) fn slack(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     json!({ "text": code_block(&text), "unfurl_links": false }).to_string()
 }
 
 /// A Discord message without mentions or markup.
-pub fn discord(text: &str) -> String {
+pub(crate) fn discord(text: &str) -> String {
     json!({ "content": code_block(text), "allowed_mentions": { "parse": [] } }).to_string()
 }
 
 /// An OTLP log export request in JSON.
-pub fn otlp(messages: &[Message], cluster: &str) -> String {
+pub(crate) fn otlp(messages: &[Message], cluster: &str) -> String {
     let pair = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
     let source =
         |it: &Message| (it.tenant.clone(), if it.topic == "log" { it.subject.clone() } else { "smartnode".into() });
@@ -181,7 +181,7 @@ pub fn otlp(messages: &[Message], cluster: &str) -> String {
 }
 
 /// The subject and the text of one mail with all these messages.
-pub fn mail(messages: &[Message], cluster: &str) -> (String, String) {
+pub(crate) fn mail(messages: &[Message], cluster: &str) -> (String, String) {
     let first: String = messages.first().map(Message::line).unwrap_or_default().chars().take(120).collect();
     let more = if messages.len() > 1 { format!(" (and {} more)", messages.len() - 1) } else { String::new() };
     let lines: String = messages.iter().map(|it| format!("{}  {}\n", time(it.at_ms), it.line())).collect();

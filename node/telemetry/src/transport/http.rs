@@ -23,7 +23,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
-pub enum HttpError {
+pub(crate) enum HttpError {
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error("it does not answer in time")]
@@ -100,7 +100,7 @@ fn rejected_records(body: &[u8]) -> Option<(usize, String)> {
 }
 
 /// Sends the messages, and counts those that were confirmed.
-pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), HttpError> {
+pub(crate) async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), HttpError> {
     let host = target.address.host();
     let client = match target.host_filter {
         // A proxy would resolve the name itself and bypass the host filter.

@@ -69,7 +69,7 @@ impl AsyncTokioStream for Transport {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum MailError {
+pub(crate) enum MailError {
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error(transparent)]
@@ -140,7 +140,7 @@ async fn connect(target: &Target, hello: &ClientId) -> Result<AsyncSmtpConnectio
 }
 
 /// Sends one mail with all messages to the recipients that the server accepts. Fails if it accepts none.
-pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), MailError> {
+pub(crate) async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), MailError> {
     let mail = compose(target, messages)?;
     let (from, content) = (mail.envelope().from(), mail.formatted());
     let hello = ClientId::Domain(from.map_or("localhost", |from| from.domain()).to_owned());

@@ -3,15 +3,15 @@
 //! [`address`] and [`formats`] are pure. All messages leave the node through [`SinkTransport`]. This module does not
 //! use the ledger: the caller decides what is sent and which hosts are allowed.
 
-pub mod address;
+pub(crate) mod address;
 mod amqp;
 mod delivery;
 mod dial;
-pub mod formats;
+pub(crate) mod formats;
 mod http;
 mod mail;
 mod syslog;
-pub mod target;
+pub(crate) mod target;
 #[cfg(test)]
 mod tests;
 mod tls;

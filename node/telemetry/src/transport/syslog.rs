@@ -18,7 +18,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const ICMP_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Debug, thiserror::Error)]
-pub enum SyslogError {
+pub(crate) enum SyslogError {
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error("the syslog server: {0}")]
@@ -48,7 +48,7 @@ async fn send_datagrams(to: SocketAddr, lines: &[String]) -> io::Result<()> {
     socket.take_error()?.map_or(Ok(()), Err)
 }
 
-pub async fn send(target: &Target, messages: &[Message]) -> Result<(), SyslogError> {
+pub(crate) async fn send(target: &Target, messages: &[Message]) -> Result<(), SyslogError> {
     let lines: Vec<String> = messages.iter().flat_map(|message| message.syslog(&target.cluster)).collect();
     let sent = match target.address.url.scheme() {
         "syslog+udp" => send_datagrams(dial::addresses(target).await?[0], &lines).await,

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use super::address::Address;
 
 /// Decides whether a host may be contacted. Called with its name, and again with each resolved address.
-pub type HostFilter = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+pub(crate) type HostFilter = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// The destination of a delivery attempt.
 #[derive(Clone)]

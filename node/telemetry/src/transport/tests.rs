@@ -14,7 +14,7 @@ use super::*;
 
 const HOSTILE: &str = "<!channel> @everyone ``` \"]\r\nBcc: eve@example.org";
 
-pub fn message(number: u64) -> Message {
+pub(crate) fn message(number: u64) -> Message {
     let (id, kind, subject, text) = (format!("1-{number}"), "unwell".into(), "db".into(), HOSTILE.into());
     let tenant = Some("acme".into());
     Message {
@@ -30,7 +30,7 @@ pub fn message(number: u64) -> Message {
     }
 }
 
-pub fn target(address: &str, host_filter: Option<HostFilter>) -> Target {
+pub(crate) fn target(address: &str, host_filter: Option<HostFilter>) -> Target {
     Target {
         address: Address::parse(address, None).unwrap(),
         secret: vec![7; 32],

@@ -19,11 +19,11 @@ use super::dial::{self, DialError};
 use super::target::Target;
 
 /// A connection with or without TLS.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug> Stream for T {}
 
 /// The SHA-256 digest of a certificate, in hexadecimal.
-pub fn fingerprint(certificate: &[u8]) -> String {
+pub(crate) fn fingerprint(certificate: &[u8]) -> String {
     digest(&SHA256, certificate).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -93,7 +93,7 @@ impl ServerCertVerifier for Verifier {
 }
 
 /// Starts TLS on an open connection.
-pub async fn handshake(address: &Address, socket: TcpStream) -> Result<Box<dyn Stream>, DialError> {
+pub(crate) async fn handshake(address: &Address, socket: TcpStream) -> Result<Box<dyn Stream>, DialError> {
     let name = ServerName::try_from(address.host().to_owned())?;
     let mut config = ClientConfig::clone(&http_client::tls());
     let algorithms = config.crypto_provider().signature_verification_algorithms;
@@ -110,7 +110,7 @@ pub async fn handshake(address: &Address, socket: TcpStream) -> Result<Box<dyn S
 }
 
 /// Connects to a sink, with TLS if its scheme requires it.
-pub async fn connect(target: &Target) -> Result<Box<dyn Stream>, DialError> {
+pub(crate) async fn connect(target: &Target) -> Result<Box<dyn Stream>, DialError> {
     let socket = dial::connect(target).await?;
     if target.address.has_implicit_tls() { handshake(&target.address, socket).await } else { Ok(Box::new(socket)) }
 }

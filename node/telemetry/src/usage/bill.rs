@@ -15,7 +15,7 @@ use crate::state::usage::UsageBatchV1;
 const THRESHOLDS: [u64; 2] = [100, 80];
 
 /// The currency and prices in effect for a month.
-pub fn prices(state: &State, month: u32) -> Option<(&String, &Amounts)> {
+pub(crate) fn prices(state: &State, month: u32) -> Option<(&String, &Amounts)> {
     let month = month_text(month);
     match &state.policies_of(PolicyKind::Prices).take_while(|list| list.key.name <= month).last()?.policy {
         Policy::Prices { currency, micros } => Some((currency, micros)),
@@ -24,7 +24,7 @@ pub fn prices(state: &State, month: u32) -> Option<(&String, &Amounts)> {
 }
 
 /// The usage of a month.
-pub struct Bill<'a> {
+pub(crate) struct Bill<'a> {
     state: &'a State,
     month: u32,
     lines: BTreeMap<BillKey, Amounts>,
@@ -33,7 +33,7 @@ pub struct Bill<'a> {
 
 impl<'a> Bill<'a> {
     /// Covers a tenant and its descendants, or all tenants. `state` must be read after `unsent` was collected.
-    pub fn new(state: &'a State, month: u32, tenant: Option<&Name>, unsent: &[(NodeId, UsageBatchV1)]) -> Self {
+    pub(crate) fn new(state: &'a State, month: u32, tenant: Option<&Name>, unsent: &[(NodeId, UsageBatchV1)]) -> Self {
         let is_wanted = |key: &BillKey| {
             key.month == month
                 && tenant.is_none_or(|root| key.tenant.parse().is_ok_and(|owner| state.is_within(&owner, root)))
@@ -56,7 +56,7 @@ impl<'a> Bill<'a> {
     }
 
     /// The number of billed resources.
-    pub fn resource_count(&self) -> usize {
+    pub(crate) fn resource_count(&self) -> usize {
         self.lines.len()
     }
 
@@ -93,7 +93,7 @@ impl<'a> Bill<'a> {
 
     /// The budgets whose threshold differs from the ledger's. With incomplete data a threshold is never lowered, unless
     /// its month has ended.
-    pub fn threshold_changes(&self, is_complete: bool) -> Vec<PolicyStatus> {
+    pub(crate) fn threshold_changes(&self, is_complete: bool) -> Vec<PolicyStatus> {
         let currency = prices(self.state, self.month).map_or("", |(currency, _)| currency);
         let news = self.budgets().filter_map(|(saved, Budget { budget_micros, cost_micros, stop, .. })| {
             let has_passed =
@@ -114,7 +114,7 @@ impl<'a> Bill<'a> {
         news.collect()
     }
 
-    pub fn report(&self, tenant: Option<&Name>) -> UsageReport {
+    pub(crate) fn report(&self, tenant: Option<&Name>) -> UsageReport {
         let lines = self.lines.iter().flat_map(|(key, amounts)| {
             let counted = Meter::ALL.into_iter().filter(|meter| amounts[*meter as usize] > 0);
             counted.map(|meter| UsageLine {

@@ -23,7 +23,7 @@ const USAGE_LEVEL: u32 = 4;
 const SAMPLE_GAP_MS_MAX: u64 = 15_000;
 
 /// The latest meter readings of the running machines.
-pub type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
+pub(crate) type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
 
 fn source(machine: MachineId, epoch: u64) -> String {
     format!("{machine}-{epoch}")
@@ -129,7 +129,7 @@ impl Telemetry {
 }
 
 /// Counts until the node stops.
-pub async fn run(telemetry: Arc<Telemetry>, mut readings: Readings) {
+pub(crate) async fn run(telemetry: Arc<Telemetry>, mut readings: Readings) {
     if let Ok(Some(bytes)) = telemetry.cluster.seams().disk.read(FILE) {
         match UsageMeter::decode(&bytes) {
             Some(meter) => *telemetry.meter() = meter,

@@ -6,7 +6,7 @@
 //! An exhausted budget stops machines without changing their desired state, so nothing has to be restored later.
 
 mod bill;
-pub mod counting;
+pub(crate) mod counting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub struct UnsentUsageV1(Vec<UsageBatchV1>, bool);
 records!(UnsentUsageV1 = (589, 1));
 
 /// Serves [`UNSENT`].
-pub fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
     let here = starting.clone();
     router.on(UNSENT, move |peer, _| serve(here.clone(), peer));
 }
@@ -89,7 +89,7 @@ impl Telemetry {
 }
 
 /// Records crossed budget thresholds while this node is the leader. Returns when the node stops.
-pub async fn watch_budgets(telemetry: Arc<Telemetry>) {
+pub(crate) async fn watch_budgets(telemetry: Arc<Telemetry>) {
     let cluster = &telemetry.cluster;
     while pause(cluster, BUDGET_INTERVAL).await {
         let has_any = cluster.ledger().read(|state| state.policies_of(PolicyKind::Budget).next().is_some());

@@ -23,7 +23,7 @@ pub struct Person {
 }
 
 /// The values that an ID token must match.
-pub struct Expected<'a> {
+pub(crate) struct Expected<'a> {
     pub issuer: &'a str,
     pub client_id: &'a str,
     pub nonce: Option<&'a str>,
@@ -31,7 +31,10 @@ pub struct Expected<'a> {
 }
 
 /// Applies OpenID Connect Core, sections 2 and 3.1.3.7.
-pub fn validate(claims: &Value, Expected { issuer, client_id, nonce, now_ms }: Expected) -> Result<(), LoginError> {
+pub(crate) fn validate(
+    claims: &Value,
+    Expected { issuer, client_id, nonce, now_ms }: Expected,
+) -> Result<(), LoginError> {
     let now = (now_ms / 1_000) as f64;
     let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
     let needs_azp = !claims["azp"].is_null() || audiences.iter().any(|audience| audience != client_id);
@@ -70,7 +73,7 @@ fn verified_email(claims: &Value) -> Option<&str> {
 }
 
 /// Whether the ID token lacks a claim that a grant could match.
-pub fn needs_userinfo(token: &Value, groups_claim: &str) -> bool {
+pub(crate) fn needs_userinfo(token: &Value, groups_claim: &str) -> bool {
     nested(token, groups_claim).is_none() || text(token, "email").is_none()
 }
 
@@ -87,7 +90,7 @@ fn group_names(claim: &Value) -> Vec<String> {
 }
 
 /// Reads the identity from an ID token. `userinfo`, which may be null, supplies only claims that the token lacks.
-pub fn person(token: &Value, userinfo: &Value, groups_claim: &str) -> Person {
+pub(crate) fn person(token: &Value, userinfo: &Value, groups_claim: &str) -> Person {
     let userinfo = if userinfo["sub"] == token["sub"] { userinfo } else { &Value::Null };
     let subject = text(token, "sub").unwrap_or_default();
     let groups = nested(token, groups_claim).or(nested(userinfo, groups_claim)).unwrap_or(&Value::Null);

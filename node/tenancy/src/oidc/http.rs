@@ -9,8 +9,8 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use url::{Url, form_urlencoded};
 
-use super::error::{LoginError, quoted};
-use crate::web;
+use super::error::{InsecureUrl, LoginError, quoted};
+use crate::http_client;
 
 /// Largest response body.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
@@ -22,19 +22,16 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Parses a provider URL, which must use TLS unless it is on loopback.
-///
-/// # Errors
-/// The expected form.
-pub fn safe_url(text: &str) -> Result<Url, String> {
+pub(crate) fn safe_url(text: &str) -> Result<Url, InsecureUrl> {
     let is_safe = |url: &Url| {
-        url.scheme() == "https" || (url.scheme() == "http" && url.host_str().is_some_and(web::is_localhost))
+        url.scheme() == "https" || (url.scheme() == "http" && url.host_str().is_some_and(http_client::is_localhost))
     };
-    Url::parse(text).ok().filter(is_safe).ok_or_else(|| "an address that begins with https://".to_owned())
+    Url::parse(text).ok().filter(is_safe).ok_or(InsecureUrl)
 }
 
 /// How a confidential client sends its credentials.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ClientAuth {
+pub(crate) enum ClientAuth {
     /// `client_secret_basic`.
     Basic,
     /// `client_secret_post`.
@@ -43,13 +40,13 @@ pub enum ClientAuth {
     BasicAndId,
 }
 
-pub enum Request<'a> {
+pub(crate) enum Request<'a> {
     Get,
     GetWithToken(&'a str),
     Post { client_id: &'a str, secret: Option<&'a str>, auth: ClientAuth, fields: &'a [(&'a str, &'a str)] },
 }
 
-pub struct Response {
+pub(crate) struct Response {
     pub status: StatusCode,
     /// Null if the body is too large or not JSON.
     json: Value,
@@ -57,14 +54,14 @@ pub struct Response {
 
 impl Response {
     /// Whether another form of client authentication might succeed.
-    pub fn rejects_client(&self) -> bool {
+    pub(crate) fn rejects_client(&self) -> bool {
         match self.json["error"].as_str() {
             Some(error) => matches!(error, "invalid_client" | "unauthorized_client" | "invalid_request"),
             None => matches!(self.status.as_u16(), 400 | 401 | 403),
         }
     }
 
-    pub fn into_json(self) -> Result<Value, LoginError> {
+    pub(crate) fn into_json(self) -> Result<Value, LoginError> {
         let Response { status, json } = self;
         match json["error"].as_str() {
             Some("authorization_pending") => Err(LoginError::Pending(false)),
@@ -86,7 +83,7 @@ impl Response {
 }
 
 #[derive(Debug)]
-pub struct Http {
+pub(crate) struct Http {
     slots: Semaphore,
 }
 
@@ -97,13 +94,13 @@ impl Default for Http {
 }
 
 impl Http {
-    pub async fn send(&self, url: &str, request: Request<'_>) -> Result<Response, LoginError> {
+    pub(crate) async fn send(&self, url: &str, request: Request<'_>) -> Result<Response, LoginError> {
         let slot = tokio::time::timeout(QUEUE_TIMEOUT, self.slots.acquire()).await;
         let _slot = slot.map_err(|_| LoginError::Unavailable("too many logins are in progress".to_owned()))?;
         let url = safe_url(url)
             .map_err(|_| LoginError::Unavailable(format!("endpoint {} does not use HTTPS", quoted(url))))?;
-        let unreachable = |error| LoginError::Unavailable(web::describe_error(error));
-        let client = web::client(url.host_str().unwrap_or_default()).build().map_err(unreachable)?;
+        let unreachable = |error| LoginError::Unavailable(http_client::describe_error(error));
+        let client = http_client::client(url.host_str().unwrap_or_default()).build().map_err(unreachable)?;
         let request = match request {
             Request::Get => client.get(url),
             Request::GetWithToken(token) => client.get(url).bearer_auth(token),
@@ -126,7 +123,7 @@ impl Http {
         };
         let response = request.header(ACCEPT, "application/json").send().await.map_err(unreachable)?;
         let status = response.status();
-        let body = web::body(response, RESPONSE_BYTES_MAX).await.unwrap_or_default();
+        let body = http_client::body(response, RESPONSE_BYTES_MAX).await.unwrap_or_default();
         Ok(Response { status, json: serde_json::from_slice(&body).unwrap_or_default() })
     }
 }

@@ -66,13 +66,13 @@ impl Verifier<Vec<u8>> for RingVerifier {
 }
 
 /// An ID token whose signature has not been checked yet.
-pub struct Unverified<'a> {
+pub(crate) struct Unverified<'a> {
     token: &'a str,
     header: Header,
 }
 
 impl<'a> Unverified<'a> {
-    pub fn parse(token: &'a str) -> Result<Self, LoginError> {
+    pub(crate) fn parse(token: &'a str) -> Result<Self, LoginError> {
         let header = jsonwebtoken::decode_header(token).map_err(|error| {
             let error = quoted(&error.to_string());
             LoginError::Refused(format!("the ID token is malformed or uses an unsupported algorithm: {error}"))
@@ -81,7 +81,7 @@ impl<'a> Unverified<'a> {
     }
 
     /// Whether the signing key is the client secret and not a published key.
-    pub fn is_symmetric(&self) -> bool {
+    pub(crate) fn is_symmetric(&self) -> bool {
         self.header.alg.family() == AlgorithmFamily::Hmac
     }
 
@@ -99,7 +99,7 @@ impl<'a> Unverified<'a> {
     }
 
     /// Verifies the signature and returns the claims. The caller validates them, against the cluster's clock.
-    pub fn verify(&self, jwks: &Value, client_secret: Option<&str>) -> Result<Value, LoginError> {
+    pub(crate) fn verify(&self, jwks: &Value, client_secret: Option<&str>) -> Result<Value, LoginError> {
         // Fails only if an earlier call has installed it.
         let _ = RING.install_default();
         let mut validation = Validation::new(self.header.alg);

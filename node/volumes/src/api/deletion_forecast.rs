@@ -20,7 +20,7 @@ enum Obstacle {
 }
 
 /// `reports` has the responses of the nodes that store the volume.
-pub fn forecast(
+pub(crate) fn forecast(
     cluster: &Cluster,
     volume: &VolumeRecord,
     reports: &BTreeMap<NodeId, Vec<VolumeStatus>>,

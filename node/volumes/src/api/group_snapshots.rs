@@ -11,7 +11,7 @@ use smartnode_api_types::failure::Failure;
 use crate::backup;
 use crate::manager::VolumeManager;
 
-pub fn group_command(tenant: &Name, name: &Name, action: GroupAction) -> VolumeCommand {
+pub(crate) fn group_command(tenant: &Name, name: &Name, action: GroupAction) -> VolumeCommand {
     VolumeCommand::Group(Box::new(GroupCommand { tenant: tenant.clone(), name: name.clone(), action }))
 }
 

@@ -18,7 +18,7 @@ use super::create;
 use crate::manager::VolumeManager;
 
 /// Requests a backup from a volume's primary and streams its progress.
-pub const BACKUP: Kind = 366;
+pub(crate) const BACKUP: Kind = 366;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -56,7 +56,7 @@ fn to_result(created: Result<StoredBackup, Refusal>) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// Fails if no backup was created or any requested step failed.
-pub async fn execute(
+pub(crate) async fn execute(
     manager: &VolumeManager,
     volume: &VolumeRecord,
     params: &BackUpVolume,
@@ -92,7 +92,7 @@ async fn follow(stream: &mut Stream, progress: &Progress) -> Result<(), Refusal>
 }
 
 /// Serves [`BACKUP`]: the volume is here.
-pub async fn serve(starting: Starting<VolumeManager>, request: StreamRequest) {
+pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequest) {
     let prepared = async {
         rpc::require_voter(request.peer)?;
         let manager = started(&starting)?;

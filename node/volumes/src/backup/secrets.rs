@@ -19,7 +19,7 @@ use super::hooks::Hooks;
 use crate::manager::VolumeManager;
 
 /// Requests a volume's backup secrets from a node with the CA key.
-pub const OPEN: Kind = 349;
+pub(crate) const OPEN: Kind = 349;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TargetRequestV1 {
@@ -65,7 +65,7 @@ fn keys(cluster: &Cluster) -> Vec<[u8; 32]> {
 }
 
 /// Encrypts a schedule's secrets for the ledger. `label` is the ID of its volume or cluster. Fails without the CA key.
-pub fn seal(
+pub(crate) fn seal(
     cluster: &Cluster,
     label: &str,
     secrets: ScheduleSecrets,
@@ -110,7 +110,7 @@ fn plan_of(volume: &VolumeRecord) -> Result<&BackupPlan, Refusal> {
 }
 
 /// Returns the secrets of a volume's backup schedule, through a voter if needed.
-pub async fn open(cluster: &Cluster, volume: &VolumeRecord) -> Result<ScheduleSecrets, Refusal> {
+pub(crate) async fn open(cluster: &Cluster, volume: &VolumeRecord) -> Result<ScheduleSecrets, Refusal> {
     let json = match open_local(cluster, &volume.id.to_string(), plan_of(volume)?)? {
         Some(json) => json,
         None => {
@@ -133,7 +133,7 @@ pub fn open_cluster(cluster: &Cluster, plan: &BackupPlan) -> Result<ScheduleSecr
 }
 
 /// Serves [`OPEN`], only to the volume's primary.
-pub async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let manager = started(&starting)?;
     let TargetRequestV1 { volume } = rpc::read(&body)?;
     let not_ready = |message: &str| Refusal::new("not-ready", message);

@@ -11,7 +11,7 @@ use fabric::model::VOLUME_COPIES_MAX;
 
 /// The copies of one member after a sync.
 #[derive(Debug, Clone)]
-pub struct MemberCopies {
+pub(crate) struct MemberCopies {
     /// The configured number of copies.
     pub wanted: usize,
     /// Listed nodes that still have their copy.
@@ -27,7 +27,7 @@ impl MemberCopies {
 }
 
 /// The lists to publish, in order, each with the index of its member. `chosen` are the preferred nodes, best first.
-pub fn steps(members: &[MemberCopies], chosen: &[NodeId]) -> Vec<(usize, BTreeSet<NodeId>)> {
+pub(crate) fn steps(members: &[MemberCopies], chosen: &[NodeId]) -> Vec<(usize, BTreeSet<NodeId>)> {
     let rank = |node: &NodeId| {
         let coverage = members.iter().filter(|member| member.has(node)).count();
         let is_current = members.iter().any(|member| member.committed.contains(node));

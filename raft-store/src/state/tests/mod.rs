@@ -47,21 +47,21 @@ use fabric::rpc::Refusal;
 use super::*;
 use crate::command::*;
 
-pub const GIB: u64 = 1 << 30;
+pub(crate) const GIB: u64 = 1 << 30;
 
-pub fn key(n: u8) -> [u8; 32] {
+pub(crate) fn key(n: u8) -> [u8; 32] {
     [n; 32]
 }
 
-pub fn node_id(n: u8) -> NodeId {
+pub(crate) fn node_id(n: u8) -> NodeId {
     NodeId::from_public_key(&key(n))
 }
 
-pub fn name(text: &str) -> Name {
+pub(crate) fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-pub fn node(n: u8) -> NodeRecord {
+pub(crate) fn node(n: u8) -> NodeRecord {
     NodeRecord {
         capacity: Capacity { cpu_millis: 4000, memory_bytes: 8 * GIB, disk_bytes: 100 * GIB },
         address: format!("127.0.0.1:{}", 7000 + u16::from(n)),
@@ -69,11 +69,11 @@ pub fn node(n: u8) -> NodeRecord {
     }
 }
 
-pub fn ca(n: u8) -> Ca {
+pub(crate) fn ca(n: u8) -> Ca {
     Ca { cert_der: vec![n; 100], key_pkcs8: vec![n; 48] }
 }
 
-pub fn spec(memory_bytes: u64) -> MachineSpec {
+pub(crate) fn spec(memory_bytes: u64) -> MachineSpec {
     MachineSpec {
         command: vec!["/bin/sh".into()],
         resources: Resources { memory_bytes, ..Resources::default() },
@@ -81,16 +81,16 @@ pub fn spec(memory_bytes: u64) -> MachineSpec {
     }
 }
 
-pub fn machine_id(n: u8) -> MachineId {
+pub(crate) fn machine_id(n: u8) -> MachineId {
     MachineId([n; 16])
 }
 
-pub fn tombstone(n: u8) -> Tombstone {
+pub(crate) fn tombstone(n: u8) -> Tombstone {
     Tombstone { node: node_id(n), removed_ms: 0, ca: Digest::default(), signature: vec![0; 64] }
 }
 
 /// A state, and the position up to which it has applied the log.
-pub struct World {
+pub(crate) struct World {
     pub state: State,
     pub index: u64,
     pub term: u64,
@@ -98,12 +98,12 @@ pub struct World {
 }
 
 impl World {
-    pub fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         World { state: State::default(), index: 0, term: 1, at_ms: 1_000_000 }
     }
 
     /// A cluster of the voters 1, 2 and 3 and the worker 4, with an image `shell`.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut world = World::empty();
         world.ok(init(1));
         world.ok(Command::CreateToken {
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// Applies a command of `actor` and checks every invariant.
-    pub fn apply_as(
+    pub(crate) fn apply_as(
         &mut self,
         actor: Actor,
         idempotency: Option<IdempotencyKey>,
@@ -161,38 +161,38 @@ impl World {
         result
     }
 
-    pub fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
+    pub(crate) fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
         self.apply_as(Actor::fabric(node_id(1)), None, command)
     }
 
-    pub fn apply_from(&mut self, n: u8, command: Command) -> Result<Outcome, Refusal> {
+    pub(crate) fn apply_from(&mut self, n: u8, command: Command) -> Result<Outcome, Refusal> {
         self.apply_as(Actor::fabric(node_id(n)), None, command)
     }
 
-    pub fn ok(&mut self, command: Command) -> Outcome {
+    pub(crate) fn ok(&mut self, command: Command) -> Outcome {
         self.apply(command).unwrap()
     }
 
-    pub fn ok_from(&mut self, n: u8, command: Command) -> Outcome {
+    pub(crate) fn ok_from(&mut self, n: u8, command: Command) -> Outcome {
         self.apply_from(n, command).unwrap()
     }
 
     /// Expects a rejection and returns its error code.
-    pub fn err(&mut self, command: Command) -> String {
+    pub(crate) fn err(&mut self, command: Command) -> String {
         self.apply(command).unwrap_err().code
     }
 
-    pub fn err_from(&mut self, n: u8, command: Command) -> String {
+    pub(crate) fn err_from(&mut self, n: u8, command: Command) -> String {
         self.apply_from(n, command).unwrap_err().code
     }
 
     /// Creates machine `n` as `m<n>`.
-    pub fn create(&mut self, n: u8, spec: MachineSpec) {
+    pub(crate) fn create(&mut self, n: u8, spec: MachineSpec) {
         self.ok(create(n, spec));
     }
 
     /// Creates machine `n`, places it on node `on` and has it confirmed.
-    pub fn run(&mut self, n: u8, spec: MachineSpec, on: u8) {
+    pub(crate) fn run(&mut self, n: u8, spec: MachineSpec, on: u8) {
         self.create(n, spec);
         let placed = self.place(n, &[on]);
         assert!(matches!(placed, PlaceResult::Placed { node, .. } if node == node_id(on)), "{placed:?}");
@@ -200,7 +200,7 @@ impl World {
         self.ok_from(on, Command::Confirm { machine: machine_id(n), epoch });
     }
 
-    pub fn place(&mut self, n: u8, candidates: &[u8]) -> PlaceResult {
+    pub(crate) fn place(&mut self, n: u8, candidates: &[u8]) -> PlaceResult {
         let expected_epoch = self.machine(n).epoch;
         match self.ok(Command::Place { items: vec![item(n, expected_epoch, candidates)] }) {
             Outcome::Placed { items } => items.into_iter().next().unwrap(),
@@ -208,7 +208,13 @@ impl World {
         }
     }
 
-    pub fn takeover(&mut self, n: u8, from: u8, candidates: &[u8], leader_term: u64) -> Result<PlaceResult, Refusal> {
+    pub(crate) fn takeover(
+        &mut self,
+        n: u8,
+        from: u8,
+        candidates: &[u8],
+        leader_term: u64,
+    ) -> Result<PlaceResult, Refusal> {
         let epoch = self.machine(n).epoch;
         let command = takeover(n, epoch, from, candidates, leader_term);
         self.apply(command).map(|outcome| match outcome {
@@ -217,11 +223,11 @@ impl World {
         })
     }
 
-    pub fn machine(&self, n: u8) -> &MachineRecord {
+    pub(crate) fn machine(&self, n: u8) -> &MachineRecord {
         &self.state.machines[&machine_id(n)]
     }
 
-    pub fn placement(&self, n: u8) -> Placement {
+    pub(crate) fn placement(&self, n: u8) -> Placement {
         self.machine(n).placement.unwrap()
     }
 }
@@ -237,7 +243,7 @@ fn without_history(state: &State) -> State {
     state
 }
 
-pub fn init(n: u8) -> Command {
+pub(crate) fn init(n: u8) -> Command {
     Command::InitCluster {
         cluster_id: ClusterId([9; 16]),
         feature_level: 1,
@@ -247,11 +253,11 @@ pub fn init(n: u8) -> Command {
     }
 }
 
-pub fn admit(token: u8, n: u8) -> Command {
+pub(crate) fn admit(token: u8, n: u8) -> Command {
     Command::AdmitNode { token: TokenId([token; 8]), secret_hash: Digest([token; 32]), node: Box::new(node(n)) }
 }
 
-pub fn put_image(tenant: &str, image: &str, content: u8) -> Command {
+pub(crate) fn put_image(tenant: &str, image: &str, content: u8) -> Command {
     Command::PutImage {
         tenant: name(tenant),
         name: name(image),
@@ -261,19 +267,19 @@ pub fn put_image(tenant: &str, image: &str, content: u8) -> Command {
     }
 }
 
-pub fn put_pulled(tenant: &str, image: &str, content: u8, reference: &str) -> Command {
+pub(crate) fn put_pulled(tenant: &str, image: &str, content: u8, reference: &str) -> Command {
     let (digest, reference, resolved_digest) =
         (Digest([content; 32]), reference.to_owned(), format!("sha256:{content}"));
     let pulled = PulledImage { digest, size_bytes: 1000, reference, resolved_digest };
     Command::PutPulledImage { tenant: name(tenant), name: name(image), image: Box::new(pulled) }
 }
 
-pub fn item(n: u8, expected_epoch: u64, candidates: &[u8]) -> PlaceItem {
+pub(crate) fn item(n: u8, expected_epoch: u64, candidates: &[u8]) -> PlaceItem {
     let candidates = candidates.iter().map(|n| node_id(*n)).collect();
     PlaceItem { machine: machine_id(n), expected_epoch, candidates, reason: None }
 }
 
-pub fn takeover(n: u8, epoch: u64, from: u8, candidates: &[u8], leader_term: u64) -> Command {
+pub(crate) fn takeover(n: u8, epoch: u64, from: u8, candidates: &[u8], leader_term: u64) -> Command {
     Command::Takeover {
         machine: machine_id(n),
         epoch,
@@ -284,74 +290,74 @@ pub fn takeover(n: u8, epoch: u64, from: u8, candidates: &[u8], leader_term: u64
     }
 }
 
-pub fn forget_lost(n: u8, epoch: u64, from: u8, leader_term: u64) -> Command {
+pub(crate) fn forget_lost(n: u8, epoch: u64, from: u8, leader_term: u64) -> Command {
     Command::ForgetLost { machine: machine_id(n), epoch, from: node_id(from), leader_term }
 }
 
 /// Creates machine `n` with the name `m<n>`.
-pub fn create(n: u8, spec: MachineSpec) -> Command {
+pub(crate) fn create(n: u8, spec: MachineSpec) -> Command {
     let (tenant, name) = (name("default"), name(&format!("m{n}")));
     Command::CreateMachine { id: machine_id(n), tenant, name, spec: Box::new(spec), desired: Desired::Running }
 }
 
 /// Updates the spec of machine `n`, based on `revision`.
-pub fn update(n: u8, spec: MachineSpec, revision: u64) -> Command {
+pub(crate) fn update(n: u8, spec: MachineSpec, revision: u64) -> Command {
     let update = MachineUpdate { spec, restart: true, pull: false, keep_disk: false };
     Command::UpdateMachine { machine: machine_id(n), update: Box::new(update), revision }
 }
 
 /// A service with this number of machines from the image `shell`.
-pub fn service_spec(replicas: u32) -> ServiceSpec {
+pub(crate) fn service_spec(replicas: u32) -> ServiceSpec {
     ServiceSpec { replicas, ..ServiceSpec::new(spec(64 << 20)) }
 }
 
-pub fn service_command(service: &str, command: ServiceCommand) -> Command {
+pub(crate) fn service_command(service: &str, command: ServiceCommand) -> Command {
     Command::Service { tenant: name("default"), name: name(service), command: Box::new(command) }
 }
 
-pub fn create_service(service: &str, replicas: u32) -> Command {
+pub(crate) fn create_service(service: &str, replicas: u32) -> Command {
     let request = ServiceSpecUpdate { spec: service_spec(replicas), pull: false };
     service_command(service, ServiceCommand::Create(Box::new(request)))
 }
 
-pub fn change_service(service: &str, change: ServiceChange) -> Command {
+pub(crate) fn change_service(service: &str, change: ServiceChange) -> Command {
     service_command(service, ServiceCommand::Change { change, expected_revision: None })
 }
 
 /// Steps for a service that has had `after` steps before.
-pub fn reconcile(service: &str, after: u64, steps: Vec<ServiceStep>) -> Command {
+pub(crate) fn reconcile(service: &str, after: u64, steps: Vec<ServiceStep>) -> Command {
     service_command(service, ServiceCommand::Reconcile(ServiceSteps { after, steps }))
 }
 
 /// A certificate with invalid content, which these tests never parse.
-pub fn certificate(n: u8) -> Certificate {
+pub(crate) fn certificate(n: u8) -> Certificate {
     Certificate { chain: n.to_string(), key: Some(n.to_string()), not_before_ms: 0, not_after_ms: u64::from(n) }
 }
 
-pub fn certificate_command(tenant: &str, domain: &str, command: CertificateCommand) -> Command {
+pub(crate) fn certificate_command(tenant: &str, domain: &str, command: CertificateCommand) -> Command {
     let (tenant, domain) = (name(tenant), domain.to_owned());
     Command::Ingress {
         command: Box::new(IngressCommand::Certificate { tenant, domain, command, expected_revision: None }),
     }
 }
 
-pub fn account(directory: &str) -> Command {
+pub(crate) fn account(directory: &str) -> Command {
     let account = AcmeAccount { directory: directory.into(), credentials: Some("{}".into()) };
     Command::Ingress { command: Box::new(IngressCommand::Account(account)) }
 }
 
 /// A secret that is encrypted with this key. Its value is invalid, and these tests never decrypt it.
-pub fn set_secret(tenant: &str, secret: &str, key: u64) -> Command {
+pub(crate) fn set_secret(tenant: &str, secret: &str, key: u64) -> Command {
     let (tenant, name, sealed) = (name(tenant), name(secret), vec![7; 40]);
     Command::Secret(Box::new(SecretCommand::Set { tenant, name, key, sealed, expected_revision: None }))
 }
 
-pub fn secret_key(number: u64) -> SecretKey {
+pub(crate) fn secret_key(number: u64) -> SecretKey {
     SecretKey { number, part: Some([5; 32]) }
 }
 
 /// A plan for daily backups.
-pub fn backup_plan(to: &str) -> BackupPlan {
+pub(crate) fn backup_plan(to: &str) -> BackupPlan {
     BackupPlan {
         target: to.into(),
         interval_ms: 86_400_000,
@@ -363,12 +369,12 @@ pub fn backup_plan(to: &str) -> BackupPlan {
     }
 }
 
-pub fn setting(command: SettingCommand) -> Command {
+pub(crate) fn setting(command: SettingCommand) -> Command {
     Command::Setting(Box::new(command))
 }
 
 /// Raises or resolves an alert about a machine in the tenant `default`.
-pub fn alert_command(machine: &str, raise: bool) -> Command {
+pub(crate) fn alert_command(machine: &str, raise: bool) -> Command {
     let key = AlertKey {
         tenant: Some(name("default")),
         kind: "machine".into(),
@@ -379,15 +385,15 @@ pub fn alert_command(machine: &str, raise: bool) -> Command {
     Command::Alert(Box::new(if raise { AlertCommand::Raise(updates) } else { AlertCommand::Resolve(updates) }))
 }
 
-pub fn access(command: AccessCommand) -> Command {
+pub(crate) fn access(command: AccessCommand) -> Command {
     Command::Access(Box::new(command))
 }
 
-pub fn policy(command: PolicyCommand) -> Command {
+pub(crate) fn policy(command: PolicyCommand) -> Command {
     Command::Policy(Box::new(command))
 }
 
-pub fn put_sink(tenant: Option<&str>, topic: Topic) -> Command {
+pub(crate) fn put_sink(tenant: Option<&str>, topic: Topic) -> Command {
     let (display_url, format) = ("https://sink.example".to_owned(), "slack".to_owned());
     let sink = Sink {
         display_url,
@@ -403,7 +409,7 @@ pub fn put_sink(tenant: Option<&str>, topic: Topic) -> Command {
     })
 }
 
-pub fn usage(batch: u64, tenant: &str, hour: u64) -> Command {
+pub(crate) fn usage(batch: u64, tenant: &str, hour: u64) -> Command {
     let (source, tenant, kind) = ("m-1".to_owned(), name(tenant), fabric::model::BilledKind::Machine);
     let record = fabric::model::UsageRecord {
         source,
@@ -417,17 +423,17 @@ pub fn usage(batch: u64, tenant: &str, hour: u64) -> Command {
     policy(PolicyCommand::Usage { batch, records: vec![record] })
 }
 
-pub fn deploy(project: &str, action: DeployAction) -> Command {
+pub(crate) fn deploy(project: &str, action: DeployAction) -> Command {
     let key = DeploymentKey { tenant: name("default"), kind: DeploymentKind::Project, name: project.to_owned() };
     Command::Deploy(Box::new(DeployCommand { key, action }))
 }
 
-pub fn fencing_token(request: u8, number: u64) -> FencingToken {
+pub(crate) fn fencing_token(request: u8, number: u64) -> FencingToken {
     FencingToken { request: fabric::ids::OperationId([request; 16]), number }
 }
 
 /// Deployment request `n`, which creates version `n`.
-pub fn new_request(n: u8, revision: u64) -> NewDeploymentRequest {
+pub(crate) fn new_request(n: u8, revision: u64) -> NewDeploymentRequest {
     let (id, kind, content_tail) = (fencing_token(n, 1).request, "up".to_owned(), b"taskwishes".to_vec());
     NewDeploymentRequest {
         id,
@@ -441,34 +447,34 @@ pub fn new_request(n: u8, revision: u64) -> NewDeploymentRequest {
     }
 }
 
-pub fn step(token: FencingToken, command: Command) -> DeployAction {
+pub(crate) fn step(token: FencingToken, command: Command) -> DeployAction {
     let envelope = Envelope { actor: Actor::fabric(node_id(1)), idempotency: None, at_ms: 0, command };
     DeployAction::Step { token, frame: fabric::extension::encode(&envelope) }
 }
 
-pub fn tenant_policy(command: TenantPolicyCommand) -> Command {
+pub(crate) fn tenant_policy(command: TenantPolicyCommand) -> Command {
     Command::TenantPolicy(Box::new(command))
 }
 
-pub fn change_tenant(tenant: &str, change: TenantChange) -> Command {
+pub(crate) fn change_tenant(tenant: &str, change: TenantChange) -> Command {
     tenant_policy(TenantPolicyCommand::Change { tenant: name(tenant), change, expected_revision: None })
 }
 
-pub fn grant_ports(tenant: &str, ports: &str) -> Command {
+pub(crate) fn grant_ports(tenant: &str, ports: &str) -> Command {
     let ports = ports.split_whitespace().map(|ports| ports.parse().unwrap()).collect();
     change_tenant(tenant, TenantChange { ports: Some(ports), ..TenantChange::default() })
 }
 
-pub fn claim(tenant: &str, host: &str, proof: OwnershipProof) -> Command {
+pub(crate) fn claim(tenant: &str, host: &str, proof: OwnershipProof) -> Command {
     tenant_policy(TenantPolicyCommand::Claim { tenant: name(tenant), host: host.to_owned(), proof })
 }
 
-pub fn put_member(tenant: &str, member: &str, role: AccessRole) -> Command {
+pub(crate) fn put_member(tenant: &str, member: &str, role: AccessRole) -> Command {
     access(AccessCommand::PutMember { tenant: name(tenant), name: name(member), role })
 }
 
 /// The spec of token `n`, valid for an hour.
-pub fn api_token(n: u8, tenant: Option<&str>, role: AccessRole) -> ApiTokenSpec {
+pub(crate) fn api_token(n: u8, tenant: Option<&str>, role: AccessRole) -> ApiTokenSpec {
     ApiTokenSpec {
         id: TokenId([n; 8]),
         secret_hash: Digest([n; 32]),
@@ -483,47 +489,47 @@ pub fn api_token(n: u8, tenant: Option<&str>, role: AccessRole) -> ApiTokenSpec 
     }
 }
 
-pub fn set_desired(n: u8, desired: Desired) -> Command {
+pub(crate) fn set_desired(n: u8, desired: Desired) -> Command {
     Command::SetDesired { machine: machine_id(n), desired, exited_run: None, expected_revision: None }
 }
 
-pub fn remove(n: u8, force: bool) -> Command {
+pub(crate) fn remove(n: u8, force: bool) -> Command {
     Command::RemoveNode { node: node_id(n), tombstone: tombstone(n), force, expected_revision: None }
 }
 
-pub fn patch(n: u8, patch: NodePatch) -> Command {
+pub(crate) fn patch(n: u8, patch: NodePatch) -> Command {
     Command::UpdateNode { node: node_id(n), patch: Box::new(patch), expected_revision: None }
 }
 
-pub fn cordon(n: u8) -> Command {
+pub(crate) fn cordon(n: u8) -> Command {
     patch(n, NodePatch { cordoned: Some(true), ..NodePatch::default() })
 }
 
-pub fn move_begin(n: u8, from_epoch: u64, id: u8, to: u8) -> Command {
+pub(crate) fn move_begin(n: u8, from_epoch: u64, id: u8, to: u8) -> Command {
     Command::MoveBegin { machine: machine_id(n), from_epoch, id: MoveId([id; 16]), to: node_id(to) }
 }
 
-pub fn move_switch(n: u8, from_epoch: u64, id: u8) -> Command {
+pub(crate) fn move_switch(n: u8, from_epoch: u64, id: u8) -> Command {
     Command::MoveSwitch { machine: machine_id(n), id: MoveId([id; 16]), from_epoch }
 }
 
-pub fn move_abort(n: u8, from_epoch: u64, id: u8) -> Command {
+pub(crate) fn move_abort(n: u8, from_epoch: u64, id: u8) -> Command {
     Command::MoveAbort { machine: machine_id(n), id: MoveId([id; 16]), from_epoch }
 }
 
 /// Sets a policy of a tenant.
-pub fn put(tenant: &str, policy_name: &str, value: Policy) -> Command {
+pub(crate) fn put(tenant: &str, policy_name: &str, value: Policy) -> Command {
     policy(PolicyCommand::Put { key: PolicyKey::new(value.kind(), Some(&name(tenant)), policy_name), policy: value })
 }
 
 /// A VPN client whose key is this byte, with the first two nodes as gateways.
-pub fn client(network: &str, key: u8, addresses: Vec<IpAddr>) -> Policy {
+pub(crate) fn client(network: &str, key: u8, addresses: Vec<IpAddr>) -> Policy {
     let (labels, owner, gateways) = (Default::default(), String::new(), vec![node_id(1), node_id(2)]);
     Policy::Client(VpnClient { network: name(network), key: [key; 32], addresses, labels, gateways, owner })
 }
 
 /// Routes to networks, each as `tenant/name`.
-pub fn routes(to: &[&str]) -> Policy {
+pub(crate) fn routes(to: &[&str]) -> Policy {
     Policy::Routes(
         to.iter().filter_map(|text| text.split_once('/')).map(|(tenant, it)| (name(tenant), name(it))).collect(),
     )

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 
 /// Effect of a power cut on unsynced writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub(crate) enum Loss {
     /// All are lost.
     DropAll,
     /// The first ones survive.
@@ -24,7 +24,7 @@ pub enum Loss {
     Torn,
 }
 
-pub const LOSSES: [Loss; 4] = [Loss::DropAll, Loss::Prefix, Loss::Subset, Loss::Torn];
+pub(crate) const LOSSES: [Loss; 4] = [Loss::DropAll, Loss::Prefix, Loss::Subset, Loss::Torn];
 
 #[derive(Clone)]
 enum Op {
@@ -146,7 +146,7 @@ impl Inner {
 
 /// Clones share the same disk.
 #[derive(Clone)]
-pub struct MemoryDisk {
+pub(crate) struct MemoryDisk {
     inner: Arc<Mutex<Inner>>,
     boot: u64,
 }
@@ -158,7 +158,7 @@ impl std::fmt::Debug for MemoryDisk {
 }
 
 impl MemoryDisk {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let inner = Inner {
             files: BTreeMap::new(),
             rng: SmallRng::seed_from_u64(seed),
@@ -177,7 +177,7 @@ impl MemoryDisk {
     }
 
     /// Returns a handle for the next start. All earlier handles fail from now on.
-    pub fn reboot(&self) -> Self {
+    pub(crate) fn reboot(&self) -> Self {
         let mut inner = self.inner();
         inner.boot += 1;
         inner.cut_in = None;
@@ -189,36 +189,36 @@ impl MemoryDisk {
     }
 
     /// Cuts the power now.
-    pub fn cut(&self, loss: Loss) {
+    pub(crate) fn cut(&self, loss: Loss) {
         self.inner().cut(loss);
     }
 
     /// Cuts the power after this many further writes and syncs, in the middle of an operation.
-    pub fn cut_in(&self, writes: u64, loss: Loss) {
+    pub(crate) fn cut_in(&self, writes: u64, loss: Loss) {
         self.inner().cut_in = Some((writes, loss));
     }
 
     /// From now on syncs are acknowledged without being carried out.
-    pub fn ignore_syncs(&self) {
+    pub(crate) fn ignore_syncs(&self) {
         self.inner().ignores_syncs = true;
     }
 
     /// From now on the disk is full, or no longer full.
-    pub fn set_full(&self, full: bool) {
+    pub(crate) fn set_full(&self, full: bool) {
         self.inner().full = full;
     }
 
     /// Whether the power was cut since this handle was created.
-    pub fn is_off(&self) -> bool {
+    pub(crate) fn is_off(&self) -> bool {
         self.inner().boot != self.boot
     }
 
-    pub fn syncs(&self) -> u64 {
+    pub(crate) fn syncs(&self) -> u64 {
         self.inner().syncs
     }
 
     /// Replaces the first occurrence of `from` in a file by `to`. Returns whether there was one.
-    pub fn corrupt(&self, name: &str, from: &[u8], to: &[u8]) -> bool {
+    pub(crate) fn corrupt(&self, name: &str, from: &[u8], to: &[u8]) -> bool {
         let mut inner = self.inner();
         let Some(file) = inner.files.get_mut(name) else { return false };
         let mut found = false;
@@ -234,12 +234,12 @@ impl MemoryDisk {
         found
     }
 
-    pub fn bytes(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn bytes(&self, name: &str) -> Vec<u8> {
         self.inner().files[name].cached.clone()
     }
 
     /// Replaces the content of a file, and syncs it.
-    pub fn set_bytes(&self, name: &str, bytes: Vec<u8>) {
+    pub(crate) fn set_bytes(&self, name: &str, bytes: Vec<u8>) {
         let mut inner = self.inner();
         let file = inner.files.get_mut(name).unwrap();
         file.pending.clear();

@@ -1,7 +1,7 @@
 //! A cluster of ledgers in one process: an in-memory network that can be cut, disks that can lose power.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
-pub mod disk;
+pub(crate) mod disk;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -26,18 +26,18 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 /// Runs a test on one thread, in real time.
-pub fn run(test: impl Future<Output = ()>) {
+pub(crate) fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(test);
 }
 
 /// Pauses between two checks.
-pub async fn poll_pause() {
+pub(crate) async fn poll_pause() {
     tokio::time::sleep(Duration::from_millis(5)).await;
 }
 
 /// Waits until `check` returns a value.
-pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+pub(crate) async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + testing::deadline();
     loop {
         if let Some(found) = check() {
@@ -50,7 +50,7 @@ pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> 
 
 /// Simulated network. Calls from or to a stopped node, or across a partition, never get a response.
 #[derive(Default)]
-pub struct Net {
+pub(crate) struct Net {
     routers: Mutex<BTreeMap<NodeId, Router>>,
     roles: Mutex<BTreeMap<NodeId, Role>>,
     /// One-way partitions, as `(from, to)`.
@@ -72,7 +72,7 @@ impl Net {
     }
 
     /// Cuts all links between `one` and the others.
-    pub fn isolate(&self, one: NodeId, others: &[NodeId]) {
+    pub(crate) fn isolate(&self, one: NodeId, others: &[NodeId]) {
         let mut cut = self.cut.lock().unwrap();
         for other in others.iter().filter(|other| **other != one) {
             cut.insert((one, *other));
@@ -81,17 +81,17 @@ impl Net {
     }
 
     /// Cuts one direction.
-    pub fn cut_direction(&self, from: NodeId, to: NodeId) {
+    pub(crate) fn cut_direction(&self, from: NodeId, to: NodeId) {
         self.cut.lock().unwrap().insert((from, to));
     }
 
-    pub fn heal(&self) {
+    pub(crate) fn heal(&self) {
         self.cut.lock().unwrap().clear();
     }
 }
 
 /// One node's connection to the network.
-pub struct Link {
+pub(crate) struct Link {
     pub net: Arc<Net>,
     pub me: NodeId,
 }
@@ -154,7 +154,7 @@ impl GossipHints for TestEnvironment {
     }
 }
 
-pub struct Host {
+pub(crate) struct Host {
     pub id: NodeId,
     pub disk: MemoryDisk,
     pub ledger: Option<Ledger>,
@@ -177,16 +177,16 @@ impl Clock for LaggingClock {
     }
 }
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub net: Arc<Net>,
     pub hosts: Vec<Host>,
 }
 
-pub fn name(text: &str) -> Name {
+pub(crate) fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-pub fn record(number: u8, role: Role) -> NodeRecord {
+pub(crate) fn record(number: u8, role: Role) -> NodeRecord {
     // The state checks that the id matches the key.
     let public_key = key_of(number);
     NodeRecord {
@@ -200,11 +200,11 @@ fn key_of(number: u8) -> [u8; 32] {
     [number; 32]
 }
 
-pub fn id_of(number: u8) -> NodeId {
+pub(crate) fn id_of(number: u8) -> NodeId {
     NodeId::from_public_key(&key_of(number))
 }
 
-pub fn init_command(number: u8) -> Command {
+pub(crate) fn init_command(number: u8) -> Command {
     Command::InitCluster {
         cluster_id: ClusterId([7; 16]),
         feature_level: 1,
@@ -214,16 +214,16 @@ pub fn init_command(number: u8) -> Command {
     }
 }
 
-pub fn tenant(number: usize) -> Command {
+pub(crate) fn tenant(number: usize) -> Command {
     Command::CreateTenant { name: name(&format!("t{number}")), parent: None, quota: Quota::default() }
 }
 
-pub fn machine_id(number: u8) -> MachineId {
+pub(crate) fn machine_id(number: u8) -> MachineId {
     MachineId([number; 16])
 }
 
 /// The commands that create an image and a machine with it.
-pub fn machine(number: u8, exclusive: bool) -> [Command; 2] {
+pub(crate) fn machine(number: u8, exclusive: bool) -> [Command; 2] {
     let image = Command::PutImage {
         tenant: name("default"),
         name: name("web"),
@@ -242,13 +242,13 @@ pub fn machine(number: u8, exclusive: bool) -> [Command; 2] {
     [image, create]
 }
 
-pub fn place(machine: MachineId, expected_epoch: u64, on: NodeId) -> Command {
+pub(crate) fn place(machine: MachineId, expected_epoch: u64, on: NodeId) -> Command {
     Command::Place { items: vec![PlaceItem { machine, expected_epoch, candidates: vec![on], reason: None }] }
 }
 
 impl Cluster {
     /// Starts `count` connected hosts, numbered from 1, without initializing a cluster.
-    pub async fn new(count: u8) -> Self {
+    pub(crate) async fn new(count: u8) -> Self {
         Cluster::with_roles(&vec![Role::Voter; count.into()]).await
     }
 
@@ -273,7 +273,7 @@ impl Cluster {
     }
 
     /// Starts `count` hosts, initializes a cluster on the first and admits the others.
-    pub async fn bootstrap(count: u8) -> Self {
+    pub(crate) async fn bootstrap(count: u8) -> Self {
         let cluster = Cluster::new(count).await;
         cluster.init().await;
         for number in 2..=count {
@@ -283,7 +283,7 @@ impl Cluster {
     }
 
     /// Three voters and a worker (the last host), which never becomes a member of the Raft group.
-    pub async fn with_worker() -> Self {
+    pub(crate) async fn with_worker() -> Self {
         let cluster = Cluster::with_roles(&[Role::Voter, Role::Voter, Role::Voter, Role::Worker]).await;
         cluster.init().await;
         for number in 2..=3 {
@@ -295,7 +295,7 @@ impl Cluster {
     }
 
     /// Two voters, and a witness (the last host) that is not admitted yet.
-    pub async fn with_two_voters() -> Self {
+    pub(crate) async fn with_two_voters() -> Self {
         let cluster = Cluster::with_roles(&[Role::Voter, Role::Voter, Role::Worker]).await;
         cluster.init().await;
         cluster.admit(2, Role::Voter).await;
@@ -306,12 +306,12 @@ impl Cluster {
         cluster
     }
 
-    pub async fn init(&self) {
+    pub(crate) async fn init(&self) {
         let first = self.ledger(0);
         first.init(Actor::fabric(first.node()), init_command(1)).await.unwrap();
     }
 
-    pub async fn admit(&self, number: u8, role: Role) {
+    pub(crate) async fn admit(&self, number: u8, role: Role) {
         let certified = if role == Role::Witness { Role::Worker } else { role };
         self.net.roles.lock().unwrap().insert(id_of(number), certified);
         let first = self.ledger(0);
@@ -324,20 +324,20 @@ impl Cluster {
         first.write(actor, None, admit).await.unwrap();
     }
 
-    pub fn ledger(&self, at: usize) -> &Ledger {
+    pub(crate) fn ledger(&self, at: usize) -> &Ledger {
         self.hosts[at].ledger.as_ref().expect("the host is up")
     }
 
-    pub fn ids(&self) -> Vec<NodeId> {
+    pub(crate) fn ids(&self) -> Vec<NodeId> {
         self.hosts.iter().map(|host| host.id).collect()
     }
 
-    pub fn isolate(&self, at: usize) {
+    pub(crate) fn isolate(&self, at: usize) {
         self.net.isolate(self.hosts[at].id, &self.ids());
     }
 
     /// Starts a host with the data on its disk.
-    pub async fn start(&mut self, at: usize) -> Result<(), StartError> {
+    pub(crate) async fn start(&mut self, at: usize) -> Result<(), StartError> {
         let net = self.net.clone();
         let host = &mut self.hosts[at];
         host.disk = host.disk.reboot();
@@ -373,7 +373,7 @@ impl Cluster {
     }
 
     /// Stops a host as SIGKILL would: unsynced writes stay in the kernel, so nothing is lost.
-    pub async fn kill(&mut self, at: usize) {
+    pub(crate) async fn kill(&mut self, at: usize) {
         let host = &mut self.hosts[at];
         self.net.routers.lock().unwrap().remove(&host.id);
         if let Some(ledger) = host.ledger.take() {
@@ -382,7 +382,7 @@ impl Cluster {
     }
 
     /// Waits for a leader and returns its host index.
-    pub async fn leader(&self) -> usize {
+    pub(crate) async fn leader(&self) -> usize {
         eventually("somebody leads", || self.current_leader()).await
     }
 
@@ -399,7 +399,7 @@ impl Cluster {
     }
 
     /// Waits until there are `count` voters, according to the leader.
-    pub async fn wait_for_voters(&self, count: usize) {
+    pub(crate) async fn wait_for_voters(&self, count: usize) {
         eventually(&format!("{count} voters"), || {
             let mut up = self.hosts.iter().filter_map(|host| host.ledger.as_ref()).map(Ledger::status);
             let settled = |status: &LedgerStatus| !status.changing && status.voters.len() == count;
@@ -410,12 +410,12 @@ impl Cluster {
         .await;
     }
 
-    pub async fn write(&self, at: usize, command: Command) -> Result<u64, LedgerError> {
+    pub(crate) async fn write(&self, at: usize, command: Command) -> Result<u64, LedgerError> {
         let ledger = self.ledger(at);
         ledger.write(Actor::fabric(ledger.node()), None, command).await.map(|applied| applied.index)
     }
 
-    pub fn read<T>(&self, at: usize, query: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn read<T>(&self, at: usize, query: impl FnOnce(&State) -> T) -> T {
         self.ledger(at).read(query)
     }
 }

@@ -18,7 +18,7 @@ const NODES_MIN: u64 = 2;
 
 /// Finds smaller runs, from a run that fails.
 #[derive(Debug)]
-pub struct Shrinker {
+pub(crate) struct Shrinker {
     smallest: Settings,
     actions: u64,
     operations: u64,
@@ -31,7 +31,7 @@ pub struct Shrinker {
 
 impl Shrinker {
     /// Starts from a failing run and its report.
-    pub fn new(smallest: Settings, report: Option<&Report>) -> Self {
+    pub(crate) fn new(smallest: Settings, report: Option<&Report>) -> Self {
         let (actions, operations) = sizes(report);
         let mut shrinker =
             Shrinker { smallest, actions, operations, candidates: Vec::new(), next: 0, needs_faults: false };
@@ -40,18 +40,18 @@ impl Shrinker {
     }
 
     /// The smallest run known to fail.
-    pub fn smallest(&self) -> &Settings {
+    pub(crate) fn smallest(&self) -> &Settings {
         &self.smallest
     }
 
     /// The next run to try; `None` when no smaller one fails.
-    pub fn candidate(&self) -> Option<Settings> {
+    pub(crate) fn candidate(&self) -> Option<Settings> {
         self.candidates.get(self.next).cloned()
     }
 
     /// Records the result of the run from [`Shrinker::candidate`]: `Some` with its report if it failed with the same
     /// kind of violation.
-    pub fn record(&mut self, failed: Option<Option<&Report>>) {
+    pub(crate) fn record(&mut self, failed: Option<Option<&Report>>) {
         let Some(report) = failed else {
             self.needs_faults |= self.candidates[self.next].faults == Faults::of([]);
             self.next += 1;

@@ -11,7 +11,7 @@ use raft_store::command::{
 use raft_store::state::State;
 
 /// The name of the tenant, its image, and its machine or service.
-pub const TENANT: &str = "database";
+pub(crate) const TENANT: &str = "database";
 const DATA: &str = "data";
 const SNAPSHOT: &str = "before";
 /// The volumes and their copy intervals in milliseconds, which differ so that separate copies would diverge.
@@ -19,12 +19,12 @@ const VOLUMES: [(&str, u64); 2] = [(DATA, 2_000), ("wal", 3_300)];
 
 /// How a run deploys the database.
 #[derive(Debug, Clone, Copy)]
-pub struct Layout {
+pub(crate) struct Layout {
     pub is_service: bool,
     pub copies: u32,
 }
 
-pub fn name(text: &str) -> Name {
+pub(crate) fn name(text: &str) -> Name {
     text.parse().expect("a valid name")
 }
 
@@ -33,11 +33,11 @@ fn id(text: &str) -> [u8; 16] {
 }
 
 /// The database's volumes, without snapshots and host folders.
-pub fn volumes(state: &State) -> Vec<&VolumeRecord> {
+pub(crate) fn volumes(state: &State) -> Vec<&VolumeRecord> {
     VOLUMES.iter().filter_map(|(volume, _)| state.volume_by_name(&name(TENANT), &name(volume))).collect()
 }
 
-pub fn machines(state: &State) -> impl Iterator<Item = &MachineRecord> {
+pub(crate) fn machines(state: &State) -> impl Iterator<Item = &MachineRecord> {
     state.machines.values().filter(|machine| machine.tenant.as_str() == TENANT)
 }
 
@@ -54,7 +54,7 @@ fn change_service(state: &State, edit: impl FnOnce(&mut ServiceSpec)) -> Option<
 }
 
 /// Creates the next missing part of the deployment.
-pub fn deploy(state: &State, layout: Layout) -> Option<Command> {
+pub(crate) fn deploy(state: &State, layout: Layout) -> Option<Command> {
     let tenant = name(TENANT);
     if !state.tenants.contains_key(&tenant) {
         return Some(Command::CreateTenant { name: tenant, parent: None, quota: Quota::default() });
@@ -91,7 +91,7 @@ pub fn deploy(state: &State, layout: Layout) -> Option<Command> {
 }
 
 /// Starts or stops the database, unless it already has that desired state.
-pub fn set_desired(state: &State, desired: Desired) -> Option<Command> {
+pub(crate) fn set_desired(state: &State, desired: Desired) -> Option<Command> {
     let Some(machine) = state.machine_by_name(&name(TENANT), &name(TENANT)) else {
         return change_service(state, |spec| spec.replicas = u32::from(desired == Desired::Running));
     };
@@ -100,7 +100,7 @@ pub fn set_desired(state: &State, desired: Desired) -> Option<Command> {
 }
 
 /// Replaces the service's machine. A standalone machine is stopped, and the workload then starts it again.
-pub fn update(state: &State) -> Option<Command> {
+pub(crate) fn update(state: &State) -> Option<Command> {
     let env = vec![("VERSION".to_owned(), state.settings.index.to_string())];
     change_service(state, |spec| spec.machine.env = env).or_else(|| set_desired(state, Desired::Stopped))
 }
@@ -110,7 +110,7 @@ fn group_command(name: Name, action: GroupAction) -> Command {
     Command::Volume(Box::new(VolumeCommand::Group(Box::new(command))))
 }
 
-pub fn snapshot(number: u32) -> Command {
+pub(crate) fn snapshot(number: u32) -> Command {
     let sources =
         VOLUMES.iter().map(|(volume, _)| (name(volume), VolumeId(id(&format!("{volume}{number}"))))).collect();
     group_command(
@@ -119,13 +119,13 @@ pub fn snapshot(number: u32) -> Command {
     )
 }
 
-pub fn restore(number: u32) -> Command {
+pub(crate) fn restore(number: u32) -> Command {
     let from = name(&format!("{SNAPSHOT}{number}"));
     group_command(name(DATA), GroupAction::Restore { from, expected_revision: None })
 }
 
 /// Responds to a damage alert by resuming from a copy. Unfinished snapshots block that, and are deleted first.
-pub fn repair(state: &State) -> Option<Command> {
+pub(crate) fn repair(state: &State) -> Option<Command> {
     let needs_repair = |volume: &&VolumeRecord| volume.damage().is_some() && volume.repair().is_none();
     let volume = volumes(state).into_iter().find(needs_repair)?;
     let is_unfinished = |it: &&VolumeRecord| it.snapshot_of.is_some() && it.primary.is_some_and(|home| !home.settled);
@@ -142,15 +142,15 @@ pub fn repair(state: &State) -> Option<Command> {
     })))
 }
 
-pub fn cordon(node: NodeId) -> Command {
+pub(crate) fn cordon(node: NodeId) -> Command {
     let patch = Box::new(NodePatch { cordoned: Some(true), ..NodePatch::default() });
     Command::UpdateNode { node, patch, expected_revision: None }
 }
 
-pub fn dedicate(node: NodeId, tenant: Option<&str>) -> Command {
+pub(crate) fn dedicate(node: NodeId, tenant: Option<&str>) -> Command {
     Command::TenantPolicy(Box::new(TenantPolicyCommand::Dedicate { node, tenant: tenant.map(name) }))
 }
 
-pub fn end_dedication(state: &State) -> Option<Command> {
+pub(crate) fn end_dedication(state: &State) -> Option<Command> {
     state.nodes.keys().find(|node| state.dedicated_to(**node).is_some()).map(|node| dedicate(*node, None))
 }

@@ -123,7 +123,7 @@ fn debian() -> PathBuf {
 }
 
 /// Builds the images, which share all their files, and pushes them.
-pub fn push(cluster: &Cluster, registry: &Registry) {
+pub(crate) fn push(cluster: &Cluster, registry: &Registry) {
     let added = cluster.path("added");
     std::fs::create_dir(&added).expect("a directory");
     let output =

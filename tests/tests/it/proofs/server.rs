@@ -7,10 +7,10 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
 /// A process that is killed on drop, together with its children.
-pub struct Server(Child);
+pub(crate) struct Server(Child);
 
 impl Server {
-    pub fn start(command: &mut Command) -> Self {
+    pub(crate) fn start(command: &mut Command) -> Self {
         Server(command.stdin(Stdio::null()).process_group(0).spawn().expect("scripts/setup outside installs it"))
     }
 }

@@ -10,17 +10,17 @@ use smartnode_tests::{Cluster, poll};
 use super::server::Server;
 
 /// Debian's Python, which has the required libraries.
-pub const PYTHON: &str = "/usr/bin/python3";
+pub(crate) const PYTHON: &str = "/usr/bin/python3";
 
 /// Starts a server on the host. Its output goes to the file `out`.
-pub fn serve(cluster: &Cluster, program: &str, line: &str, variables: &[(&str, String)]) -> Server {
+pub(crate) fn serve(cluster: &Cluster, program: &str, line: &str, variables: &[(&str, String)]) -> Server {
     let out = File::options().append(true).create(true).open(cluster.path("out")).unwrap();
     let mut command = cluster.command_on(0, program);
     command.args(words(line)).envs(variables.iter().cloned()).current_dir(cluster.path(""));
     Server::start(command.stderr(out.try_clone().unwrap()).stdout(out))
 }
 
-pub fn create(cluster: &Cluster, name: &str, rest: &str) {
+pub(crate) fn create(cluster: &Cluster, name: &str, rest: &str) {
     cluster.cli(0, &words(&format!("sink create {name} {rest}"))).ok();
     let out = || fs::read_to_string(cluster.path("out")).unwrap() + &cluster.cli(0, &["sink", "list"]).stdout;
     poll::until_or(|| (cluster.cli(0, &["sink", "test", name]).code == 0).then_some(()), out);

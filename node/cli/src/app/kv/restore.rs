@@ -44,7 +44,7 @@ fn key_writes(session: &Session, app: &str, part: PushV1, now_ms: u64, keys: &mu
     writes
 }
 
-pub async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> {
+pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { app, source, of, replace } = args;
     get_app(session, &app).await?;
     let of = of.unwrap_or_else(|| app.clone());

@@ -18,7 +18,7 @@ use crate::registry::{Platform, Reference};
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
 /// The parts of an image.
-pub struct SelectedImage {
+pub(crate) struct SelectedImage {
     pub layers: Vec<ReadLayer>,
     pub config: Vec<u8>,
     pub origin: OriginV1,
@@ -41,7 +41,7 @@ fn missing(what: &str) -> ImportError {
 ///
 /// # Errors
 /// When there is none or more than one, or when parts of it are missing, damaged or for another platform.
-pub fn choose(archive: Archive, options: &ImportOptions) -> Result<SelectedImage, ImportError> {
+pub(crate) fn choose(archive: Archive, options: &ImportOptions) -> Result<SelectedImage, ImportError> {
     let platform = options.platform.clone().unwrap_or_else(Platform::host);
     for json in ["index.json", "manifest.json"].into_iter().filter_map(|name| archive.documents.get(name)) {
         check_json(json)?;

@@ -23,10 +23,10 @@ use crate::volumes::{VolumeError, boottime};
 const BLOCKS_MAX: u64 = 1 << 32;
 
 /// Maximum chunks in one request from the primary.
-pub const REQUEST_CHUNKS_MAX: usize = 256;
+pub(crate) const REQUEST_CHUNKS_MAX: usize = 256;
 
 /// A copy that is being received.
-pub struct ReceivingCopy {
+pub(crate) struct ReceivingCopy {
     pub copy: IncomingCopy,
     /// The volume's generation when receiving started; it changes when other work starts.
     pub generation: u64,
@@ -53,7 +53,7 @@ impl ReceivingCopy {
     }
 
     /// Runs blocking work on the copy's files, unless other work on the volume has started.
-    pub async fn with_copy<T: Send + 'static>(
+    pub(crate) async fn with_copy<T: Send + 'static>(
         mut self,
         work: impl FnOnce(&mut IncomingCopy) -> io::Result<T> + Send + 'static,
     ) -> Result<(Self, T), VolumeError> {
@@ -70,7 +70,12 @@ impl ReceivingCopy {
     }
 
     /// Handles a message from the primary.
-    pub async fn handle(self, frame: &[u8], primary: &mut Pipe, space: SpaceCheck<'_>) -> Result<Self, VolumeError> {
+    pub(crate) async fn handle(
+        self,
+        frame: &[u8],
+        primary: &mut Pipe,
+        space: SpaceCheck<'_>,
+    ) -> Result<Self, VolumeError> {
         stream::check_not_refused(frame)?;
         let kind = wire::verify(frame).map_err(StreamError::from)?.0.kind;
         if kind == CompareRequestV1::TYPE {

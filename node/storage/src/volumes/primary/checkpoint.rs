@@ -21,7 +21,7 @@ use crate::volumes::{SyncResult, VolumeError, is_real_node};
 const PASSES_MAX: usize = 3;
 
 /// A locked member of the set.
-pub struct Source<'a> {
+pub(crate) struct Source<'a> {
     member: &'a SetMember,
     dir: VolumeDir,
     live: OwnedMutexGuard<LiveVolume>,
@@ -33,7 +33,7 @@ pub struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub fn new(member: &'a SetMember, dir: VolumeDir, live: OwnedMutexGuard<LiveVolume>) -> Self {
+    pub(crate) fn new(member: &'a SetMember, dir: VolumeDir, live: OwnedMutexGuard<LiveVolume>) -> Self {
         Source { member, dir, live, chunks: 0, ready: Vec::new(), result: SyncResult::default() }
     }
 
@@ -90,7 +90,7 @@ impl<'a> Source<'a> {
 ///
 /// # Errors
 /// When a volume cannot be read, urgent work is waiting, or the request is outdated. A failed copy is only removed.
-pub async fn sync(
+pub(crate) async fn sync(
     set: &SetSync<'_>,
     mut sources: Vec<Source<'_>>,
     preempt: &Preemption,

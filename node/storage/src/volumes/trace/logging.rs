@@ -58,7 +58,7 @@ impl Tracer {
     }
 
     /// Starts to log a watched device. Returns the history in the volume's existing log, if that is valid.
-    pub fn open_log(&mut self, dir: &VolumeDir, device: &Device) -> History {
+    pub(crate) fn open_log(&mut self, dir: &VolumeDir, device: &Device) -> History {
         let is_valid = |log: &DirtyLog| match log.cursor {
             DETACHED => !device.is_mounted(),
             cursor => Some(cursor) == self.cursor && log.device == device.number,
@@ -74,7 +74,7 @@ impl Tracer {
     }
 
     /// Logs a checkpoint as of the device's last query.
-    pub fn checkpoint(&mut self, device: u32, stamp: Stamp) {
+    pub(crate) fn checkpoint(&mut self, device: u32, stamp: Stamp) {
         let Some(writes) = self.devices.get_mut(&device) else { return };
         writes.log.iter_mut().for_each(|log| log.checkpoint(stamp));
         writes.log_pending();

@@ -13,7 +13,7 @@ use fabric::model::Name;
 use smartnode_runtime::Meters;
 
 use self::ring::Ring;
-pub use self::ring::{STEP_MS, Span, UsageValues};
+pub(crate) use self::ring::{STEP_MS, Span, UsageValues};
 
 /// Maximum number of subjects, at up to 25 KiB each. The longest idle ones are evicted first.
 const SUBJECTS_MAX: usize = 4_096;
@@ -22,7 +22,7 @@ const IDLE_SAMPLES_MAX: u64 = 7 * 8_640;
 
 /// The scope of a history.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub(crate) enum Subject {
     All,
     /// A tenant's machines, excluding those of its subtenants.
     Tenant(Name),
@@ -33,7 +33,7 @@ pub enum Subject {
 
 /// The meters read at the end of a step.
 #[derive(Debug, Default)]
-pub struct Reading {
+pub(crate) struct Reading {
     /// Monotonic time in milliseconds.
     pub monotonic_ms: u64,
     /// Meters of the local machines that are up.
@@ -51,7 +51,7 @@ struct Inner {
 
 /// The histories of a node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct History(Arc<Mutex<Inner>>);
+pub(crate) struct History(Arc<Mutex<Inner>>);
 
 /// Each machine's usage between two readings.
 fn usage_between(last: &Reading, now: &Reading) -> BTreeMap<MachineId, UsageValues> {
@@ -71,7 +71,7 @@ fn usage_between(last: &Reading, now: &Reading) -> BTreeMap<MachineId, UsageValu
     values
 }
 
-pub fn add(sum: &mut UsageValues, values: UsageValues) {
+pub(crate) fn add(sum: &mut UsageValues, values: UsageValues) {
     sum.iter_mut().zip(values).for_each(|(sum, value)| *sum = sum.saturating_add(value));
 }
 
@@ -81,7 +81,7 @@ impl History {
     }
 
     /// Records sample number `sample`. `groups` returns a machine's tenant and service.
-    pub fn record(&self, sample: u64, reading: Reading, groups: impl Fn(MachineId) -> Vec<Subject>) {
+    pub(crate) fn record(&self, sample: u64, reading: Reading, groups: impl Fn(MachineId) -> Vec<Subject>) {
         let mut inner = self.lock();
         let values = usage_between(&inner.last, &reading);
         let is_measured = |machine: &&MachineId| inner.last.meters.contains_key(machine);
@@ -105,12 +105,12 @@ impl History {
     }
 
     /// A subject's recorded points in a span, with their numbers.
-    pub fn read(&self, subject: &Subject, span: Span) -> Vec<(u64, UsageValues)> {
+    pub(crate) fn read(&self, subject: &Subject, span: Span) -> Vec<(u64, UsageValues)> {
         self.lock().rings.get(subject).map(|ring| ring.read(span)).unwrap_or_default()
     }
 
     /// A local machine's CPU usage in the last step, in millicores.
-    pub fn cpu_millis(&self, machine: MachineId) -> Option<u64> {
+    pub(crate) fn cpu_millis(&self, machine: MachineId) -> Option<u64> {
         self.lock().cpu_millis.get(&machine).copied()
     }
 }

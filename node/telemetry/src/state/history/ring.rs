@@ -3,18 +3,18 @@
 use std::collections::VecDeque;
 
 /// Time between two samples, milliseconds.
-pub const STEP_MS: u64 = 10_000;
+pub(crate) const STEP_MS: u64 = 10_000;
 /// Samples per point and number of points for each resolution: an hour, a day and a week.
 const TIERS: [(u64, usize); 3] = [(1, 360), (30, 288), (360, 168)];
 /// Setting the clock back by more than this many samples resets the history. After a smaller jump, samples are dropped.
 const SET_BACK_MAX: u64 = 6;
 
 /// Millicores, memory bytes, disk bytes/s, network bytes/s, and requests per 1000 s.
-pub type UsageValues = [u64; 5];
+pub(crate) type UsageValues = [u64; 5];
 
 /// A time range at one resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Span {
+pub(crate) struct Span {
     /// Index of the resolution, the finest first.
     pub tier: u8,
     /// First and last sample number, counted from the Unix epoch.
@@ -24,7 +24,7 @@ pub struct Span {
 impl Span {
     /// The span from `from_ms` to the last sample taken by `now_ms`, at the finest resolution that covers it, or else
     /// the coarsest.
-    pub fn until(from_ms: u64, now_ms: u64) -> Self {
+    pub(crate) fn until(from_ms: u64, now_ms: u64) -> Self {
         // Nodes get a second to take their sample.
         let last = (now_ms.saturating_sub(1_000) / STEP_MS).saturating_sub(1);
         let first = (from_ms / STEP_MS).min(last);
@@ -37,12 +37,12 @@ impl Span {
     }
 
     /// Duration of one point.
-    pub fn step_ms(self) -> u64 {
+    pub(crate) fn step_ms(self) -> u64 {
         TIERS[self.tier()].0 * STEP_MS
     }
 
     /// The span's point numbers, limited to a ring's capacity.
-    pub fn points(self) -> std::ops::RangeInclusive<u64> {
+    pub(crate) fn points(self) -> std::ops::RangeInclusive<u64> {
         let ((samples, points), (first, last)) = (TIERS[self.tier()], self.samples);
         (first / samples).max((last / samples).saturating_sub(points as u64 - 1))..=last / samples
     }
@@ -58,16 +58,16 @@ struct Tier {
 
 /// The history of one subject.
 #[derive(Debug, Default)]
-pub struct Ring([Tier; 3]);
+pub(crate) struct Ring([Tier; 3]);
 
 impl Ring {
     /// The number of its newest sample.
-    pub fn newest(&self) -> u64 {
+    pub(crate) fn newest(&self) -> u64 {
         self.0[0].newest
     }
 
     /// Adds the sample with this number.
-    pub fn add(&mut self, sample: u64, values: UsageValues) {
+    pub(crate) fn add(&mut self, sample: u64, values: UsageValues) {
         if sample.saturating_add(SET_BACK_MAX) < self.newest() {
             *self = Ring::default();
         } else if sample <= self.newest() {
@@ -89,7 +89,7 @@ impl Ring {
 
     /// The recorded points in a span, with their numbers. Each averages over its full duration and counts missing
     /// samples as zero, so that points from several nodes add up even if a machine moved.
-    pub fn read(&self, span: Span) -> Vec<(u64, UsageValues)> {
+    pub(crate) fn read(&self, span: Span) -> Vec<(u64, UsageValues)> {
         let (Tier { sums, newest }, (samples, _)) = (&self.0[span.tier()], TIERS[span.tier()]);
         let average = |point: u64| {
             let sum = (*sums.get(sums.len().checked_sub(usize::try_from(newest.checked_sub(point)?).ok()? + 1)?)?)?;

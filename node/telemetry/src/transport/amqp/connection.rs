@@ -16,7 +16,7 @@ use crate::transport::tls::{self, Stream};
 
 /// The negotiated heartbeat timeout, by which the broker requeues the request of a dead node.
 const HEARTBEAT_SECONDS: u16 = 10;
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(HEARTBEAT_SECONDS as u64 / 2);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(HEARTBEAT_SECONDS as u64 / 2);
 /// A broker that neither reads nor writes for this long counts as dead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,8 +24,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const FRAME_BYTES_MIN: usize = 4_096;
 
 /// The unused first argument of many methods.
-pub const RESERVED: Field = U16(0);
-pub const EMPTY_TABLE: Field = Long(&[]);
+pub(crate) const RESERVED: Field = U16(0);
+pub(crate) const EMPTY_TABLE: Field = Long(&[]);
 
 fn client_properties() -> Vec<u8> {
     let entry = |name: &str, tag: u8, value: Field| encode(&[Short(name.as_bytes()), U8(tag), value]);
@@ -34,7 +34,7 @@ fn client_properties() -> Vec<u8> {
     [entry("connection_name", b'S', Long(b"smartnode")), entry("capabilities", b'F', Long(&capabilities))].concat()
 }
 
-pub struct Connection {
+pub(crate) struct Connection {
     stream: Box<dyn Stream>,
     received: Vec<u8>,
     frame_bytes_max: usize,
@@ -43,7 +43,7 @@ pub struct Connection {
 
 impl Connection {
     /// Connects, logs in and opens the channel.
-    pub async fn open(target: &Target) -> Result<Self, Error> {
+    pub(crate) async fn open(target: &Target) -> Result<Self, Error> {
         if target.host_filter.is_some() {
             return Err(Error::OperatorsOnly);
         }
@@ -72,12 +72,12 @@ impl Connection {
         Ok(connection)
     }
 
-    pub async fn open_channel(&mut self) -> Result<(), Error> {
+    pub(crate) async fn open_channel(&mut self) -> Result<(), Error> {
         self.call(method::CHANNEL_OPEN, &[Short(b"")]).await
     }
 
     /// Closes the connection in an orderly way, without which the broker logs a warning.
-    pub async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         let _ = timeout(CLOSE_TIMEOUT, self.call(method::CLOSE, &[U16(200), Short(b""), U32(0)])).await;
     }
 
@@ -90,22 +90,22 @@ impl Connection {
         timeout(IDLE_TIMEOUT, writing).await.map_err(|_| Error::TimedOut)?.map_err(Error::Lost)
     }
 
-    pub async fn heartbeat(&mut self) -> Result<(), Error> {
+    pub(crate) async fn heartbeat(&mut self) -> Result<(), Error> {
         self.write(&frame(kind::HEARTBEAT, 0, &[])).await
     }
 
-    pub async fn send(&mut self, method: u32, arguments: &[Field<'_>]) -> Result<(), Error> {
+    pub(crate) async fn send(&mut self, method: u32, arguments: &[Field<'_>]) -> Result<(), Error> {
         self.write(&method_frame(method, arguments)).await
     }
 
     /// Sends a request and waits for its reply.
-    pub async fn call(&mut self, request: u32, arguments: &[Field<'_>]) -> Result<(), Error> {
+    pub(crate) async fn call(&mut self, request: u32, arguments: &[Field<'_>]) -> Result<(), Error> {
         self.send(request, arguments).await?;
         self.wait_for(method::reply_to(request)).await.map(drop)
     }
 
     /// Publishes a mandatory message: the broker returns it if no queue is bound for its routing key.
-    pub async fn publish(
+    pub(crate) async fn publish(
         &mut self,
         exchange: &str,
         key: &[u8],
@@ -144,7 +144,7 @@ impl Connection {
     }
 
     /// Reads the next method and its arguments. Skips unread content, such as that of a returned message.
-    pub async fn next_method(&mut self) -> Result<(u32, Frame), Error> {
+    pub(crate) async fn next_method(&mut self) -> Result<(u32, Frame), Error> {
         let mut frame = self.next_frame().await?;
         while frame.kind != kind::METHOD {
             frame = self.next_frame().await?;
@@ -168,7 +168,7 @@ impl Connection {
     }
 
     /// Reads the content of a delivery. A body above `bytes_max` is discarded, and its size returned instead.
-    pub async fn content(&mut self, bytes_max: usize) -> Result<(Properties, Result<Vec<u8>, u64>), Error> {
+    pub(crate) async fn content(&mut self, bytes_max: usize) -> Result<(Properties, Result<Vec<u8>, u64>), Error> {
         let (properties, size) = Properties::decode(self.next_frame().await?)?;
         let (mut body, mut read) = (if size > bytes_max as u64 { Err(size) } else { Ok(Vec::new()) }, 0);
         while read < size {

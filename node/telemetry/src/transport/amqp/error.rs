@@ -4,7 +4,7 @@ use super::frame::InvalidFrame;
 use crate::transport::dial::DialError;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub(crate) enum Error {
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error(transparent)]

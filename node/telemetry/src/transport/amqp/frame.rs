@@ -1,60 +1,60 @@
 //! The subset of the AMQP 0-9-1 wire format that sinks use. Pure.
 
 /// Largest frame, including its header and end marker.
-pub const FRAME_BYTES_MAX: usize = 128 << 10;
+pub(crate) const FRAME_BYTES_MAX: usize = 128 << 10;
 const HEADER_BYTES: usize = 7;
-pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 1;
+pub(crate) const OVERHEAD_BYTES: usize = HEADER_BYTES + 1;
 const END: u8 = 0xce;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the server sent an invalid AMQP 0-9-1 frame")]
-pub struct InvalidFrame;
+pub(crate) struct InvalidFrame;
 
 /// Frame types.
-pub mod kind {
-    pub const METHOD: u8 = 1;
-    pub const HEADER: u8 = 2;
-    pub const BODY: u8 = 3;
-    pub const HEARTBEAT: u8 = 8;
+pub(crate) mod kind {
+    pub(crate) const METHOD: u8 = 1;
+    pub(crate) const HEADER: u8 = 2;
+    pub(crate) const BODY: u8 = 3;
+    pub(crate) const HEARTBEAT: u8 = 8;
 }
 
 /// Methods, as class id and method id. The reply to a request has the next number.
-pub mod method {
+pub(crate) mod method {
     const fn id(class: u32, method: u32) -> u32 {
         class << 16 | method
     }
-    pub const START: u32 = id(10, 10);
-    pub const TUNE: u32 = id(10, 30);
-    pub const OPEN: u32 = id(10, 40);
-    pub const CLOSE: u32 = id(10, 50);
-    pub const BLOCKED: u32 = id(10, 60);
-    pub const CHANNEL_OPEN: u32 = id(20, 10);
-    pub const CHANNEL_CLOSE: u32 = id(20, 40);
-    pub const EXCHANGE_DECLARE: u32 = id(40, 10);
-    pub const QUEUE_DECLARE: u32 = id(50, 10);
-    pub const QOS: u32 = id(60, 10);
-    pub const CONSUME: u32 = id(60, 20);
-    pub const CANCEL: u32 = id(60, 30);
-    pub const PUBLISH: u32 = id(60, 40);
-    pub const RETURN: u32 = id(60, 50);
-    pub const DELIVER: u32 = id(60, 60);
-    pub const ACK: u32 = id(60, 80);
-    pub const NACK: u32 = id(60, 120);
-    pub const CONFIRM_SELECT: u32 = id(85, 10);
+    pub(crate) const START: u32 = id(10, 10);
+    pub(crate) const TUNE: u32 = id(10, 30);
+    pub(crate) const OPEN: u32 = id(10, 40);
+    pub(crate) const CLOSE: u32 = id(10, 50);
+    pub(crate) const BLOCKED: u32 = id(10, 60);
+    pub(crate) const CHANNEL_OPEN: u32 = id(20, 10);
+    pub(crate) const CHANNEL_CLOSE: u32 = id(20, 40);
+    pub(crate) const EXCHANGE_DECLARE: u32 = id(40, 10);
+    pub(crate) const QUEUE_DECLARE: u32 = id(50, 10);
+    pub(crate) const QOS: u32 = id(60, 10);
+    pub(crate) const CONSUME: u32 = id(60, 20);
+    pub(crate) const CANCEL: u32 = id(60, 30);
+    pub(crate) const PUBLISH: u32 = id(60, 40);
+    pub(crate) const RETURN: u32 = id(60, 50);
+    pub(crate) const DELIVER: u32 = id(60, 60);
+    pub(crate) const ACK: u32 = id(60, 80);
+    pub(crate) const NACK: u32 = id(60, 120);
+    pub(crate) const CONFIRM_SELECT: u32 = id(85, 10);
 
-    pub const fn reply_to(request: u32) -> u32 {
+    pub(crate) const fn reply_to(request: u32) -> u32 {
         request + 1
     }
 
     /// Connection methods use channel 0. All others use the connection's only channel.
-    pub const fn channel(method: u32) -> u16 {
+    pub(crate) const fn channel(method: u32) -> u16 {
         if method < CHANNEL_OPEN { 0 } else { 1 }
     }
 }
 
 /// A value in a frame's payload.
 #[derive(Clone, Copy)]
-pub enum Field<'a> {
+pub(crate) enum Field<'a> {
     U8(u8),
     U16(u16),
     U32(u32),
@@ -65,7 +65,7 @@ pub enum Field<'a> {
     Long(&'a [u8]),
 }
 
-pub fn encode(fields: &[Field]) -> Vec<u8> {
+pub(crate) fn encode(fields: &[Field]) -> Vec<u8> {
     let mut out = Vec::new();
     for field in fields {
         match *field {
@@ -87,16 +87,16 @@ pub fn encode(fields: &[Field]) -> Vec<u8> {
     out
 }
 
-pub fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
     encode(&[Field::U8(kind), Field::U16(channel), Field::Long(payload), Field::U8(END)])
 }
 
-pub fn method_frame(method: u32, arguments: &[Field]) -> Vec<u8> {
+pub(crate) fn method_frame(method: u32, arguments: &[Field]) -> Vec<u8> {
     frame(kind::METHOD, method::channel(method), &encode(&[&[Field::U32(method)], arguments].concat()))
 }
 
 /// A received frame, whose payload is read field by field.
-pub struct Frame {
+pub(crate) struct Frame {
     pub kind: u8,
     pub payload: Vec<u8>,
     position: usize,
@@ -104,7 +104,7 @@ pub struct Frame {
 
 impl Frame {
     /// Removes the first frame from `buffer`, if it is complete.
-    pub fn take(buffer: &mut Vec<u8>) -> Result<Option<Frame>, InvalidFrame> {
+    pub(crate) fn take(buffer: &mut Vec<u8>) -> Result<Option<Frame>, InvalidFrame> {
         let Some(&[kind, _, _, length @ ..]) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let end = HEADER_BYTES + u32::from_be_bytes(length) as usize;
         if end >= FRAME_BYTES_MAX || buffer.get(end).is_some_and(|marker| *marker != END) {
@@ -125,7 +125,7 @@ impl Frame {
     }
 
     /// Reads an unsigned number of `width` bytes.
-    pub fn number(&mut self, width: usize) -> Result<u64, InvalidFrame> {
+    pub(crate) fn number(&mut self, width: usize) -> Result<u64, InvalidFrame> {
         Ok(self.bytes(width)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
@@ -135,7 +135,7 @@ impl Frame {
     }
 
     /// Reads a short string.
-    pub fn text(&mut self) -> Result<String, InvalidFrame> {
+    pub(crate) fn text(&mut self) -> Result<String, InvalidFrame> {
         Ok(String::from_utf8_lossy(self.length_prefixed(1)?).into_owned())
     }
 }
@@ -152,7 +152,7 @@ const PERSISTENT: u8 = 2;
 
 /// Message properties. Ids are bytes, since some clients send binary UUIDs.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Properties {
+pub(crate) struct Properties {
     pub content_type: Option<Vec<u8>>,
     pub is_persistent: bool,
     pub correlation_id: Option<Vec<u8>>,
@@ -162,7 +162,7 @@ pub struct Properties {
 
 impl Properties {
     /// The payload of a content header.
-    pub fn encode(&self, body_bytes: usize) -> Vec<u8> {
+    pub(crate) fn encode(&self, body_bytes: usize) -> Vec<u8> {
         let values = [
             (CONTENT_TYPE, self.content_type.as_deref().map(Field::Short)),
             (DELIVERY_MODE, self.is_persistent.then_some(Field::U8(PERSISTENT))),
@@ -177,7 +177,7 @@ impl Properties {
     }
 
     /// Reads a content header. Returns the properties and the size of the body.
-    pub fn decode(mut header: Frame) -> Result<(Properties, u64), InvalidFrame> {
+    pub(crate) fn decode(mut header: Frame) -> Result<(Properties, u64), InvalidFrame> {
         if header.kind != kind::HEADER {
             return Err(InvalidFrame);
         }

@@ -2,7 +2,7 @@
 
 use super::super::*;
 
-pub struct GrowthCase {
+pub(crate) struct GrowthCase {
     pub name: &'static str,
     /// The limited resources that grow, separated by spaces.
     pub grows: &'static str,
@@ -20,7 +20,7 @@ fn case(name: &'static str, grows: &'static str, command: Command) -> GrowthCase
 }
 
 impl GrowthCase {
-    pub fn increases(&self, resource: &str) -> bool {
+    pub(crate) fn increases(&self, resource: &str) -> bool {
         self.grows.split(' ').any(|grown| grown == resource)
     }
 
@@ -31,7 +31,7 @@ impl GrowthCase {
 }
 
 /// A machine with two addresses, a volume, and a record well above the minimum size.
-pub fn large_machine(volume: &str) -> MachineSpec {
+pub(crate) fn large_machine(volume: &str) -> MachineSpec {
     let mut machine = spec(GIB);
     machine.env = (0..14).map(|n| (format!("V{n}"), "x".repeat(2_000))).collect();
     machine.networks = vec![Attachment { network: name("lan"), addresses: vec![] }];
@@ -39,28 +39,28 @@ pub fn large_machine(volume: &str) -> MachineSpec {
     machine
 }
 
-pub fn replicated(replicas: u32) -> ServiceSpec {
+pub(crate) fn replicated(replicas: u32) -> ServiceSpec {
     ServiceSpec { replicas, ..ServiceSpec::new(large_machine("data-#")) }
 }
 
-pub fn new_service(spec: ServiceSpec) -> Command {
+pub(crate) fn new_service(spec: ServiceSpec) -> Command {
     service_command("web", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false })))
 }
 
-pub fn new_spec(spec: ServiceSpec) -> Command {
+pub(crate) fn new_spec(spec: ServiceSpec) -> Command {
     change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))
 }
 
-pub fn add_replicas(count: u32, template: u64) -> Vec<ServiceStep> {
+pub(crate) fn add_replicas(count: u32, template: u64) -> Vec<ServiceStep> {
     (1..=count).map(|number| ServiceStep::Add { number, template, node: None, run: 0 }).collect()
 }
 
-pub fn new_network(network: &str, subnets: &[&str]) -> Command {
+pub(crate) fn new_network(network: &str, subnets: &[&str]) -> Command {
     let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
     Command::CreateNetwork { tenant: name("default"), name: name(network), subnets, mtu: None, firewall: vec![] }
 }
 
-pub fn order_certificate(tenant: &str, domain: &str) -> Command {
+pub(crate) fn order_certificate(tenant: &str, domain: &str) -> Command {
     certificate_command(tenant, domain, CertificateCommand::Order { thumbprint: "t".repeat(2_000), timeout_ms: 1_000 })
 }
 
@@ -242,7 +242,7 @@ fn deployments(kind: DeploymentKind) -> Vec<GrowthCase> {
 }
 
 /// All cases, for a world in which machine 1 runs with the volume `old` in the network `lan`.
-pub fn all(world: &World) -> Vec<GrowthCase> {
+pub(crate) fn all(world: &World) -> Vec<GrowthCase> {
     let (projects, apps) = (deployments(DeploymentKind::Project), deployments(DeploymentKind::App));
     [machines(world.machine(1).revision), services(), volumes(), others(), projects, apps]
         .into_iter()

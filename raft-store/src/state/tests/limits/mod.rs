@@ -159,7 +159,7 @@ fn every_limit_holds_in_every_case() {
 
 /// Asserts that an entry has raised no count above its limit. Status reports may add bytes, and a removal counts as a
 /// project while it runs.
-pub fn assert_within_limits(before: &State, after: &State) {
+pub(crate) fn assert_within_limits(before: &State, after: &State) {
     let bounds = Bound::ALL.iter().filter(|(bound, ..)| !matches!(bound, Bound::LedgerBytes | Bound::Projects));
     for (bound, ..) in bounds.filter(|_| before.has_shares()) {
         for tenant in after.tenant_policies.keys() {

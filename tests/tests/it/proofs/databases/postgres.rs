@@ -8,7 +8,7 @@ use smartnode_tests::Cluster;
 
 use super::{Client, Database, LastWrites, Receipt};
 
-pub const PORT: u16 = 5432;
+pub(crate) const PORT: u16 = 5432;
 /// Each transaction changes an account, and records that as its client's next write.
 const TRANSACTION: &str = "\\set write :write + 1\n\\set account random(1, 100000)\n\\set delta random(-5000, 5000)\nBEGIN;\n\
      UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :account;\n\
@@ -20,14 +20,14 @@ const WRITES_QUERY: &str = "SELECT run, client, count(*), max(write), \
      (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(delta) FROM written) FROM written GROUP BY run, client";
 
 /// PostgreSQL with pgbench's tables.
-pub struct Postgres {
+pub(crate) struct Postgres {
     /// Additional flags for `machine create`.
     pub flags: &'static [&'static str],
     pub transactions_per_second: u32,
 }
 
 /// One volume, at a write rate that one-second syncs can keep up with on a small host.
-pub const POSTGRES: Postgres = Postgres { flags: &[], transactions_per_second: 300 };
+pub(crate) const POSTGRES: Postgres = Postgres { flags: &[], transactions_per_second: 300 };
 
 /// Parses a pgbench log line: client, transaction, two unused fields, and the completion time in seconds and
 /// microseconds.

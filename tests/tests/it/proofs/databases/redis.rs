@@ -13,7 +13,7 @@ use super::{Database, LastWrites, Receipt, now_ms};
 const PORT: u16 = 6379;
 
 /// Redis that syncs each write to disk before it responds.
-pub struct Redis;
+pub(crate) struct Redis;
 
 /// Counts in the database until the connection ends.
 fn count(stream: TcpStream, run: u32) -> Vec<Receipt> {

@@ -8,15 +8,14 @@ use fabric::{records, wire};
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_machines::hosting::Hosting;
-use smartnode_member::cluster::Cluster;
-use smartnode_member::rpc;
-use smartnode_member::schedule::{self, Inventory};
+use smartnode_cluster::rpc;
+use smartnode_cluster::{Starting, started};
+use smartnode_scheduler::Inventory;
 
-use crate::context::{Starting, started};
+use crate::handle::Ingress;
 
 /// Requests that a voter start a machine for an HTTP request. The response echoes the request.
-pub const WAKE: Kind = 336;
+pub(crate) const WAKE: Kind = 336;
 /// Maximum suffixes tried for a machine name. Machines that are being removed still hold theirs.
 const NUMBERS_MAX: u32 = 1_000;
 
@@ -54,7 +53,8 @@ fn first_machine(state: &State, service: &ServiceRecord) -> Option<(MachineRecor
 /// Nodes for a machine that a request waits for. Those that have its image come first, since fetching it takes longer
 /// than all else.
 fn rank_nodes(machine: &MachineRecord, inventory: &Inventory) -> Vec<NodeId> {
-    let plan = |inventory: &Inventory| schedule::plan(machine.id, &machine.spec, inventory).unwrap_or_default();
+    let plan =
+        |inventory: &Inventory| smartnode_scheduler::plan(machine.id, &machine.spec, inventory).unwrap_or_default();
     let with_image = inventory.iter().filter(|(_, node)| node.has_image);
     let with_image: Inventory = with_image.map(|(id, node)| (*id, node.clone())).collect();
     let mut places = plan(&with_image);
@@ -71,9 +71,10 @@ fn steps(after: u64, number: u32, template: u64, candidates: Vec<NodeId>) -> Ser
 }
 
 /// Starts a machine for each service on this route that has none.
-pub async fn wake(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
-    if cluster.ledger.status().role != RaftRole::Spare {
-        return start(cluster, hosting, host, path).await;
+pub(crate) async fn wake(ingress: &Ingress, host: &str, path: &str) {
+    let cluster = &ingress.cluster;
+    if cluster.ledger().status().role != RaftRole::Spare {
+        return start(ingress, host, path).await;
     }
     let request = WakeRequestV1 { host: host.to_owned(), path: path.to_owned() };
     if let Err(refusal) = cluster.call_voters::<WakeRequestV1>(WAKE, wire::encode(&request)).await {
@@ -81,18 +82,18 @@ pub async fn wake(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) 
     }
 }
 
-async fn start(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
+async fn start(ingress: &Ingress, host: &str, path: &str) {
+    let cluster = &ingress.cluster;
     let is_routed = |service: &&ServiceRecord| {
         let mut domains = service.spec.machine.options.domains.iter().filter_map(|text| Domain::parse(text));
         domains.any(|domain| domain.host == host && domain.path == path)
     };
-    let asleep: Vec<_> = cluster.ledger.read(|state| {
+    let asleep: Vec<_> = cluster.ledger().read(|state| {
         let routed = state.scale_to_zero_services_at(host).filter(is_routed);
         routed.filter_map(|one| Some((one.name.clone(), one.steps, first_machine(state, one)?))).collect()
     });
     for (name, after, (machine, number, template)) in asleep {
-        let action =
-            Box::new(ServiceCommand::Reconcile(steps(after, number, template, candidates(cluster, hosting, &machine))));
+        let action = Box::new(ServiceCommand::Reconcile(steps(after, number, template, candidates(ingress, &machine))));
         // Another ingress node may have been faster. Otherwise the waiting request retries.
         if let Err(refusal) = cluster.submit(Command::Service { tenant: machine.tenant, name, command: action }).await {
             tracing::debug!(host, reason = %refusal, "its service is not started yet");
@@ -100,31 +101,31 @@ async fn start(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
     }
 }
 
-fn candidates(cluster: &Cluster, hosting: &Hosting, machine: &MachineRecord) -> Vec<NodeId> {
+fn candidates(ingress: &Ingress, machine: &MachineRecord) -> Vec<NodeId> {
     if !machine.spec.options.volumes.is_empty() {
         // The service controller finds the nodes that have the volumes and places the machine.
         return Vec::new();
     }
-    let mut inventory = cluster.inventory(machine);
+    let mut inventory = ingress.scheduler.inventory(machine);
     // Gossip lists only some of each node's images.
-    if let Some(here) = inventory.get_mut(&cluster.me) {
-        here.has_image = hosting.images.held().contains(&machine.image);
+    if let Some(here) = inventory.get_mut(&ingress.cluster.me()) {
+        here.has_image = ingress.agent.images().store().held().contains(&machine.image);
     }
     rank_nodes(machine, &inventory)
 }
 
 /// Serves [`WAKE`].
-pub fn register(router: &mut Router, starting: &Starting) {
+pub(crate) fn register(router: &mut Router, starting: &Starting<Ingress>) {
     let here = starting.clone();
     router.on(WAKE, move |_, body| serve(here.clone(), body));
 }
 
 /// Accepts any peer, since workers may run an ingress too. A caller can only start services that their tenant has
 /// configured to start on demand.
-async fn serve(starting: Starting, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve(starting: Starting<Ingress>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let WakeRequestV1 { host, path } = rpc::read(&body)?;
-    let context = started(&starting)?;
-    start(&context.cluster, &context.hosting, &host, &path).await;
+    let ingress = started(&starting)?;
+    start(&ingress, &host, &path).await;
     Ok(body)
 }
 
@@ -133,7 +134,7 @@ mod tests {
     use fabric::model::{MachineSpec, Scaling, ServiceSpec};
 
     use super::*;
-    use smartnode_member::fixtures;
+    use smartnode_cluster::fixtures;
 
     #[test]
     fn a_service_without_machines_gets_one() {
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn prefers_nodes_with_image_and_capacity() {
         let machine = fixtures::machine(1, None);
-        let mut nodes = [1, 2, 3, 4].map(fixtures::candidate);
+        let mut nodes = [1, 2, 3, 4].map(smartnode_scheduler::fixtures::candidate);
         (nodes[1].has_image, nodes[1].load_millis) = (true, 4_000);
         (nodes[2].has_image, nodes[2].disk_full) = (true, true);
         let inventory: Inventory = nodes.into_iter().map(|node| (node.id, node)).collect();

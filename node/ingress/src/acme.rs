@@ -12,9 +12,9 @@ use fabric::rpc::Refusal;
 use raft_store::command::{self, AcmeAccount, CertificateCommand, Command, IngressCommand};
 use raft_store::feed::IngressView;
 use raft_store::state::CertificateRecord;
-use smartnode_door::acme::{AcmeClient, AcmeError};
-use smartnode_door::certificates::Certificate;
-use smartnode_member::cluster::Cluster;
+use smartnode_cluster::Cluster;
+use smartnode_http_proxy::acme::{AcmeClient, AcmeError};
+use smartnode_http_proxy::certificates::Certificate;
 use smartnode_settings::ingress::Acme;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -37,7 +37,7 @@ const DEFERRAL: Duration = Duration::from_secs(1_800);
 
 /// Each tenant's first domain that needs a certificate: it has none, or less than a third of the lifetime remains.
 /// Domains whose tenant provides the certificate are skipped.
-pub fn due(config: &IngressView, now_ms: u64) -> BTreeMap<&Name, &str> {
+pub(crate) fn due(config: &IngressView, now_ms: u64) -> BTreeMap<&Name, &str> {
     let needs_order = |tenant: &Name, host: &str| {
         let is_fresh = |record: &CertificateRecord| {
             let certificate = record.certificate.as_ref();
@@ -101,11 +101,11 @@ impl AccountCache {
 }
 
 /// Orders due certificates one at a time, round-robin over tenants, until dropped.
-pub async fn run(cluster: Cluster, acme: Acme, mut config: watch::Receiver<Arc<IngressView>>) {
+pub(crate) async fn run(cluster: Cluster, acme: Acme, mut config: watch::Receiver<Arc<IngressView>>) {
     let mut cache = AccountCache::default();
     loop {
         let current = config.borrow_and_update().clone();
-        for (tenant, domain) in due(&current, cluster.ledger.now_ms()) {
+        for (tenant, domain) in due(&current, cluster.ledger().now_ms()) {
             // An error means that another node is ordering it or the ledger is unreachable. The next pass checks again.
             if let Err(refusal) = order(&cluster, &acme, &current, &mut cache, (tenant, domain)).await {
                 tracing::debug!(domain, reason = refusal.message, "its certificate is not ordered here");

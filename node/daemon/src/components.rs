@@ -1,0 +1,212 @@
+//! Creates each package's handle and connects the traits between them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use fabric::rpc::BoxFuture;
+use fabric::transport::Transport;
+use smartnode_agent::{Agent, AgentHooks, AgentParts};
+use smartnode_api::Backends;
+use smartnode_cluster::{Cluster, Host, Requests};
+use smartnode_deploy::Deployer;
+use smartnode_images::ImageService;
+use smartnode_ingress::Ingress;
+use smartnode_kv_service::KvService;
+use smartnode_migration::Migrator;
+use smartnode_network::{Network, NetworkParts, Overlay, Ports};
+use smartnode_recovery::ClusterBackups;
+use smartnode_runtime::Runtime;
+use smartnode_scheduler::Scheduler;
+use smartnode_secrets::Secrets;
+use smartnode_services::{ServiceController, ServiceControllerParts};
+use smartnode_storage::images::service::Images;
+use smartnode_storage::transfer::Layers;
+use smartnode_storage::volumes::Volumes;
+use smartnode_telemetry::{SinkTransport, Telemetry, TelemetryParts};
+use smartnode_tenancy::Tenancy;
+use smartnode_volumes::VolumeManager;
+use tokio::sync::watch;
+
+/// Creates the image store once the transport is available.
+pub type ImageStoreFactory = Box<dyn FnOnce(&Transport) -> Arc<dyn Images> + Send>;
+
+/// Interfaces to the host that a node needs besides [`Seams`].
+pub struct HostServices {
+    /// Reports the host's capacity and usage.
+    pub host: Arc<dyn Host>,
+    /// Runs machines.
+    pub runtime: Arc<dyn Runtime>,
+    /// Transfers machines' writable layers between nodes.
+    pub layers: Arc<dyn Layers>,
+    /// Stores volumes.
+    pub volumes: Arc<dyn Volumes>,
+    /// Opens published ports.
+    pub ports: Arc<dyn Ports>,
+    /// Joins machines of several nodes into networks.
+    pub overlay: Overlay,
+    pub images: ImageStoreFactory,
+    /// Delivers messages to sinks.
+    pub sink_transport: Arc<dyn SinkTransport>,
+}
+
+/// Owns the handles. References from a lower package to a higher one are weak.
+pub(crate) struct Components {
+    pub requests: Arc<Requests>,
+    pub scheduler: Arc<Scheduler>,
+    pub secrets: Arc<Secrets>,
+    pub images: Arc<ImageService>,
+    pub tenancy: Arc<Tenancy>,
+    pub agent: Arc<Agent>,
+    pub volumes: Arc<VolumeManager>,
+    pub migrator: Arc<Migrator>,
+    pub network: Arc<Network>,
+    pub kv: Arc<KvService>,
+    pub ingress: Arc<Ingress>,
+    pub services: Arc<ServiceController>,
+    pub backups: Arc<ClusterBackups>,
+    pub deployer: Arc<Deployer>,
+    pub telemetry: Arc<Telemetry>,
+    ports: Arc<dyn Ports>,
+}
+
+impl Components {
+    pub(crate) fn new(cluster: &Cluster, host_services: HostServices) -> Self {
+        let HostServices { host, runtime, layers, volumes: store, ports, overlay, images, sink_transport } =
+            host_services;
+        let requests = Requests::new(cluster.clone());
+        let scheduler = Scheduler::new(cluster.clone());
+        let images = ImageService::new(requests.clone(), host.clone(), images(cluster.transport()));
+        let tenancy = Tenancy::new(requests.clone(), host.clone(), images.clone());
+        let agent = Agent::new(AgentParts {
+            requests: requests.clone(),
+            scheduler: scheduler.clone(),
+            tenancy: tenancy.clone(),
+            images: images.clone(),
+            host: host.clone(),
+            runtime: runtime.clone(),
+            layers,
+            volume_store: store.clone(),
+        });
+        let volumes = VolumeManager::new(requests.clone(), agent.clone(), store);
+        let network = Network::new(NetworkParts {
+            requests: requests.clone(),
+            tenancy: tenancy.clone(),
+            host: host.clone(),
+            runtime: runtime.clone(),
+            overlay,
+        });
+        let kv = KvService::new(cluster.clone(), &agent);
+        let ingress = Ingress::new(requests.clone(), tenancy.clone(), agent.clone(), scheduler.clone());
+        let migrator = Migrator::new(requests.clone(), agent.clone(), volumes.clone(), images.clone());
+        Components {
+            services: ServiceController::new(ServiceControllerParts {
+                cluster: cluster.clone(),
+                requests: requests.clone(),
+                agent: agent.clone(),
+                tenancy: tenancy.clone(),
+                network: network.clone(),
+                rates: ingress.clone(),
+            }),
+            telemetry: Telemetry::new(TelemetryParts {
+                cluster: cluster.clone(),
+                requests: requests.clone(),
+                host,
+                runtime,
+                agent: agent.clone(),
+                volumes: volumes.clone(),
+                tenancy: tenancy.clone(),
+                images: images.clone(),
+                ingress: ingress.clone(),
+                migrator: migrator.clone(),
+                sink_transport,
+            }),
+            secrets: Secrets::new(requests.clone()),
+            backups: ClusterBackups::new(requests.clone(), images.clone(), kv.replica().clone()),
+            deployer: Deployer::new(cluster.clone(), requests.clone(), tenancy.clone(), images.clone(), agent.clone()),
+            requests: Arc::new(requests),
+            scheduler,
+            images,
+            tenancy,
+            agent,
+            volumes,
+            migrator,
+            network,
+            kv,
+            ingress,
+            ports,
+        }
+    }
+
+    pub(crate) fn backends(&self, changes: watch::Receiver<u64>) -> Arc<Backends> {
+        Arc::new(Backends {
+            cluster: self.requests.clone(),
+            ca: self.requests.clone(),
+            secret: self.secrets.clone(),
+            image: self.images.clone(),
+            auth: self.tenancy.clone(),
+            tenant: self.tenancy.clone(),
+            access: self.tenancy.clone(),
+            tenant_policy: self.tenancy.clone(),
+            login: self.tenancy.clone(),
+            setting: self.tenancy.clone(),
+            machine: self.agent.clone(),
+            stream: self.agent.clone(),
+            disk: self.agent.clone(),
+            volume: self.volumes.clone(),
+            backup: self.volumes.clone(),
+            retained: self.volumes.clone(),
+            migration: self.migrator.clone(),
+            node_admin: self.migrator.clone(),
+            network: self.network.clone(),
+            connectivity: self.network.clone(),
+            kv: self.kv.clone(),
+            ingress: self.ingress.clone(),
+            service: self.services.clone(),
+            recovery: self.backups.clone(),
+            deployment: self.deployer.clone(),
+            operation: self.deployer.clone(),
+            status: self.telemetry.clone(),
+            event: self.telemetry.clone(),
+            audit: self.telemetry.clone(),
+            denial: self.telemetry.clone(),
+            sink: self.telemetry.clone(),
+            usage: self.telemetry.clone(),
+            log: self.telemetry.clone(),
+            history: self.telemetry.clone(),
+            changes,
+        })
+    }
+
+    /// Supplies the traits that packages take from higher ones. Must precede their tasks and requests.
+    pub(crate) fn bind(&self, api: &Arc<Backends>) {
+        self.scheduler.bind(Arc::downgrade(&self.volumes) as _);
+        self.agent.bind(AgentHooks {
+            volumes: Arc::downgrade(&self.volumes) as _,
+            migration: Arc::downgrade(&self.migrator) as _,
+            network: Arc::downgrade(&self.network) as _,
+            telemetry: Arc::downgrade(&self.telemetry) as _,
+        });
+        self.volumes.bind(Arc::downgrade(&self.migrator) as _);
+        self.services.bind_api(Arc::downgrade(api) as _);
+        self.deployer.bind_api(Arc::downgrade(api) as _);
+        self.telemetry.bind_api(Arc::downgrade(api) as _);
+    }
+
+    pub(crate) fn tasks(&self, reserved_ports: BTreeSet<u16>) -> Vec<BoxFuture<()>> {
+        let tasks = [
+            self.agent.tasks(),
+            self.network.tasks(self.ports.clone(), reserved_ports),
+            self.scheduler.tasks(),
+            self.services.tasks(),
+            self.migrator.tasks(),
+            self.images.tasks(),
+            self.volumes.tasks(),
+            self.backups.tasks(),
+            self.kv.tasks(),
+            self.deployer.tasks(),
+            self.telemetry.tasks(),
+            self.tenancy.tasks(),
+        ];
+        tasks.into_iter().flatten().collect()
+    }
+}

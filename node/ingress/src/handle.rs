@@ -1,0 +1,53 @@
+//! The package's handle and its state.
+
+use std::sync::Arc;
+
+use smartnode_agent::Agent;
+use smartnode_cluster::{Cluster, Requests};
+use smartnode_http_proxy::metrics::IngressMetrics;
+use smartnode_scheduler::Scheduler;
+use smartnode_tenancy::Tenancy;
+use smartnode_tenancy::oidc::Oidc;
+
+use crate::rates::RateReports;
+
+/// Serves the admin API for domains and the RPCs of ingress nodes. Every node has one, whether or not it accepts HTTP
+/// requests itself ([`Ingress::start`]).
+pub struct Ingress {
+    pub(crate) cluster: Cluster,
+    pub(crate) requests: Requests,
+    pub(crate) tenancy: Arc<Tenancy>,
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) rates: RateReports,
+    pub(crate) metrics: IngressMetrics,
+    /// Identity provider client for domain logins.
+    pub(crate) oidc: Oidc,
+}
+
+fabric::declare_send_sync!(Ingress);
+
+impl Ingress {
+    pub fn new(requests: Requests, tenancy: Arc<Tenancy>, agent: Arc<Agent>, scheduler: Arc<Scheduler>) -> Arc<Self> {
+        Arc::new(Ingress {
+            cluster: requests.cluster().clone(),
+            requests,
+            tenancy,
+            agent,
+            scheduler,
+            rates: RateReports::default(),
+            metrics: IngressMetrics::default(),
+            oidc: Oidc::default(),
+        })
+    }
+
+    /// Request rates of all ingress nodes.
+    pub fn rates(&self) -> &RateReports {
+        &self.rates
+    }
+
+    /// Metrics of the local proxy.
+    pub fn metrics(&self) -> &IngressMetrics {
+        &self.metrics
+    }
+}

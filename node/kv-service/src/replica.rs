@@ -1,0 +1,86 @@
+//! Connects the local replica to the cluster, and names the stores of tenants.
+
+use std::sync::Arc;
+
+use fabric::ids::NodeId;
+use fabric::model::Name;
+use raft_store::state::State;
+use smartnode_cluster::Cluster;
+use smartnode_cluster::disk_space::DiskSpaceState;
+use smartnode_kv::{Replica, ReplicaEnv, parse_store_id};
+use tokio::sync::watch;
+
+/// The cluster as replicas see it.
+struct NodeEnvironment {
+    cluster: Cluster,
+    disk_space: watch::Receiver<DiskSpaceState>,
+}
+
+impl ReplicaEnv for NodeEnvironment {
+    fn node(&self) -> NodeId {
+        self.cluster.me()
+    }
+    fn now_ms(&self) -> u64 {
+        self.cluster.ledger().now_ms()
+    }
+
+    fn confirmed_ms(&self) -> u64 {
+        self.cluster.ledger().time().as_millis() as u64
+    }
+    fn replica_nodes(&self) -> Vec<NodeId> {
+        self.cluster.ledger().status().voters
+    }
+    fn is_alive(&self, node: NodeId) -> bool {
+        // A daemon that has just started also tries nodes that it has not contacted yet.
+        !self.cluster.has_settled() || self.cluster.membership().active().contains_key(&node)
+    }
+    fn has_disk_space(&self) -> bool {
+        !self.disk_space.borrow().full
+    }
+    fn store_exists(&self, store: &str) -> bool {
+        self.cluster.ledger().read(|state| tenant_exists(state, store))
+    }
+}
+
+/// This node's replica. Its file is created at the first request.
+pub(crate) fn replica(cluster: &Cluster, disk_space: watch::Receiver<DiskSpaceState>) -> Replica {
+    let env = NodeEnvironment { cluster: cluster.clone(), disk_space };
+    Replica::new(Arc::new(env), Arc::new(cluster.transport().clone()), cluster.seams().disk.clone())
+}
+
+/// The name of a store among replicas. The tenant's creation time is part of it, so that a later tenant of the same
+/// name does not find the stores of an earlier one.
+pub(crate) fn full_name(state: &State, tenant: &Name, name: &str) -> Option<String> {
+    state.tenants.get(tenant).map(|tenant| format!("{}.{}/{name}", tenant.name, tenant.created_ms))
+}
+
+/// Whether the store's tenant still exists.
+fn tenant_exists(state: &State, store: &str) -> bool {
+    let name = parse_store_id(store);
+    name.is_some_and(|(tenant, name)| full_name(state, &tenant, name.as_str()).as_deref() == Some(store))
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{Quota, TenantRecord};
+
+    use super::*;
+
+    #[test]
+    fn recreated_tenant_gets_new_stores() {
+        let tenant = |created_ms| TenantRecord {
+            name: "acme".parse().unwrap(),
+            parent: None,
+            quota: Quota::default(),
+            created_ms,
+            revision: 1,
+        };
+        let mut state = State::default();
+        state.tenants.insert("acme".parse().unwrap(), tenant(5));
+        let store = full_name(&state, &"acme".parse().unwrap(), "shop").unwrap();
+        assert!(store == "acme.5/shop" && tenant_exists(&state, &store));
+        state.tenants.insert("acme".parse().unwrap(), tenant(6));
+        assert!(!tenant_exists(&state, &store));
+        assert!(["", "acme", "acme/shop", "other.6/shop"].iter().all(|wrong| !tenant_exists(&state, wrong)));
+    }
+}

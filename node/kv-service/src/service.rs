@@ -1,0 +1,125 @@
+//! Routes store requests to the local replica or to a voter.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use fabric::model::{Name, Role};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::transport::StreamRouter;
+use fabric::{records, wire};
+use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_agent::Agent;
+use smartnode_api_types::backend::KvBackend;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{Cluster, Starting, rpc, started};
+use smartnode_kv::request::{KvRequestV1, KvResponseV1};
+use smartnode_kv::{NOT_READY, Replica};
+use smartnode_runtime::Runtime;
+
+use crate::replica::{full_name, replica};
+
+/// Reads or writes a store on a voter.
+const STORE_REQUEST: Kind = 341;
+
+/// Body of `STORE_REQUEST`. The store's response is returned unchanged.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct StoreRequestV1 {
+    /// The tenant that owns the store.
+    pub tenant: Name,
+    pub name: Name,
+    pub request: KvRequestV1,
+}
+
+records!(StoreRequestV1 = (508, 1));
+
+/// Serves the key-value stores to machines, API clients and other nodes.
+pub struct KvService {
+    pub(crate) cluster: Cluster,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) replica: Replica,
+}
+
+fabric::declare_send_sync!(KvService);
+
+impl KvService {
+    pub fn new(cluster: Cluster, agent: &Agent) -> Arc<Self> {
+        let replica = replica(&cluster, agent.watch_disk_space());
+        Arc::new(KvService { cluster, runtime: agent.runtime().clone(), replica })
+    }
+
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+}
+
+#[async_trait]
+impl KvBackend for KvService {
+    async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1, Failure> {
+        Ok(execute(self, tenant, name, request).await?)
+    }
+}
+
+/// Serves other nodes.
+pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<KvService>) {
+    let here = starting.clone();
+    smartnode_kv::register(router, move || Ok(started(&here)?.replica.clone()));
+    let here = starting.clone();
+    router.on(STORE_REQUEST, move |peer, body| serve(here.clone(), peer, body));
+}
+
+fn has_replica(cluster: &Cluster) -> bool {
+    cluster.ledger().status().voters.contains(&cluster.me())
+}
+
+async fn serve(starting: Starting<KvService>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let service = started(&starting)?;
+    let StoreRequestV1 { tenant, name, request } = rpc::read(&body)?;
+    let uses_store = |state: &State| {
+        let mut machines = state.machines_on(peer.id);
+        machines.any(|machine| machine.tenant == tenant && machine.spec.options.kv == name.as_str())
+    };
+    if peer.role == Role::Worker && !service.cluster.ledger().read(uses_store) {
+        let message = format!("no machine of this worker uses the key-value store {name} of tenant {tenant}");
+        return Err(Refusal::new("denied", message).hint("ask a node that was admitted as voter"));
+    }
+    if !has_replica(&service.cluster) {
+        return Err(Refusal::new(NOT_READY, "this node does not vote, and has no key-value stores"));
+    }
+    Ok(wire::encode(&execute_local(&service, &tenant, &name, request).await?))
+}
+
+/// Executes a request on the local replica.
+async fn execute_local(
+    service: &KvService,
+    tenant: &Name,
+    name: &Name,
+    request: KvRequestV1,
+) -> Result<KvResponseV1, Refusal> {
+    let store = service.cluster.ledger().read(|state| full_name(state, tenant, name.as_str()));
+    let store = store.ok_or_else(|| Refusal::new("not-found", format!("there is no tenant {tenant}")))?;
+    service.replica.handle(&store, request).await
+}
+
+/// Executes a request on a tenant's store, using the local replica or a voter.
+///
+/// # Errors
+/// Fails if the request is invalid or no replica is available.
+pub(crate) async fn execute(
+    service: &KvService,
+    tenant: &Name,
+    name: &Name,
+    request: KvRequestV1,
+) -> Result<KvResponseV1, Refusal> {
+    let mut reason = None;
+    if has_replica(&service.cluster) {
+        match execute_local(service, tenant, name, request.clone()).await {
+            Err(refusal) if refusal.code == NOT_READY => reason = Some(refusal),
+            result => return result,
+        }
+    }
+    let body = wire::encode(&StoreRequestV1 { tenant: tenant.clone(), name: name.clone(), request });
+    let result = service.cluster.call_voters(STORE_REQUEST, body).await;
+    // If no other node responds either, the local replica's error is more informative.
+    result.map_err(|refusal| reason.filter(|_| refusal.code == "unreachable").unwrap_or(refusal))
+}

@@ -1,0 +1,4 @@
+//! The admin API for networks.
+
+mod connectivity;
+mod networks;

@@ -1,0 +1,45 @@
+//! Errors of overlay network operations.
+
+use std::io;
+
+use fabric::human::with_causes;
+use netvirt::directory::EndpointError;
+use netvirt::switch::SwitchError;
+
+/// Why a network could not be configured or a machine attached. Users see the message, which includes all causes.
+#[derive(Debug, thiserror::Error)]
+pub enum NetworkError {
+    #[error("{}", with_causes(.0))]
+    Switch(SwitchError),
+    #[error("{}", with_causes(.0))]
+    Io(io::Error),
+    #[error("{0}")]
+    Endpoints(EndpointError),
+    #[error("removing the network namespace {name}: {error}")]
+    RemoveNamespace { name: String, error: io::Error },
+    #[error("this host cannot put it on the LAN: {}", with_causes(.0))]
+    AttachToLan(SwitchError),
+    #[error("this network takes no VPN clients")]
+    VpnUnsupported,
+    #[error("this node does not know of its networks yet")]
+    NotSynced,
+    #[error("network {network} is not ready on this node{}", suffix(.reason.as_deref()))]
+    NotReady { network: String, reason: Option<String> },
+}
+
+fn suffix(reason: Option<&str>) -> String {
+    reason.map_or_else(String::new, |reason| format!(": {reason}"))
+}
+
+// `#[from]` would also make the inner error a source, and its text would appear twice.
+impl From<SwitchError> for NetworkError {
+    fn from(error: SwitchError) -> Self {
+        NetworkError::Switch(error)
+    }
+}
+
+impl From<io::Error> for NetworkError {
+    fn from(error: io::Error) -> Self {
+        NetworkError::Io(error)
+    }
+}

@@ -1,0 +1,64 @@
+//! The package's handle and its state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use fabric::ids::MachineId;
+use smartnode_cluster::{Cluster, Host, Requests};
+use smartnode_runtime::Runtime;
+use smartnode_tenancy::Tenancy;
+use tokio::sync::{mpsc, watch};
+
+use crate::overlay::driver::Overlay;
+use crate::overlay::guests::GuestConnection;
+
+/// Progress of this node in opening published ports.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PortProgress {
+    /// Ledger index of the last pass.
+    pub index: u64,
+    /// Machines with a port that this node keeps trying to open: another of its own sockets may still have the port.
+    pub machines: BTreeSet<MachineId>,
+}
+
+/// The arguments of [`Network::new`].
+pub struct NetworkParts {
+    pub requests: Requests,
+    pub tenancy: Arc<Tenancy>,
+    pub host: Arc<dyn Host>,
+    pub runtime: Arc<dyn Runtime>,
+    /// Created before the node starts, because the runtime and the transport need it.
+    pub overlay: Overlay,
+}
+
+/// The overlay networks, published ports and VPN gateway of a node.
+pub struct Network {
+    pub(crate) cluster: Cluster,
+    pub(crate) requests: Requests,
+    pub(crate) tenancy: Arc<Tenancy>,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) overlay: Overlay,
+    pub(crate) port_errors: watch::Sender<BTreeMap<MachineId, String>>,
+    pub(crate) port_progress: watch::Sender<PortProgress>,
+}
+
+fabric::declare_send_sync!(Network);
+
+impl Network {
+    pub fn new(NetworkParts { requests, tenancy, host, runtime, overlay }: NetworkParts) -> Arc<Self> {
+        let cluster = requests.cluster().clone();
+        let (port_errors, port_progress) = (watch::Sender::default(), watch::Sender::default());
+        Arc::new(Network { cluster, requests, tenancy, host, runtime, overlay, port_errors, port_progress })
+    }
+
+    /// Connections from machines to this node. Only the first call returns the receiver.
+    pub fn take_guest_connections(&self) -> Option<mpsc::Receiver<GuestConnection>> {
+        self.overlay.guests().take_receiver()
+    }
+
+    /// Machines whose published ports could not be opened on this node, with the reason.
+    pub fn port_errors(&self) -> BTreeMap<MachineId, String> {
+        self.port_errors.borrow().clone()
+    }
+}

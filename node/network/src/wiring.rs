@@ -1,0 +1,75 @@
+//! Connects the package to the node: RPC handlers, background tasks and the agent's view of networks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::MachineRecord;
+use fabric::rpc::{BoxFuture, Peer, Refusal, Router};
+use fabric::transport::StreamRouter;
+use fabric::wire;
+use smartnode_agent::NetworkHooks;
+use smartnode_cluster::rpc::{NETWORK, NetworkRequestV1, read, require_voter};
+use smartnode_cluster::{AddressCache, Starting, started};
+
+use crate::handle::Network;
+use crate::publish::{self, Ports, conflicts};
+use crate::vpn;
+
+/// Registers the RPCs that other nodes call.
+pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Network>) {
+    conflicts::register(router, starting);
+    let starting = starting.clone();
+    router.on(NETWORK, move |peer, body| serve_report(starting.clone(), peer, body));
+}
+
+/// Reports this node's view of a network. Workers must not see the networks of other nodes.
+async fn serve_report(starting: Starting<Network>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    require_voter(peer)?;
+    let network = started(&starting)?;
+    let request: NetworkRequestV1 = read(&body)?;
+    Ok(wire::encode(&network.overlay.report(request.vni).await))
+}
+
+impl Network {
+    /// The background tasks. Machines cannot publish the daemon's `reserved_ports`.
+    pub fn tasks(self: &Arc<Self>, ports: Arc<dyn Ports>, reserved_ports: BTreeSet<u16>) -> Vec<BoxFuture<()>> {
+        let mut tasks: Vec<BoxFuture<()>> =
+            vec![self.overlay_task(), Box::pin(publish::driver::run(self.clone(), ports, reserved_ports))];
+        // Simulated hosts have no sockets for VPN clients.
+        if self.cluster.seams().disk.instance_id().is_some() {
+            tasks.push(Box::pin(vpn::run(self.cluster.clone(), self.overlay.clone())));
+        }
+        tasks
+    }
+
+    /// Reconciles this node's overlay networks with the ledger.
+    fn overlay_task(&self) -> BoxFuture<()> {
+        let (cluster, host, gossip) = (self.cluster.clone(), self.host.clone(), self.cluster.gossip().clone());
+        let mut cache = AddressCache::default();
+        let nodes = move || cluster.node_addresses_with(cache.get(cluster.clock().boottime(), || host.addresses()));
+        let (me, members) = (self.cluster.me(), self.cluster.membership().members());
+        let is_unready = move |node: NodeId, machine| {
+            let is_up = node == me || members.borrow().get(&node).is_some_and(|member| member.is_active());
+            !is_up || gossip.supplements().is_unready(node, machine)
+        };
+        let (ledger, shutdown) = (self.cluster.ledger().clone(), self.cluster.shutdown().clone());
+        Box::pin(self.overlay.clone().run(ledger, self.runtime.clone(), nodes, is_unready, shutdown))
+    }
+}
+
+#[async_trait]
+impl NetworkHooks for Network {
+    async fn wait_synced(&self, revision: u64) {
+        self.overlay.wait_for_index(revision).await;
+    }
+
+    fn port_errors(&self) -> BTreeMap<MachineId, String> {
+        Network::port_errors(self)
+    }
+
+    async fn closed_ports(&self, record: &MachineRecord) -> Option<String> {
+        conflicts::check_cluster(self, record).await
+    }
+}

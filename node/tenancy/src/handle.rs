@@ -1,0 +1,48 @@
+//! The package's handle and its state.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use fabric::model::Name;
+use fabric::shares::RateLimiter;
+use smartnode_api_types::limits::API_BURST;
+use smartnode_cluster::{Cluster, Host, Requests};
+use smartnode_images::ImageService;
+
+use crate::local_token::CachedToken;
+use crate::oidc::Oidc;
+
+/// Authenticates API clients and manages tenants.
+pub struct Tenancy {
+    pub(crate) cluster: Cluster,
+    pub(crate) requests: Requests,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) images: Arc<ImageService>,
+    pub(crate) admin_token: CachedToken,
+    /// The rate of requests with service tokens, by tenant.
+    pub(crate) service_requests: RateLimiter<Name>,
+    /// Separate from the ingress's client, so that domain logins cannot starve admin logins.
+    pub(crate) oidc: Oidc,
+}
+
+fabric::declare_send_sync!(Tenancy);
+
+impl Tenancy {
+    pub fn new(requests: Requests, host: Arc<dyn Host>, images: Arc<ImageService>) -> Arc<Self> {
+        Arc::new(Tenancy {
+            cluster: requests.cluster().clone(),
+            requests,
+            host,
+            images,
+            admin_token: CachedToken::default(),
+            service_requests: RateLimiter::new(API_BURST, API_BURST),
+            oidc: Oidc::default(),
+        })
+    }
+
+    pub fn addresses_of_nodes(&self) -> BTreeSet<IpAddr> {
+        let nodes = self.cluster.node_addresses(&*self.host);
+        nodes.trusted.into_iter().chain(nodes.gossiped.into_values().flatten()).collect()
+    }
+}

@@ -1,0 +1,68 @@
+//! Admin API for creating, listing and deleting tenants.
+
+use async_trait::async_trait;
+use fabric::model::{DEFAULT_NETWORK, Name, Quota, TenantRecord};
+use raft_store::command::{Command, VolumeCommand};
+use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
+
+use crate::default_network::has_only_default_network;
+use crate::handle::Tenancy;
+
+#[async_trait]
+impl TenantBackend for Tenancy {
+    async fn create_tenant(
+        &self,
+        write: &Write,
+        name: Name,
+        parent: Option<Name>,
+        quota: Quota,
+    ) -> Result<TenantRecord> {
+        let (tenant, parent_name) = (name.clone(), parent.clone());
+        let command = match quota.later.volume_bytes {
+            None => Command::CreateTenant { name: tenant, parent: parent_name, quota },
+            Some(volume_bytes) => Command::Volume(Box::new(VolumeCommand::LimitTenant {
+                name: tenant,
+                parent: parent_name,
+                quota,
+                volume_bytes,
+            })),
+        };
+        let outcome = self.requests.write(write, command).await?;
+        let found = self.cluster.ledger().read(|state| state.tenants.get(&name).cloned());
+        let found = found.map(|record| self.cluster.ledger().as_written(&outcome, record));
+        Ok(found.unwrap_or(TenantRecord { name, parent, quota, created_ms: self.cluster.now_ms(), revision: 0 }))
+    }
+
+    async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>> {
+        self.requests.prepare_read(read).await?;
+        let visible: Vec<TenantRecord> = self.cluster.ledger().read(|state| {
+            let is_visible = |tenant: &&TenantRecord| match &read.caller.rights {
+                Rights::Tenant(root) => state.is_within(&tenant.name, root),
+                _ => true,
+            };
+            state.tenants.values().filter(is_visible).cloned().collect()
+        });
+        Ok(self.requests.page(query, visible.into_iter().map(|tenant| (tenant.name.to_string(), tenant))))
+    }
+
+    async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>> {
+        self.requests.prepare_read(read).await?;
+        let found = self.cluster.ledger().read(|state| state.tenants.get(name).cloned());
+        found.map(|tenant| self.requests.one(tenant)).ok_or_else(|| Failure::not_found("tenant", name))
+    }
+
+    async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()> {
+        if self.cluster.ledger().read(|state| has_only_default_network(state, name)) {
+            let network = DEFAULT_NETWORK.parse().expect("it is a name");
+            let command = Command::DeleteNetwork { tenant: name.clone(), name: network, expected_revision: None };
+            let write = Write { idempotency: None, ..write.clone() };
+            self.requests.write(&write, command).await?;
+            if write.dry_run {
+                return Ok(());
+            }
+        }
+        let command = Command::DeleteTenant { name: name.clone(), expected_revision: write.if_revision };
+        self.requests.write(write, command).await.map(drop)
+    }
+}
