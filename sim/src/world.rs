@@ -136,6 +136,8 @@ impl World {
     /// Runs to the end.
     pub fn run(mut self) -> Result<Report, RunError> {
         let trace = self.env.trace.clone();
+        // The first hasher seeds itself from the wall clock, which is forbidden during a step.
+        let _ = foldhash::fast::RandomState::default();
         ambient::at_abort(move || trace.try_flush());
         self.env.trace.event(0, HostId(0), &format_args!("rates {:?}", self.plan.rates()));
         let (calm_us, end_us) = (self.env.calm_us, micros(self.config.length));

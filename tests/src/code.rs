@@ -25,6 +25,12 @@ pub fn modules<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Vec<Modul
         let mut own: Vec<&str> = Vec::new();
         let mut rest = &code[..];
         while !rest.is_empty() {
+            // A module's visibility would otherwise turn the next `use` into a re-export.
+            rest = match rest {
+                ["pub", "mod", ..] => &rest[1..],
+                ["pub", "(", _, ")", "mod", ..] => &rest[4..],
+                _ => rest,
+            };
             let length = if let ["mod", _, ";" | "{", ..] = rest { item_length(rest) } else { 1 };
             let (item, after) = rest.split_at(length);
             match item {

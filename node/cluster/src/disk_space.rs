@@ -11,7 +11,7 @@
 //! a move is aborted before its layer takes space that the node needs, and the machine stays on its source. (The ledger
 //! preallocates space in its own file.)
 //!
-//! This module decides, `smartnode_machines::disk_space` acts, and the reconciler stops the machine.
+//! This module decides, `smartnode_agent::disk_space` acts, and the reconciler stops the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -2,7 +2,7 @@
 //!
 //! Specs pin each secret to a version. So a recreated machine gets the same values, a new value is an ordinary spec
 //! change, and a service rollback also rolls back its secrets. A version is retained while any spec refers to it. This
-//! module never sees plaintext: `smartnode_machines::secrets` has the key, and `encryption` re-encrypts values when the
+//! module never sees plaintext: `smartnode_secrets` has the key, and `encryption` re-encrypts values when the
 //! CA changes.
 
 use std::borrow::Cow;

@@ -105,6 +105,7 @@ fn reference_lists_every_metric() {
         (telemetry, "gauge(\"", "\""),
         (telemetry, "gauge(&format!(\"", "{"),
         (telemetry, "registry.register(\"", "\""),
+        ("node/agent", "registry.register(\"", "\""),
         ("node/http-proxy", "registry.register(\"", "\""),
     ];
     let node_metrics = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix));
@@ -141,6 +142,8 @@ fn reference_lists_every_error_code_with_status_and_exit_code() {
     let patterns = [
         ("fabric/src/codes.rs", "&str = \"", "\""),
         ("node/api-types/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
+        ("node/agent", "const FILLING: &str = \"", "\""),
+        ("node/agent", "const STOPPING: &str = \"", "\""),
         ("", "Refusal::new(\"", "\""),
         ("", "Failure::new(\"", "\""),
     ];

@@ -98,7 +98,7 @@ fn sources_have_no_todo_or_debug_markers() {
     assert_no_errors(errors);
 }
 
-/// Only polling loops may sleep (functions named `until`, `eventually` or `poll...`), and tests with virtual time: on a
+/// Only polling loops may sleep (functions named `...until`, `eventually` or `poll...`), and tests with virtual time: on a
 /// paused tokio clock.
 #[test]
 fn tests_wait_for_conditions_not_for_time() {
@@ -116,7 +116,9 @@ fn tests_wait_for_conditions_not_for_time() {
             if let Some((_, rest)) = line.split_once("fn ") {
                 function = rest;
             }
-            let polls = ["until", "eventually", "poll"].iter().any(|name| function.starts_with(name));
+            let polls = ["until", "wait_until", "sleep_until", "eventually", "poll"]
+                .iter()
+                .any(|name| function.starts_with(name));
             if line.contains(word) && !polls && !line.trim_start().starts_with("//") {
                 errors.push(format!("{}:{}: {}", path.display(), at + 1, line.trim()));
             }
