@@ -51,7 +51,7 @@ pub(super) fn tombstone_message(node: NodeId, removed_ms: u64) -> Vec<u8> {
 }
 
 /// Derives a positive serial number from `parts` alone, so that reissuing yields the same certificate.
-fn serial(parts: &[&[u8]]) -> SerialNumber {
+fn serial(parts: &[&[u8]]) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new_derive_key("smartnode certificate serial v1");
     for part in parts {
         hasher.update(&(part.len() as u64).to_le_bytes());
@@ -60,7 +60,7 @@ fn serial(parts: &[&[u8]]) -> SerialNumber {
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
     bytes[0] = bytes[0] & 0x7f | 0x40;
-    SerialNumber::from_slice(&bytes)
+    bytes
 }
 
 fn set_validity(params: &mut CertificateParams, now: Duration, ttl: Duration) {
@@ -100,7 +100,7 @@ impl CaKey {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        params.serial_number = Some(serial(&[b"ca", &pair.public_key()]));
+        params.serial_number = Some(SerialNumber::from_slice(&serial(&[b"ca", &pair.public_key()])));
         params
     }
 
@@ -122,6 +122,19 @@ impl CaKey {
     /// Issues a certificate (DER) for the node with `public_key`. It is valid from `CERTIFICATE_BACKDATE` before `now`
     /// (wall time since the Unix epoch) until `ttl` after `now`. The output is deterministic.
     pub fn issue(&self, public_key: &[u8; 32], role: Role, now: Duration, ttl: Duration) -> Vec<u8> {
+        self.issue_for_revision(public_key, role, 0, now, ttl)
+    }
+
+    /// Like [`CaKey::issue`], but the serial number ends with the `revision` of the node's ledger record. This orders
+    /// certificates and demotions without a clock.
+    pub fn issue_for_revision(
+        &self,
+        public_key: &[u8; 32],
+        role: Role,
+        revision: u64,
+        now: Duration,
+        ttl: Duration,
+    ) -> Vec<u8> {
         let node = NodeId::from_public_key(public_key);
         let names = vec![certificate::server_name(node), certificate::role_name(role)];
         let mut params = CertificateParams::new(names).expect("hexadecimal labels are valid DNS names");
@@ -130,7 +143,9 @@ impl CaKey {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let stamp = [now.as_nanos().to_le_bytes(), ttl.as_nanos().to_le_bytes()].concat();
-        params.serial_number = Some(serial(&[b"node", public_key, &[role as u8], &stamp]));
+        let hash = serial(&[b"node", public_key, &[role as u8], &stamp]);
+        let serial = [&hash[..certificate::SERIAL_HASH_BYTES], &revision.to_be_bytes()].concat();
+        params.serial_number = Some(SerialNumber::from_slice(&serial));
         set_validity(&mut params, now, ttl);
         let issuer = Issuer::new(Self::params(&self.pair), &self.pair);
         let certificate = params.signed_by(&RemotePublicKey(*public_key), &issuer);

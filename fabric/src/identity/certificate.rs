@@ -15,6 +15,9 @@ const ED25519_OID: &str = "1.3.101.112";
 /// the parser must compare them exactly.
 const SIGNATURE_PREFIX: [u8; 10] = *b"\x30\x05\x06\x03\x2b\x65\x70\x03\x41\x00";
 
+/// Length of the part of a serial number that precedes the revision.
+pub(super) const SERIAL_HASH_BYTES: usize = 12;
+
 /// The contents of a certificate, not yet verified.
 pub(super) struct ParsedCertificate {
     /// Subject's raw Ed25519 public key.
@@ -25,6 +28,8 @@ pub(super) struct ParsedCertificate {
     pub(super) not_before: i64,
     /// Seconds since the Unix epoch.
     pub(super) not_after: i64,
+    /// Revision of the node record that the certificate was issued for. Zero if issued by 0.4 or earlier.
+    pub(super) revision: u64,
     pub(super) signed_bytes: Vec<u8>,
     pub(super) signature: Vec<u8>,
 }
@@ -85,7 +90,9 @@ pub(super) fn parse(der: &[u8]) -> Result<ParsedCertificate, IdentityError> {
             _ => {}
         }
     }
+    let revision = tbs.raw_serial().get(SERIAL_HASH_BYTES..).and_then(|bytes| bytes.try_into().ok());
     Ok(ParsedCertificate {
+        revision: revision.map_or(0, u64::from_be_bytes),
         public_key: public_key.try_into().map_err(|_| IdentityError::Malformed("expected a 32-byte public key"))?,
         names,
         not_before: tbs.validity.not_before.timestamp(),

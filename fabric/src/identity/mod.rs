@@ -43,6 +43,9 @@ pub enum IdentityError {
     /// The join target is a worker, which cannot admit nodes and must not see the token.
     #[error("cannot join through a worker; use the address of a voter")]
     Worker,
+    /// The issuer and the node are at different steps of a role change.
+    #[error("the certificate was issued for another role")]
+    WrongRole,
     #[error("certificate expired {} ago and must be renewed (or this node's clock is ahead)", format_duration(.0))]
     Expired(Duration),
     /// The token belongs to a different cluster than the peer.

@@ -157,3 +157,15 @@ fn client_trust_follows_ca_rotation_without_rolling_back() {
     assert_eq!(updated(&[1], &[0, 1]), None);
     assert_eq!(updated(&[0], &[2]), None);
 }
+
+#[test]
+fn voter_certificate_from_before_a_demotion_gives_worker_rights() {
+    let (ca, demoted, other) = (ca(), key(), key());
+    let mut trust = trust_store(&ca);
+    assert!(trust.set_demotions(vec![(demoted.id(), 300)]));
+    let role = |key: &NodeKey, revision| {
+        trust.verify(&ca.issue_for_revision(&key.public_key(), Role::Voter, revision, NOW, TTL), NOW).unwrap().role
+    };
+    assert_eq!([0, 299, 301].map(|revision| role(&demoted, revision)), [Role::Worker, Role::Worker, Role::Voter]);
+    assert_eq!(role(&other, 0), Role::Voter);
+}

@@ -12,7 +12,7 @@ use super::ca::tombstone_message;
 use super::{IdentityError, certificate, verify_signature};
 use crate::ids::{Digest, NodeId};
 use crate::limits::{CAS_MAX, TOMBSTONES_MAX};
-use crate::model::Tombstone;
+use crate::model::{Role, Tombstone};
 use crate::records;
 use crate::rpc::Peer;
 use crate::seams::Disk;
@@ -45,6 +45,8 @@ struct Ca {
 pub struct Trust {
     cas: Vec<Ca>,
     tombstones: BTreeMap<NodeId, Tombstone>,
+    /// See [`Trust::set_demotions`]. Not saved, since every node has them in its part of the ledger.
+    demotions: Vec<(NodeId, u64)>,
 }
 
 impl Trust {
@@ -90,6 +92,12 @@ impl Trust {
         self.tombstones.retain(|_, tombstone| trusted.has_ca(tombstone.ca));
         self.cas = trusted.cas;
         Ok(())
+    }
+
+    /// Sets the ledger index of each node's last demotion. Certificates for earlier revisions of that node give only
+    /// worker rights. Returns whether the list has changed.
+    pub fn set_demotions(&mut self, demotions: Vec<(NodeId, u64)>) -> bool {
+        std::mem::replace(&mut self.demotions, demotions) != self.demotions
     }
 
     /// Whether the CA with this fingerprint is trusted.
@@ -174,7 +182,8 @@ impl Trust {
         if self.is_removed(id) {
             return Err(IdentityError::Removed(id));
         }
-        Ok((Peer { id, role }, parsed))
+        let is_demoted = self.demotions.iter().any(|(node, index)| *node == id && parsed.revision < *index);
+        Ok((Peer { id, role: if is_demoted { Role::Worker } else { role } }, parsed))
     }
 
     /// Adds new tombstones and returns how many were added.

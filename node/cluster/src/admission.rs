@@ -142,7 +142,8 @@ pub(crate) fn sign_locally(cluster: &Cluster, node: &NodeRecord, issuer: Issuer)
 }
 
 pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> IssueResponseV1 {
-    let certificate = ca.issue(&node.public_key, node.role, cluster.clock().wall(), CERTIFICATE_TTL);
+    let certificate =
+        ca.issue_for_revision(&node.public_key, node.role, node.revision, cluster.clock().wall(), CERTIFICATE_TTL);
     IssueResponseV1 { certificate, ca: ca.cert_der().to_vec() }
 }
 

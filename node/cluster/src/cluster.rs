@@ -62,7 +62,7 @@ pub struct ClusterParts {
     pub name: Name,
     /// Version of the running binary.
     pub version: &'static str,
-    /// The role that this node was admitted with.
+    /// The role of this daemon. A promotion or demotion restarts it.
     pub role: Role,
     pub id: ClusterId,
     /// The address at which peers reach this node.

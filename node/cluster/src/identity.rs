@@ -1,10 +1,11 @@
 //! This node's certificates and trusted CAs. One lock orders all writes to their files, whether caused by a renewal, a
 //! CA change or a node revocation.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use fabric::identity::{Credentials, IdentityError, Trust};
 use fabric::ids::Digest;
+use fabric::model::Role;
 use fabric::seams::Disk;
 use smartnode_settings::config::CA_FILE;
 
@@ -16,11 +17,13 @@ pub struct Identity {
     pub(crate) cluster: Cluster,
     disk: Arc<dyn Disk>,
     credentials: Mutex<Credentials>,
+    /// Set once this node is ready to restart in another role.
+    new_role: OnceLock<Role>,
 }
 
 impl Identity {
     pub fn new(cluster: Cluster, disk: Arc<dyn Disk>, credentials: Credentials) -> Arc<Self> {
-        Arc::new(Identity { cluster, disk, credentials: Mutex::new(credentials) })
+        Arc::new(Identity { cluster, disk, credentials: Mutex::new(credentials), new_role: OnceLock::new() })
     }
 
     pub(crate) fn credentials(&self) -> MutexGuard<'_, Credentials> {
@@ -44,10 +47,36 @@ impl Identity {
         written.map_err(|source| IdentityError::Disk { file: CA_FILE, source })
     }
 
-    /// Validates a newly issued certificate. It may already have expired if the issuer's clock is wrong.
+    /// Validates a newly issued certificate. It may already have expired if the issuer's clock is wrong. Its role
+    /// may be outdated if the issuer's replica lags, and saving it would change this node's role.
     fn verify(&self, current: &Credentials, issued: IssueResponseV1) -> Result<Credentials, IdentityError> {
-        Trust::new([issued.ca.clone()])?.verify(&issued.certificate, self.cluster.clock().wall())?;
-        Credentials::new(current.key.clone(), issued.certificate, issued.ca)
+        let mut trust = self.trust_snapshot();
+        trust.set_cas(vec![issued.ca.clone()])?;
+        let peer = trust.verify(&issued.certificate, self.cluster.clock().wall())?;
+        let credentials = Credentials::new(current.key.clone(), issued.certificate, issued.ca)?;
+        let role = self.new_role.get().copied().unwrap_or(current.role());
+        if peer.role == role && credentials.role() == role { Ok(credentials) } else { Err(IdentityError::WrongRole) }
+    }
+
+    /// Accepts only certificates for `role` from now on, including those of a concurrent CA change.
+    pub(crate) fn accept_role(&self, role: Role) {
+        let _exclusive = self.credentials();
+        self.new_role.get_or_init(|| role);
+    }
+
+    /// Saves the certificates for the next start. `issued` must have one from each trusted CA.
+    pub(crate) fn replace_certificates(&self, mut issued: Vec<IssueResponseV1>) -> Result<(), IdentityError> {
+        let mut current = self.credentials();
+        let mut replace = |old: &Credentials| {
+            let at = issued.iter().position(|new| new.ca == old.ca).ok_or(IdentityError::Untrusted)?;
+            self.verify(old, issued.swap_remove(at))
+        };
+        let mut updated = replace(&current)?;
+        updated.next = current.next.as_deref().map(replace).transpose()?.map(Box::new);
+        (updated.ca_revision, updated.original_cas) = (current.ca_revision, current.original_cas.clone());
+        updated.save(&*self.disk)?;
+        *current = updated;
+        Ok(())
     }
 
     /// Installs a renewed certificate in place of the one from the same CA. Returns false, and changes nothing, unless
@@ -56,7 +85,7 @@ impl Identity {
         let mut current = self.credentials();
         let mut renewed = self.verify(&current, issued)?;
         let replaced = current.all().find(|it| it.ca == renewed.ca).ok_or(IdentityError::Untrusted)?;
-        if renewed.expires_at() <= replaced.expires_at() {
+        if renewed.expires_at() <= replaced.expires_at() || renewed.role() != replaced.role() {
             return Ok(false);
         }
         let mut updated = current.clone();

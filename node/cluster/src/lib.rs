@@ -23,6 +23,7 @@ mod operations;
 mod owner_state;
 mod peers;
 mod requests;
+mod role_change;
 mod rpc;
 mod start;
 mod starting;
@@ -62,6 +63,7 @@ pub use requests::Requests;
 pub use requests::reads::{CACHE_AGE_MAX, REFRESH_TIMEOUT, ReadAge, staleness_ms};
 pub use requests::tenant_limits::rate_exceeded;
 pub use requests::writes::unexpected_outcome;
+pub use role_change::{HandOver, change_role};
 pub use rpc::{
     CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
     DATAGRAMS_STREAM, EXEC_STREAM, ExecRequestV1, FIND_NODE_RPC, FindNodeRequestV1, FindNodeResponseV1, IMAGE_REFS_MAX,

@@ -27,6 +27,7 @@ pub(crate) async fn sync_tombstones(identity: Arc<Identity>) {
         if applied != index {
             applied = index;
             merge_from_ledger(&identity);
+            crate::role_change::enforce_demotions(cluster);
         }
         merge_from_peers(&identity, &mut last_peer).await;
         tokio::select! {

@@ -190,6 +190,7 @@ impl Components {
         });
         self.volumes.bind_mover(Arc::downgrade(&self.migrator) as _);
         self.services.bind_api(Arc::downgrade(api) as _);
+        self.images.bind_deployments(Arc::downgrade(&self.deployer) as _);
         self.deployer.bind_api(Arc::downgrade(api) as _);
         self.telemetry.bind_api(Arc::downgrade(api) as _);
     }

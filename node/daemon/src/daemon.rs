@@ -4,6 +4,7 @@
 
 mod admin;
 mod power;
+mod restart;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -124,15 +125,17 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
     let ingress = node.components.ingress.start(options.ingress, acme, trusted);
-    let outcome = wait_for_stop(&agent, &migrator, options.reboot_absence).await;
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    let outcome = wait_for_stop(&agent, &migrator, options.reboot_absence, node.change_role()).await;
+    if !matches!(outcome, Ok(StopReason::RoleChanged)) {
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    }
     if let Some(ingress) = ingress {
         ingress.stop().await;
     }
     admin.stop().await;
     node.stop().await;
     let outcome = outcome?;
-    if outcome != StopReason::Requested || migrator.purge_on_exit().is_some() {
+    if matches!(outcome, StopReason::Removed | StopReason::Cloned(_)) || migrator.purge_on_exit().is_some() {
         stop_all_machines(&**agent.runtime()).await;
     }
     let outcome = clean_up(&agent, &migrator, &options.data_dir, outcome);
@@ -162,6 +165,8 @@ async fn retry_while_busy<T>(acquire: impl Fn() -> Result<T, CliError>) -> Resul
 enum StopReason {
     /// By a signal or through the admin port.
     Requested,
+    /// The node was promoted or demoted, and must restart.
+    RoleChanged,
     /// Peers report that this node was removed.
     Removed,
     /// The same node runs on another host, at this address: one of the two data directories is a copy.
@@ -180,7 +185,7 @@ async fn stop_all_machines(runtime: &dyn Runtime) {
     futures_util::future::join_all(stops).await;
 }
 
-/// Purges or marks the data of a node that is no longer a member.
+/// Purges or marks the data of a node that is no longer a member, and restarts a node whose role has changed.
 fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
     match (reason, migrator.purge_on_exit()) {
         (_, Some(true)) => {
@@ -202,6 +207,7 @@ fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopRea
             netvirt::switch::remove_all(agent.cluster().me());
             Err(cloned_error(other, data_dir))
         }
+        (StopReason::RoleChanged, None) => Err(restart::execute_again()),
         (StopReason::Requested, None) => Ok(()),
     }
 }
@@ -223,10 +229,16 @@ async fn wait_for_stop(
     agent: &Arc<Agent>,
     migrator: &Arc<Migrator>,
     reboot_absence: Duration,
+    role_changed: BoxFuture<()>,
 ) -> Result<StopReason, CliError> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let watchdog = ping_watchdog(agent.clone());
     let undrain_task = migrator.spawn_undrain();
+    let role_changed = async {
+        role_changed.await;
+        tracing::info!("restarting the daemon in its new role; machines keep running");
+        announce_absence(agent, ABSENCE_DEFAULT, REBOOT_ANNOUNCE_TIMEOUT).await;
+    };
     let shutdown = tokio::select! {
         biased;
         other = agent.cluster().clone_detector().wait_until_replaced() => return Ok(StopReason::Cloned(other.address)),
@@ -244,6 +256,7 @@ async fn wait_for_stop(
         }
         _ = terminate.recv() => power::detect_shutdown().await,
         _ = interrupt.recv() => Shutdown::Daemon,
+        () = role_changed => return Ok(StopReason::RoleChanged),
         () = watchdog => Shutdown::Daemon,
     };
     tokio::select! {

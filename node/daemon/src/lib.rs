@@ -10,6 +10,7 @@ pub mod daemon;
 #[cfg(test)]
 mod message_fuzzing;
 mod purge;
+mod role;
 mod state_gossip;
 mod wiring;
 
@@ -73,11 +74,12 @@ struct TaskInputs {
 
 fn load_stored_state(seams: &Seams) -> Result<StoredState, StartError> {
     let disk = &*seams.disk;
-    let file = ClusterFile::load(disk)?.ok_or(StartError::NotMember)?;
+    let mut file = ClusterFile::load(disk)?.ok_or(StartError::NotMember)?;
     let key = NodeKey::load(disk)?.ok_or(StartError::Missing { file: identity::KEY_FILE })?;
     let credentials = Credentials::load(disk, key)?;
     check_move_markers(seams)?;
     let credentials = credentials.ok_or(StartError::Missing { file: identity::CERTIFICATE_FILE })?;
+    role::adopt_role(disk, &mut file, credentials.role())?;
     let trust = load_trust(disk, &credentials)?;
     let boot = boot_stamp(disk, &*seams.clock).map_err(|error| match error.kind() {
         std::io::ErrorKind::InvalidData => StartError::Boot(error),
@@ -240,6 +242,16 @@ impl Node {
 
     pub fn migrator(&self) -> &Arc<Migrator> {
         &self.components.migrator
+    }
+
+    /// Carries out this node's promotion or demotion. When the future completes, the caller must restart the node.
+    pub fn change_role(&self) -> BoxFuture<()> {
+        let replica = self.components.kv.replica().clone();
+        let hand_over: smartnode_cluster::HandOver = Box::new(move || {
+            let replica = replica.clone();
+            Box::pin(async move { replica.hand_over().await })
+        });
+        smartnode_cluster::change_role(self.identity.clone(), hand_over)
     }
 
     /// Stops the node. Its machines keep running.

@@ -61,6 +61,7 @@ fn decode_as_all_types(body: &[u8]) {
         FindNodeRequestV1,
         ImageRefsRequestV1,
         ImageRefsResponseV1,
+        smartnode_images::messages::RegistryPasswordV1,
         NetworkRequestV1,
         NetworkResponseV1,
         DisksV1,
@@ -70,6 +71,7 @@ fn decode_as_all_types(body: &[u8]) {
     );
     feed!(IncarnationV1, SignedIncarnationV1, ProbeResponseV1);
     feed!(SessionRequestV1, LogRequestV1, smartnode_runtime::log::LogChunkV1);
+    feed!(EvictionRequestV1, EvictionStatusV1);
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
     feed!(StoreRequestV1, smartnode_kv::request::KvResponseV1);
     feed!(BootingNodesV1);

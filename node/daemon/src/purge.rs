@@ -22,6 +22,7 @@ const FILES: &[&str] = &[
     CERTIFICATE_FILE,
     TRUST_FILE,
     BOOT_FILE,
+    fabric::transport::BROWSER_CERT_FILE,
     smartnode_settings::cluster_file::CLUSTER_FILE,
     smartnode_settings::cluster_file::HOST_FILE,
     smartnode_tenancy::ADMIN_TOKEN_FILE,
@@ -34,6 +35,7 @@ const FILES: &[&str] = &[
     smartnode_agent::MOVES_OUT_FILE,
     smartnode_agent::MOVES_DONE_FILE,
     smartnode_agent::MOVES_GIVEN_UP_FILE,
+    smartnode_agent::LEASE_WAIVERS_FILE,
     smartnode_telemetry::DENIALS_FILE,
     smartnode_kv::DB_FILE,
     smartnode_telemetry::USAGE_FILE,
@@ -52,6 +54,19 @@ const DIRECTORIES: &[Directory] = &[
     ("uploads", |name| name.rsplit_once('.').is_some_and(|(_, ms)| ms.parse::<u64>().is_ok())),
     ("volumes", |name| leading_id(name).parse::<VolumeId>().is_ok()),
 ];
+
+/// Removes the audit files, retained logs and uploads, which a worker must not have.
+pub(crate) fn erase_voter_directories(data_dir: &Path) -> io::Result<()> {
+    let voter_only = [smartnode_telemetry::AUDIT_DIRECTORY, logs::DIRECTORY, "uploads"];
+    for (directory, is_own) in DIRECTORIES.iter().filter(|(directory, _)| voter_only.contains(directory)) {
+        let path = data_dir.join(directory);
+        // The JSON files record how far this node has shipped its own machines' logs.
+        for child in entry_names(&path).into_iter().filter(|child| is_own(child) && !child.ends_with(".json")) {
+            remove(&path.join(child))?;
+        }
+    }
+    Ok(())
+}
 
 /// Extracts the id from a directory name, ignoring the prefix and suffixes added to quarantined or partly deleted
 /// directories.

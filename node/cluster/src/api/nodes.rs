@@ -11,7 +11,7 @@ use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use fabric::token::JoinToken;
 use raft_store::codes;
-use raft_store::command::{Command, NodePatch, Outcome};
+use raft_store::command::{Command, NodePatch, Outcome, RoleCommand, RoleStep};
 use raft_store::state::{State, TokenRecord};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -146,6 +146,21 @@ impl ClusterBackend for Requests {
         let outcome = self.write(write, command).await?;
         let record = self.cluster().ledger().as_written(&outcome, find_node(self.cluster(), &node.to_string())?);
         Ok(self.single_item(node_view(self.cluster(), &self.cluster().ledger().status(), record)))
+    }
+
+    async fn set_role(&self, write: &Write, node: &str, role: Role) -> Result<One<NodeView>> {
+        let step = match role {
+            Role::Voter => RoleStep::Promote,
+            Role::Worker => RoleStep::Demote,
+            Role::Witness => return Err(Failure::invalid("role", "witness", "voter or worker")),
+        };
+        let (cluster, node) = (self.cluster(), find_node(self.cluster(), node)?.id);
+        let command = RoleCommand { node, step, expected_revision: write.if_revision };
+        let applied = self.write_with_index(write, command.into()).await?;
+        if !write.dry_run {
+            cluster.ledger().wait_applied(applied.index).await?;
+        }
+        Ok(self.single_item(node_view(cluster, &cluster.ledger().status(), find_node(cluster, &node.to_string())?)))
     }
 
     async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<()> {

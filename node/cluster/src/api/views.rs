@@ -43,6 +43,15 @@ fn raft_role(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
     }
 }
 
+fn removal_warning(cluster: &Cluster, node: NodeId) -> Option<String> {
+    // A node that is reachable stops its machines when it is removed.
+    let is_reachable = liveness(cluster, node).0 == smartnode_api_types::backend::Liveness::Alive;
+    cluster.ledger().read(|state| {
+        let unleased = if is_reachable { None } else { state.unleased_warning(node) };
+        unleased.into_iter().chain(state.last_dedicated_warning(node)).reduce(|all, next| format!("{all}; {next}"))
+    })
+}
+
 pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> NodeView {
     let (liveness, liveness_since_ms) = liveness(cluster, record.id);
     let state = cluster.gossip_states().get(&record.id).map(|state| {
@@ -59,8 +68,13 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
     let is_witness =
         ledger.witnesses.contains(&record.id) || cluster.ledger().read(|state| state.is_witness(record.id));
     NodeView {
+        unapproved: match cluster.role() {
+            fabric::model::Role::Voter => cluster.ledger().read(|state| state.unapproved_settings(&record)),
+            _ => Vec::new(),
+        },
+        changing_role: cluster.ledger().read(|state| state.pending_role(record.id).is_some()),
         dedicated_to: cluster.ledger().read(|state| state.dedicated_to(record.id).cloned()),
-        removal_warning: cluster.ledger().read(|state| state.last_dedicated_warning(record.id)),
+        removal_warning: removal_warning(cluster, record.id),
         record,
         liveness,
         liveness_since_ms,

@@ -1,0 +1,19 @@
+//! Restarts the daemon within its process, which works with or without a service manager.
+
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use smartnode_settings::config::RESTARTED_ENV;
+use smartnode_settings::error::{CliError, Exit};
+
+/// Executes this binary again with the same arguments. That also discards all secrets in memory. Returns only on
+/// failure.
+pub(super) fn execute_again() -> CliError {
+    // The path keeps the process name. It is invalid if an upgrade has replaced the file.
+    let binary = std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    let error = Command::new(binary).arg0(name).args(arguments).env(RESTARTED_ENV, "1").exec();
+    CliError::new(Exit::Failed, format!("failed to restart the daemon in its new role: {error}"))
+        .hint("run `smartnode start`; machines keep running")
+}
