@@ -102,7 +102,8 @@ fn ranked_candidates(
         let node = cluster.node_name(owner);
         let message = format!("machine {machine} is pinned to {node}");
         let hint = format!(
-            "for a reboot or maintenance without moving the machine, run `smartnode stop --absence 10m` on {node}"
+            "for a reboot or maintenance without moving the machine, run `smartnode stop --absence 10m` on {node}; \
+             to move only the other machines, run `smartnode node drain {node} --keep-pinned`"
         );
         return Err(Refusal::new("conflict", message).hint(hint));
     }

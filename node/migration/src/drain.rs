@@ -2,16 +2,22 @@
 //! that are on nodes their tenant may not use.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use fabric::human;
 use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord};
 use fabric::rpc::Refusal;
+use raft_store::codes;
+use raft_store::state::State;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 use smartnode_volumes::Selection;
 
-use crate::eviction::{Eviction, cancel_on, combine_errors, migration_groups, move_all};
+use crate::eviction::{Eviction, cancel_on, combine_errors, migration_groups, move_all_with};
+use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
+
+const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Moves all machines and remaining volumes off a node, unless the drain is cancelled. `begin_index` is the drain's
 /// ledger index.
@@ -22,9 +28,12 @@ pub(crate) async fn drain(
     migrator: &Arc<Migrator>,
     node: NodeId,
     begin_index: u64,
+    policy: Policy,
     progress: &Progress,
 ) -> Result<(), Refusal> {
-    let machines = plan_evictions(&migrator.cluster, node, |_| true);
+    let keep_pinned = policy.options.keep_pinned;
+    let stays = |state: &State, machine: &MachineRecord| keep_pinned && is_pinned(state, machine);
+    let machines = plan_evictions(&migrator.cluster, node, |state, machine| !stays(state, machine));
     let undrained = async {
         if !migrator.cluster.wait_for_index(begin_index).await {
             std::future::pending::<()>().await;
@@ -32,20 +41,48 @@ pub(crate) async fn drain(
         wait_for_ledger(&migrator.cluster, |state| state.nodes.get(&node).is_none_or(|node| !node.draining)).await;
     };
     let work = async {
-        let mut moved = move_all(migrator, machines, progress).await;
-        // Each placement group is moved through its first machine. If that machine was deleted in the meantime, the
-        // rest of the group is still here, so make a second pass.
-        let others = plan_evictions(&migrator.cluster, node, |machine| machine.desired != Desired::Deleted);
+        let pacer = Pacer::new(migrator, progress, policy);
+        let mut moved = move_all_with(migrator, machines, policy, progress).await;
+        wait_for_arrivals(&migrator.cluster, node, progress).await;
+        // A second pass finds the arrivals, and the rest of any placement group whose first machine was deleted.
+        let others =
+            plan_evictions(&migrator.cluster, node, |state, it| it.desired != Desired::Deleted && !stays(state, it));
         if moved.is_ok() && !others.is_empty() {
-            moved = move_all(migrator, others, progress).await;
+            moved = move_all_with(migrator, others, policy, progress).await;
         }
         if progress.cancelled.is_cancelled() {
-            return moved;
+            return moved.and(Err(Refusal::new("cancelled", "the drain was cancelled")));
         }
-        let failed_volumes = migrator.volumes.evacuate(node, Selection::All, progress).await?;
+        for Eviction { record, .. } in plan_evictions(&migrator.cluster, node, stays) {
+            pacer.run(&record, (node, None), None).await?;
+            if migrator
+                .cluster
+                .ledger()
+                .read(|state| state.machines.get(&record.id).is_some_and(|it| it.desired != Desired::Deleted))
+            {
+                progress.add_note(format!("machine {}/{} is pinned and stays on the node", record.tenant, record.name));
+            }
+        }
+        let mut failed_volumes = migrator.volumes.evacuate(node, Selection::All, progress).await?;
+        failed_volumes.retain(|(_, refusal)| !keep_pinned || refusal.code != codes::PINNED);
         drain_result(moved, failed_volumes)
     };
     cancel_on(progress, undrained, work).await
+}
+
+/// Whether the machine, or one that shares its volumes, is pinned.
+pub(crate) fn is_pinned(state: &State, machine: &MachineRecord) -> bool {
+    state.migration_group(machine).machines().iter().any(|member| member.spec.pinned.is_some())
+}
+
+/// Waits for moves to this node that started before it was cordoned.
+async fn wait_for_arrivals(cluster: &Cluster, node: NodeId, progress: &Progress) {
+    let is_arriving = |it: &&MachineRecord| it.placement.and_then(|at| at.active_move).is_some_and(|it| it.to == node);
+    let arriving = |state: &State| state.machines.values().find(is_arriving).map(|machine| machine.name.clone());
+    while let Some(name) = cluster.ledger().read(arriving).filter(|_| !progress.cancelled.is_cancelled()) {
+        progress.set_phase(&format!("waiting: {name} is still moving to this node"), 900);
+        tokio::time::sleep(ARRIVAL_POLL_INTERVAL).await;
+    }
 }
 
 /// Moves the misplaced machines and volumes of these nodes into their tenants' pools.
@@ -59,7 +96,7 @@ pub(crate) async fn relocate(migrator: &Arc<Migrator>, nodes: &[NodeId], progres
         let first = groups.into_iter().filter_map(|group| group.into_iter().next());
         machines.extend(first.map(|record| Eviction { record, from, to: None }));
     }
-    let moved = move_all(migrator, machines, progress).await;
+    let moved = move_all_with(migrator, machines, Policy::forced(None, None), progress).await;
     for &node in nodes {
         failed_volumes.extend(migrator.volumes.evacuate(node, Selection::Misplaced, progress).await?);
     }
@@ -70,9 +107,9 @@ pub(crate) async fn relocate(migrator: &Arc<Migrator>, nodes: &[NodeId], progres
 }
 
 /// One eviction per move group, for the node's machines that match `filter`.
-fn plan_evictions(cluster: &Cluster, node: NodeId, filter: impl Fn(&MachineRecord) -> bool) -> Vec<Eviction> {
+fn plan_evictions(cluster: &Cluster, node: NodeId, filter: impl Fn(&State, &MachineRecord) -> bool) -> Vec<Eviction> {
     let groups = cluster.ledger().read(|state| {
-        let machines = state.machines_on(node).filter(|machine| filter(machine));
+        let machines = state.machines_on(node).filter(|machine| filter(state, machine));
         migration_groups(state, machines)
     });
     let first = groups.into_iter().filter_map(|group| group.into_iter().next());

@@ -13,23 +13,24 @@ use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord};
 use fabric::rpc::Refusal;
 use futures_util::stream::{self, StreamExt};
+use raft_store::codes;
 use raft_store::state::State;
 use smartnode_api_types::types::MachineMove;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::destination::{self, find_destination};
 use crate::errors::is_start_failure;
+use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
 
-const CONCURRENT_MOVES: usize = 4;
 /// How long a move may hold the [`PlacementLock`] while waiting for its reservation to reach the ledger.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for machines that are being deleted.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Retry delays for a machine that failed to start at its destination. The cause may be temporary, such as the node's
-/// process limit.
+/// Retry delays for a machine that failed to start at its destination, or whose previous move has not settled. Both may
+/// be temporary.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(10)];
 /// Maximum number of machines listed in an error.
 const LISTED_MAX: usize = 8;
@@ -91,20 +92,28 @@ pub(crate) async fn cancel_on(
     }
 }
 
-/// Moves the machines, a few at a time. The error lists those that did not move, or is `cancelled`.
+/// Like [`move_all_with`], for moves that the cluster can do without.
 pub(crate) async fn move_all(
     migrator: &Arc<Migrator>,
     machines: Vec<Eviction>,
     progress: &Progress,
 ) -> Result<(), Refusal> {
-    let (count, placement_lock, deadline) =
-        (machines.len(), PlacementLock::default(), Instant::now() + DELETION_TIMEOUT);
+    move_all_with(migrator, machines, Policy::optional(), progress).await
+}
+
+/// Moves the machines, a few at a time. The error lists those that did not move, or is `cancelled`.
+pub(crate) async fn move_all_with(
+    migrator: &Arc<Migrator>,
+    machines: Vec<Eviction>,
+    policy: Policy,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let (count, placement_lock, pacer) =
+        (machines.len(), PlacementLock::default(), Pacer::new(migrator, progress, policy));
     progress.set_phase("moving", 0);
-    let moves: Vec<_> = machines
-        .into_iter()
-        .map(|machine| move_with_retries(migrator, machine, &placement_lock, deadline, progress))
-        .collect();
-    let mut results = stream::iter(moves).buffer_unordered(CONCURRENT_MOVES);
+    let moves: Vec<_> =
+        machines.into_iter().map(|machine| evict(migrator, machine, &placement_lock, &pacer, progress)).collect();
+    let mut results = stream::iter(moves).buffer_unordered(count.max(1));
     let (mut done, mut failed) = (0, Vec::new());
     while let Some((name, result)) = results.next().await {
         done += 1;
@@ -124,29 +133,46 @@ pub(crate) async fn move_all(
 }
 
 /// Returns the machine's name and the result of its move.
-async fn move_with_retries(
+async fn evict(
     migrator: &Arc<Migrator>,
     machine: Eviction,
     placement_lock: &PlacementLock,
-    deadline: Instant,
+    pacer: &Pacer<'_>,
     progress: &Progress,
 ) -> (String, Result<(), Refusal>) {
-    let name = format!("{}/{}", machine.record.tenant, machine.record.name);
-    let mut result = move_one(migrator, &machine, placement_lock, progress).await;
-    for pause in RETRY_DELAYS {
-        if result.as_ref().is_err_and(is_start_failure) {
-            let _ = timeout(pause, progress.cancelled.cancelled()).await;
-            result = move_one(migrator, &machine, placement_lock, progress).await;
-        }
+    let (Eviction { record, from, to }, cluster) = (&machine, &migrator.cluster);
+    let name = format!("{}/{}", record.tenant, record.name);
+    let transfer = Box::pin(move_with_retries(migrator, &machine, placement_lock, progress));
+    let mut result = pacer.run(record, (*from, *to), Some(transfer)).await;
+    let is_deleted = |state: &State| state.machines.get(&record.id).is_some_and(|it| it.desired == Desired::Deleted);
+    if result.is_ok() && cluster.ledger().read(is_deleted) && !has_left(cluster, *from, record).await {
+        result = Err(Refusal::timeout("the machine to be deleted", DELETION_TIMEOUT));
     }
-    let Err(refusal) = result else { return (name, Ok(())) };
-    if refusal.code != "cancelled" {
-        if has_left(&migrator.cluster, machine.from, &machine.record, deadline).await {
-            return (name, Ok(()));
-        }
+    if let Some(refusal) = result.as_ref().err().filter(|refusal| refusal.code != "cancelled") {
         tracing::warn!(machine = %name, reason = %refusal, "failed to move a machine");
+        let entry = destination::describe_move(record, cluster.node_name(*from));
+        if !progress.view().moves.iter().any(|it| it.tenant == entry.tenant && it.machine == entry.machine) {
+            progress.report_moves([MachineMove { reason: Some(refusal.message.clone()), ..entry }]);
+        }
     }
-    (name, Err(refusal))
+    (name, result)
+}
+
+async fn move_with_retries(
+    migrator: &Arc<Migrator>,
+    machine: &Eviction,
+    placement_lock: &PlacementLock,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let mut result = move_one(migrator, machine, placement_lock, progress).await;
+    for pause in RETRY_DELAYS {
+        if result.as_ref().is_err_and(|refusal| is_start_failure(refusal) || refusal.code == codes::MOVING) {
+            let _ = timeout(pause, progress.cancelled.cancelled()).await;
+            result = move_one(migrator, machine, placement_lock, progress).await;
+        }
+    }
+    let has_failed = result.as_ref().is_err_and(|refusal| refusal.code != "cancelled");
+    if has_failed && has_left(&migrator.cluster, machine.from, &machine.record).await { Ok(()) } else { result }
 }
 
 /// Moves one machine as its own operation, which is cancelled with `parent`. Failures are also listed in `parent`.
@@ -161,6 +187,9 @@ pub(crate) async fn move_one(
     if parent.cancelled.is_cancelled() {
         return Err(Refusal::new("cancelled", "the move was cancelled before it started"));
     }
+    // The machine may have changed while it waited.
+    let current = migrator.cluster.ledger().read(|state| state.machines.get(&record.id).cloned());
+    let Some(record) = &current.filter(|it| it.placement.is_some_and(|at| at.node == *from)) else { return Ok(()) };
     let chosen = match to {
         Some(to) => Ok(*to),
         None => find_destination(migrator, record, *from).await,
@@ -214,9 +243,9 @@ pub(crate) async fn move_one(
     moved
 }
 
-/// Whether a machine has left the node even though its move failed. Waits until `deadline` if the machine is being
+/// Whether a machine has left the node even though its move failed. Waits for a while if the machine is being
 /// deleted, or belongs to an `every_node` service that will delete it.
-async fn has_left(cluster: &Cluster, node: NodeId, record: &MachineRecord, deadline: Instant) -> bool {
+async fn has_left(cluster: &Cluster, node: NodeId, record: &MachineRecord) -> bool {
     let mut changed = cluster.ledger().changed();
     let desired = || {
         cluster.ledger().read(|state| {
@@ -235,7 +264,7 @@ async fn has_left(cluster: &Cluster, node: NodeId, record: &MachineRecord, deadl
             }
         }
     };
-    timeout_at(deadline, gone).await.unwrap_or(false)
+    timeout(DELETION_TIMEOUT, gone).await.unwrap_or(false)
 }
 
 fn machines_error(total: usize, failed: Vec<(String, Refusal)>) -> Refusal {

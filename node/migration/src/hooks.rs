@@ -1,6 +1,7 @@
 //! The migration steps that the agent and the volume manager call.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::{MachineId, NodeId};
@@ -12,6 +13,7 @@ use smartnode_runtime::Launch;
 use smartnode_volumes::MachineMover;
 
 use crate::eviction::{self, Eviction};
+use crate::graceful::Policy;
 use crate::incoming;
 use crate::migrator::Migrator;
 
@@ -56,7 +58,8 @@ impl MachineMover for Migrator {
             return Ok(());
         }
         let progress = self.requests.operations().begin("follow", None, cluster.name().as_str())?;
-        let moved = eviction::move_all(&self, evictions, &progress).await;
+        let moved =
+            eviction::move_all_with(&self, evictions, Policy::forced(Some(0), Some(Duration::ZERO)), &progress).await;
         match &moved {
             Ok(()) => progress.succeed(),
             Err(refusal) => progress.fail(refusal.clone()),

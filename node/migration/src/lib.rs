@@ -30,12 +30,15 @@
 
 mod api;
 mod balancing;
+mod budget;
+mod budget_driver;
 mod decisions;
 mod destination;
 mod drain;
 mod driver;
 mod errors;
 mod eviction;
+mod graceful;
 mod group;
 mod hooks;
 mod idempotency;
@@ -55,6 +58,7 @@ pub use tasks::register;
 /// Peer messages, for the test that decodes malformed input.
 #[doc(hidden)]
 pub mod messages {
+    pub use crate::budget::{EvictionRequestV1, EvictionStatusV1};
     pub use crate::destination::{EstimateRequestV1, EstimateResponseV1};
     pub use crate::driver::{MoveProgressV1, MoveRequestV1};
     pub use crate::live::MemoryRequestV1;

@@ -23,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::destination::find_destination;
 use crate::eviction::{Eviction, PlacementLock, migration_groups, move_one};
+use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
 
 /// Time between SIGTERM and SIGKILL for machines that stop with their node.
@@ -48,8 +49,10 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for an unassigned machine to be placed on another node. This node may be the one responsible for
 /// rescheduling it, so it must not exit at once.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Several moves run concurrently, so that one large disk does not delay the others.
-const CONCURRENT_MOVES_MAX: usize = 4;
+/// How long running jobs may take to finish.
+const JOB_TIMEOUT_MS: u64 = 120_000;
+/// After this time, replicas move without regard to their services. The rest of [`MOVES_TIMEOUT`] is left for them.
+const BUDGET_TIMEOUT: Duration = Duration::from_secs(600);
 const MOVE_ATTEMPTS_MAX: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CONCURRENT_STOPS_MAX: usize = 64;
@@ -200,9 +203,18 @@ async fn move_all_machines(migrator: &Arc<Migrator>, extend_stop_timeout: fn(Dur
     };
     // Moving one machine of a placement group moves the whole group.
     let groups = cluster.ledger().read(|state| migration_groups(state, all.iter()));
-    let first = groups.into_iter().filter_map(|group| group.into_iter().next());
-    let moves = stream::iter(first)
-        .for_each_concurrent(CONCURRENT_MOVES_MAX, |machine| move_with_retries(migrator, &progress, machine));
+    let first: Vec<MachineRecord> = groups.into_iter().filter_map(|group| group.into_iter().next()).collect();
+    let moves = async {
+        let (progress, policy) = (&progress, Policy::forced(Some(JOB_TIMEOUT_MS), Some(BUDGET_TIMEOUT)));
+        let pacer = &Pacer::new(migrator, progress, policy);
+        let evict = |machine: MachineRecord| async move {
+            let transfer = Box::pin(move_with_retries(migrator, progress, &machine));
+            if let Err(refusal) = pacer.run(&machine, (cluster.me(), None), Some(transfer)).await {
+                tracing::warn!(machine = %machine.name, reason = %refusal, "failed to move a machine with its disk");
+            }
+        };
+        stream::iter(first).for_each_concurrent(None, evict).await;
+    };
     let moved = wait_for_moves(moves, agent, extend_stop_timeout).await;
     match moved {
         true => progress.succeed(),
@@ -212,17 +224,21 @@ async fn move_all_machines(migrator: &Arc<Migrator>, extend_stop_timeout: fn(Dur
 
 /// Moves a machine, retrying while another node has capacity: concurrent moves may choose the same node and find it
 /// full.
-async fn move_with_retries(migrator: &Arc<Migrator>, progress: &Progress, machine: MachineRecord) {
+async fn move_with_retries(
+    migrator: &Arc<Migrator>,
+    progress: &Progress,
+    machine: &MachineRecord,
+) -> Result<(), Refusal> {
     let eviction = Eviction { record: machine.clone(), from: migrator.cluster.me(), to: None };
-    for _ in 0..MOVE_ATTEMPTS_MAX {
-        match Box::pin(move_one(migrator, &eviction, &PlacementLock::default(), progress)).await {
-            Ok(()) => return tracing::info!(machine = %machine.name, "moved a machine with its disk"),
-            Err(refusal) => {
-                tracing::warn!(machine = %machine.name, reason = %refusal, "failed to move a machine with its disk")
-            }
-        }
-        if !fits_elsewhere(migrator, &machine).await {
-            return;
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let Err(refusal) = Box::pin(move_one(migrator, &eviction, &PlacementLock::default(), progress)).await else {
+            tracing::info!(machine = %machine.name, "moved a machine with its disk");
+            return Ok(());
+        };
+        if attempts == MOVE_ATTEMPTS_MAX || !fits_elsewhere(migrator, machine).await {
+            return Err(refusal);
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -251,6 +267,9 @@ async fn stop_and_release(migrator: &Migrator, machine: MachineRecord, is_draini
     let waits = options.on_loss == OnLoss::Wait || !options.volumes.is_empty();
     if !is_draining || waits || !fits_elsewhere(migrator, &machine).await {
         return tracing::info!(machine = %name, "stopped a machine until this host is back");
+    }
+    if let Err(error) = agent.lease().drop_waiver(machine.id).await {
+        return tracing::error!(machine = %name, %error, "failed to release a machine before power-off");
     }
     match cluster.submit(Command::Release { machine: machine.id, epoch: placement.epoch }).await {
         Ok(_) => {

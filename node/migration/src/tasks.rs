@@ -7,7 +7,7 @@ use fabric::transport::StreamRouter;
 use smartnode_cluster::{LAYER_STREAM, MEMORY_STREAM, MOVE_STREAM, Starting};
 
 use crate::migrator::Migrator;
-use crate::{balancing, destination, driver, incoming, live_incoming};
+use crate::{balancing, budget_driver, destination, driver, incoming, live_incoming};
 
 impl Migrator {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
@@ -17,6 +17,8 @@ impl Migrator {
 
 pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<Migrator>) {
     destination::register(router, starting);
+    let handle = starting.clone();
+    router.on(budget_driver::ADVANCE_EVICTION, move |peer, body| budget_driver::serve(handle.clone(), peer, body));
     let handle = starting.clone();
     streams.on(LAYER_STREAM, move |request| incoming::serve(handle.clone(), request));
     let handle = starting.clone();

@@ -210,10 +210,16 @@ fn gather_work(
         (None, false) => service.replicas() as usize,
     };
     let is_rolling = matches!(service.rollout.state, RolloutState::Running | RolloutState::RollingBack);
-    let is_ineligible = |node| state.check_eligibility(node, &service.tenant, Purpose::Running).is_err();
+    let is_ineligible = |node| !state.is_service_node(service, node, Purpose::Running);
+    let is_idle = service.options.stopped && service.options.surge.is_none();
+    if is_idle && !service.members.values().filter_map(|member| member.node).any(is_ineligible) {
+        return None;
+    }
     let is_changing = (records.len() != desired && service.not_before_ms <= now_ms)
         || service.members.values().filter_map(|member| member.node).any(is_ineligible)
         || records.values().any(|record| record.desired == Desired::Deleted)
+        || service.options.surge.is_some()
+        || !service.options.evictions.is_empty()
         || service.members.values().any(|member| member.drain_start_ms.is_some());
     let has_open_run = service.runs.iter().any(|run| run.ended_ms.is_none());
     let measured_at = history.scaling.get(&key).map_or(Duration::ZERO, |usage| usage.measured_at);
@@ -222,7 +228,7 @@ fn gather_work(
     if !(is_rolling || is_changing || has_open_run || is_due || needs_load) {
         return None;
     }
-    let (used_numbers, nodes) = (state.taken_replica_numbers(service), node_facts(state, &service.tenant, now_ms));
+    let (used_numbers, nodes) = (state.taken_replica_numbers(service), node_facts(state, service, now_ms));
     // The ledger records when a job's machine exits, so its owner is not polled.
     let needs_status = (is_rolling || is_changing) && service.spec.job.is_none();
     Some(WorkItem { service: service.clone(), records, used_numbers, due_ms, needs_status, needs_load, nodes })

@@ -12,15 +12,16 @@ use raft_store::command::{Command, NodePatch};
 use raft_store::state::KeyedMoveStatus;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{LeaveCluster, MachineMove, MoveMachine};
+use smartnode_api_types::types::{DrainNode, LeaveCluster, MachineMove, MoveMachine, VolumeMove};
 use smartnode_cluster::{IdempotentRequest, LAST_VOTER_HINT, Progress, find_node, local_root_only};
 use smartnode_volumes::Selection;
 
 use crate::destination::{self, PlannedUsage};
 use crate::driver::{self, MoveParams};
 use crate::eviction::{self, Eviction};
+use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
-use crate::{balancing, drain, idempotency, outage};
+use crate::{balancing, budget, drain, idempotency, outage};
 
 /// The result of a background task. Its error is a plain `Refusal`, since it does not become an HTTP response.
 type TaskResult<T> = std::result::Result<T, Refusal>;
@@ -53,7 +54,7 @@ impl Migrator {
 
     /// Plans where a node's machines would move if it were drained now. Returns nothing on a worker, which has no
     /// records of other nodes.
-    fn plan_drain(&self, node: NodeId) -> Vec<MachineMove> {
+    fn plan_drain(&self, node: NodeId, options: DrainNode) -> Vec<MachineMove> {
         if self.cluster.role() == Role::Worker {
             return Vec::new();
         }
@@ -61,11 +62,40 @@ impl Migrator {
             // Machines of an `every_node` service do not move: the service deletes them when their node is drained.
             let must_move = |record: &&MachineRecord| {
                 record.desired != Desired::Deleted
+                    && !(options.keep_pinned && drain::is_pinned(state, record))
                     && !state.service_of(record.id).is_some_and(|service| service.spec.every_node)
             };
             eviction::migration_groups(state, state.machines_on(node).filter(must_move))
         });
-        self.plan_moves(node, &groups, &mut PlannedUsage::default())
+        let mut moves = self.plan_moves(node, &groups, &mut PlannedUsage::default());
+        for (planned, record) in moves.iter_mut().zip(groups.iter().flatten()).filter(|_| !options.force) {
+            if self.cluster.ledger().read(|state| budget::needs_force(state, record, options.max_unavailable)) {
+                planned.reason.get_or_insert_with(|| "the move would disrupt its service and needs --force".to_owned());
+            }
+        }
+        moves
+    }
+
+    fn has_pinned_user(&self, planned: &VolumeMove) -> bool {
+        let (Ok(tenant), Ok(name)) = (planned.tenant.parse::<Name>(), planned.volume.parse::<Name>()) else {
+            return false;
+        };
+        self.cluster.ledger().read(|state| {
+            let volume = state.volume_by_name(&tenant, &name);
+            volume.is_some_and(|volume| state.users_of(volume).iter().any(|user| user.spec.pinned.is_some()))
+        })
+    }
+
+    fn check_graceful(&self, caller: &Caller, record: &MachineRecord) -> TaskResult<()> {
+        // The causes of a wait include the capacity of nodes.
+        if caller.rights != Rights::Operator {
+            return Err(Refusal::new("denied", "only operators can request a graceful move"));
+        }
+        if self.cluster.ledger().read(|state| budget::is_protected(state, record)) {
+            return Err(Refusal::new("conflict", format!("moving {} would disrupt its service or job", record.name))
+                .hint(format!("smartnode --tenant {} machine move {}", record.tenant, record.name)));
+        }
+        Ok(())
     }
 
     /// Selects a destination for each placement group that leaves a node, and adds its resources to `taken`.
@@ -158,7 +188,8 @@ impl Migrator {
         drain_index: u64,
         progress: &Progress,
     ) -> Result<()> {
-        match drain::drain(&self.to_arc(), self.cluster.me(), drain_index, progress).await {
+        let policy = if params.force { Policy::forced(Some(0), None) } else { Policy::default() };
+        match drain::drain(&self.to_arc(), self.cluster.me(), drain_index, policy, progress).await {
             Err(refusal) if params.force && refusal.code != "cancelled" => {
                 tracing::warn!(reason = %refusal, "failed to drain the node; leaving anyway because of --force");
             }
@@ -253,18 +284,20 @@ impl MigrationBackend for Migrator {
         Ok(view)
     }
 
-    async fn drain(&self, write: &Write, node: &str) -> Result<OperationView> {
+    async fn drain(&self, write: &Write, node: &str, options: DrainNode) -> Result<OperationView> {
         let node = find_node(&self.cluster, node)?;
         let patch = NodePatch { cordoned: Some(true), draining: Some(true), ..NodePatch::default() };
         let command =
             Command::UpdateNode { node: node.id, patch: Box::new(patch), expected_revision: write.if_revision };
         if write.dry_run {
             self.requests.write(write, command).await?;
-            let volumes = match self.cluster.role() {
+            let mut volumes = match self.cluster.role() {
                 Role::Voter => self.volumes.plan_evacuation(node.id, Selection::All),
                 Role::Worker | Role::Witness => Vec::new(),
             };
-            return self.requests.dry_run_operation("drain", (None, &node.name), (self.plan_drain(node.id), volumes));
+            volumes.retain(|planned| !(options.keep_pinned && self.has_pinned_user(planned)));
+            let moves = self.plan_drain(node.id, options);
+            return self.requests.dry_run_operation("drain", (None, &node.name), (moves, volumes));
         }
         // The operation is registered first: if the registry is full, the node must not stay cordoned without a drain.
         let progress = self.requests.operations().begin("drain", None, node.name.as_str())?;
@@ -277,7 +310,8 @@ impl MigrationBackend for Migrator {
         };
         let (view, migrator) = (progress.view(), self.to_arc());
         fabric::task::spawn(async move {
-            let drained = drain::drain(&migrator, node.id, drain_index, &progress).await;
+            let drained =
+                drain::drain(&migrator, node.id, drain_index, Policy { options, wait_limit: None }, &progress).await;
             progress.finish(drained.map_err(|refusal| migrator.add_cordon_hint(node.id, refusal)));
         });
         Ok(view)
@@ -294,10 +328,10 @@ impl MigrationBackend for Migrator {
             return Ok(view);
         }
         self.cluster.ledger().linearizable().await?;
-        let (moves, _) = balancing::plan(self, |_, _| false).await;
+        let plan = balancing::plan(self, &|_, _| false).await;
         let name = |node: &NodeId| self.cluster.node_name(*node);
         if write.dry_run {
-            let planned = moves.iter().map(|Eviction { record, from, to }| MachineMove {
+            let planned = plan.moves.iter().map(|Eviction { record, from, to }| MachineMove {
                 to: to.as_ref().map(name),
                 ..destination::describe_move(record, name(from))
             });
@@ -312,7 +346,7 @@ impl MigrationBackend for Migrator {
             (write, request),
             ("balance", None, self.cluster.name().as_str()),
             move |progress| async move {
-                let moved = eviction::move_all(&migrator, moves, &progress).await;
+                let moved = balancing::balance(&migrator, plan, &progress).await;
                 progress.finish(moved);
             },
         )
@@ -355,14 +389,18 @@ impl MigrationBackend for Migrator {
         check_revision(write.if_revision, record.revision)?;
         let to = to.map(|to| find_node(&self.cluster, to)).transpose()?.map(|node| node.id);
         let to = destination::choose(&self.cluster, &record, owner, to, &PlannedUsage::default())?;
+        if params.graceful {
+            self.check_graceful(&write.caller, &record)?;
+        }
         outage::check_limit(max_outage, &record.spec.options.history.moves)?;
         if write.dry_run {
             let moves = destination::dry_run(self, &record, (owner, to)).await?;
             return self.requests.dry_run_operation("move", (Some(tenant), name), (moves, Vec::new()));
         }
         let planned = destination::describe_move(&record, self.cluster.node_name(owner));
-        let mut view =
-            self.start_move_operation((write, request), record, Move::New(MoveParams { to, key, max_outage }))?;
+        let request_params = MoveParams { to, key, max_outage };
+        let action = if params.graceful { Move::Graceful(request_params, owner) } else { Move::New(request_params) };
+        let mut view = self.start_move_operation((write, request), record, action)?;
         if view.moves.is_empty() {
             // Include the destination in the response, for clients that do not wait for the operation.
             view.moves.push(MachineMove { to: Some(self.cluster.node_name(to)), ..planned });
@@ -396,6 +434,8 @@ impl MigrationBackend for Migrator {
 
 enum Move {
     New(MoveParams),
+    /// A move from this node that respects the disruption budget.
+    Graceful(MoveParams, NodeId),
     /// A move that an earlier request started, identified by its idempotency key.
     Existing(IdempotencyKey),
 }
@@ -404,6 +444,11 @@ impl Move {
     async fn run(self, migrator: &Arc<Migrator>, record: &MachineRecord, progress: &Progress) -> TaskResult<()> {
         match self {
             Move::New(request) => driver::execute(migrator, record, request, progress).await,
+            Move::Graceful(request, from) => {
+                let pacer = Pacer::new(migrator, progress, Policy::optional());
+                let transfer = Box::pin(driver::execute(migrator, record, request, progress));
+                pacer.run(record, (from, Some(request.to)), Some(transfer)).await
+            }
             Move::Existing(key) => match idempotency::await_outcome(&migrator.cluster, record, key, progress).await {
                 Some(result) => result,
                 None => Err(Refusal::new("unreachable", "failed to read the result of the move from the ledger")),

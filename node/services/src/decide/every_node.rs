@@ -4,7 +4,7 @@ use fabric::ids::NodeId;
 use fabric::model::{RolloutState, UpdateOrder};
 use raft_store::command::ServiceStep;
 
-use super::{ActiveMachine, Facts};
+use super::{ActiveMachine, Condition, Facts};
 
 pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let service = facts.service;
@@ -28,7 +28,11 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let is_done = active.len() == current.len() && nodes.iter().all(|(node, open)| !open || has_settled(*node));
     // These machines are on nodes that are drained, removed or unable to run machines.
     let stray = active.iter().filter(|machine| !nodes.iter().any(|(node, _)| is_on_node(machine, *node)));
-    steps.extend(stray.map(ActiveMachine::removal_step));
+    // The last ready machines wait for one that is starting on another node, as during a rolling upgrade of nodes.
+    let staying = || active.iter().filter(|machine| nodes.iter().any(|(node, _)| is_on_node(machine, *node)));
+    let must_wait = !staying().any(|it| it.facts.condition == Condition::Ready)
+        && staying().any(|it| it.facts.condition == Condition::Starting && !facts.is_overdue(&it.facts.record));
+    steps.extend(stray.filter(|machine| !(must_wait && machine.is_serving())).map(ActiveMachine::removal_step));
     if facts.is_rolling() && is_done {
         steps.push(ServiceStep::FinishUpdate { failure: None });
         return steps;

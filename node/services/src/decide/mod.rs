@@ -9,8 +9,10 @@
 
 mod conditions;
 mod every_node;
+mod evictions;
 mod jobs;
 mod replicas;
+mod surge;
 #[cfg(test)]
 mod tests;
 
@@ -21,8 +23,7 @@ use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{
-    Desired, MachineRecord, Name, NodeRecord, OnFailure, PortKind, RolloutState, ServiceMember, ServiceRecord,
-    UpdateOrder,
+    Desired, MachineRecord, NodeRecord, OnFailure, RolloutState, ServiceMember, ServiceRecord, UpdateOrder,
 };
 use raft_store::command::ServiceStep;
 use raft_store::state::{Purpose, State};
@@ -31,11 +32,6 @@ pub(crate) use conditions::{Condition, condition_of};
 
 /// Maximum steps per pass. The rest follow in the next pass.
 const STEPS_MAX: usize = 64;
-/// Drain time for an old machine without client connections. This is long enough for all nodes to reroute its ports and
-/// domains.
-const IDLE_DRAIN_MS: u64 = 2_000;
-/// Like [`IDLE_DRAIN_MS`], for a machine in a network, whose clients may cache DNS records for five seconds.
-const NETWORK_IDLE_DRAIN_MS: u64 = 6_000;
 
 /// The decision inputs for one machine of a service.
 #[derive(Debug, Clone)]
@@ -85,11 +81,11 @@ pub(crate) struct Facts<'a> {
     pub can_stop_job_machines: bool,
 }
 
-/// Every node's zone and its eligibility for `tenant`'s machines at `now_ms`.
-pub(crate) fn node_facts(state: &State, tenant: &Name, now_ms: u64) -> BTreeMap<NodeId, NodeFacts> {
+/// Every node's zone and its eligibility for a service's machines at `now_ms`.
+pub(crate) fn node_facts(state: &State, service: &ServiceRecord, now_ms: u64) -> BTreeMap<NodeId, NodeFacts> {
     let facts_of = |node: &NodeRecord| {
-        let keeps_machines = state.check_eligibility(node.id, tenant, Purpose::Running).is_ok();
-        let schedulable = state.check_eligibility(node.id, tenant, Purpose::Placement { now_ms }).is_ok();
+        let keeps_machines = state.is_service_node(service, node.id, Purpose::Running);
+        let schedulable = state.is_service_node(service, node.id, Purpose::Placement { now_ms });
         NodeFacts { zone: node.zone.clone(), can_run_machines: keeps_machines, schedulable }
     };
     state.nodes.iter().map(|(id, node)| (*id, facts_of(node))).compact_collect()
@@ -99,16 +95,27 @@ pub(crate) fn node_facts(state: &State, tenant: &Name, now_ms: u64) -> BTreeMap<
 pub(crate) fn every_node_count(state: &State, service: &ServiceRecord, now_ms: u64) -> usize {
     let occupied: BTreeSet<NodeId> = service.members.values().filter_map(|member| member.node).collect();
     let purpose = |node| if occupied.contains(node) { Purpose::Running } else { Purpose::Placement { now_ms } };
-    state.nodes.keys().filter(|node| state.check_eligibility(**node, &service.tenant, purpose(*node)).is_ok()).count()
+    state.nodes.keys().filter(|node| state.is_service_node(service, **node, purpose(*node))).count()
 }
 
 /// The next steps towards the service's desired state.
 pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
+    if let Some(steps) = surge::expire(facts) {
+        return steps;
+    }
+    if facts.service.options.stopped {
+        // A machine that belongs to one node cannot move, and must not block that node's drain.
+        let is_lost = |node| facts.nodes.get(&node).is_none_or(|node| !node.can_run_machines);
+        let stray = facts.active_machines().into_iter().filter(|machine| machine.member.node.is_some_and(is_lost));
+        return stray.map(|machine| ServiceStep::Remove { machine: machine.id }).take(STEPS_MAX).collect();
+    }
     let mut steps = match &facts.service.spec.job {
         Some(job) => jobs::decide(facts, job),
         None if facts.service.spec.every_node => every_node::decide(facts),
         None => replicas::decide(facts),
     };
+    evictions::adjust(facts, &mut steps);
+    surge::adjust(facts, &mut steps);
     steps.truncate(STEPS_MAX);
     steps
 }
@@ -179,15 +186,8 @@ impl Facts<'_> {
         drained.map(|(machine, _)| ServiceStep::Remove { machine: *machine }).collect()
     }
 
-    /// How long an old machine keeps running after its traffic is rerouted: the policy's drain time, or less if no
-    /// client is connected.
     fn drain_ms(&self, facts: &MachineFacts) -> u64 {
-        let (longest, spec) = (self.service.spec.update.drain_ms, &facts.record.spec);
-        // UDP clients do not show up as connections, so a machine with UDP ports always gets the full drain time.
-        if facts.in_use != Some(false) || spec.ports().any(|(kind, _)| kind == PortKind::Udp) {
-            return longest;
-        }
-        longest.min(if spec.networks.is_empty() { IDLE_DRAIN_MS } else { NETWORK_IDLE_DRAIN_MS })
+        self.service.spec.update.drain_ms_for(&facts.record.spec, facts.in_use)
     }
 
     fn is_rolling(&self) -> bool {

@@ -140,7 +140,8 @@ impl World {
                 (run.ended_ms, run.failure) = (Some(now_ms), failure);
             }
             // All machines have a node from the start.
-            ServiceStep::Place { .. } => {}
+            ServiceStep::EndEviction { .. } => self.service.options.evictions.clear(),
+            ServiceStep::Place { .. } | ServiceStep::Evict(_) => {}
         }
     }
 
@@ -540,4 +541,27 @@ fn an_update_keeps_a_machine_until_its_replacement_can_be_placed() {
         world.settle();
         assert_eq!(world.templates(), vec![world.service.template; ready]);
     }
+}
+
+#[test]
+fn eviction_holds_back_removals_until_it_expires() {
+    let mut world = World::new(spec(2));
+    world.settle();
+    let machine = *world.machines.keys().next().unwrap();
+    let eviction = fabric::model::ReplicaEviction { machine, renewed_ms: world.now_ms, ..Default::default() };
+    (world.service.options.evictions, world.service.spec.replicas) = (vec![eviction], 1);
+    assert_eq!(world.decide(), []);
+    world.now_ms += fabric::model::EVICTION_TTL_MS;
+    assert_eq!(world.decide(), [ServiceStep::EndEviction { machine }]);
+}
+
+#[test]
+fn a_replacement_above_the_quota_is_removed_after_15_minutes() {
+    let mut world = World::new(spec(1));
+    world.tick();
+    let machine = *world.machines.keys().next().unwrap();
+    world.service.options.surge = Some(machine);
+    assert!(!world.decide().contains(&ServiceStep::Remove { machine }));
+    world.now_ms += 900 * SECOND;
+    assert!(matches!(world.decide()[..], [ServiceStep::Remove { .. }, ServiceStep::FinishUpdate { failure: Some(_) }]));
 }
