@@ -7,13 +7,47 @@ use fabric::human;
 use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{Machine, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
+use smartnode_api_types::types::{DrainNode, Machine, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
 use smartnode_settings::error::CliError;
 use smartnode_settings::units;
 
 use super::flags::Output;
 use super::output;
 use super::session::Session;
+
+/// Added to the default timeout, since planned moves wait for replicas and jobs.
+const PLANNED_MOVES_TIMEOUT_MS: u64 = 2 * 3_600_000;
+
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// Node name or ID
+    node: String,
+    /// Leave pinned machines on the node instead of failing
+    #[arg(long)]
+    keep_pinned: bool,
+    #[command(flatten)]
+    budget: BudgetArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BudgetArgs {
+    /// Number of replicas per service that may be unavailable [default: each service's own setting]
+    #[arg(long, value_name = "N")]
+    max_unavailable: Option<u32>,
+    /// Time for running jobs to finish before they restart on another node [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+    job_timeout: Option<Duration>,
+    /// Accept downtime for services that cannot move without it
+    #[arg(long)]
+    force: bool,
+}
+
+impl BudgetArgs {
+    pub(crate) fn options(&self, keep_pinned: bool) -> DrainNode {
+        let job_timeout_ms = self.job_timeout.map(|timeout| timeout.as_millis() as u64);
+        DrainNode { force: self.force, keep_pinned, max_unavailable: self.max_unavailable, job_timeout_ms }
+    }
+}
 
 #[derive(Debug, Args)]
 pub struct MoveArgs {
@@ -25,8 +59,11 @@ pub struct MoveArgs {
     /// Keep syncing, for up to five minutes, until the expected downtime is below this limit
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
     pub max_outage: Option<Duration>,
+    /// Keep the machine's service available, as a drain does; the machine may be replaced instead of moved
+    #[arg(long)]
+    pub graceful: bool,
     /// Cancel the move in progress; the machine stays on its current node
-    #[arg(long, conflicts_with_all = ["to", "max_outage"])]
+    #[arg(long, conflicts_with_all = ["to", "max_outage", "graceful"])]
     pub cancel: bool,
 }
 
@@ -37,14 +74,29 @@ pub(crate) async fn run(session: &mut Session, args: MoveArgs) -> Result<(), Cli
         return output::print_object(session.global.output, &machine, &machine.name, || format!("{}\n", machine.name));
     }
     let max_outage_ms = args.max_outage.map(|limit| limit.as_millis() as u64);
-    let body = MoveMachine { to: args.to, max_outage_ms };
+    let body = MoveMachine { to: args.to, max_outage_ms, graceful: args.graceful };
     let operation: Operation = session.write(Method::POST, &path, &body).await?;
+    follow_and_print(session, operation).await
+}
+
+/// Lets the command wait for planned moves, unless it has `--timeout`.
+pub(crate) fn extend_timeout(session: &mut Session, job_timeout_ms: Option<u64>) {
+    session.global.allow_for_shutdown(Some(PLANNED_MOVES_TIMEOUT_MS.saturating_add(job_timeout_ms.unwrap_or(0))));
+}
+
+/// `node drain`.
+pub(crate) async fn drain(session: &mut Session, args: DrainArgs) -> Result<(), CliError> {
+    let (path, options) =
+        (format!("/v1/nodes/{}/drain", encode_segment(&args.node)), args.budget.options(args.keep_pinned));
+    let operation: Operation = session.write(Method::POST, &path, &json!(options)).await?;
+    extend_timeout(session, options.job_timeout_ms);
     follow_and_print(session, operation).await
 }
 
 /// `node balance`.
 pub(crate) async fn balance(session: &mut Session) -> Result<(), CliError> {
     let operation: Operation = session.write(Method::POST, "/v1/balance", &json!({})).await?;
+    extend_timeout(session, None);
     follow_and_print(session, operation).await
 }
 
@@ -53,6 +105,7 @@ pub(crate) async fn balance(session: &mut Session) -> Result<(), CliError> {
 pub(crate) async fn follow_and_print(session: &mut Session, operation: Operation) -> Result<(), CliError> {
     let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
     let dry_run = session.global.dry_run;
+    operation.notes.iter().for_each(|note| session.info(note));
     // Machines that share volumes move together, so list them all.
     if !dry_run && (operation.kind == "move" || operation.moves.len() == 1) {
         let lines = operation.moves.iter().filter_map(|migration| describe_destination(migration, operation.state));
@@ -74,7 +127,10 @@ fn describe_destination(migration: &MachineMove, state: OperationState) -> Optio
     let (machine, to) = (&migration.machine, migration.to.as_ref()?);
     match state {
         OperationState::Running => Some(format!("moving {machine} from {} to {to}", migration.from)),
-        OperationState::Done => Some(format!("{machine} moved to {to}")),
+        OperationState::Done => Some(match &migration.replaced_by {
+            Some(new) => format!("{machine} was replaced by {new} on {to}"),
+            None => format!("{machine} moved to {to}"),
+        }),
         OperationState::Failed | OperationState::Cancelled => None,
     }
 }

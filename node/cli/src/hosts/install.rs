@@ -52,7 +52,7 @@ pub(crate) struct InstallArgs {
 
 impl InstallArgs {
     pub(crate) fn ssh(&self, host: String) -> Ssh {
-        Ssh { host, options: self.ssh_options.clone() }
+        Ssh { host, options: self.ssh_options.clone(), is_local: false, connect_hint: None }
     }
 
     /// Installs the binary and returns its version. If it cannot be read or does not run on the host, the old one stays

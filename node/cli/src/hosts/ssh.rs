@@ -26,6 +26,10 @@ pub(crate) struct Ssh {
     pub host: String,
     /// Options passed to `ssh` with `-o`.
     pub options: Vec<String>,
+    /// Scripts run on this host, without SSH.
+    pub is_local: bool,
+    /// Replaces the default hint for a failed connection.
+    pub connect_hint: Option<String>,
 }
 
 /// A script's standard input.
@@ -66,6 +70,16 @@ fn forward_stderr(stderr: ChildStderr) -> mpsc::Receiver<()> {
 }
 
 impl Ssh {
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(if self.is_local { "sh" } else { "ssh" });
+        let options = self.options.iter().map(String::as_str).chain(["ConnectTimeout=15", "ServerAliveInterval=15"]);
+        match self.is_local {
+            true => command.args(["-c", line]),
+            false => command.args(options.flat_map(|option| ["-o", option])).args(["-T", "--", &self.host, line]),
+        };
+        command
+    }
+
     /// Runs a script with `sh -e` as root and returns its output. `step` names the script in error messages.
     pub(crate) fn run(&self, step: &str, script: &str, input: Input<'_>) -> Result<String> {
         let script = shell_quote(&format!("PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin\n{script}"));
@@ -73,9 +87,7 @@ impl Ssh {
             "sh -c {}",
             shell_quote(&format!("s=; [ $(id -u) = 0 ] || s='sudo -n'; exec $s sh -ec {script} 2>&1"))
         );
-        let mut command = Command::new("ssh");
-        let options = self.options.iter().map(String::as_str).chain(["ConnectTimeout=15", "ServerAliveInterval=15"]);
-        command.args(options.flat_map(|option| ["-o", option])).args(["-T", "--", &self.host, &remote]);
+        let mut command = self.command(&remote);
         let read_error =
             |path: &Path, error| CliError::new(Exit::Usage, format!("failed to read {}: {error}", path.display()));
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).stdin(match input {
@@ -99,9 +111,9 @@ impl Ssh {
         if status.success() {
             return Ok(output.into_owned());
         }
-        if status.code() == Some(SSH_FAILED) {
+        if status.code() == Some(SSH_FAILED) && !self.is_local {
             return Err(CliError::new(Exit::Failed, format!("failed to connect to {host} over SSH"))
-                .hint(format!("test the connection: ssh {host}")));
+                .hint(self.connect_hint.clone().unwrap_or_else(|| format!("test the connection: ssh {host}"))));
         }
         let lines: Vec<String> = output.lines().map(|line| line.replace(char::is_control, " ")).collect();
         let last = lines[lines.len().saturating_sub(ERROR_TAIL_LINES)..].join("\n");

@@ -8,7 +8,8 @@ use fabric::compact::CompactSort;
 use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, Liveness, Node, Operation, RaftRole, Status};
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::{DrainNode, ItemResponse, Liveness, Node, Operation, RaftRole, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
@@ -18,6 +19,7 @@ use super::install::{APT_FUNCTION, InstallArgs};
 use super::ssh::{Input, Ssh, parse_destination};
 use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
+use crate::migration::{BudgetArgs, extend_timeout};
 use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,6 +50,9 @@ pub struct UpgradeArgs {
     /// [default: all nodes]
     #[arg(value_name = "NODE[=USER@HOST]")]
     nodes: Vec<String>,
+    /// Drain each node before restarting its daemon, so that its services stay reachable
+    #[arg(long)]
+    drain: bool,
     /// Also upgrade each host's Debian packages, after draining it
     #[arg(long)]
     packages: bool,
@@ -57,6 +62,8 @@ pub struct UpgradeArgs {
     /// Maximum time for each node to return and the cluster to become healthy
     #[arg(long, alias = "patience", value_name = "DURATION", value_parser = units::parse_duration, default_value = "10m")]
     node_timeout: Duration,
+    #[command(flatten)]
+    budget: BudgetArgs,
     #[command(flatten)]
     installer: InstallArgs,
 }
@@ -73,7 +80,8 @@ fn upgrade_error(message: String) -> CliError {
 
 /// Determines the upgrade order and each node's SSH destination. The node that serves this client is upgraded last, and
 /// the Raft leader just before it, to minimize elections.
-fn plan_upgrade(mut all: Vec<Node>, args: &UpgradeArgs, api_node: &str) -> Result<Vec<(Node, Ssh)>> {
+fn plan_upgrade(mut all: Vec<Node>, args: &UpgradeArgs, status: &Status, is_local: bool) -> Result<Vec<(Node, Ssh)>> {
+    let api_node = status.node.as_str();
     let named: Vec<(&str, Option<&str>)> = args
         .nodes
         .iter()
@@ -88,13 +96,22 @@ fn plan_upgrade(mut all: Vec<Node>, args: &UpgradeArgs, api_node: &str) -> Resul
     });
     let with_host = |node: Node| {
         let explicit = named.iter().find(|(name, _)| *name == node.name).and_then(|(_, host)| *host);
+        if is_local && node.name == api_node && explicit.is_none() {
+            return Ok((node, Ssh { is_local, ..args.installer.ssh("localhost".to_owned()) }));
+        }
+        let connect_hint = status.behind_nat.iter().any(|it| it.node == node.name).then(|| {
+            format!(
+                "{0} is behind NAT: pass a reachable address as {0}=USER@HOST, or use --ssh-option ProxyJump=HOST",
+                node.name
+            )
+        });
         let at_address = || node.address.parse().map(|at: SocketAddr| format!("root@{}", at.ip())).unwrap_or_default();
         let host =
             explicit.map(str::to_owned).or_else(|| node.labels.get(SSH_LABEL).cloned()).unwrap_or_else(at_address);
         let host = parse_destination(&host).map_err(|why| {
             CliError::new(Exit::Usage, format!("invalid SSH destination for node {}: {why}", node.name))
         })?;
-        Ok((node, args.installer.ssh(host)))
+        Ok((node, Ssh { connect_hint, ..args.installer.ssh(host) }))
     };
     all.into_iter().map(with_host).collect()
 }
@@ -131,16 +148,14 @@ async fn wait_healthy(session: &mut Session, expected: Option<(&Node, &str)>, ti
 }
 
 /// Drains a node and returns the moved machines as `tenant/name`.
-async fn drain(session: &mut Session, node: &Node) -> Result<Vec<String>> {
-    let operation: Operation =
-        session.client.send(Method::POST, &format!("/v1/nodes/{}/drain", encode_segment(&node.id)), &json!({})).await?;
-    Ok(session
-        .follow_operation(operation)
-        .await?
-        .moves
-        .into_iter()
-        .map(|it| format!("{}/{}", it.tenant, it.machine))
-        .collect())
+async fn drain(session: &mut Session, node: &Node, options: DrainNode) -> Result<Vec<String>> {
+    let path = format!("/v1/nodes/{}/drain", encode_segment(&node.id));
+    let operation: Operation = session.client.send(Method::POST, &path, &json!(options)).await?;
+    extend_timeout(session, options.job_timeout_ms);
+    let Operation { moves, notes, .. } = session.follow_operation(operation).await?;
+    notes.iter().for_each(|note| session.info(note));
+    let moved = moves.into_iter().filter(|it| it.to.is_some());
+    Ok(moved.map(|it| format!("{}/{}", it.tenant, it.replaced_by.unwrap_or(it.machine))).collect())
 }
 
 /// Moves a node's machines back and restores its cordon state. A machine that cannot move keeps running where it is.
@@ -151,7 +166,15 @@ async fn undrain(session: &mut Session, node: &Node, machines: &[String]) -> Res
         .await?;
     for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
         let path = format!("/v1/tenants/{}/machines/{}/move", encode_segment(tenant), encode_segment(name));
-        let moved = match session.client.send(Method::POST, &path, &json!({ "to": node.name })).await {
+        let body = json!({ "to": node.name, "graceful": true });
+        let started = match session.client.send(Method::POST, &path, &body).await {
+            // Version 0.4 has no graceful moves.
+            Err(failure) if failure.class == Class::Invalid => {
+                session.client.send(Method::POST, &path, &json!({ "to": node.name })).await
+            }
+            started => started,
+        };
+        let moved = match started {
             Ok(operation) => session.follow_operation(operation).await.map(drop),
             Err(failure) => Err(failure.into()),
         };
@@ -191,8 +214,9 @@ async fn upgrade_one(
         // has moved.
         ssh.run("update the package lists", &format!("{APT_FUNCTION}\napt update"), Input::Text(""))?;
     }
-    let needs_drain = (args.packages || should_reboot) && node.role != smartnode_api_types::types::Role::Witness;
-    let machines = if needs_drain { drain(session, node).await? } else { Vec::new() };
+    let needs_drain =
+        (args.drain || args.packages || should_reboot) && node.role != smartnode_api_types::types::Role::Witness;
+    let machines = if needs_drain { drain(session, node, args.budget.options(true)).await? } else { Vec::new() };
     if args.packages {
         ssh.run("upgrade packages", &format!("{APT_FUNCTION}\napt dist-upgrade"), Input::Text(""))?;
     }
@@ -212,7 +236,7 @@ async fn upgrade_one(
 pub(crate) async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let all = list_all::<Node>(session, "/v1/nodes", &list_query(&ListArgs::default())).await?.items;
-    let hosts = plan_upgrade(all, &args, &status.node)?;
+    let hosts = plan_upgrade(all, &args, &status, session.is_local())?;
     // Rebooting the local host would kill this command.
     let is_local = session.is_local();
     let should_reboot = |node: &Node| args.reboot && !(is_local && node.name == status.node);
@@ -229,8 +253,8 @@ pub(crate) async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<
         .map_err(|error| error.hint("nothing was changed; check: smartnode status"))?;
     let names = |hosts: &[(Node, Ssh)]| hosts.iter().map(|(node, _)| node.name.as_str()).collect::<Vec<_>>().join(" ");
     if session.global.dry_run {
-        for (node, _) in hosts.iter().filter(|(node, _)| args.packages || should_reboot(node)) {
-            crate::dry_run::check_drain(session, &node.id).await?;
+        for (node, _) in hosts.iter().filter(|(node, _)| args.drain || args.packages || should_reboot(node)) {
+            crate::dry_run::check_drain(session, &node.id, args.budget.options(true)).await?;
         }
         session
             .info(&format!("dry run: all hosts are reachable and would be upgraded in this order: {}", names(&hosts)));
@@ -240,7 +264,7 @@ pub(crate) async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<
         session.info(&format!("upgrading {} at {}", node.name, ssh.host));
         let (name, rest) = (&node.name, names(&hosts[index..]));
         let mut hint = format!("the upgrade stopped at {name}; later nodes are unchanged. Remaining nodes: {rest}");
-        if (args.packages || args.reboot) && !node.cordoned {
+        if (args.drain || args.packages || args.reboot) && !node.cordoned {
             hint += &format!(". If the node is drained, first run: smartnode node uncordon {name}");
         }
         upgrade_one(session, &args, host, should_reboot(node)).await.map_err(|error| error.hint(hint))?;
