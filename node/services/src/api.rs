@@ -84,6 +84,7 @@ impl ServiceController {
             let mut machines: Vec<ServiceMachine> = record.members.keys().filter_map(machine).collect();
             machines.compact_sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
             let wanted = match (&record.spec.job, record.spec.every_node) {
+                _ if record.options.stopped => 0,
                 (Some(_), _) => record.runs.iter().filter(|run| run.ended_ms.is_none()).count() as u32,
                 (None, true) => every_node_count(state, &record, now_ms) as u32,
                 (None, false) => record.replicas(),

@@ -193,6 +193,16 @@ impl MachineBackend for Agent {
         Ok(self.view_after_write(&outcome, record).await)
     }
 
+    async fn force_stop(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
+        let (record, desired) = (self.requests.write_target(write, tenant, name)?, Desired::Stopped);
+        // The ledger lowers this to the current run, which the local replica may not show yet.
+        let exited_run = Some(u64::MAX);
+        let command =
+            Command::SetDesired { machine: record.id, desired, exited_run, expected_revision: write.if_revision };
+        let outcome = self.requests.write(write, command).await?;
+        Ok(self.view_after_write(&outcome, MachineRecord { desired, ..record }).await)
+    }
+
     async fn closed_ports(&self, machine: &MachineRecord) -> Option<ClosedPorts> {
         self.network().ok()?.closed_ports(machine).await
     }

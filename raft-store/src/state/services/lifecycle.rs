@@ -1,0 +1,108 @@
+//! Restarts, stops and starts of services.
+//!
+//! A stopped service keeps its machines, and with them their disks, addresses, ports and domains. Its spec can still
+//! change, but takes effect only when the service starts again.
+
+use fabric::ids::MachineId;
+use fabric::model::{Desired, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceRecord};
+use fabric::reason;
+use fabric::rpc::Refusal;
+
+use crate::codes;
+use crate::state::State;
+
+pub(super) fn check_not_stopped(service: &ServiceRecord) -> Result<(), Refusal> {
+    if !service.options.stopped {
+        return Ok(());
+    }
+    let name = &service.name;
+    Err(Refusal::new(codes::NOT_WANTED, reason!(ServiceStopped, name))
+        .field("service", name)
+        .hint(reason!(StartService, name)))
+}
+
+fn check_not_job(service: &ServiceRecord) -> Result<(), Refusal> {
+    if service.spec.job.is_none() {
+        return Ok(());
+    }
+    let name = &service.name;
+    Err(Refusal::new(codes::INVALID, reason!(JobHasNoReplicas, name))
+        .field("service", name)
+        .hint(reason!(RunJobNow, name)))
+}
+
+fn is_rolling(service: &ServiceRecord) -> bool {
+    matches!(service.rollout.state, RolloutState::Running | RolloutState::RollingBack)
+}
+
+impl State {
+    /// Marks all machines as outdated. New secret versions form a new template, so that they can be rolled back.
+    pub(super) fn with_restart(&self, service: &ServiceRecord, update_secrets: bool) -> Result<ServiceRecord, Refusal> {
+        check_not_job(service)?;
+        check_not_stopped(service)?;
+        let (mut changed, mut machine) = (service.clone(), service.spec.machine.clone());
+        for text in machine.options.secrets.values_mut().filter(|_| update_secrets) {
+            if let Some(secret) = SecretRef::parse(text) {
+                *text = secret.name.to_string();
+            }
+        }
+        let machine = self.pin_secret_versions(&service.tenant, &machine)?.into_owned();
+        if machine != service.spec.machine {
+            changed.set_template(machine, service.image, self.now_ms());
+            if service.scaled_replicas == 0 {
+                // As in an update, a machine must test the new template before it counts as good.
+                (changed.scaled_replicas, changed.scaled_ms) = (1, self.now_ms());
+            }
+        }
+        for member in changed.members.values_mut().filter(|member| member.template == changed.template) {
+            member.template = 0;
+        }
+        changed.rollout = Rollout { state: RolloutState::Running, since_ms: self.now_ms(), reason: None };
+        Ok(changed)
+    }
+
+    pub(super) fn with_stopped(&self, service: &ServiceRecord, stopped: bool) -> Result<ServiceRecord, Refusal> {
+        check_not_job(service)?;
+        let mut changed = service.clone();
+        changed.options.stopped = stopped;
+        if stopped {
+            changed.options.evictions.clear();
+        }
+        if service.options.stopped && !stopped && is_rolling(service) {
+            // Time spent stopped does not count towards the readiness deadline.
+            changed.rollout.since_ms = self.now_ms();
+        }
+        Ok(changed)
+    }
+
+    /// Applies a service's stop or start to its machines.
+    pub(super) fn switch_members(&mut self, tenant: &Name, name: &Name, change: &ServiceChange) {
+        let (desired, force) = match change {
+            ServiceChange::Stop { force } => (Desired::Stopped, *force),
+            ServiceChange::Start => (Desired::Running, false),
+            _ => return,
+        };
+        let Some(service) = self.service(tenant, name).cloned() else { return };
+        for (id, member) in &service.members {
+            let Some(machine) = self.machines.get(id) else { continue };
+            let killed_run = force.then_some(machine.restarts);
+            // An old version must not run again only to be replaced: it may no longer match the data.
+            let is_outdated = desired == Desired::Running
+                && machine.desired == Desired::Stopped
+                && is_rolling(&service)
+                && member.template != service.template;
+            // These calls fail only if the machine is already being deleted.
+            if !is_outdated {
+                let _ = self.set_desired(*id, desired, killed_run, None);
+            }
+            if is_outdated || (desired == Desired::Stopped && member.drain_start_ms.is_some()) {
+                let _ = self.set_desired(*id, Desired::Deleted, None, None);
+            }
+        }
+    }
+
+    /// Rejects the start of a single machine of a stopped service.
+    pub(super) fn check_member_start(&self, machine: MachineId) -> Result<(), Refusal> {
+        self.service_of(machine).map_or(Ok(()), check_not_stopped)
+    }
+}
