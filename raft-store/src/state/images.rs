@@ -1,15 +1,17 @@
 //! Images: tenant-scoped names for content stored on the nodes.
 
+use std::collections::BTreeSet;
+
 use fabric::human::count;
 use fabric::ids::Digest;
-use fabric::limits::IMAGES_MAX;
-use fabric::model::{ImageRecord, ImageSource, Name};
+use fabric::limits::{IMAGES_MAX, SHARED_LAYERS_MAX};
+use fabric::model::{ImageRecord, ImageSource, Name, ServiceRecord};
 use fabric::reason;
 use fabric::rpc::Refusal;
 
 use super::{State, check_name, check_revision};
 use crate::codes;
-use crate::command::{Outcome, PulledImage};
+use crate::command::{ImageAction, ImageCommand, ImageContent, Outcome, PulledImage};
 
 /// Maximum length of an image reference and of its resolved digest.
 const SOURCE_BYTES_MAX: usize = 1_024;
@@ -71,13 +73,61 @@ impl State {
         image: &PulledImage,
     ) -> Result<Outcome, Refusal> {
         let PulledImage { digest, size_bytes, reference, resolved_digest } = image;
-        if let Some(long) = [reference, resolved_digest].into_iter().find(|text| text.len() > SOURCE_BYTES_MAX) {
-            let message = reason!(ImageReferenceLength, SOURCE_BYTES_MAX);
-            return Err(Refusal::new(codes::INVALID, message).field("reference", long));
+        self.put_image(tenant, name, (*digest, *size_bytes), new_source(reference, resolved_digest)?, None)
+    }
+
+    pub(super) fn apply_image(
+        &mut self,
+        ImageCommand { tenant, name, action }: &ImageCommand,
+    ) -> Result<Outcome, Refusal> {
+        match action {
+            ImageAction::Register { content, size_bytes, reference, resolved_digest } => {
+                let source = with_content(new_source(reference, resolved_digest)?, content);
+                self.put_image(tenant, name, (content.digest, *size_bytes), source, None)
+            }
+            ImageAction::Index(content) => {
+                let image = self.image_of(tenant, name)?.clone();
+                if image.digest != content.digest {
+                    return Err(image_changed(name));
+                }
+                // The revision stays, since the image is the same.
+                let revision = image.revision;
+                if image.source.layers.is_empty() {
+                    let indexed = ImageRecord { source: with_content(image.source, content), ..image };
+                    self.images.insert((tenant.clone(), name.clone()), indexed);
+                }
+                Ok(Outcome::Done { revision })
+            }
+            ImageAction::Prune { checked_at } => {
+                let is_replaced = self.image_of(tenant, name)?.revision > *checked_at;
+                if is_replaced || self.deployments_of(tenant).any(|record| record.revision > *checked_at) {
+                    return Err(image_changed(name));
+                }
+                let has_version = |service: &&ServiceRecord| service.history.iter().any(|it| it.machine.image == *name);
+                if let Some(service) = self.services_of(tenant).find(has_version) {
+                    return Err(Refusal::new(codes::IN_USE, reason!(ImageUsedByService, name, service.name)));
+                }
+                self.delete_image(tenant, name, None)
+            }
         }
-        let (reference, resolved_digest) = (reference.clone(), resolved_digest.clone());
-        let source = ImageSource { reference, named: resolved_digest, ..ImageSource::default() };
-        self.put_image(tenant, name, (*digest, *size_bytes), source, None)
+    }
+
+    /// The images of a tenant's machines, whether or not they run, and of all versions of its services.
+    pub fn images_in_use(&self, tenant: &Name) -> BTreeSet<Name> {
+        let mut names = BTreeSet::new();
+        for image in self.images_of(tenant).filter(|image| self.is_image_of_machine(image)) {
+            names.insert(image.name.clone());
+        }
+        for service in self.services_of(tenant) {
+            for spec in service.history.iter().map(|earlier| &earlier.machine).chain([&service.spec.machine]) {
+                names.insert(spec.image.clone());
+            }
+        }
+        names
+    }
+
+    pub fn is_image_of_machine(&self, image: &ImageRecord) -> bool {
+        self.index.image_users.contains_key(&(image.tenant.clone(), image.name.clone()))
     }
 
     pub(super) fn delete_image(
@@ -111,4 +161,21 @@ impl State {
 
 fn image_not_found(tenant: &Name, name: &Name) -> Refusal {
     Refusal::new(codes::NOT_FOUND, reason!(ImageNotFound, tenant, name)).field("image", name).hint(reason!(ListImages))
+}
+
+fn image_changed(name: &Name) -> Refusal {
+    Refusal::new(codes::REVISION, reason!(ImageChanged, name)).hint(reason!(TryAgain))
+}
+
+fn new_source(reference: &str, resolved_digest: &str) -> Result<ImageSource, Refusal> {
+    if let Some(long) = [reference, resolved_digest].into_iter().find(|text| text.len() > SOURCE_BYTES_MAX) {
+        let message = reason!(ImageReferenceLength, SOURCE_BYTES_MAX);
+        return Err(Refusal::new(codes::INVALID, message).field("reference", long));
+    }
+    Ok(ImageSource { reference: reference.to_owned(), named: resolved_digest.to_owned(), ..ImageSource::default() })
+}
+
+fn with_content(source: ImageSource, content: &ImageContent) -> ImageSource {
+    let layers = content.layers.iter().copied().take(SHARED_LAYERS_MAX).collect();
+    ImageSource { pulled: content.is_pulled, layers, ..source }
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{Digest, MoveId};
+use raft_store::state::State;
 use smartnode_cluster::Cluster;
-use smartnode_images::{filter_referenced, referenced_images};
+use smartnode_images::{active_images, filter_referenced, referenced_images};
 use smartnode_runtime::DualTimestamp;
 
 use super::is_layer_needed;
@@ -102,14 +103,14 @@ fn load_markers(cluster: &Cluster, markers: &MoveMarkers) -> Option<(Vec<MarkerV
 /// Removes images that neither the ledger nor a local machine references.
 async fn collect_images(agent: &Agent) {
     let cluster = &agent.cluster;
-    let Some(mut needed) = needed_images(agent).await else { return };
+    let Some(mut needed) = needed_images(agent, referenced_images).await else { return };
     let stored = agent.images.store().local_images();
     let unneeded: Vec<Digest> = stored.iter().filter(|digest| !needed.contains(digest)).copied().collect();
     if !unneeded.is_empty() {
         // The local ledger replica may be stale, so check against the current ledger that these images are
         // unreferenced.
         let Ok(referenced) = filter_referenced(cluster, unneeded).await else { return };
-        let Some(now_needed) = needed_images(agent).await else { return };
+        let Some(now_needed) = needed_images(agent, referenced_images).await else { return };
         needed = now_needed;
         needed.extend(referenced);
     }
@@ -122,14 +123,19 @@ async fn collect_images(agent: &Agent) {
         }
         Err(failure) => tracing::warn!(reason = %failure, "failed to remove unused images"),
     }
+    if let Some(active) = needed_images(agent, active_images).await
+        && let Err(failure) = agent.images.store().trim_unpacked(active, cluster.clock().boottime()).await
+    {
+        tracing::warn!(reason = %failure, "failed to remove the unpacked files of unused images");
+    }
 }
 
 /// The images that must stay. None when this node's machines cannot be listed: they may use any image.
-async fn needed_images(agent: &Agent) -> Option<BTreeSet<Digest>> {
+async fn needed_images(agent: &Agent, in_ledger: fn(&State) -> BTreeSet<Digest>) -> Option<BTreeSet<Digest>> {
     let observed = agent.runtime.list().await.ok()?;
     let mut needed: BTreeSet<Digest> =
         observed.into_iter().flat_map(|machine| [machine.image, machine.engine]).flatten().collect();
     needed.extend(agent.engine.digests());
-    needed.extend(agent.cluster.ledger().read(referenced_images));
+    needed.extend(agent.cluster.ledger().read(in_ledger));
     Some(needed)
 }

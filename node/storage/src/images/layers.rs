@@ -10,8 +10,9 @@ use fabric::ids::Digest;
 use fabric::limits::FRAME_BYTES_MAX;
 use fabric::wire;
 
+use super::config::diff_ids;
 use super::content::chunks_of;
-use super::image::{CachedLayerV1, ContentV1, SourceLayerV1};
+use super::image::{CachedLayerV1, ContentV1, Image, SourceLayerV1};
 use super::session::Session;
 use super::store::{Store, StoreError};
 use crate::tree::entry::{Layer, LayerEntryV1, LimitCounter, estimated_size};
@@ -40,6 +41,29 @@ impl Session {
 }
 
 impl Store {
+    /// The size of the files in each layer of a local image. An imported layer has no file listing, so its size in
+    /// the archive is used. If that is a compressed size, the split is unknown and all sizes are zero.
+    pub(super) fn layer_sizes(&self, digest: &Digest) -> Result<Vec<u64>, StoreError> {
+        let Image::V2(image) = self.read_image(digest)? else { return Ok(Vec::new()) };
+        let Some(origin) = &image.origin else { return Ok(Vec::new()) };
+        let uncompressed = diff_ids(&self.read_content(&image.config)?).unwrap_or_default();
+        let mut sizes = Vec::new();
+        for layer in &origin.layers {
+            let mut bytes = 0;
+            match &layer.cached {
+                Some(cached) => {
+                    self.visit_entries(&cached.pages, |page| {
+                        bytes += page.iter().flat_map(chunks_of).map(|(_, length)| length as u64).sum::<u64>();
+                    })?;
+                }
+                None if uncompressed.contains(&layer.digest) => bytes = layer.size,
+                None => return Ok(vec![0; origin.layers.len()]),
+            }
+            sizes.push(bytes);
+        }
+        Ok(sizes)
+    }
+
     /// Lists the complete local images, restricted to `only` if given.
     pub fn local_images_among(&self, only: Option<&BTreeSet<Digest>>) -> Result<BTreeSet<Digest>, StoreError> {
         let mut held = self.local_images()?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use fabric::ids::Digest;
-use fabric::limits::{CHUNK_BYTES, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, ENV_MAX};
+use fabric::limits::{CHUNK_BYTES, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, ENV_MAX_LEVEL_4};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
@@ -186,7 +186,7 @@ impl ImageManifestV1 {
             ("bytes of paths", text as u64, IMAGE_TEXT_BYTES_MAX as u64),
             ("arguments", self.command.len() as u64, COMMAND_ARGS_MAX as u64),
             ("bytes of arguments", command as u64, COMMAND_BYTES_MAX as u64),
-            ("environment variables", self.env.len() as u64, ENV_MAX as u64),
+            ("environment variables", self.env.len() as u64, ENV_MAX_LEVEL_4 as u64),
             ("bytes of environment variables", env as u64, ENV_BYTES_MAX as u64),
             ("bytes for the working directory path", self.workdir.len() as u64, PATH_BYTES_MAX as u64),
             ("bytes for the architecture name", self.architecture.len() as u64, 64),
@@ -256,7 +256,7 @@ mod tests {
         let largest = ImageManifest {
             entries: (0..IMAGE_ENTRIES_MAX).map(entry).collect(),
             command: vec!["x".repeat(COMMAND_BYTES_MAX / COMMAND_ARGS_MAX); COMMAND_ARGS_MAX],
-            env: vec![("n".into(), "x".repeat(ENV_BYTES_MAX / ENV_MAX)); ENV_MAX],
+            env: vec![("n".into(), "x".repeat(ENV_BYTES_MAX / ENV_MAX_LEVEL_4)); ENV_MAX_LEVEL_4],
             workdir: "x".repeat(PATH_BYTES_MAX),
             architecture: "x".repeat(64),
         };

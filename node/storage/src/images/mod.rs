@@ -10,6 +10,7 @@ mod content;
 pub mod dependencies;
 pub mod fetch;
 mod holders;
+mod idle;
 pub mod image;
 mod keyed_locks;
 mod layers;

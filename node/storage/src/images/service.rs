@@ -41,7 +41,9 @@ pub use crate::registry::{Credentials, Platform, ProgressFn, PullRequest, Refere
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an unneeded image is kept. Longer than it takes to create a machine from the image.
 const GC_GRACE_PERIOD: Duration = Duration::from_secs(30);
-const REMOVALS_PER_GC_MAX: usize = 8;
+const REMOVALS_PER_GC_MAX: usize = 64;
+/// How long an image that no machine uses stays unpacked.
+const UNPACKED_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Timeout for a pull or import. It bounds how long one operation can hold a slot that others are waiting for.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
@@ -93,6 +95,18 @@ pub trait Images: Send + Sync + Debug {
     /// Like [`Images::ensure`], but checks the store even if the image is cached as ready, and fetches any missing or
     /// damaged data. Files that are already unpacked stay in use meanwhile.
     async fn fetch(&self, digest: Digest, holders: Vec<NodeId>) -> Result<ReadyImage, Refusal>;
+    /// Stores an image locally without unpacking it.
+    async fn download(&self, digest: Digest, holders: Vec<NodeId>) -> Result<(), Refusal> {
+        self.ensure(digest, holders).await.map(drop)
+    }
+    /// Removes the unpacked files of images that have not been `active` for some minutes.
+    async fn trim_unpacked(&self, _active: BTreeSet<Digest>, _now: Duration) -> Result<(), Refusal> {
+        Ok(())
+    }
+    /// The size of each layer of a local image, lowest first. All zero or empty if unknown.
+    async fn layer_sizes(&self, _: Digest) -> Result<Vec<u64>, Refusal> {
+        Ok(Vec::new())
+    }
     /// Packs binaries and files of this host. With `dry_run`, reports the result without writing anything.
     ///
     /// # Errors
@@ -178,6 +192,10 @@ struct ImageCache {
     /// Verified, unpacked images. They are not rechecked when a machine starts.
     ready: BTreeMap<Digest, ReadyImage>,
     unneeded: UnneededImages,
+    /// Images that need not be unpacked.
+    idle: UnneededImages,
+    /// The local images and the idle ones when unpacked files were last removed.
+    last_trimmed: (BTreeSet<Digest>, BTreeSet<Digest>),
     /// Whether data left by interrupted fetches and removals has been garbage-collected. False at startup, to cover
     /// leftovers from before a restart.
     leftovers_removed: bool,
@@ -187,6 +205,7 @@ impl ImageCache {
     /// Records that an image is needed; returns it if it is known to be ready.
     fn mark_needed(&mut self, digest: &Digest) -> Option<ReadyImage> {
         self.unneeded.mark_needed(digest);
+        self.idle.mark_needed(digest);
         self.ready.get(digest).cloned()
     }
 }
@@ -235,13 +254,34 @@ impl ImageStore {
     }
 
     async fn unpack(&self, digest: Digest, image: Image) -> Result<ReadyImage, Refusal> {
-        let (rootfs, config) = self
-            .with_store_blocking(move |store| Ok((store.ensure_unpacked(&digest)?, store.read_config(&image)?)))
-            .await?;
-        let (env, workdir) = (config.env.clone(), config.workdir.clone());
-        let ready = ReadyImage { rootfs, command: config.command(), env, workdir, config };
-        self.cache().ready.insert(digest, ready.clone());
-        Ok(ready)
+        let cache = self.cache.clone();
+        self.with_store_blocking(move |store| {
+            let config = store.read_config(&image)?;
+            loop {
+                let rootfs = store.ensure_unpacked(&digest)?;
+                let mut cache = lock(&cache);
+                cache.idle.mark_needed(&digest);
+                // `trim_unpacked` may have removed the directory before the cache was locked.
+                if rootfs.exists() {
+                    let (env, workdir) = (config.env.clone(), config.workdir.clone());
+                    let ready = ReadyImage { rootfs, command: config.command(), env, workdir, config };
+                    cache.ready.insert(digest, ready.clone());
+                    return Ok(ready);
+                }
+            }
+        })
+        .await
+    }
+
+    async fn fetch_chunks(&self, digest: Digest, holders: Vec<NodeId>) -> Result<Image, Refusal> {
+        let image = self.fetcher.fetch(digest, &holders, &|_| {}).await;
+        // After a peer failure, keep the received chunks for the next attempt. After a local store failure, which may
+        // mean that the disk is full, have them garbage-collected.
+        let image = image.inspect_err(|error| match error {
+            FetchError::Store { .. } => self.request_gc(),
+            FetchError::NoHolder(_) | FetchError::Failed { .. } => {}
+        });
+        image.map_err(|error| image_error(&error).hint("check that a node with the image is up: smartnode node list"))
     }
 
     async fn load_details(&self, digest: Digest, image: Image) -> Result<ImageDetails, Refusal> {
@@ -364,6 +404,30 @@ fn collect_garbage(
     }
 }
 
+fn trim_unpacked(
+    store: &Store,
+    cache: &Mutex<ImageCache>,
+    active: &BTreeSet<Digest>,
+    now: Duration,
+) -> Result<(), StoreError> {
+    let local = store.local_images()?;
+    let idle: BTreeSet<Digest> =
+        lock(cache).idle.update(now, UNPACKED_GRACE_PERIOD, &local, active).into_iter().collect();
+    let inputs = (local, idle);
+    if !inputs.1.is_empty() && lock(cache).last_trimmed != inputs {
+        store.remove_unpacked(&inputs.1, |images| {
+            let mut cache = lock(cache);
+            if !images.iter().all(|digest| cache.idle.is_unneeded(digest)) {
+                return None;
+            }
+            images.iter().for_each(|digest| drop(cache.ready.remove(digest)));
+            Some(cache)
+        })?;
+    }
+    lock(cache).last_trimmed = inputs;
+    Ok(())
+}
+
 /// Error code when the node lacks the disk space for an image.
 pub const DISK_FULL: &str = "disk-full";
 
@@ -469,16 +533,22 @@ impl Images for ImageStore {
     }
 
     async fn fetch(&self, digest: Digest, holders: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
-        let image = self.fetcher.fetch(digest, &holders, &|_| {}).await;
-        // After a peer failure, keep the received chunks for the next attempt. After a local store failure, which may
-        // mean that the disk is full, have them garbage-collected.
-        let image = image.inspect_err(|error| match error {
-            FetchError::Store { .. } => self.request_gc(),
-            FetchError::NoHolder(_) | FetchError::Failed { .. } => {}
-        });
-        let image = image
-            .map_err(|error| image_error(&error).hint("check that a node with the image is up: smartnode node list"))?;
+        let image = self.fetch_chunks(digest, holders).await?;
         self.unpack(digest, image).await
+    }
+
+    async fn download(&self, digest: Digest, holders: Vec<NodeId>) -> Result<(), Refusal> {
+        self.cache().unneeded.mark_needed(&digest);
+        self.fetch_chunks(digest, holders).await.map(drop)
+    }
+
+    async fn trim_unpacked(&self, active: BTreeSet<Digest>, now: Duration) -> Result<(), Refusal> {
+        let cache = self.cache.clone();
+        self.with_store_blocking(move |store| trim_unpacked(store, &cache, &active, now)).await
+    }
+
+    async fn layer_sizes(&self, digest: Digest) -> Result<Vec<u64>, Refusal> {
+        self.with_store_blocking(move |store| store.layer_sizes(&digest)).await
     }
 
     async fn pack(&self, paths: Vec<String>, dry_run: bool) -> Result<PackedImage, Refusal> {

@@ -427,3 +427,16 @@ async fn fetch_metadata_queries_a_peer_and_stores_nothing() {
     assert!(local.local_images().unwrap().is_empty());
     assert!(matches!(fetcher.fetch_metadata(digest, &[empty_peer]).await, Err(FetchError::Failed { .. })));
 }
+
+#[test]
+fn idle_image_loses_its_unpacked_files_and_can_be_unpacked_again() {
+    let (host, (_dir, store)) = (fake_host(), temp_store());
+    let digest = from_root(&store, host.path(), &pack_options(&["/srv/app"])).unwrap().digest;
+    let rootfs = store.ensure_unpacked(&digest).unwrap();
+    store.remove_unpacked(&[].into(), |_| Some(())).unwrap();
+    store.remove_unpacked(&[digest].into(), |_| None::<()>).unwrap();
+    assert!(rootfs.exists());
+    store.remove_unpacked(&[digest].into(), |_| Some(())).unwrap();
+    assert!(!rootfs.exists());
+    assert!(store.ensure_unpacked(&digest).unwrap().join("srv/app/deep/data").exists());
+}

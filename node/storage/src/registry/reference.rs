@@ -60,6 +60,13 @@ impl fmt::Display for Reference {
 }
 
 impl Reference {
+    /// Validates and normalizes a registry address by parsing it as part of a dummy image reference.
+    pub fn for_registry(address: &str) -> Option<Self> {
+        let address = address.trim_end_matches('/').trim_end_matches("/v1").trim_end_matches("/v2");
+        let reference = format!("{address}/any").parse::<Reference>().ok();
+        reference.filter(|reference| reference.repository().trim_start_matches("library/") == "any")
+    }
+
     /// The registry, as users and credentials name it: `docker.io`, `localhost:5000`.
     pub fn registry(&self) -> &str {
         &self.parsed.registry

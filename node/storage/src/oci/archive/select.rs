@@ -130,7 +130,7 @@ fn from_oci_layout(
     let manifest: Box<ImageManifest> = manifest.ok_or_else(|| missing_part("a manifest"))?;
     let config = read_document(&archive, &manifest.config, "the configuration")?;
     parse_config_for(platform, &config)?;
-    let origin = OriginV1 {
+    let mut origin = OriginV1 {
         reference: full_reference(image_names(&top_level).first()),
         resolved_digest: top_level.digest.clone(),
         manifest: chosen.digest.clone(),
@@ -140,6 +140,8 @@ fn from_oci_layout(
     };
     let paths: Vec<String> = origin.layers.iter().map(|layer| blob_path(&layer.digest)).collect();
     let loaded = archive.take_layers(&paths)?;
+    // The sizes count towards a tenant's limit, so do not rely on the manifest.
+    origin.layers.iter_mut().zip(&loaded).for_each(|(layer, (size, _))| layer.size = *size);
     match origin.layers.iter().zip(&loaded).find(|(layer, (_, loaded))| layer.digest != loaded.digest) {
         Some((layer, _)) => Err(ImportError::DigestMismatch { what: "a layer", digest: layer.digest.clone() }),
         None => Ok(SelectedImage { layers: loaded.into_iter().map(|(_, loaded)| loaded).collect(), config, origin }),

@@ -1,0 +1,100 @@
+use super::*;
+
+fn world() -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level: IMAGE_RETENTION_LEVEL });
+    world
+}
+
+pub(crate) fn image_command(image: &str, action: ImageAction) -> Command {
+    Command::Image(Box::new(ImageCommand { tenant: name("default"), name: name(image), action }))
+}
+
+fn content(n: u8) -> ImageContent {
+    let layers = vec![(Digest([200; 32]), 900), (Digest([n ^ 64; 32]), 100)];
+    ImageContent { digest: Digest([n; 32]), is_pulled: true, layers }
+}
+
+/// Registers an image of 1,000 bytes, of which 900 are in a layer that all such images share.
+pub(crate) fn register_image(image: &str, n: u8) -> Command {
+    let (reference, resolved_digest) = (format!("example.org/app:{n}"), format!("sha256:{n}"));
+    image_command(image, ImageAction::Register { content: content(n), size_bytes: 1_000, reference, resolved_digest })
+}
+
+fn prune(world: &mut World, image: &str) -> Result<Outcome, Refusal> {
+    world.apply(image_command(image, ImageAction::Prune { checked_at: world.index }))
+}
+
+/// Bytes of the tenant's images other than `shell`.
+fn used_bytes(world: &World) -> u64 {
+    world.state.tally(&name("default")).used(Bound::ImageBytes).unwrap() - 1_000
+}
+
+#[test]
+fn shared_layers_count_once_until_their_last_image_is_removed() {
+    let world = &mut world();
+    for (image, n, expected) in [("a", 2, 1_000), ("b", 3, 1_100), ("alias", 3, 1_100)] {
+        world.ok(register_image(image, n));
+        assert_eq!(used_bytes(world), expected);
+    }
+    for (image, expected) in [("a", 1_000), ("b", 1_000), ("alias", 0)] {
+        prune(world, image).unwrap();
+        assert_eq!(used_bytes(world), expected);
+    }
+}
+
+#[test]
+fn older_images_count_in_full_until_they_are_indexed() {
+    let world = &mut world();
+    world.ok(register_image("a", 2));
+    world.ok(put_pulled_image("default", "old", 3, "example.org/app:3"));
+    assert_eq!(used_bytes(world), 2_000);
+    assert_eq!(world.err(image_command("old", ImageAction::Index(content(4)))), codes::REVISION);
+    world.ok(image_command("old", ImageAction::Index(content(3))));
+    assert_eq!(used_bytes(world), 1_100);
+}
+
+#[test]
+fn prune_keeps_images_of_stopped_machines_and_earlier_service_versions() {
+    let world = &mut world();
+    world.ok(register_image("stopped", 2));
+    world.ok(register_image("current", 3));
+    world.create(1, MachineSpec { image: name("stopped"), ..spec(GIB) });
+    world.ok(set_desired(1, Desired::Stopped));
+    world.ok(create_service("web", 0));
+    let mut spec = service_spec(0);
+    spec.machine.image = name("current");
+    world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }))));
+    for image in ["stopped", "current", "shell"] {
+        assert_eq!(prune(world, image).unwrap_err().code, codes::IN_USE, "{image}");
+    }
+}
+
+#[test]
+fn prune_is_rejected_after_a_new_pull_or_deployment() {
+    let world = &mut world();
+    world.ok(register_image("a", 2));
+    for change in [register_image("a", 3), deploy("shop", DeployAction::Begin(new_request(1, 0)))] {
+        let checked_at = world.index;
+        world.ok(change);
+        assert_eq!(world.err(image_command("a", ImageAction::Prune { checked_at })), codes::REVISION);
+    }
+    prune(world, "a").unwrap();
+}
+
+#[test]
+fn layers_registry_logins_and_long_environments_need_level_5() {
+    let key = PolicyKey::new(PolicyKind::RegistryLogin, Some(&name("default")), "ghcr.io");
+    let policy = Policy::RegistryLogin { user: "me".into(), sealed: vec![1; 40], plain_http: false };
+    let machine = MachineSpec { env: (0..257).map(|n| (format!("V{n}"), String::new())).collect(), ..spec(GIB) };
+    let service = Box::new(ServiceSpecUpdate { spec: ServiceSpec::new(machine.clone()), pull: false });
+    for command in [
+        register_image("a", 2),
+        Command::Policy(Box::new(PolicyCommand::Put { key, policy })),
+        create(1, machine),
+        service_command("web", ServiceCommand::Create(service)),
+    ] {
+        assert_eq!(command.needs_level(), 5);
+        world().ok(command);
+    }
+}
