@@ -6,6 +6,7 @@
 mod archive;
 mod login;
 mod lookup;
+mod prune;
 mod pull;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::limits::API_PACK_TIMEOUT;
 use smartnode_api_types::types::{
     CheckImage, CreateImage, Image, InspectedImage, ItemResponse, Operation, PrefetchImage, RegistryLogin,
+    StoredRegistryLogin,
 };
 use smartnode_settings::error::Result;
 use smartnode_storage::registry::Reference;
@@ -108,15 +110,28 @@ pub enum ImageCommand {
         /// Image name or registry reference
         name: String,
     },
+    /// Delete all unused images
+    ///
+    /// Keeps the images of machines, even stopped ones, and of versions that a service, project or app can roll back to.
+    Prune {
+        /// Also delete imported and built images, which may have no other copy
+        #[arg(short, long)]
+        all: bool,
+    },
+    /// List the registry logins stored in the cluster
+    Logins,
     /// Log in to a registry
     ///
-    /// The credentials are stored in your Docker configuration, as with docker login.
+    /// The credentials are stored in your Docker configuration, as with docker login, unless you pass --cluster.
     Login(login::LoginArgs),
     /// Log out of a registry
     Logout {
         /// Registry host, such as ghcr.io
         #[arg(default_value = "docker.io")]
         registry: String,
+        /// Remove the tenant's login from the cluster instead of your own
+        #[arg(long)]
+        cluster: bool,
     },
 }
 
@@ -196,7 +211,14 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
             session.report_done(&format!("image {name} deleted"))
         }
         ImageCommand::Login(args) => login::login(session, args).await,
-        ImageCommand::Logout { registry } => login::logout(session, &registry),
+        ImageCommand::Prune { all } => prune::run(session, all).await,
+        ImageCommand::Logins => {
+            let path = session.tenant_path("registries");
+            let logins = list_all::<StoredRegistryLogin>(session, &path, &list_query(&ListArgs::default())).await?;
+            output::print_list(session.global.output, &logins)
+        }
+        ImageCommand::Logout { registry, cluster: true } => login::logout_cluster(session, &registry).await,
+        ImageCommand::Logout { registry, .. } => login::logout(session, &registry),
     }
 }
 

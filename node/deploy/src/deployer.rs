@@ -1,6 +1,6 @@
 //! [`Deployer`], the entry point of this package.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::model::Name;
@@ -21,6 +21,8 @@ pub struct Deployer {
     pub(crate) agent: Arc<Agent>,
     /// Uploaded bytes per tenant, with the time of measurement.
     pub(crate) upload_usage: Mutex<BTreeMap<Name, (u64, Instant)>>,
+    /// The images that the versions of a project name, by the project's revision, which is unique.
+    pub(crate) project_images: std::sync::Mutex<BTreeMap<u64, Option<BTreeSet<String>>>>,
     api: OnceLock<Weak<dyn LocalApi>>,
     this: Weak<Deployer>,
 }
@@ -42,6 +44,7 @@ impl Deployer {
             images,
             agent,
             upload_usage: Mutex::default(),
+            project_images: Default::default(),
             api: OnceLock::new(),
             this: this.clone(),
         })

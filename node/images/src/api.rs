@@ -1,7 +1,7 @@
 //! Admin API for images: built from host files, pulled from registries, or imported and exported as archives.
 //!
-//! Registry credentials come with a request and are sent only to that registry. They are never stored in operations,
-//! events or the audit log.
+//! Registry credentials come with a request or from the tenant's stored logins, and are sent only to that registry. They
+//! never appear in operations, events or the audit log.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,10 +17,13 @@ use fabric::model::{ImageRecord, ImageSource, Name};
 use fabric::rpc::Refusal;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use raft_store::command::{Actor, Command, Outcome, PulledImage};
+use raft_store::command::{Actor, Command, IMAGE_RETENTION_LEVEL, ImageAction, ImageContent, Outcome, PulledImage};
+use raft_store::ledger::LedgerError;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{self, InspectedImage, PullImage, RegistryLogin, SourceLayer};
+use smartnode_api_types::types::{
+    self, InspectedImage, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, SourceLayer, StoredRegistryLogin,
+};
 use smartnode_cluster::{IdempotentRequest, Progress, find_node};
 use smartnode_storage::images::service::{
     Credentials, ImageDetails, ImportOptions, Platform, Progress as PullProgress, ProgressFn, PullRequest, Reference,
@@ -28,8 +31,9 @@ use smartnode_storage::images::service::{
 };
 use tokio::sync::watch;
 
-use crate::distribution;
+use crate::pruning::{image_command, is_limit};
 use crate::service::ImageService;
+use crate::{distribution, logins};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of nodes that prefetch an image at the same time.
@@ -230,34 +234,66 @@ impl ImageService {
 
     async fn pull_and_register(
         &self,
-        PullJob { actor, tenant, name, pull }: PullJob,
+        PullJob { actor, tenant, name, mut pull }: PullJob,
         report: ProgressFn,
     ) -> TaskResult<()> {
+        // A login may have just been stored, or the image pruned, through another node.
+        self.cluster.ledger().linearizable().await?;
+        pull.credentials = self.credentials(&tenant, &pull.reference, pull.credentials.clone()).await?;
         let text = pull.reference.to_string();
         let existing = self.image_record(&tenant, &name).ok().filter(|existing| existing.source.reference == text);
         if let Some(existing) = existing.as_ref().filter(|_| pull.platform.is_none())
             && self.store.resolve_digest(pull.clone()).await? == existing.source.named
+            && self.image_record(&tenant, &name).is_ok()
         {
             return Ok(());
         }
         let tenant_created_ms = self.tenant_created_ms(&tenant);
-        let mut details = self.store.pull(&tenant, pull, report).await?;
+        let details = self.store.pull(&tenant, pull, report).await?;
+        let mut content = ImageContent { is_pulled: true, ..self.content_of(&details).await? };
         if let Some(existing) = existing
             && self.has_same_manifest(existing.digest, &details).await
         {
             // The multi-platform index changed, but this platform's manifest did not. Keep the old digest, so that
             // machines are not restarted.
-            details.digest = existing.digest;
+            content.digest = existing.digest;
         }
         // During a long download, the tenant may have been deleted and another one created with the same name.
         self.cluster.ledger().linearizable().await?;
         if tenant_created_ms != 0 && self.tenant_created_ms(&tenant) != tenant_created_ms {
             return Err(Refusal::new("not-found", format!("tenant {tenant} was deleted during the pull")));
         }
-        let command = register_command(tenant, name, &details);
-        let applied = self.cluster.ledger().write(actor, None, command).await?;
+        let command = self.register_command((&tenant, &name), &details, content);
+        self.free_space_for(&actor, &command).await?;
+        let applied = loop {
+            match self.cluster.ledger().write(actor.clone(), None, command.clone()).await {
+                // A concurrent pull may have taken the freed space.
+                Err(LedgerError::Refused(refusal)) if is_limit(&refusal) => {
+                    if !self.free_space_for(&actor, &command).await? {
+                        return Err(refusal);
+                    }
+                }
+                result => break result?,
+            }
+        };
         self.cluster.catch_up(applied.index).await;
         Ok(())
+    }
+
+    /// The command that registers a pulled or imported image under a name.
+    fn register_command(
+        &self,
+        (tenant, name): (&Name, &Name),
+        details: &ImageDetails,
+        content: ImageContent,
+    ) -> Command {
+        let origin = details.origin.clone().unwrap_or_default();
+        let (size_bytes, reference, resolved_digest) = (details.size_bytes, origin.reference, origin.resolved_digest);
+        if self.cluster.ledger().read(|state| state.settings.feature_level) < IMAGE_RETENTION_LEVEL {
+            let image = Box::new(PulledImage { digest: content.digest, size_bytes, reference, resolved_digest });
+            return Command::PutPulledImage { tenant: tenant.clone(), name: name.clone(), image };
+        }
+        image_command(tenant, name, ImageAction::Register { content, size_bytes, reference, resolved_digest })
     }
 
     async fn has_same_manifest(&self, existing: Digest, fresh: &ImageDetails) -> bool {
@@ -298,15 +334,6 @@ impl ImageService {
             failures.iter().take(NAMED_FAILURES_MAX).map(|(node, refusal)| format!("{node}: {}", refusal.message));
         Err(Refusal { message: messages.collect::<Vec<_>>().join("; "), ..first.clone() })
     }
-}
-
-/// The command that registers a pulled or imported image under a name.
-fn register_command(tenant: Name, name: Name, details: &ImageDetails) -> Command {
-    let origin = details.origin.clone().unwrap_or_default();
-    let (digest, size_bytes) = (details.digest, details.size_bytes);
-    let image =
-        PulledImage { digest, size_bytes, reference: origin.reference, resolved_digest: origin.resolved_digest };
-    Command::PutPulledImage { tenant, name, image: Box::new(image) }
 }
 
 /// The default name of an imported image: the name that a pull would give it, or one derived from its digest.
@@ -426,8 +453,8 @@ impl ImageBackend for ImageService {
         }
         let reference = parse_reference(&record.source.reference)?;
         let policy = self.allowed_registries(&read.caller, tenant, &reference)?;
-        let pull =
-            PullRequest { reference, credentials: to_credentials(login), platform: None, policy, reusable: None };
+        let credentials = self.credentials(tenant, &reference, to_credentials(login)).await?;
+        let pull = PullRequest { reference, credentials, platform: None, policy, reusable: None };
         let has_update = self.store.resolve_digest(pull).await? != record.source.named;
         Ok(types::Image { update_available: Some(has_update), ..record.into() })
     }
@@ -467,8 +494,12 @@ impl ImageBackend for ImageService {
         let import = ImportOptions { name: params.image, platform: parse_platform(params.platform.as_deref())? };
         let details = self.store.import(tenant, archive, import, Arc::new(|_| ())).await?;
         let name = params.name.unwrap_or_else(|| default_name(&details));
+        let command = self.register_command((tenant, &name), &details, self.content_of(&details).await?);
+        if !write.dry_run {
+            self.free_space_for(&self.requests.actor(&write.caller)?, &command).await?;
+        }
         // A dry run does not register the image, so garbage collection removes the imported data.
-        let outcome = self.requests.write(write, register_command(tenant.clone(), name.clone(), &details)).await?;
+        let outcome = self.requests.write(write, command).await?;
         Ok(self.written_image(write, &outcome, (tenant, name), (details.digest, details.size_bytes)))
     }
 
@@ -481,6 +512,31 @@ impl ImageBackend for ImageService {
         self.requests.prepare_read(read).await?;
         let record = self.image_record(tenant, name)?;
         Ok(distribution::open_archive(self, record.digest).await?)
+    }
+
+    async fn prune_images(&self, write: &Write, tenant: &Name, all: bool) -> Result<PrunedImages> {
+        self.prune(write, tenant, all).await
+    }
+
+    async fn list_registry_logins(
+        &self,
+        read: &Read,
+        tenant: &Name,
+        query: &Query,
+    ) -> Result<Page<StoredRegistryLogin>> {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        Ok(self.requests.paginate(query, self.cluster.ledger().read(|state| logins::list(state, tenant)).into_iter()))
+    }
+
+    async fn set_registry_login(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        registry: &str,
+        login: Option<SetRegistryLogin>,
+    ) -> Result<()> {
+        self.store_login(write, (tenant, registry), login).await
     }
 
     async fn delete_image(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {

@@ -5,8 +5,11 @@
 
 mod api;
 mod distribution;
+mod logins;
+mod pruning;
 mod references;
 mod replication;
+mod retention;
 mod service;
 mod serving;
 
@@ -17,8 +20,13 @@ use fabric::transport::StreamRouter;
 use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 
 pub use self::api::parse_reference;
-pub use self::references::{filter_referenced, image_reference, referenced_images};
-pub use self::service::ImageService;
+pub use self::references::{active_images, filter_referenced, image_reference, referenced_images};
+pub use self::service::{DeployedImages, ImageService};
+
+#[doc(hidden)]
+pub mod messages {
+    pub use crate::logins::RegistryPasswordV1;
+}
 
 /// Registers the RPC and stream handlers for images.
 pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
@@ -26,12 +34,14 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
     let handle = starting.clone();
     router.on(IMAGE_REFS_RPC, move |_, body| references::serve_image_refs(handle.clone(), body));
     let handle = starting.clone();
+    router.on(logins::REGISTRY_PASSWORD_RPC, move |peer, body| logins::serve_password(handle.clone(), peer, body));
+    let handle = starting.clone();
     streams.on(IMAGE_STREAM, move |request| serving::serve_image(handle.clone(), request));
 }
 
 impl ImageService {
     /// The background tasks, which run until shutdown.
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
-        vec![Box::pin(replication::run(self.clone()))]
+        vec![Box::pin(replication::run(self.clone())), Box::pin(pruning::run(self.clone()))]
     }
 }

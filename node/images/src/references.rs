@@ -22,8 +22,22 @@ pub fn image_reference(state: &State, tenant: &Name, image: &Name) -> Option<Str
 
 /// Images that the ledger references, including untagged ones that a machine uses or a service may roll back to.
 pub fn referenced_images(state: &State) -> BTreeSet<Digest> {
-    let images = state.images.values().map(|image| image.digest);
+    let mut images = active_images(state);
+    images.append(&mut stored_images(state));
+    images
+}
+
+/// Images that have a name, or belong to a version of a service.
+pub(crate) fn stored_images(state: &State) -> BTreeSet<Digest> {
     let services = state.services.values().flat_map(|service| service.images());
+    state.images.values().map(|image| image.digest).chain(services).collect()
+}
+
+/// Images that nodes keep unpacked, so that machines start at once. An unpacked image shares no files with others, so
+/// an unused one is included only if it counts in full towards its tenant's limit.
+pub fn active_images(state: &State) -> BTreeSet<Digest> {
+    let images = state.images.values().filter(|image| image.source.layers.is_empty()).map(|image| image.digest);
+    let services = state.services.values().map(|service| service.image);
     images.chain(state.machines.values().map(|machine| machine.image)).chain(services).collect()
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{NodeRecord, Role};
 
-use crate::references::referenced_images;
+use crate::references::{active_images, stored_images};
 use crate::service::ImageService;
 
 /// Number of nodes that store each image, so that it survives the loss of two.
@@ -41,31 +41,41 @@ fn should_store(nodes: &BTreeSet<NodeId>, me: NodeId, image: Digest) -> bool {
 pub(crate) async fn run(service: Arc<ImageService>) {
     let cluster = &service.cluster;
     let mut ledger = cluster.ledger().changed();
-    let mut stored: BTreeSet<Digest> = BTreeSet::new();
+    let (mut stored, mut was_active) = <(BTreeSet<Digest>, BTreeSet<Digest>)>::default();
     let (mut last_inputs, mut wanted) = <(_, BTreeSet<Digest>)>::default();
     loop {
         ledger.borrow_and_update();
-        let inputs: (BTreeSet<Digest>, _) =
-            cluster.ledger().read(|state| (referenced_images(state), eligible_nodes(state.nodes.values())));
+        let (active, mut inputs) = cluster
+            .ledger()
+            .read(|state| (active_images(state), (stored_images(state), eligible_nodes(state.nodes.values()))));
+        inputs.0.extend(&active);
         // Hashing every image with every node is slow, so skip it unless the images or nodes changed.
         if inputs != last_inputs {
             wanted = inputs.0.iter().copied().filter(|digest| should_store(&inputs.1, cluster.me(), *digest)).collect();
             last_inputs = inputs;
         }
-        stored.retain(|digest| wanted.contains(digest));
+        // An image that has become active still has to be unpacked.
+        stored.retain(|digest| wanted.contains(digest) && (was_active.contains(digest) || !active.contains(digest)));
+        was_active.clone_from(&active);
         let mut failed = false;
         for digest in wanted.difference(&stored.clone()) {
             if service.disk_space().full {
                 failed = true;
                 break;
             }
+            let fetch = async {
+                match active.contains(digest) {
+                    true => service.ensure_image(*digest).await.map(drop),
+                    false => service.store.download(*digest, cluster.image_sources(*digest)).await,
+                }
+            };
             let fetched = tokio::select! {
                 biased;
                 () = cluster.shutdown().cancelled() => return,
-                fetched = service.ensure_image(*digest) => fetched,
+                fetched = fetch => fetched,
             };
             match fetched {
-                Ok(_) => drop(stored.insert(*digest)),
+                Ok(()) => drop(stored.insert(*digest)),
                 Err(failure) => {
                     failed = true;
                     tracing::debug!(image = %digest, reason = %failure.message, "failed to replicate an image");

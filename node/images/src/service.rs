@@ -1,19 +1,30 @@
 //! The [`ImageService`] handle.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::ids::Digest;
+use fabric::limits::SHARED_LAYERS_MAX;
 use fabric::model::{EgressFilter, Name};
 use fabric::rpc::Refusal;
+use raft_store::command::ImageContent;
+use raft_store::state::State;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, Requests};
-use smartnode_storage::images::service::{DISK_FULL, Images, ReadyImage, RegistryPolicy};
+use smartnode_storage::images::service::{DISK_FULL, ImageDetails, Images, ReadyImage, RegistryPolicy};
 use tokio::sync::watch;
+
+/// Reads the versions of projects and apps, which are opaque to the ledger.
+pub trait DeployedImages: Send + Sync {
+    /// The images that a tenant's running deployments and stored versions need. `None` if that is unknown.
+    fn deployed_images(&self, state: &State, tenant: &Name) -> Option<BTreeSet<Name>>;
+}
 
 /// Connects this node's image store to the cluster.
 pub struct ImageService {
     this: Weak<ImageService>,
     host: Arc<dyn Host>,
     disk_space: OnceLock<watch::Receiver<DiskSpaceState>>,
+    deployments: OnceLock<Weak<dyn DeployedImages>>,
     pub(crate) cluster: Cluster,
     pub(crate) requests: Requests,
     pub(crate) store: Arc<dyn Images>,
@@ -27,6 +38,7 @@ impl ImageService {
             this: this.clone(),
             host,
             disk_space: OnceLock::new(),
+            deployments: OnceLock::new(),
             cluster: requests.cluster().clone(),
             requests,
             store,
@@ -36,6 +48,30 @@ impl ImageService {
     /// Subscribes to the agent's disk monitor, so that no image is replicated or prefetched to a full disk.
     pub fn bind_disk_space(&self, disk_space: watch::Receiver<DiskSpaceState>) {
         let _ = self.disk_space.set(disk_space);
+    }
+
+    /// No image is pruned until this is called.
+    pub fn bind_deployments(&self, deployments: Weak<dyn DeployedImages>) {
+        let _ = self.deployments.set(deployments);
+    }
+
+    pub(crate) fn deployed_images(&self, state: &State, tenant: &Name) -> Option<BTreeSet<Name>> {
+        self.deployments.get()?.upgrade()?.deployed_images(state, tenant)
+    }
+
+    /// Measures the layers of a local image.
+    pub(crate) async fn content_of(&self, details: &ImageDetails) -> Result<ImageContent, Refusal> {
+        let mut content = ImageContent { digest: details.digest, ..ImageContent::default() };
+        let Some(origin) = &details.origin else { return Ok(content) };
+        // Only a pull stores the file listings of layers.
+        content.is_pulled = origin.layers.iter().any(|layer| layer.cached.is_some());
+        for (layer, bytes) in origin.layers.iter().zip(self.store.layer_sizes(details.digest).await?) {
+            match content.layers.get_mut(SHARED_LAYERS_MAX - 1) {
+                Some(last) => *last = (details.digest, last.1 + bytes),
+                None => content.layers.push((Digest::of(layer.digest.as_bytes()), bytes)),
+            }
+        }
+        Ok(content)
     }
 
     /// The local image store.

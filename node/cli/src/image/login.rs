@@ -1,13 +1,17 @@
-//! Registry credentials. As with `docker login`, they are stored in the user's configuration, never on a node.
+//! Registry credentials. They are stored in the user's configuration, as with `docker login`, or in the cluster.
 
 use std::io::{self, IsTerminal, Read, Write};
 
 use clap::Args;
 use fabric::human::with_causes;
-use smartnode_api_types::types::RegistryLogin;
+use serde_json::json;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::{RegistryLogin, StoredRegistryLogin};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::registry::{self, Credentials, ImportError, Reference, RegistryError, credentials};
 
+use crate::output::Row;
 use crate::session::Session;
 use crate::stdin::{prompt_hidden, read_stdin_line};
 
@@ -25,6 +29,23 @@ pub struct LoginArgs {
     /// Read the password or access token from standard input instead of prompting
     #[arg(long)]
     password_stdin: bool,
+    /// Store the login in the cluster, for every pull by this tenant
+    #[arg(long)]
+    cluster: bool,
+}
+
+impl Row for StoredRegistryLogin {
+    const COLUMNS: &'static [&'static str] = &["registry", "user", "tls"];
+    fn name(&self) -> String {
+        self.registry.clone()
+    }
+    fn cells(&self, _: u64) -> Vec<String> {
+        vec![self.registry.clone(), self.user.clone(), if self.plain_http { "optional" } else { "required" }.to_owned()]
+    }
+}
+
+fn login_path(session: &Session, registry: &str) -> String {
+    session.tenant_path(&format!("registries/{}", encode_segment(registry)))
 }
 
 /// Loads the user's credentials for an image's registry. If they cannot be read, warns and continues anonymously, since
@@ -54,11 +75,8 @@ pub(crate) fn login_for_image(session: &Session, text: &str) -> Option<RegistryL
     Some(login_for_reference(session, &text.parse().ok()?)).filter(|login| !login.is_empty())
 }
 
-/// Validates and normalizes a registry address by parsing it as part of a dummy image reference.
 fn parse_registry(registry: &str) -> Result<Reference> {
-    let registry = registry.trim_end_matches('/').trim_end_matches("/v1").trim_end_matches("/v2");
-    let reference = format!("{registry}/any").parse::<Reference>().ok();
-    reference.filter(|reference| reference.repository().trim_start_matches("library/") == "any").ok_or_else(|| {
+    Reference::for_registry(registry).ok_or_else(|| {
         CliError::new(Exit::Usage, format!("invalid registry {registry:?}"))
             .hint("use HOST[:PORT], such as ghcr.io or registry.example.org:5000")
     })
@@ -68,7 +86,7 @@ fn credentials_error(error: &credentials::CredentialsError) -> CliError {
     CliError::from_error(Exit::Failed, error)
 }
 
-pub(crate) async fn login(session: &Session, args: LoginArgs) -> Result<()> {
+pub(crate) async fn login(session: &mut Session, args: LoginArgs) -> Result<()> {
     let reference = parse_registry(&args.registry)?;
     let registry = reference.registry();
     let user = match args.username {
@@ -103,6 +121,11 @@ pub(crate) async fn login(session: &Session, args: LoginArgs) -> Result<()> {
         // Only a warning: the nodes may be able to reach the registry even though this host cannot.
         Err(error) => session.info(&format!("warning: failed to verify the credentials: {}", with_causes(&error))),
     }
+    if args.cluster {
+        let body = json!({ "user": user, "password": password, "plain_http": reference.is_plain_http() });
+        session.write_no_response(Method::PUT, &login_path(session, registry), &body).await?;
+        return session.report_done(&format!("stored the login for {registry} in tenant {}", session.global.tenant()));
+    }
     if session.global.dry_run {
         session.info("dry run: the credentials were not saved");
         return Ok(());
@@ -113,6 +136,13 @@ pub(crate) async fn login(session: &Session, args: LoginArgs) -> Result<()> {
         return Err(CliError::new(Exit::Conflict, message).hint(format!("docker login {registry}")));
     }
     session.report_done(&format!("saved the credentials for {registry} in your user configuration"))
+}
+
+pub(crate) async fn logout_cluster(session: &mut Session, registry: &str) -> Result<()> {
+    let reference = parse_registry(registry)?;
+    let registry = reference.registry();
+    session.write_no_response(Method::DELETE, &login_path(session, registry), &json!({})).await?;
+    session.report_done(&format!("removed the login for {registry} from tenant {}", session.global.tenant()))
 }
 
 pub(crate) fn logout(session: &Session, registry: &str) -> Result<()> {

@@ -1,0 +1,36 @@
+//! `image prune`.
+
+use fabric::human;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{PruneImages, PrunedImages};
+use smartnode_settings::error::Result;
+
+use crate::output;
+use crate::session::Session;
+
+pub(super) async fn run(session: &mut Session, all: bool) -> Result<()> {
+    let (path, request) = (session.tenant_path("prune-images"), PruneImages { all });
+    let preview = format!("{path}?dry_run=true");
+    let mut pruned: PrunedImages = session.client.send(Method::POST, &preview, &request).await?;
+    if !session.global.dry_run && !pruned.images.is_empty() {
+        let (tenant, names) = (session.global.tenant(), pruned.images.join(", "));
+        let warning = if all { " (imported and built images cannot be pulled again)" } else { "" };
+        session.confirm(&format!("Delete {names} from tenant {tenant}{warning}"))?;
+        pruned = PrunedImages { more: true, ..PrunedImages::default() };
+        while pruned.more {
+            let batch: PrunedImages = session.client.send(Method::POST, &path, &request).await?;
+            pruned.images.extend(batch.images);
+            (pruned.freed_bytes, pruned.more) = (pruned.freed_bytes + batch.freed_bytes, batch.more);
+        }
+    }
+    let names = &pruned.images;
+    output::print_object(session.global.output, &pruned, &names.join("\n"), || output::join_lines(names))?;
+    let (count, size) = (human::count(names.len(), "unused image"), human::bytes(pruned.freed_bytes));
+    session.info(&match (names.is_empty(), session.global.dry_run) {
+        (true, _) if all => "no unused images".to_owned(),
+        (true, _) => "no unused pulled images; --all includes imported and built ones".to_owned(),
+        (false, true) => format!("{count} would be deleted, freeing {size}"),
+        (false, false) => format!("deleted {count}, freeing {size}"),
+    });
+    Ok(())
+}

@@ -1,0 +1,193 @@
+//! Removes unused images from the ledger: on request, by the retention rule, and when a new image would exceed a limit.
+//!
+//! Each decision is made on one copy of the state. The ledger rejects a removal if that copy is outdated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::codes;
+use fabric::model::{ImageRecord, Name, total_image_bytes};
+use fabric::rpc::Refusal;
+use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand};
+use raft_store::ledger::LedgerError;
+use raft_store::state::{EntryContext, State};
+use smartnode_api_types::backend::Write;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::PrunedImages;
+use smartnode_cluster::sleep_or_shutdown;
+use tokio::time::Instant;
+
+use crate::retention;
+use crate::service::ImageService;
+
+const PASS_INTERVAL: Duration = Duration::from_secs(10);
+/// A prune request returns after this time, well before the client's timeout, and reports that images remain.
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
+/// Attempts to free space for one image while deployments change which images are needed.
+const ATTEMPTS_MAX: usize = 4;
+
+pub(crate) fn image_command(tenant: &Name, name: &Name, action: ImageAction) -> Command {
+    Command::Image(Box::new(ImageCommand { tenant: tenant.clone(), name: name.clone(), action }))
+}
+
+fn prune_command(state: &State, image: &ImageRecord) -> Command {
+    image_command(&image.tenant, &image.name, ImageAction::Prune { checked_at: state.settings.index })
+}
+
+fn simulate(state: &mut State, actor: &Actor, command: Command) -> Result<(), Refusal> {
+    let entry = EntryContext { index: state.settings.index + 1, term: 0, at_ms: state.settings.at_ms };
+    state.apply(entry, &Envelope { actor: actor.clone(), idempotency: None, at_ms: entry.at_ms, command }).map(drop)
+}
+
+pub(crate) fn is_limit(refusal: &Refusal) -> bool {
+    refusal.code == codes::QUOTA || refusal.code == codes::LIMIT
+}
+
+impl ImageService {
+    /// A tenant's images as (used, unused).
+    fn split_by_use<'a>(&self, state: &'a State, tenant: &Name) -> (Vec<&'a ImageRecord>, Vec<&'a ImageRecord>) {
+        let (mut used, mut unused) = (Vec::new(), Vec::new());
+        let (running, deployed) = (state.images_in_use(tenant), self.deployed_images(state, tenant));
+        for image in state.images_of(tenant) {
+            let is_deployed = deployed.as_ref().is_none_or(|deployed| deployed.contains(&image.name));
+            if is_deployed || running.contains(&image.name) { used.push(image) } else { unused.push(image) }
+        }
+        (used, unused)
+    }
+
+    /// Removes an image that is unused in `state`. Returns false if that state is outdated.
+    async fn remove_unused(&self, actor: Actor, state: &State, image: &ImageRecord) -> Result<bool, LedgerError> {
+        match self.cluster.ledger().write(actor, None, prune_command(state, image)).await {
+            Ok(applied) => {
+                self.cluster.catch_up(applied.index).await;
+                Ok(true)
+            }
+            Err(LedgerError::Refused(refusal))
+                if [codes::REVISION, codes::IN_USE, codes::NOT_FOUND].contains(&refusal.code.as_str()) =>
+            {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes a tenant's unused pulled images, and with `all` the other unused ones too.
+    pub(crate) async fn prune(&self, write: &Write, tenant: &Name, all: bool) -> Result<PrunedImages, Failure> {
+        let (actor, deadline) = (self.requests.actor(&write.caller)?, Instant::now() + REQUEST_TIME_MAX);
+        self.requests.throttle_write(&write.caller).await?;
+        self.cluster.ledger().linearizable().await?;
+        self.requests.check_tenant(tenant)?;
+        let state = self.cluster.ledger().read(State::clone);
+        state.check_level(&image_command(tenant, tenant, ImageAction::Prune { checked_at: 0 }))?;
+        let (mut removed, mut more) = (BTreeSet::<Name>::new(), false);
+        let (_, mut unused) = self.split_by_use(&state, tenant);
+        unused.retain(|image| all || image.source.pulled);
+        for image in unused {
+            let is_late = !removed.is_empty() && Instant::now() >= deadline;
+            if !write.dry_run && (is_late || !self.remove_unused(actor.clone(), &state, image).await?) {
+                more = true;
+                break;
+            }
+            removed.insert(image.name.clone());
+        }
+        let left = total_image_bytes(&mut state.images_of(tenant).filter(|image| !removed.contains(&image.name)));
+        let freed_bytes = total_image_bytes(&mut state.images_of(tenant)).saturating_sub(left);
+        Ok(PrunedImages { images: removed.iter().map(Name::to_string).collect(), freed_bytes, more })
+    }
+
+    /// The oldest unused images whose removal lets `command` pass the limits. Empty if it passes already, or never.
+    fn evictions<'a>(&self, state: &'a State, actor: &Actor, command: &Command) -> Vec<&'a ImageRecord> {
+        let is_over =
+            |state: &State| simulate(&mut state.clone(), actor, command.clone()).is_err_and(|it| is_limit(&it));
+        let Command::Image(request) = command else { return Vec::new() };
+        if !is_over(state) {
+            return Vec::new();
+        }
+        let (used, unused) = self.split_by_use(state, &request.tenant);
+        let (mut after, mut evicted) = (state.clone(), Vec::new());
+        for candidate in retention::candidates(&used, &unused, self.cluster.now_ms()) {
+            let is_removable = !candidate.is_new && candidate.image.name != request.name;
+            if is_removable && simulate(&mut after, actor, prune_command(state, candidate.image)).is_ok() {
+                evicted.push(candidate.image);
+                if !is_over(&after) {
+                    return evicted;
+                }
+            }
+        }
+        Vec::new()
+    }
+
+    /// Removes retained images early if `command`, which registers an image, would otherwise exceed a limit. Returns
+    /// whether any was removed.
+    pub(crate) async fn free_space_for(&self, actor: &Actor, command: &Command) -> Result<bool, LedgerError> {
+        let mut has_removed = false;
+        'attempts: for _ in 0..ATTEMPTS_MAX {
+            self.cluster.ledger().linearizable().await?;
+            let state = self.cluster.ledger().read(State::clone);
+            for image in self.evictions(&state, actor, command) {
+                if !self.remove_unused(Actor::system(self.cluster.me()), &state, image).await? {
+                    continue 'attempts;
+                }
+                has_removed = true;
+            }
+            break;
+        }
+        Ok(has_removed)
+    }
+
+    /// Records the layers of local images that an earlier version registered, and whether they were pulled.
+    async fn index_older_images(&self, state: &State) {
+        let lacks_layers = |image: &ImageRecord| image.source.layers.is_empty() && !image.source.reference.is_empty();
+        for (key, image) in &state.images {
+            // Check the current record too, since other nodes do the same work.
+            let is_pending = || self.cluster.ledger().read(|now| now.images.get(key).is_some_and(lacks_layers));
+            if lacks_layers(image)
+                && let Ok(details) = self.store.inspect(image.digest).await
+                && let Ok(content) = self.content_of(&details).await
+                && !content.layers.is_empty()
+                && is_pending()
+            {
+                let command = image_command(&image.tenant, &image.name, ImageAction::Index(content));
+                if self.cluster.ledger().write(Actor::system(self.cluster.me()), None, command).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Applies the retention rule until the node stops. Only the leader removes images, but its peers also track how long
+/// each has been unused, so that an election does not restart the timers.
+pub(crate) async fn run(service: Arc<ImageService>) {
+    let (cluster, started) = (&service.cluster, Instant::now());
+    // Milliseconds since `started`, by the image's revision, which is unique.
+    let mut unused_since = BTreeMap::<u64, u64>::new();
+    while sleep_or_shutdown(cluster, PASS_INTERVAL).await {
+        let state = cluster.ledger().read(State::clone);
+        if state.settings.feature_level < IMAGE_RETENTION_LEVEL {
+            continue;
+        }
+        let (before, now_ms) = (std::mem::take(&mut unused_since), started.elapsed().as_millis() as u64);
+        for tenant in state.tenants.keys() {
+            if !state.images_of(tenant).any(|image| image.source.pulled) {
+                continue;
+            }
+            let (used, unused) = service.split_by_use(&state, tenant);
+            let expired = retention::expired(&retention::candidates(&used, &unused, cluster.now_ms()), &mut |image| {
+                let since_ms = before.get(&image.revision).copied().unwrap_or(now_ms);
+                unused_since.insert(image.revision, since_ms);
+                Duration::from_millis(now_ms - since_ms)
+            });
+            for image in expired {
+                let is_leader = cluster.ledger().status().leader == Some(cluster.me());
+                let actor = Actor::system(cluster.me());
+                if !is_leader || !service.remove_unused(actor, &state, image).await.unwrap_or(false) {
+                    break;
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        service.index_older_images(&state).await;
+    }
+}

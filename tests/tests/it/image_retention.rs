@@ -1,0 +1,146 @@
+//! Tests the removal of unused images, stored registry logins, and projects that share a built image.
+#![expect(clippy::disallowed_methods, reason = "writes image layers and compose files")]
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use serde_json::{Value, json};
+use smartnode_tests::machines::IMAGE;
+use smartnode_tests::registry::Registry;
+use smartnode_tests::{Cluster, CommandOutput};
+
+use crate::images::{HTPASSWD, PASSWORD};
+
+/// Size of the layer that differs between tags.
+pub(crate) const LAYER_BYTES: u64 = 256 << 10;
+
+fn path(cluster: &Cluster, name: &str) -> String {
+    cluster.path(name).display().to_string()
+}
+
+/// Runs the CLI on the first host and expects success. Arguments are separated by spaces.
+pub(crate) fn run(cluster: &Cluster, line: &str) -> CommandOutput {
+    cluster.cli(0, &line.split(' ').collect::<Vec<_>>()).ok()
+}
+
+/// Starts a registry, and prepares the base layer for [`push_tag`].
+pub(crate) fn start_registry(cluster: &Cluster) -> Registry {
+    cluster.pack_image(0);
+    let (archive, layout) = (path(cluster, "base.tar"), path(cluster, "layout"));
+    cluster.cli(0, &["image", "export", IMAGE, &archive]).ok();
+    let (from, to) = (format!("oci-archive:{archive}"), format!("oci:{layout}:base"));
+    cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", &from, &to]).ok();
+    Registry::start(cluster, 5000, "")
+}
+
+/// Pushes the base layer and a layer of random data under a new tag. Returns the image's reference.
+pub(crate) fn push_tag(cluster: &Cluster, registry: &Registry, tag: usize) -> String {
+    let script = format!(
+        "cd {} && head -c {LAYER_BYTES} /dev/urandom > build && tar cf layer.tar build && \
+         umoci raw add-layer --image layout:base --tag new layer.tar",
+        path(cluster, "")
+    );
+    cluster.run_on(0, "sh", &["-c", &script]).ok();
+    registry.push(cluster, &path(cluster, "layout:new"), &format!("app:{tag}"));
+    format!("http://127.0.0.1:5000/app:{tag}")
+}
+
+/// The tags of the pulled images, sorted.
+pub(crate) fn tags(cluster: &Cluster) -> Vec<usize> {
+    let images = cluster.get(0, "/v1/tenants/default/images").expect("the image list");
+    let tag = |image: &Value| image["reference"].as_str()?.rsplit(':').next()?.parse().ok();
+    let mut tags: Vec<usize> = images["items"].as_array().unwrap().iter().filter_map(tag).collect();
+    tags.sort_unstable();
+    tags
+}
+
+/// Writes the compose file of the project `shop`, and returns its path.
+pub(crate) fn write_project(cluster: &Cluster, services: Value) -> String {
+    let file = path(cluster, "compose.yaml");
+    fs::write(&file, json!({ "name": "shop", "services": services }).to_string()).unwrap();
+    file
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn pulls_at_the_limit_and_prune_remove_only_unneeded_images() {
+    let cluster = &Cluster::new(1, "prune");
+    let registry = start_registry(cluster);
+    let push = |tag| push_tag(cluster, &registry, tag);
+    run(cluster, &format!("machine create stopped --image {} -- /bin/sleep 999", push(1)));
+    run(cluster, "machine stop stopped");
+    // After the second deployment, only the project's first version refers to tag 2.
+    for (service, tag) in [("old", 2), ("new", 3)] {
+        let file = write_project(cluster, json!({ service: { "image": push(tag), "scale": 0 } }));
+        run(cluster, &format!("up -f {file} --remove-orphans"));
+    }
+    let base_bytes = run(cluster, &format!("image inspect {IMAGE} -o json")).json()["size_bytes"].as_u64().unwrap();
+    let limit = 2 * base_bytes + 11 * LAYER_BYTES + LAYER_BYTES / 2;
+    run(cluster, &format!("tenant update default --limit image_bytes={limit}"));
+    run(cluster, &format!("service create web --replicas 0 --image {}", push(4)));
+    for tag in 5..=13 {
+        run(cluster, &format!("service update web --image {}", push(tag)));
+    }
+    assert_eq!(tags(cluster), [1, 2, 3, 6, 7, 8, 9, 10, 11, 12, 13]);
+
+    run(cluster, "image prune --dry-run").expect(0, &["2 unused images would be deleted, freeing 512 KiB"]);
+    run(cluster, "image prune --yes").expect(0, &["deleted 2 unused images"]);
+    assert_eq!(run(cluster, "image prune --all --yes").stdout, format!("{IMAGE}\n"));
+    assert_eq!(tags(cluster), [1, 2, 3, 8, 9, 10, 11, 12, 13]);
+
+    drop(registry);
+    run(cluster, &format!("up -f {} --rollback", path(cluster, "compose.yaml")));
+    run(cluster, "machine start stopped --wait");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn stored_registry_login_serves_only_its_tenant() {
+    let cluster = &Cluster::new(1, "stored");
+    push_tag(cluster, &start_registry(cluster), 1);
+    let (users, password) = (cluster.path("htpasswd"), cluster.path("password"));
+    fs::write(&users, HTPASSWD).unwrap();
+    fs::write(&password, PASSWORD).unwrap();
+    let _registry = Registry::start(cluster, 5001, &format!("auth: {{htpasswd: {{realm: test, path: {users:?}}}}}\n"));
+    let image = "http://127.0.0.1:5001/app:1";
+    let login = |registry: &str| {
+        let mut login = cluster.client(0, &["image", "login", registry, "-u", "me", "--password-stdin", "--cluster"]);
+        CommandOutput::from_output(&login.stdin(fs::File::open(&password).unwrap()).output().unwrap()).ok();
+    };
+    login("127.0.0.1:5001");
+    cluster.cli(0, &["image", "pull", image]).expect(4, &["only sent over TLS"]);
+    login("http://127.0.0.1:5001");
+    let listed = run(cluster, "image logins -o json").json();
+    assert_eq!(listed["items"], json!([{ "registry": "127.0.0.1:5001", "user": "me", "plain_http": true }]));
+    run(cluster, "ca rotate --yes --wait");
+    run(cluster, &format!("up -f {}", write_project(cluster, json!({ "web": { "image": image, "scale": 0 } }))));
+
+    let data = cluster.lab.host(0).data_dir.display().to_string();
+    assert_eq!(cluster.run_on(0, "grep", &["-rlsF", "-D", "skip", PASSWORD, &data]).stdout, "");
+    run(cluster, "tenant create other");
+    cluster.cli(0, &["image", "pull", image, "--tenant", "other"]).expect(4, &["requires a login"]);
+    run(cluster, "image logout 127.0.0.1:5001 --cluster");
+    cluster.cli(0, &["image", "pull", image]).expect(4, &["requires a login"]);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn up_builds_a_shared_image_once_and_passes_many_variables() {
+    let cluster = &Cluster::new(1, "built");
+    cluster.pack_image(0);
+    let (archive, builder) = (path(cluster, "base.tar"), path(cluster, "buildah"));
+    cluster.cli(0, &["image", "export", IMAGE, &archive]).ok();
+    fs::write(&builder, format!("#!/bin/sh\n[ $1 = build ] || /bin/cat {archive}\n")).unwrap();
+    fs::set_permissions(&builder, fs::Permissions::from_mode(0o755)).unwrap();
+    let variables: Vec<String> = (0..4_096).map(|n| format!("V{n}=1")).collect();
+    let (image, build) = ("127.0.0.1:1/app:dev", json!({ "dockerfile_inline": "FROM scratch" }));
+    let services = json!({
+        "web": { "image": image, "build": build, "scale": 0 },
+        "worker": { "image": image, "command": ["/bin/sleep", "999"], "environment": variables },
+    });
+    let mut up = cluster.client(0, &["up", "-f", &write_project(cluster, services), "--build", "--wait"]);
+    up.env("PATH", format!("{}:{}", path(cluster, ""), std::env::var("PATH").unwrap()));
+    let output = CommandOutput::from_output(&up.output().unwrap()).ok();
+    assert_eq!(output.stderr.matches("building shop-web").count(), 1, "{}", output.stderr);
+    assert!(cluster.exec(0, "shop-worker-1", &["/usr/bin/env"]).ok().stdout.contains("V4095=1"));
+}

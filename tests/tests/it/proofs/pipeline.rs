@@ -1,0 +1,58 @@
+//! Deployments as a CI pipeline makes them: hundreds of new tags, and services that take minutes to become healthy.
+
+use serde_json::json;
+use smartnode_tests::machines::IMAGE;
+use smartnode_tests::{Cluster, CommandOutput, poll};
+
+use crate::image_retention::{LAYER_BYTES, push_tag, run, start_registry, tags, write_project};
+
+/// The current image, five rollback versions and five unused images.
+const RETAINED: usize = 11;
+
+fn image_store_bytes(cluster: &Cluster, at: usize) -> u64 {
+    let store = cluster.lab.host(at).data_dir.join("images").display().to_string();
+    cluster.run_on(at, "du", &["-sB1", &store]).stdout.split('\t').next().unwrap().parse().unwrap()
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn three_hundred_deployments_use_a_fixed_amount_of_disk() {
+    let cluster = &Cluster::new(2, "tags");
+    let registry = start_registry(cluster);
+    let first = push_tag(cluster, &registry, 0);
+    let flags = "--update-monitor 0s --update-drain 0s --stop-signal KILL --wait";
+    run(cluster, &format!("service create web --image {first} {flags} -- /bin/sleep 9999"));
+    let image_bytes = run(cluster, &format!("image inspect {first} -o json")).json()["size_bytes"].as_u64().unwrap();
+    // Every retained image may still be unpacked. The rest allows for the base image and for directories.
+    let limit = (RETAINED as u64 + 4) * (image_bytes + LAYER_BYTES);
+    let largest = || image_store_bytes(cluster, 0).max(image_store_bytes(cluster, 1));
+    for tag in 1..=300 {
+        run(cluster, &format!("service update web --image {} --wait", push_tag(cluster, &registry, tag)));
+        if tag % 150 == 0 {
+            let before = largest();
+            poll::until("old images are gone", || {
+                (tags(cluster).len() == RETAINED && largest() <= limit).then_some(())
+            });
+            eprintln!("after {tag} deployments: {before} bytes, then {} of at most {limit}", largest());
+        }
+    }
+    drop(registry);
+    run(cluster, "service rollback web --wait");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn up_waits_for_a_health_check_that_passes_after_the_default_timeout() {
+    let cluster = &Cluster::new(1, "slow");
+    cluster.pack_image(0);
+    let check = json!({ "test": ["CMD", "/bin/ls", "/ready"], "interval": "1s", "start_period": "5m" });
+    let services = json!({
+        "db": { "image": IMAGE, "command": ["/bin/sh", "-c", "sleep 75; : > /ready; sleep 999"], "healthcheck": check },
+        "web": { "image": IMAGE, "command": ["/bin/sleep", "999"], "depends_on": { "db": { "condition": "service_healthy" } } },
+    });
+    let file = write_project(cluster, services);
+    cluster.cli(0, &["up", "-f", &file, "--timeout", "2s"]).expect(6, &["timed out"]);
+    // `Cluster::cli` would add a timeout.
+    let output = cluster.lab.client(0, &["up", "-f", &file]).output().unwrap();
+    CommandOutput::from_output(&output).expect(0, &["service shop-web created"]);
+}
