@@ -260,7 +260,9 @@ fn export_deploy(running: &RunningService) -> OrderedValue {
     let (mut resources, mut placement, mut deploy) = (Entries::default(), Entries::default(), Entries::default());
     resources.add("limits", limits.finish());
     resources.add("reservations", reservations.finish());
-    placement.add("constraints", texts(machine.node.iter().map(|node| format!("node.hostname=={node}"))));
+    let pin = machine.node.iter().map(|node| format!("node.hostname=={node}"));
+    placement.add("constraints", texts(pin.chain(machine.constraints.iter().cloned())));
+    placement.add("x-prefer", texts(&machine.preferences));
     match running.every_node {
         true => deploy.add("mode", text("global")),
         false => deploy.add("replicas", OrderedValue::Count(running.replicas.into())),

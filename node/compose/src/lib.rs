@@ -10,6 +10,7 @@ mod error;
 pub mod export;
 pub mod files;
 mod load;
+mod original;
 pub mod plan;
 mod schema;
 mod variables;

@@ -14,7 +14,9 @@ use raft_store::state::{DeploymentRecord, is_deployment_name};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::DEPLOY_TIMEOUT;
-use smartnode_api_types::types::{App, AppChange, Project, ProjectChange, ProjectService, ProjectVersion};
+use smartnode_api_types::types::{
+    App, AppChange, Project, ProjectChange, ProjectService, ProjectVersion, ProjectVersionFile,
+};
 
 use crate::app;
 use crate::client::DeployJob;
@@ -177,6 +179,16 @@ impl DeploymentBackend for Deployer {
             }
         }
         Ok(self.requests.single_item(project))
+    }
+
+    async fn project_version(&self, read: &Read, key: (&Name, &str), number: u64) -> Result<ProjectVersionFile> {
+        self.requests.prepare_read(read).await?;
+        let record = self.deployment(&project_key(key.0, key.1)?);
+        let version = record.iter().flat_map(|record| &record.versions).find(|version| version.number == number);
+        let spec: ProjectSpec = unpack(&version.ok_or_else(|| project::version_not_found(key.1, number))?.spec)?;
+        let original = spec.original.unwrap_or_default();
+        let text = original.compose.as_str().map(str::to_owned);
+        Ok(ProjectVersionFile { compose: spec.source.compose, text, variables: original.variables })
     }
 
     async fn change_project(

@@ -11,9 +11,9 @@ use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::{Class, Failure, wait_reason};
 use smartnode_api_types::limits::API_LIST_MAX;
 use smartnode_api_types::types::{
-    CreateMachine, CreateNetwork, CreateService, CreateVolume, Domain, Image, InspectedImage, ItemResponse, List,
-    LogLine, Machine, Network, Operation, Project, PullImage, Secret, ServiceChanges, SetSecret, Tenant, UpdateMachine,
-    UpdateVolume, Volume,
+    CreateMachine, CreateNetwork, CreateService, CreateVolume, Domain, Image, InspectedImage, ItemResponse,
+    LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage, Secret, ServiceChanges, SetSecret,
+    Tenant, UpdateMachine, UpdateVolume, Volume,
 };
 use tokio::time::Instant;
 
@@ -213,6 +213,15 @@ impl DeployJob<'_> {
             ServiceWrite::Resume {} => (Method::POST, self.item_path(Kind::Service, name) + "/resume"),
         };
         Ok(self.send::<ServiceWriteResponse>(method, &with_dry_run(path, dry_run), request).await?.changes)
+    }
+
+    pub(crate) async fn switch_service(&self, name: &str, action: LifecycleAction, dry_run: bool) -> Result<()> {
+        let path = format!("{}/{}", self.item_path(Kind::Service, name), action.verb());
+        self.write(Method::POST, &with_dry_run(path, dry_run), &EmptyBody {}).await
+    }
+
+    pub(crate) async fn wait_stopped(&self, service: &str) -> Result<()> {
+        self.wait_for(&(self.item_path(Kind::Service, service) + "?wait=stopped")).await
     }
 
     pub(crate) async fn wait_ready(&self, service: &str) -> Result<()> {

@@ -18,6 +18,7 @@ mod context;
 mod deployer;
 mod encoding;
 mod executor;
+mod image_use;
 mod node_context;
 mod operations;
 mod output;

@@ -19,6 +19,8 @@ pub(crate) enum DeploymentRequest {
     /// Takes a project down.
     Down(project::Down),
     App(app::Change),
+    /// Stops, starts or restarts a project.
+    Lifecycle(project::Lifecycle),
 }
 
 /// A validated request and its plan.
@@ -33,8 +35,8 @@ pub(crate) struct PreparedDeployment {
     pub version: u64,
     /// The packed spec of that project version. Empty for other requests.
     pub spec: Vec<u8>,
-    /// Registry credentials by image. They are not stored in the ledger, so a node that resumes the deployment lacks
-    /// them.
+    /// Registry credentials by image. They are not stored in the ledger, so a node that resumes the deployment uses
+    /// the tenant's stored logins.
     pub logins: BTreeMap<String, RegistryLogin>,
 }
 
@@ -56,6 +58,7 @@ impl DeploymentRequest {
         match self {
             DeploymentRequest::Up(up) => up.run(job, name, &unpack(spec)?, logins).await,
             DeploymentRequest::Down(down) => down.run(job, name).await,
+            DeploymentRequest::Lifecycle(lifecycle) => lifecycle.run(job).await,
             DeploymentRequest::App(change) => change.run(job, name).await,
         }
     }

@@ -24,9 +24,13 @@ pub(crate) async fn ensure_built_images(
     plan: &Plan,
     (pull, rebuild): (Option<PullPolicy>, bool),
 ) -> Result<BTreeMap<String, String>> {
-    let mut images = BTreeMap::new();
+    let (mut images, mut visited) = (BTreeMap::new(), Vec::new());
     for service in &plan.services {
         let Some(planned) = plan.builds.iter().find(|build| build.service == service.key) else { continue };
+        if visited.contains(&&planned.image) {
+            continue;
+        }
+        visited.push(&planned.image);
         let policy = pull.unwrap_or(match service.pull {
             Pull::Missing => PullPolicy::Missing,
             Pull::Always => PullPolicy::Always,
@@ -34,7 +38,9 @@ pub(crate) async fn ensure_built_images(
         });
         let found = find_or_build(session, planned, policy, rebuild).await;
         let image = found.map_err(|error| with_location(project, &["services", &service.key, "build"], "", error))?;
-        images.extend(image.map(|image| (service.key.clone(), image.name)));
+        for user in plan.builds.iter().filter(|build| build.image == planned.image) {
+            images.extend(image.as_ref().map(|image| (user.service.clone(), image.name.clone())));
+        }
     }
     Ok(images)
 }

@@ -86,11 +86,11 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     }
     let options = UpOptions { left_out: project.disabled_services.keys().cloned().collect(), ..args.options(session) };
     let mut request = PutProject { source: bundle_source(&project)?, options, ..PutProject::default() };
+    args.project.attach_original(&project, &mut request.source);
     let path = project_path(session, &project.name);
     if session.global.dry_run {
         return dry_run(session, (&project, &plan), &path, request, &args).await;
     }
-    session.global.allow_for_shutdown(longest_stop_timeout_ms(&plan));
     request.images = ensure_built_images(session, &project, &plan, (args.pull, args.build)).await?;
     let mut uploads = FolderUploads::default();
     if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
@@ -247,7 +247,10 @@ fn plan_table(plan: &Plan) -> String {
     for secret in &plan.secrets {
         row("secret", &secret.name, if secret.external { "external (must exist)".into() } else { String::new() });
     }
-    for build in &plan.builds {
+    for (at, build) in plan.builds.iter().enumerate() {
+        if plan.builds[..at].iter().any(|earlier| earlier.image == build.image) {
+            continue;
+        }
         let pulled = build.pulled.as_ref().map(|name| format!("{name}, or ")).unwrap_or_default();
         row("image", &build.image, format!("{pulled}built from {}", build.context));
     }

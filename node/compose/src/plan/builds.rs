@@ -12,7 +12,7 @@ use crate::yaml::Node;
 /// Image build tools, in order of preference. All accept the same options.
 pub const BUILDERS: [&str; 3] = ["buildah", "podman", "docker"];
 
-/// An image to be built.
+/// The build of a service's image. Services that share an image each have one, with the same `image`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Build {
     /// The service that runs the image, by its name in the files.
@@ -33,6 +33,36 @@ pub struct Build {
     /// Further arguments for the builder.
     #[serde(skip_serializing_if = "is_default")]
     pub arguments: Vec<String>,
+}
+
+fn image_name(project: &Project, key: &str) -> String {
+    sanitize(&format!("{}-{key}", project.name))
+}
+
+/// An image name without the parts that are implied.
+fn short_name(image: &str) -> &str {
+    image.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest")
+}
+
+/// The services that have a `build` section, by the name under which other services can use their image.
+pub(crate) struct BuiltImages(BTreeMap<String, String>);
+
+impl BuiltImages {
+    pub(crate) fn of(project: &Project) -> Self {
+        let mut keys = BTreeMap::new();
+        for (key, service) in project.services().filter(|(_, service)| service.get("build").is_some()) {
+            let name = service.text_of("image").map_or_else(|| format!("{}-{key}", project.name), str::to_owned);
+            keys.entry(short_name(&name).to_owned()).or_insert_with(|| key.clone());
+        }
+        BuiltImages(keys)
+    }
+
+    /// The other service that builds this service's image, with its key.
+    pub(crate) fn builder_of<'a>(&'a self, project: &'a Project, service: &Node) -> Option<(&'a String, &'a Node)> {
+        let image = service.text_of("image").filter(|_| service.get("build").is_none())?;
+        let key = self.0.get(short_name(image))?;
+        Some((key, project.root.get("services")?.get(key)?))
+    }
 }
 
 /// The build of a service, if it has one.
@@ -65,7 +95,7 @@ pub(crate) fn plan_build(project: &Project, key: &str, service: &Node) -> Option
     }
     Some(Build {
         service: key.to_owned(),
-        image: sanitize(&format!("{}-{key}", project.name)),
+        image: image_name(project, key),
         pulled: service.text_of("image").map(str::to_owned),
         context: text("context"),
         dockerfile: text("dockerfile"),

@@ -71,6 +71,10 @@ pub struct Machine {
     #[serde(skip_serializing_if = "is_default")]
     pub node: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
+    pub constraints: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub preferences: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
     pub networks: Vec<Attachment>,
     #[serde(skip_serializing_if = "is_default")]
     pub publish: Vec<Publish>,
@@ -505,17 +509,26 @@ impl ServiceContext<'_> {
         }
     }
 
-    /// Pins the machine to the node named by a `node.hostname` or `node.id` constraint. Rejects unsupported
-    /// constraints.
+    /// Pins the machine to the node named by a `node.hostname` or `node.id` constraint, and copies zone and label
+    /// constraints, whose values the cluster validates.
     fn apply_placement(&self, machine: &mut Machine, diagnostics: &mut Vec<Diagnostic>) {
         let placement = self.service.get("deploy").and_then(|deploy| deploy.get("placement"));
+        machine.preferences = placement.map(|placement| placement.texts_of("x-prefer")).unwrap_or_default();
+        machine.preferences.extend(placement.and_then(|placement| placement.text_of("x-prefer")).map(str::to_owned));
+        machine.preferences.dedup();
         for constraint in placement.map(|placement| placement.texts_of("constraints")).unwrap_or_default() {
             let parts: Vec<&str> = constraint.split("==").map(str::trim).collect();
+            let subject = constraint.split_once(['=', '!']).map_or("", |(subject, _)| subject.trim());
+            let subject = subject.strip_prefix("node.").unwrap_or(subject);
             match parts[..] {
                 ["node.hostname" | "node.id", node] => machine.node = Some(node.to_owned()),
                 ["node.platform.os", "linux"] => {}
+                _ if subject == "zone" || subject.starts_with("labels.") => {
+                    machine.constraints.push(constraint.clone())
+                }
                 _ => {
-                    let message = format!("unsupported constraint {constraint:?}: expected node.hostname == NAME");
+                    let expected = "node.hostname == NAME, node.zone == ZONE or node.labels.KEY == VALUE";
+                    let message = format!("unsupported constraint {constraint:?}: expected {expected}");
                     self.report(diagnostics, Level::Refused, "deploy", message);
                 }
             }

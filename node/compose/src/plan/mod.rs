@@ -276,6 +276,7 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
         budget.charge(network.size().values * (VALUE_BYTES + key.len()))?;
     }
     diagnostics::check_support(&Shape::Keys(FILE), &project.root, "", &mut findings);
+    let built_images = builds::BuiltImages::of(full_project);
     let mut storage = mounts::StoragePlan::default();
     let (mut services, mut builds, mut graph) = (BTreeMap::new(), vec![], DependencyGraph::new());
     for (key, service) in project.services() {
@@ -286,13 +287,23 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
         if machine.restart == "always" && one_shots.contains(key) {
             machine.restart = "on-failure".to_owned();
         }
-        if let Some(build) = builds::plan_build(project, key, service) {
+        let builder = built_images.builder_of(full_project, service);
+        let builder =
+            builder.map(|(key, service)| machine::ServiceContext { disk, project: full_project, key, service });
+        if let Some(builder) = &builder {
+            builder.charge(budget).map_err(|error| error.with_location(&service.location))?;
+        }
+        let source = builder.as_ref().unwrap_or(&context);
+        if let Some(build) = builds::plan_build(source.project, source.key, source.service) {
             machine.image.clone_from(&build.image);
-            builds.push(build);
+            builds.push(Build { service: key.clone(), ..build });
         }
         let after: BTreeMap<String, WaitCondition> = service.entries("depends_on").map(parse_dependency).collect();
         graph.insert(key.clone(), after.keys().cloned().collect());
-        services.insert(key.clone(), plan_service(&context, machine, after, &mut findings));
+        let planned = plan_service(&context, machine, after, &mut findings);
+        // Services that share an image must agree on whether it is pulled or built.
+        let pull = builder.map_or(planned.pull, |builder| pull_policy(&builder, &mut Vec::new()));
+        services.insert(key.clone(), Service { pull, ..planned });
     }
     storage.check_writers(&services, &mut findings);
     check_ports(project, &services, &mut findings);

@@ -200,7 +200,7 @@ const RESTART: &[Key] = &[
 
 const PLACEMENT: &[Key] = &[
     ("constraints", STRING_LIST, Supported),
-    ("preferences", Any, Ignored),
+    ("preferences", Any, Warn("replicas are spread across zones automatically; to prefer nodes, use `x-prefer`")),
     ("max_replicas_per_node", Count, Warn("replicas are spread across nodes automatically")),
 ];
 

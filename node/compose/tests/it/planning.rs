@@ -379,7 +379,7 @@ services:
     stop_grace_period: 5s
     user: '1000'
     labels: {a.b: c}
-    deploy: {resources: {limits: {cpus: '0.05', memory: 32m}}, placement: {constraints: [node.hostname==n1]}}
+    deploy: {resources: {limits: {cpus: '0.05', memory: 32m}}, placement: {constraints: [node.hostname==n1, node.zone!=a], x-prefer: [zone==b]}}
   agent: {image: agent, network_mode: none, restart: 'no', deploy: {mode: global}}
 networks: {front: , back: }
 volumes: {data: }
@@ -396,4 +396,22 @@ secrets: {key: {external: true}}
     let exported = serde_saphyr::to_string(&export("shop", &running.collect::<Vec<_>>(), &first.networks)).unwrap();
     let replanned = plan_for(&exported);
     assert_eq!(replanned.services, first.services, "{exported}");
+}
+
+#[test]
+fn a_built_image_is_given_to_every_service_that_names_it() {
+    let plan = plan_for(
+        "
+services:
+  cron: {image: 'app:latest'}
+  old: {image: 'app:1'}
+  tool: {build: ./tool}
+  user: {image: shop-tool}
+  web: {build: ., image: app, pull_policy: build}
+",
+    );
+    let builds: Vec<_> = plan.builds.iter().map(|build| format!("{} {}", build.service, build.image)).collect();
+    assert_eq!(builds, ["cron shop-web", "tool shop-tool", "user shop-tool", "web shop-web"]);
+    let cron = plan.services.iter().find(|service| service.key == "cron").unwrap();
+    assert_eq!((cron.machine.image.as_str(), cron.pull), ("shop-web", Pull::Never));
 }

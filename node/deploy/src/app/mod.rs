@@ -21,6 +21,7 @@ use smartnode_api_types::types::{
 };
 
 use self::deploy::Deploy;
+pub(crate) use self::service::parse_version;
 use self::service::{Service, auxiliary_services, image_name, require_app, versions};
 pub(crate) use self::view::{inspect, list};
 use crate::client::{DeployJob, Kind};

@@ -7,10 +7,13 @@
 //! file (`manifest`). Any client can then detect changed files and name collisions, even after `down`.
 
 mod claims;
+mod deadline;
 mod down;
+mod edit;
 mod fill;
 mod images;
 mod layout;
+mod lifecycle;
 mod services;
 mod spec;
 mod steps;
@@ -23,13 +26,14 @@ use std::collections::BTreeMap;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
-    DownProject, ImagePullPolicy, PlannedAction, PlannedChange, ProjectChange, ProjectService, PutProject,
-    RollBackProject, Secret, SetSecret,
+    DownProject, ImagePullPolicy, LifecycleAction, PlannedAction, PlannedChange, ProjectChange, ProjectService,
+    PutProject, RollBackProject, Secret, SetSecret,
 };
 use smartnode_compose::plan::{self, Plan};
 use smartnode_project::PROJECT_LABEL;
 
 pub(crate) use self::down::Down;
+pub(crate) use self::lifecycle::Lifecycle;
 pub(crate) use self::spec::ProjectSpec;
 use self::spec::{check_supported, compose_error, load, with_location};
 use self::steps::ExistingService;
@@ -59,8 +63,11 @@ pub(crate) async fn prepare(
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
     let mut prepared = match change {
-        ProjectChange::Up(request) => prepare_up(job, name, *request, dry_run).await?,
+        ProjectChange::Up(request) => prepare_up(job, name, versions, *request, dry_run).await?,
         ProjectChange::RollBack(request) => prepare_rollback(job, name, versions, request, dry_run).await?,
+        ProjectChange::Lifecycle { action, extends_waits } => {
+            return prepare_lifecycle(job, name, versions, action, extends_waits).await;
+        }
         ProjectChange::Down(request) => return prepare_down(job, name, versions, request).await,
     };
     let last = versions.last();
@@ -68,14 +75,43 @@ pub(crate) async fn prepare(
     Ok(prepared)
 }
 
-async fn prepare_up(job: &DeployJob<'_>, name: &str, request: PutProject, dry_run: bool) -> Result<PreparedDeployment> {
-    let PutProject { source, images, logins, mut options } = request;
+pub(crate) fn version_not_found(name: &str, number: u64) -> Failure {
+    Failure::new(fabric::codes::NOT_FOUND, format!("version {number} of project {name} not found"))
+        .hint(format!("smartnode projects {name}"))
+}
+
+async fn prepare_up(
+    job: &DeployJob<'_>,
+    name: &str,
+    versions: &[Version<'_>],
+    request: PutProject,
+    dry_run: bool,
+) -> Result<PreparedDeployment> {
+    let PutProject { mut source, base, images, logins, mut options } = request;
+    let find = |number| versions.iter().find(|it| it.number == number).ok_or_else(|| version_not_found(name, number));
+    let base = base.map(|number| unpack::<ProjectSpec>(find(number)?.spec)).transpose()?;
+    if let Some(base) = &base {
+        spec::check_paths(&source)?;
+        edit::inherit_files(&mut source, &base.source);
+        edit::check_placeholders(&source, name, &base.source)?;
+    }
     options.assume_built &= dry_run;
     let loaded = load(&source, name)?;
-    let planned = plan::plan_services(&loaded.bundle, &loaded.project, &options.services).map_err(compose_error)?;
+    let mut planned = plan::plan_services(&loaded.bundle, &loaded.project, &options.services).map_err(compose_error)?;
     check_supported(&planned)?;
-    let mut spec = ProjectSpec { source: loaded.stored_source()?, images, secrets: BTreeMap::new() };
-    let mut up = Up { options, ..Up::default() };
+    let original = edit::original_of(&source, &loaded);
+    let mut spec = ProjectSpec { source: loaded.stored_source()?, images, secrets: BTreeMap::new(), original };
+    if let Some(base) = &base {
+        edit::inherit_images(&mut spec.images, &spec.source.compose, base);
+        // An inherited secret has only a placeholder, and stays at the version in use.
+        let is_inherited = |secret: &plan::Secret| secret.content == spec::REDACTED.as_bytes();
+        for secret in planned.secrets.iter().filter(|secret| is_inherited(secret)) {
+            let deployed = deployed_secret_version(job, name, &secret.name).await?;
+            spec.secrets.insert(secret.name.clone(), secret_version(job, &secret.name, deployed).await?);
+        }
+        planned.secrets.retain(|secret| !is_inherited(secret));
+    }
+    let mut up = Up::new(options);
     let secrets = set_secrets(job, &planned, &mut spec, true, &mut up.notes).await?;
     let new = secrets.iter().filter(|secret| secret.action != PlannedAction::Keep).map(|secret| secret.name.clone());
     let mut plan = up.plan(job, name, &spec, &new.collect::<Vec<_>>()).await?;
@@ -116,20 +152,37 @@ async fn set_secrets(
                 (Ok(set), _) => set.version,
                 (Err(failure), Some(current)) if failure.class == Class::Denied => {
                     notes.push(format!("secret {name} not updated: this token is not allowed to set secrets"));
-                    current
+                    // The stored value may be one that a rollback has taken out of use.
+                    let deployed = deployed_secret_version(job, &plan.project, name).await?.unwrap_or(current);
+                    if deployed != current {
+                        notes.push(format!(
+                            "secret {name} stays at version {deployed}; to apply version {current}, run \
+                             `smartnode projects restart {}`",
+                            plan.project
+                        ));
+                    }
+                    deployed
                 }
                 (Err(failure), _) => return Err(with_location(&["secrets", name], "", failure)),
             },
         };
         let action = match before {
             None => PlannedAction::Create,
-            Some(before) if before == version => PlannedAction::Keep,
+            Some(before) if before >= version => PlannedAction::Keep,
             Some(_) => PlannedAction::Update,
         };
         spec.secrets.insert(name.clone(), version);
         changes.push(PlannedChange::new(action, "secret", name));
     }
     Ok(changes)
+}
+
+/// The newest version of a secret that a project's services use.
+async fn deployed_secret_version(job: &DeployJob<'_>, project: &str, secret: &str) -> Result<Option<u64>> {
+    let services: Vec<ExistingService> = job.list(Some(&label_selector(project))).await?;
+    let mounts = services.iter().filter_map(|service| service.spec["machine"]["secrets"].as_object()).flatten();
+    let used = mounts.filter_map(|(_, text)| fabric::model::SecretRef::parse(text.as_str()?));
+    Ok(used.filter(|used| used.name.as_str() == secret).filter_map(|used| used.version).max())
 }
 
 async fn prepare_rollback(
@@ -156,7 +209,7 @@ async fn prepare_rollback(
     // Pull only missing images by default: pulling a tag again would fetch the newest image instead of the one being
     // restored.
     options.pull = options.pull.or(Some(ImagePullPolicy::Missing));
-    let mut up = Up { options, ..Up::default() };
+    let mut up = Up::new(options);
     let plan = up.plan(job, name, &spec, &[]).await?;
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
@@ -186,6 +239,23 @@ async fn prepare_down(
     Ok(PreparedDeployment::new("down", DeploymentRequest::Down(down), plan))
 }
 
+async fn prepare_lifecycle(
+    job: &DeployJob<'_>,
+    name: &str,
+    versions: &[Version<'_>],
+    action: LifecycleAction,
+    extends_waits: bool,
+) -> Result<PreparedDeployment> {
+    let stored = versions.last().map(|last| unpack::<ProjectSpec>(last.spec)).transpose()?;
+    // Without a usable compose file, the services change in no particular order.
+    let loaded = stored.and_then(|spec| load(&spec.source, name).ok());
+    let planned = loaded.and_then(|loaded| plan::plan(&loaded.bundle, &loaded.project).ok());
+    let services = planned.map(|plan| plan.services).unwrap_or_default();
+    let (mut lifecycle, plan) = Lifecycle::prepare(job, name, action, &services).await?;
+    lifecycle.extends_waits = extends_waits;
+    Ok(PreparedDeployment::new(action.verb(), DeploymentRequest::Lifecycle(lifecycle), plan))
+}
+
 /// Lists services, grouped by project. `only` restricts the list to one project.
 pub(crate) async fn services_by_project(
     job: &DeployJob<'_>,
@@ -193,9 +263,9 @@ pub(crate) async fn services_by_project(
 ) -> Result<BTreeMap<String, Vec<ProjectService>>> {
     let mut all: BTreeMap<String, Vec<ProjectService>> = BTreeMap::new();
     let wanted = only.map_or_else(|| PROJECT_LABEL.to_owned(), label_selector);
-    for ExistingService { name, spec, ready, wanted, .. } in job.list(Some(&wanted)).await? {
+    for ExistingService { name, spec, ready, wanted, stopped, .. } in job.list(Some(&wanted)).await? {
         let project = spec["machine"]["labels"][PROJECT_LABEL].as_str().unwrap_or_default().to_owned();
-        all.entry(project).or_default().push(ProjectService { name, ready, wanted });
+        all.entry(project).or_default().push(ProjectService { name, ready, wanted, stopped });
     }
     Ok(all)
 }

@@ -9,12 +9,13 @@ use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
-    Health, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState, ServiceChanges, ServiceMachine,
-    ServiceSpec, create_merge_patch, describe_progress,
+    Health, LifecycleAction, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState,
+    ServiceChanges, ServiceMachine, ServiceSpec, create_merge_patch, describe_progress,
 };
 use smartnode_compose::plan::{Service, WaitCondition};
 use tokio::time::{Instant, sleep};
 
+use super::deadline::WaitDeadline;
 use super::images::Images;
 use super::spec::with_location;
 use super::steps::{
@@ -44,6 +45,8 @@ pub(crate) struct ServiceReconciler<'a> {
     /// Services whose machines already match the compose file and differ only in a checksum label written by an older
     /// smartnode.
     checksum_only_changes: BTreeSet<String>,
+    /// Whether a pending health check extends the timeout.
+    pub waits_for_health: bool,
 }
 
 /// Networks and secret versions that services need but that do not exist yet.
@@ -82,7 +85,14 @@ impl<'a> ServiceReconciler<'a> {
         before: &'a [ExistingService],
         freed_ports: &'a BTreeSet<u16>,
     ) -> Self {
-        ServiceReconciler { job, images, before, freed_ports, checksum_only_changes: BTreeSet::new() }
+        ServiceReconciler {
+            job,
+            images,
+            before,
+            freed_ports,
+            checksum_only_changes: BTreeSet::new(),
+            waits_for_health: false,
+        }
     }
 
     fn existing_service(&self, service: &Service) -> Option<&'a ExistingService> {
@@ -290,10 +300,23 @@ impl<'a> ServiceReconciler<'a> {
         Ok(())
     }
 
+    pub(crate) fn is_stopped(&self, service: &Service) -> bool {
+        self.existing_service(service).is_some_and(|existing| existing.stopped)
+    }
+
+    pub(crate) async fn start_if_stopped(&self, service: &Service) -> Result<()> {
+        if self.is_stopped(service) {
+            self.job.switch_service(&service.name, LifecycleAction::Start, false).await?;
+            self.job.note(format!("service {} started", service.name));
+        }
+        Ok(())
+    }
+
     /// Starts exited machines of a service again, unless this `up` creates or replaces them.
     pub(crate) async fn restart_exited(&self, service: &Service, exited: &[&Machine]) -> Result<()> {
         let is_new = self.has_written("create-service", service);
-        let Some(before) = self.existing_service(service).filter(|_| !exited.is_empty() && !is_new) else {
+        let Some(before) = self.existing_service(service).filter(|it| !exited.is_empty() && !is_new && !it.stopped)
+        else {
             return Ok(());
         };
         let current = self.job.find::<ExistingService>(&service.name).await?;
@@ -323,7 +346,8 @@ impl<'a> ServiceReconciler<'a> {
     pub(crate) async fn wait_for(&self, service: &Service, until: WaitCondition, await_rollout: bool) -> Result<()> {
         let (job, name) = (&self.job, &service.name);
         let inspect_hint = format!("smartnode service inspect {name}");
-        let (deadline, before) = (Instant::now() + job.timeout, self.rollout_before(service));
+        let (mut deadline, before) =
+            (WaitDeadline::new(&service.machine.health, job.timeout, Instant::now()), self.rollout_before(service));
         let (mut output, mut stuck_since, mut delay) = (FailedMachineLog::default(), None::<Instant>, POLL_BACKOFF.0);
         let failed =
             |output: &FailedMachineLog, failure| output.add_to(with_location(&["services", &service.key], "", failure));
@@ -362,11 +386,16 @@ impl<'a> ServiceReconciler<'a> {
                 &existing.machines,
                 existing.waiting.as_deref(),
             );
-            if Instant::now() >= deadline && reached && until == WaitCondition::Started {
+            let is_checking =
+                |it: &ServiceMachine| it.template == existing.template && it.health == Some(Health::Starting);
+            if self.waits_for_health && existing.machines.iter().any(is_checking) {
+                deadline.extend_for_health(existing.wanted, Instant::now());
+            }
+            if Instant::now() >= deadline.at && reached && until == WaitCondition::Started {
                 job.note(format!("{message}; check progress with `{inspect_hint}`"));
                 return Ok(());
             }
-            if Instant::now() >= deadline {
+            if Instant::now() >= deadline.at {
                 let hint = format!("run `{inspect_hint}`, or wait longer with --timeout 10m");
                 let message = format!("timed out waiting for service {message}");
                 return Err(failed(&output, Failure::new("timeout", message).hint(hint)));
@@ -407,6 +436,7 @@ fn with_service_location(service: &Service, failure: Failure) -> Failure {
 pub(crate) async fn report_problems(job: &DeployJob<'_>, machines: Vec<Machine>) {
     let mut shown = 0;
     for Machine { name, status, .. } in machines {
+        status.ulimit_warning(&name).into_iter().for_each(|warning| job.note(warning));
         let message = match (status.state, status.reason, status.exit_code) {
             (MachineState::Running, Some(why), _) => {
                 job.note(format!("machine {name} is running with a warning: {why}"));

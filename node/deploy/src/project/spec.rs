@@ -25,7 +25,7 @@ const PATH_DEPTH_MAX: usize = 64;
 const LISTED_MAX: usize = 100;
 const DEFAULT_DIRECTORY: &str = "/project";
 /// Placeholder for a secret's value.
-const REDACTED: &str = "-";
+pub(super) const REDACTED: &str = "-";
 
 /// A version of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -36,6 +36,9 @@ pub(crate) struct ProjectSpec {
     pub images: BTreeMap<String, String>,
     /// Secret versions, by secret name.
     pub secrets: BTreeMap<String, u64>,
+    /// The compose file as written and its variables. Used only for editing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<ProjectSource>,
 }
 
 /// A resolved project and its uploaded files.
@@ -106,7 +109,7 @@ fn indented_bytes(value: &Value) -> usize {
 }
 
 /// Checks path limits up front, since making paths absolute allocates a copy of the project directory for each one.
-fn check_paths(source: &ProjectSource) -> Result<()> {
+pub(super) fn check_paths(source: &ProjectSource) -> Result<()> {
     let mut total_bytes = 0;
     for path in source.files.keys().chain(source.folders.keys()).chain([&source.directory]) {
         let (bytes, depth) = (path.len(), path.split('/').count());

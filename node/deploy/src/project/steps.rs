@@ -10,6 +10,7 @@ use smartnode_api_types::types::{Health, MachineState, Rollout, RolloutState, Se
 use smartnode_compose::plan::names::fnv1a;
 use smartnode_compose::plan::{DependencyGraph, Plan, Service, UpdateConfig, WaitCondition};
 
+use super::deadline::ready_within_ms;
 use crate::client::{Kind, Resource};
 
 /// The machine label that holds a checksum of the machine settings in the compose file.
@@ -39,6 +40,8 @@ pub(crate) struct ExistingService {
     /// The reason why a machine cannot be created.
     #[serde(default)]
     pub waiting: Option<String>,
+    #[serde(default)]
+    pub stopped: bool,
 }
 
 impl Resource for ExistingService {
@@ -85,6 +88,8 @@ pub(crate) fn desired_service(service: &Service, image: &str) -> serde_json::Res
     let legacy_checksum = checksum(&spec);
     if !service.heeds_health {
         spec["update"] = serde_json::to_value(DefaultUpdate { ignore_health: true, monitor_ms: MONITOR_MS })?;
+    } else if let Some(limit_ms) = ready_within_ms(&service.machine.health) {
+        spec["update"]["ready_within_ms"] = limit_ms.into();
     }
     let rest = serde_json::to_string(&(replicas, every_node, &spec["update"]))?;
     spec[CHECKSUM_FIELD] = (fnv1a(&rest) as u32).into();
@@ -259,6 +264,7 @@ mod tests {
             image_digest: String::new(),
             machines,
             waiting: None,
+            stopped: false,
         }
     }
 

@@ -202,7 +202,7 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
                 Some(existing) => VolumeAction::Update(UpdateVolume {
                     size_bytes: size.filter(|size| *size > existing.size_bytes),
                     copies: copies.filter(|copies| *copies != existing.copies_wanted),
-                    every_ms: None,
+                    ..UpdateVolume::default()
                 }),
             };
             if !matches!(&action, VolumeAction::Update(update) if *update == UpdateVolume::default()) {

@@ -2,6 +2,7 @@
 //! rerun the request from the start.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use fabric::codes;
 use fabric::compact::CompactCollect;
@@ -9,6 +10,7 @@ use fabric::model::SERVICE_LABEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::limits::DEPLOY_TIMEOUT_MAX;
 use smartnode_api_types::types::{
     CreateNetwork, DeploymentPlan, Desired, Machine, MachineState, Network, PlannedAction, PlannedChange,
     RegistryLogin, Secret, UpOptions, internal_firewall,
@@ -39,6 +41,9 @@ pub(crate) struct Up {
     pub(super) folders: BTreeMap<String, FolderUpload>,
     /// Notes from planning.
     pub(super) notes: Vec<String>,
+    /// See [`UpOptions::has_default_timeout`]. Stored here, since version 0.4 rejects unknown options.
+    #[serde(default)]
+    extends_waits: bool,
 }
 
 /// The project's current resources, and a plan adapted to them.
@@ -96,6 +101,10 @@ fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>,
 }
 
 impl Up {
+    pub(super) fn new(options: UpOptions) -> Self {
+        Up { extends_waits: options.has_default_timeout, options, ..Up::default() }
+    }
+
     /// Reads the project's state from the cluster. Also pulls images if `logins` is set.
     async fn load_state(
         &self,
@@ -183,6 +192,9 @@ impl Up {
                     .push(format!("service {} has exited and will run again after its files are synced", service.name));
             }
             changes.push(change);
+            if reconciler.is_stopped(service) {
+                notes.push(format!("service {} is stopped and will be started", service.name));
+            }
             notes.extend(reconciler.drift_note(service).await);
         }
         for ExistingService { name, .. } in &orphans {
@@ -228,11 +240,15 @@ impl Up {
             self.load_state(job, name, spec, Some(logins)).await?;
         check_losses(&report.losses, &self.options)?;
         check_images(&plan, &images, &before)?;
+        let stop_ms = plan.services.iter().filter_map(|service| service.machine.stop_timeout_ms).max();
+        let stop_timeout = Duration::from_millis(stop_ms.filter(|_| self.extends_waits).unwrap_or(0));
+        let job = &DeployJob { timeout: DEPLOY_TIMEOUT_MAX.min(job.timeout + stop_timeout), ..*job };
         for network in missing_networks(job, &plan).await? {
             create_network(job, network, false).await?;
             job.note(format!("network {} created", network.name));
         }
         let mut reconciler = ServiceReconciler::new(*job, &images, &before, &freed_ports);
+        reconciler.waits_for_health = self.extends_waits;
         for service in &plan.services {
             reconciler.plan_change(service, &PendingResources::default()).await?;
         }
@@ -251,6 +267,7 @@ impl Up {
                 }
             }
             reconciler.apply(service).await?;
+            reconciler.start_if_stopped(service).await?;
             reconciler.restart_exited(service, &self.machines_to_rerun(&plan, service, &machines)).await?;
         }
         for service in &plan.services {
