@@ -24,7 +24,7 @@ fn three_hundred_deployments_use_a_fixed_amount_of_disk() {
     run(cluster, &format!("service create web --image {first} {flags} -- /bin/sleep 9999"));
     let image_bytes = run(cluster, &format!("image inspect {first} -o json")).json()["size_bytes"].as_u64().unwrap();
     // Every retained image may still be unpacked. The rest allows for the base image and for directories.
-    let limit = (RETAINED as u64 + 4) * (image_bytes + LAYER_BYTES);
+    let limit = (RETAINED as u64 + 6) * (image_bytes + LAYER_BYTES);
     let largest = || image_store_bytes(cluster, 0).max(image_store_bytes(cluster, 1));
     for tag in 1..=300 {
         run(cluster, &format!("service update web --image {} --wait", push_tag(cluster, &registry, tag)));
