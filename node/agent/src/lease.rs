@@ -8,20 +8,28 @@
 //! A planned absence is daemon downtime announced in the ledger, during which the leader delays takeovers.
 //! [`Lease::begin_absence`] therefore extends the deadline beyond the lease. [`Lease::end_absence`] resets the
 //! supervisors to the lease deadline before it updates the ledger.
+//!
+//! A machine with a lease waiver has a deadline that never comes. See `reconcile::waivers`.
+
+mod held_waivers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::MachineId;
-use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL};
+use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL, LEASE_TTL};
 use fabric::rpc::Refusal;
+use futures_util::future::BoxFuture;
 use raft_store::command::Command;
 use raft_store::lease::LeaseHolder;
 use smartnode_cluster::Cluster;
-use smartnode_runtime::Runtime;
+use smartnode_runtime::{ObservedMachine, Runtime};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+
+use self::held_waivers::HeldWaivers;
+pub use self::held_waivers::LEASE_WAIVERS_FILE;
 
 /// Pause after a renewal that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -37,6 +45,7 @@ pub struct Lease {
     runtime: Arc<dyn Runtime>,
     holder: watch::Sender<LeaseHolder>,
     absence: Arc<Mutex<Absence>>,
+    pub(crate) waivers: Arc<HeldWaivers>,
 }
 
 /// Local state of the planned absence. Its mutex is held while an absence command is submitted to the ledger.
@@ -51,7 +60,8 @@ struct Absence {
 impl Lease {
     /// Starts without a lease.
     pub fn new(cluster: Cluster, runtime: Arc<dyn Runtime>) -> Self {
-        Lease { cluster, runtime, holder: watch::Sender::default(), absence: Arc::default() }
+        let waivers = Arc::new(HeldWaivers::load(cluster.seams().disk.clone()));
+        Lease { cluster, runtime, holder: watch::Sender::default(), absence: Arc::default(), waivers }
     }
 
     pub fn current(&self) -> LeaseHolder {
@@ -78,6 +88,52 @@ impl Lease {
         let is_owner = placement.node == self.cluster.me() && placement.epoch == epoch;
         let covered = is_owner && covers(&lease, self.cluster.clock().boottime(), index);
         lease.deadline().filter(|_| covered)
+    }
+
+    fn depends_on_lease(&self, machine: &ObservedMachine) -> bool {
+        machine.exclusive && machine.is_up() && !self.waivers.contains(machine.id)
+    }
+
+    /// Stops using the machine's lease waiver, if it has one. Call this with the machine's lock, before proposing any
+    /// command that lets it start on another node.
+    ///
+    /// # Errors
+    /// Fails if the machine may still run without a lease, now or after a reboot.
+    pub fn drop_waiver(&self, machine: MachineId) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move {
+            let is_granted = self.cluster.ledger().read(|state| {
+                state.machines.get(&machine).is_some_and(|record| record.spec.options.history.lease_waiver.is_some())
+            });
+            if !is_granted && !self.waivers.contains(machine) {
+                return Ok(());
+            }
+            let removed = self.waivers.remove(machine);
+            removed.map_err(|error| Refusal::internal(format!("failed to remove a lease waiver: {error}")))?;
+            // Ignore the observed deadline: a supervisor that was hung may not have processed the waiver yet.
+            let observed = self.runtime.list().await?;
+            let Some(run) = observed.iter().find(|run| run.id == machine && self.depends_on_lease(run)) else {
+                return Ok(());
+            };
+            self.runtime.shorten_lease(machine, self.wait_for_fresh_deadline().await?).await?;
+            // Repeat a renewal that the shorter deadline may have overwritten.
+            if let Some(deadline) = self.deadline(machine, run.epoch) {
+                self.runtime.renew(machine, deadline, true).await?;
+            }
+            Ok(())
+        })
+    }
+
+    async fn wait_for_fresh_deadline(&self) -> Result<Duration, Refusal> {
+        let started = Instant::now();
+        while started.elapsed() < LEASE_TTL {
+            let now = self.cluster.clock().boottime();
+            if let Some(deadline) = self.current().deadline().filter(|deadline| has_return_margin(*deadline, now)) {
+                return Ok(deadline);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(Refusal::new("not-ready", format!("{} cannot renew its lease", self.cluster.name()))
+            .hint("check that the cluster has a quorum: smartnode status"))
     }
 
     /// Thaws a frozen machine after the lease is renewed.
@@ -180,7 +236,7 @@ impl Lease {
         let observed = self.runtime.list().await.unwrap_or_default();
         let deadline = self.cluster.clock().boottime() + LEASE_FREEZE_MARGIN;
         let mut tasks = JoinSet::new();
-        for machine in observed.into_iter().filter(|machine| machine.exclusive && machine.is_up()) {
+        for machine in observed.into_iter().filter(|machine| self.depends_on_lease(machine)) {
             let runtime = self.runtime.clone();
             tasks.spawn(async move {
                 if let Err(error) = runtime.shorten_lease(machine.id, deadline).await {
@@ -233,7 +289,7 @@ impl Lease {
             false
         });
         let Ok(observed) = self.runtime.list().await else { return false };
-        for machine in observed.into_iter().filter(|machine| machine.exclusive && machine.is_up()) {
+        for machine in observed.into_iter().filter(|machine| self.depends_on_lease(machine)) {
             let lease = self.holder.borrow().deadline();
             // Only deadlines that the absence extended need to be shortened. That requires a current lease, so the
             // caller must retry if there is none.
@@ -269,8 +325,6 @@ fn has_return_margin(deadline: Duration, now: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fabric::limits::LEASE_TTL;
-
     use super::*;
 
     #[test]

@@ -51,6 +51,7 @@ pub(crate) async fn recover(
         lost_volumes: impact.lost_volumes.into_iter().collect(),
         reverted_volumes: impact.reverted_volumes.into_iter().collect(),
         blocked_machines: impact.blocked_machines.into_iter().collect(),
+        unleased_machines: impact.unleased_machines.into_iter().collect(),
         survivors: plan.survivors.into_iter().map(|node| cluster.node_name(node)).collect(),
     })
 }

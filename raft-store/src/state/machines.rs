@@ -13,6 +13,13 @@ use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::{LabelPatch, Outcome};
 
+/// Whether a new machine must fit its tenant's CPU, memory and machine quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum QuotaCheck {
+    Enforce,
+    Skip,
+}
+
 pub(super) fn machine_not_found(id: MachineId) -> Refusal {
     Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, id.short()))
         .field("machine", id)
@@ -70,7 +77,7 @@ impl State {
         }
         let image = self.image_of(tenant, &spec.image)?.digest;
         let spec = self.pin_secret_versions(tenant, spec)?;
-        self.add_machine((id, tenant, name), &spec, image, desired)
+        self.add_machine((id, tenant, name), &spec, image, desired, QuotaCheck::Enforce)
     }
 
     /// Adds a machine. Its name, spec and image must have been checked.
@@ -80,6 +87,7 @@ impl State {
         spec: &MachineSpec,
         image: Digest,
         desired: Desired,
+        quota: QuotaCheck,
     ) -> Result<Outcome, Refusal> {
         if let Some(node) = spec.pinned {
             self.node_of(node)?;
@@ -87,7 +95,9 @@ impl State {
         if self.machines.len() >= MACHINES_MAX {
             return Err(Refusal::new(codes::LIMIT, reason!(MachineLimit, MACHINES_MAX)));
         }
-        self.check_quota(tenant, &spec.resources, None)?;
+        if quota == QuotaCheck::Enforce {
+            self.check_quota(tenant, &spec.resources, None)?;
+        }
         self.check_legacy_machine_limits(tenant, spec)?;
         self.check_ports(id, tenant, spec)?;
         self.check_volumes((id, tenant), spec, None)?;
@@ -115,7 +125,9 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let machine = self.machine_of(id)?;
         let needs_new_run = desired == Desired::Running && exited_run == Some(machine.restarts);
-        if desired == machine.desired && !needs_new_run {
+        let killed_run = exited_run.filter(|_| desired == Desired::Stopped).map(|run| run.min(machine.restarts));
+        let is_killed = killed_run > machine.spec.options.history.killed_run;
+        if desired == machine.desired && !needs_new_run && !is_killed {
             check_revision(expected, machine.revision)?;
             return Ok(Outcome::Done { revision: machine.revision });
         }
@@ -128,6 +140,9 @@ impl State {
         }
         self.change_machine(id, |machine| {
             machine.desired = desired;
+            if is_killed {
+                machine.spec.options.history.killed_run = killed_run;
+            }
             machine.wait_reason = None;
             if desired == Desired::Running {
                 // An explicit start resets the failure backoff and replaces a run that has exited.

@@ -184,7 +184,7 @@ impl State {
     }
 
     /// Records why the machine has no node. An unchanged reason is a no-op, so that retries do not bump the revision.
-    fn set_wait_reason(&mut self, id: MachineId, reason: &Reason) {
+    pub(super) fn set_wait_reason(&mut self, id: MachineId, reason: &Reason) {
         let reason = self.encode_reason(reason);
         let is_unchanged = self.machines.get(&id).is_some_and(|m| m.wait_reason.as_deref() == Some(&reason));
         if !is_unchanged {
@@ -260,6 +260,9 @@ impl State {
         }
         if eligibility.is_err_and(|reason| reason != Ineligible::NoCapacity) {
             return forbidden(reason!(IsOutsidePool));
+        }
+        if let Some(mismatch) = self.find_group_mismatch(node, group.machines()) {
+            return forbidden(mismatch.reason());
         }
         self.check_free_capacity(group, node)
     }
@@ -462,7 +465,7 @@ impl State {
         placement: &Placement,
         (candidates, reason): (&[NodeId], &str),
     ) -> Result<(NodeId, Previous, bool), Refusal> {
-        match unsettled_move(placement) {
+        let picked = match unsettled_move(placement) {
             Some((_, source)) if self.nodes.contains_key(&source) => {
                 self.pick_source_or_destination(machine, placement, source, candidates)
             }
@@ -480,7 +483,9 @@ impl State {
                 let node = self.first_fit(&group, &others, why)?;
                 Ok((node, Previous { node: from, epoch: placement.epoch }, true))
             }
-        }
+        }?;
+        self.check_no_waiver(machine)?;
+        Ok(picked)
     }
 
     /// Predicts the wait reason that a takeover with these candidates would record, so that callers can skip a takeover

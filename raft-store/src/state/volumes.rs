@@ -11,6 +11,7 @@
 //! Volumes require feature level 3. Machines without volumes behave the same at every level.
 
 pub(super) mod backups;
+mod constraints;
 mod damage;
 mod deletion;
 mod external;
@@ -182,7 +183,7 @@ impl State {
     fn blocking_machine(&self, group: &PlacementGroup<'_>, volume: &VolumeRecord) -> Option<&MachineRecord> {
         let ids = group.ids();
         let stays = |user: &&MachineRecord| {
-            let writes = user.spec.options.writes_to(Some(&volume.name));
+            let writes = self.may_write(user, volume);
             // An unscheduled machine does not block the move: it is later placed wherever the volume is.
             let is_on_primary =
                 !self.has_groups() || user.placement.map(|at| at.node) == volume.primary.map(|primary| primary.node);
@@ -337,7 +338,7 @@ impl State {
             placement => placement.is_some(),
         };
         let mut others = self.users_of(volume).into_iter().filter(|user| user.id != machine.id && stays(user));
-        !others.any(|user| user.spec.options.writes_to(Some(&volume.name)))
+        !others.any(|user| self.may_write(user, volume))
     }
 
     /// Makes a machine's new owner the primary of its volumes. Machines that share those volumes must already have been
@@ -423,6 +424,7 @@ impl State {
             }
             VolumeCommand::SetPrimary { volume, epoch, to } => self.set_volume_primary(actor, (*volume, *epoch), *to),
             VolumeCommand::RestoreRetained(ask) => self.restore_retained(ask),
+            VolumeCommand::Configure(request) => self.configure_volume(request),
             VolumeCommand::SetOrigin(request) => self.set_origin(request),
             VolumeCommand::Group(request) => self.apply_volume_group(request),
             VolumeCommand::Mount(ask) => self.create_external_volume(ask),
@@ -491,7 +493,11 @@ impl State {
         let primary = source.map(|source| self.primary_for_clone(source)).transpose()?.flatten();
         let snapshot_of = source.filter(|_| *snapshot).map(|source| source.id);
         let key = (*id, tenant.clone(), name.clone());
-        let volume = VolumeRecord::new(key, size_bytes, (*copies, *sync_interval_ms), self.now_ms());
+        let mut volume = VolumeRecord::new(key, size_bytes, (*copies, *sync_interval_ms), self.now_ms());
+        if let Some(source) = source {
+            volume.options.constraints.clone_from(&source.options.constraints);
+            volume.options.preferences.clone_from(&source.options.preferences);
+        }
         self.put_volume(VolumeRecord { snapshot_of, primary, ..volume });
         Ok(Outcome::Done { revision: self.revision() })
     }
@@ -646,7 +652,8 @@ impl State {
 
     /// Adds or removes a machine as a user of its volumes.
     pub(super) fn index_volume_user(&mut self, machine: &MachineRecord, add: bool) {
-        for name in machine.spec.options.mounts().filter_map(|mount| mount.volume()) {
+        let detached = machine.spec.options.history.detached_volumes().iter().cloned();
+        for name in machine.spec.options.mounts().filter_map(|mount| mount.volume()).chain(detached) {
             let key = (machine.tenant.clone(), name);
             let users = self.index.volume_users.entry(key.clone()).or_default();
             if add {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fabric::ids::{IdempotencyKey, MachineId, MoveId};
+use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{Desired, MachineRecord};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
@@ -10,12 +11,14 @@ use raft_store::command::{Actor, Command};
 use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY};
 use smartnode_runtime::RuntimeError;
 
-use super::launch::{STOP_GRACE_PERIOD, is_premature, launch, prepare};
+use super::launch::{is_premature, launch, prepare};
+use super::stop::stop_machine;
 use crate::agent::Agent;
 use crate::garbage_collection::driver::quarantine_time;
 use crate::locks::{MachineGuard, WriteOutcome, classify_write};
 use crate::mounts::VOLUME_LOST;
 use crate::move_markers::MarkerV1;
+use crate::reconcile::waivers::WaiverStep;
 use crate::reconcile::{Action, effective_limits};
 use crate::sessions::logs;
 
@@ -149,7 +152,7 @@ pub(crate) async fn perform(
         Action::Restart(machine) => {
             let Some(record) = record else { return Ok(false) };
             let epoch = record.placement.map_or(record.epoch, |placement| placement.epoch);
-            runtime.stop(machine, STOP_GRACE_PERIOD).await?;
+            stop_machine(agent, machine).await?;
             start(agent, lock, &record, epoch).await?;
         }
         Action::Resize(machine) => {
@@ -174,23 +177,59 @@ pub(crate) async fn perform(
         Action::RecordExit { machine, epoch, restarts, code } => {
             submit(&agent.cluster, lock, Command::Ended { machine, epoch, restarts, code }).await?;
         }
-        Action::Stop(machine) => runtime.stop(machine, STOP_GRACE_PERIOD).await?,
+        Action::Stop(machine) => stop_machine(agent, machine).await?,
         Action::Destroy(machine, epoch) => {
-            runtime.stop(machine, STOP_GRACE_PERIOD).await?;
+            stop_machine(agent, machine).await?;
             agent.telemetry()?.flush_logs(machine).await;
             runtime.destroy(machine).await?;
-            submit(&agent.cluster, lock, Command::Forget { machine, epoch }).await?;
+            forget(agent, lock, machine, epoch).await?;
         }
-        Action::Forget(machine, epoch) => submit(&agent.cluster, lock, Command::Forget { machine, epoch }).await?,
-        Action::Quarantine(machine) => runtime.quarantine(machine, quarantine_time(&agent.cluster)).await?,
+        Action::Forget(machine, epoch) => forget(agent, lock, machine, epoch).await?,
+        Action::Quarantine(machine) => {
+            runtime.quarantine(machine, quarantine_time(&agent.cluster)).await?;
+            agent.lease.drop_waiver(machine).await?;
+        }
         Action::Discard(machine) => {
             agent.telemetry()?.flush_logs(machine).await;
             runtime.destroy(machine).await?;
         }
         Action::VerifyAbsent(machine) => return agent.cluster.is_machine_absent(machine).await,
         Action::Thaw(machine) => agent.lease.thaw(machine).await?,
+        Action::Waiver(_, step) => {
+            let Some(record) = record else { return Ok(false) };
+            update_waiver(agent, lock, &record, step).await?;
+        }
     }
     Ok(false)
+}
+
+async fn forget(agent: &Agent, lock: &MachineGuard, machine: MachineId, epoch: u64) -> Result<(), Refusal> {
+    agent.lease.drop_waiver(machine).await?;
+    submit(&agent.cluster, lock, Command::Forget { machine, epoch }).await
+}
+
+async fn update_waiver(
+    agent: &Agent,
+    lock: &MachineGuard,
+    record: &MachineRecord,
+    step: WaiverStep,
+) -> Result<(), Refusal> {
+    let (machine, epoch) = (record.id, record.epoch);
+    match step {
+        WaiverStep::Request => {
+            submit(&agent.cluster, lock, Command::SetLeaseWaiver { machine, epoch, returned: None }).await?;
+            let saved = agent.lease.waivers.add(record);
+            saved.map_err(|error| Refusal::internal(format!("failed to save a lease waiver: {error}")))?;
+        }
+        WaiverStep::Apply => agent.runtime.renew(machine, LEASE_WAIVED_DEADLINE, true).await?,
+        WaiverStep::Return => {
+            agent.lease.drop_waiver(machine).await?;
+            let Some(waiver) = &record.spec.options.history.lease_waiver else { return Ok(()) };
+            submit(&agent.cluster, lock, Command::SetLeaseWaiver { machine, epoch, returned: Some(waiver.id) }).await?;
+            tracing::info!(name: "waiver-returned", machine = %record.name, "returned a machine's lease waiver");
+        }
+    }
+    Ok(())
 }
 
 async fn start(agent: &Agent, lock: &MachineGuard, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
@@ -243,6 +282,9 @@ async fn report_failure(
     let has_moved = record.placement.is_some_and(|placement| raft_store::state::unsettled_move(&placement).is_some());
     let fails_over = has_moved && failure.code == VOLUME_LOST;
     let stays_here = stays_here || (fails_over && agent.runtime.persist(record.id).await.is_ok());
+    if !stays_here && let Err(refusal) = agent.lease.drop_waiver(record.id).await {
+        return refusal;
+    }
     let doubled = INITIAL_BACKOFF * 2u32.saturating_pow(record.failures.min(16));
     let back_off_ms = doubled.min(BACKOFF_MAX).as_millis() as u64;
     let reason = match fabric::reason::Code::NoExecutable.parameters_in(&failure.message).as_deref() {

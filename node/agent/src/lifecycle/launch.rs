@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{MachineRecord, MachineSpec};
 use fabric::rpc::Refusal;
 use futures_util::future::BoxFuture;
@@ -121,6 +122,9 @@ async fn resume_guest(agent: &Agent, record: &MachineRecord, epoch: u64, guest: 
 /// The lease deadline for an exclusive machine. Computed at start time, since the machine may have changed owner during
 /// a slow image fetch.
 fn lease_deadline(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<Option<Duration>, Refusal> {
+    if epoch == record.epoch && agent.lease.waivers.covers(record) {
+        return Ok(Some(LEASE_WAIVED_DEADLINE));
+    }
     let deadline = || agent.lease.deadline(record.id, epoch).ok_or_else(no_lease_error);
     record.spec.exclusive.then(deadline).transpose()
 }

@@ -9,6 +9,7 @@
 pub(crate) mod actions;
 mod image;
 mod launch;
+mod stop;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -28,6 +29,7 @@ use crate::agent::Agent;
 use crate::mounts::volume_wait_reason;
 use crate::reconcile::{
     Action, Freshness, Inputs, LocalMachine, Phase, backoff, decide, local_machine, lost_machines, next_retry_in,
+    waivers,
 };
 
 /// How long a starting daemon waits for a linearizable read. Then it uses its local ledger replica, so that machines
@@ -113,6 +115,10 @@ async fn wait_for_change<T>(watched: &mut watch::Receiver<T>) {
     }
 }
 
+fn select(records: &BTreeMap<MachineId, MachineRecord>, keep: &dyn Fn(&MachineRecord) -> bool) -> BTreeSet<MachineId> {
+    records.values().filter(|record| keep(record)).map(|record| record.id).collect()
+}
+
 impl Reconciler {
     fn on_finished(&mut self, outcome: ActionResult) {
         let (ActionResult::Succeeded(machine) | ActionResult::Failed(machine, _) | ActionResult::Absent(machine)) =
@@ -148,9 +154,9 @@ impl Reconciler {
         let (boottime, now_ms) = (cluster.clock().boottime(), cluster.ledger().now_ms());
         self.report_damaged(&locals, &records);
         let (moved, space) = (self.moved_away(), agent.disk_space.borrow().clone());
-        let filling: BTreeSet<MachineId> = cluster.ledger().read(|state| {
-            let filling = records.values().filter(|record| volume_wait_reason(state, record).is_some());
-            filling.map(|record| record.id).collect()
+        let (filling, qualified) = cluster.ledger().read(|state| {
+            let filling = select(&records, &|record| volume_wait_reason(state, record).is_some());
+            (filling, select(&records, &|record| state.qualifies_for_waiver(record)))
         });
         let mut inputs = Inputs {
             me: cluster.me(),
@@ -164,6 +170,7 @@ impl Reconciler {
             disk_space: &space,
             offered: agent.offered_capacity,
             has_lease: self.agent.lease.covers(boottime, index),
+            waived: &select(&records, &|record| agent.lease.waivers.covers(record)),
             freshness: self.freshness,
             now_ms,
         };
@@ -182,20 +189,18 @@ impl Reconciler {
         self.next_delay =
             next_restart.into_iter().chain(next_retry).chain(cooldowns).fold(RECONCILE_INTERVAL, Duration::min);
         inputs.backing_off = &waiting;
-        let actions = decide(&inputs);
+        let mut actions = decide(&inputs);
+        waivers::add_steps(&mut actions, &inputs, &observed, &qualified);
         for action in &actions {
             if let Action::Start { machine, .. } = action {
+                if !inputs.has_lease && inputs.waived.contains(machine) {
+                    tracing::info!(name: "unleased-start", machine = %machine.short(), "starting a machine that needs no lease");
+                }
                 backoff::mark_started(&mut retries, *machine, boottime);
             }
         }
-        agent.restart_backoffs.send_if_modified(|published| {
-            let changed = *published != retries;
-            *published = retries;
-            changed
-        });
-        for action in actions {
-            self.spawn_action(action, index, &records);
-        }
+        agent.restart_backoffs.send_if_modified(|published| std::mem::replace(published, retries) != *published);
+        actions.into_iter().for_each(|action| self.spawn_action(action, index, &records));
     }
 
     /// Returns the machines that moved off this node, with the epochs of the disks they left behind. Empty if the
@@ -262,24 +267,5 @@ impl Reconciler {
             drop(lock);
             let _ = done.send(outcome);
         });
-    }
-}
-
-impl Action {
-    fn machine(&self) -> MachineId {
-        match self {
-            Action::Start { machine, .. }
-            | Action::RecordExit { machine, .. }
-            | Action::Confirm(machine, _)
-            | Action::Restart(machine)
-            | Action::Resize(machine)
-            | Action::Stop(machine)
-            | Action::Destroy(machine, _)
-            | Action::Forget(machine, _)
-            | Action::Quarantine(machine)
-            | Action::Discard(machine)
-            | Action::VerifyAbsent(machine)
-            | Action::Thaw(machine) => *machine,
-        }
     }
 }

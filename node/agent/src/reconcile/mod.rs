@@ -19,6 +19,7 @@ use smartnode_cluster::DiskSpaceState;
 use smartnode_runtime::{INCOMING_EPOCH, Limits, ObservedMachine};
 
 pub(crate) mod backoff;
+pub(crate) mod waivers;
 
 /// The state of a machine on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +93,8 @@ pub(crate) struct Inputs<'a> {
     pub offered: Capacity,
     /// Whether exclusive machines may start: this node holds a lease, and `records` is at least as recent as its grant.
     pub has_lease: bool,
+    /// Exclusive machines that may start without a lease.
+    pub waived: &'a BTreeSet<MachineId>,
     pub freshness: Freshness,
     /// Cluster time in Unix milliseconds, used to check the backoff of failed machines.
     pub now_ms: u64,
@@ -136,6 +139,27 @@ pub(crate) enum Action {
     VerifyAbsent(MachineId),
     /// Thaw the machine, since this node has a lease again.
     Thaw(MachineId),
+    Waiver(MachineId, waivers::WaiverStep),
+}
+
+impl Action {
+    pub(crate) fn machine(&self) -> MachineId {
+        match self {
+            Action::Start { machine, .. }
+            | Action::RecordExit { machine, .. }
+            | Action::Confirm(machine, _)
+            | Action::Restart(machine)
+            | Action::Resize(machine)
+            | Action::Stop(machine)
+            | Action::Destroy(machine, _)
+            | Action::Forget(machine, _)
+            | Action::Quarantine(machine)
+            | Action::Discard(machine)
+            | Action::VerifyAbsent(machine)
+            | Action::Waiver(machine, _)
+            | Action::Thaw(machine) => *machine,
+        }
+    }
 }
 
 /// The part of an observed machine that the decision needs.
@@ -233,7 +257,8 @@ fn has_required_lease(inputs: &Inputs<'_>, record: &MachineRecord) -> bool {
 
 /// Whether the lease, the backoff and the machine's volumes allow a start now. Does not consider the local disk.
 fn may_attempt_start(inputs: &Inputs<'_>, record: &MachineRecord) -> bool {
-    has_required_lease(inputs, record) && record.not_before_ms <= inputs.now_ms && !inputs.filling.contains(&record.id)
+    let may_run = has_required_lease(inputs, record) || inputs.waived.contains(&record.id);
+    may_run && record.not_before_ms <= inputs.now_ms && !inputs.filling.contains(&record.id)
 }
 
 /// Whether the machine is arriving from another node, which makes any existing local disk outdated.

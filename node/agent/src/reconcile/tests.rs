@@ -45,6 +45,7 @@ fn inputs<'a>(
         disk_space: &DISK_SPACE,
         offered: OFFERED,
         has_lease: leased,
+        waived: &NO_MACHINES,
         now_ms: 1000,
     }
 }

@@ -21,6 +21,7 @@ use smartnode_cluster::{Cluster, owner_states};
 use tokio::time::Instant;
 
 use super::{candidate_nodes, group_representative, merge_groups, rescheduler_of, sweep};
+use crate::placement::balance::pending_machine;
 use crate::placement::inventory::inventory;
 use crate::scheduler::{Scheduler, VolumeLocality};
 
@@ -47,6 +48,8 @@ impl Scheduler {
         // The leader checks the lease and fills in `leader_term`.
         let forget = Command::ForgetLost { machine, epoch, from, leader_term: 0 };
         match self.cluster.submit(forget).await {
+            // The machine has a lease waiver, so its record stays.
+            Ok(Outcome::Owner { .. }) => false,
             Ok(_) => {
                 tracing::info!(machine = %machine.short(), from = %from.short(), "deleted a machine whose node is down");
                 false
@@ -110,7 +113,7 @@ async fn sweep_once(scheduler: &Scheduler, pass: usize) -> Option<Duration> {
     let now_ms = cluster.ledger().confirmed_time().as_millis() as u64;
     let (plan, records) = cluster.ledger().read(|state| {
         // Skip machines that wait for their disks, so that they do not delay machines that can be placed.
-        let machines = state.machines.values().filter(|machine| !state.waits_for_disk(machine));
+        let machines = state.machines.values().filter(|it| !state.waits_for_disk(it) && !state.waits_for_stop(it));
         let is_assigned = |machine: &MachineRecord| {
             rescheduler_of(group_representative(state, machine), &nodes) == Some(cluster.me())
         };
@@ -277,7 +280,11 @@ async fn build_place_item(cluster: &Cluster, locality: &dyn VolumeLocality, reco
         (nodes, reason) = candidate_nodes(&combined, &eligible);
     }
     let reason = reason.map(|reason| {
-        let message = reason.for_group(machines.as_deref()).reason();
+        let mut message = reason.for_group(machines.as_deref()).reason();
+        let has_codes = cluster.ledger().read(|state| state.settings.feature_level >= reason::CODES_LEVEL);
+        if has_codes && pending_machine(record.id, &combined.spec, &inventory, &eligible).is_some() {
+            message = reason!(Fragmented, message);
+        }
         encode_reason(cluster, &locality.waiting_reason(record, &eligible).unwrap_or(message))
     });
     PlaceItem { machine: record.id, expected_epoch: record.epoch, candidates: nodes, reason }

@@ -158,6 +158,7 @@ impl State {
                 self.first_fit(&group, &others, why)?
             }
         };
+        stranded.iter().chain(&deleted).try_for_each(|(other, _)| self.check_no_waiver(other))?;
         let has_disk = |placement: &Placement| unsettled_move(placement).is_some_and(|(_, source)| source == node);
         let assigned = group.machines().iter().map(|member| match member.placement {
             Some(placement) => (member.id, Some(placement), !has_disk(&placement)),

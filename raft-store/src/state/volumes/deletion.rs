@@ -86,6 +86,7 @@ impl State {
         self.check_volume_name_free((tenant, name), is_taken)?;
         check_volume(size_bytes, content.copies, content.sync_interval_ms)?;
         backup.as_deref().map(check_backup).transpose()?;
+        fabric::model::check_constraints(&request.constraints, &request.preferences)?;
         self.check_volume_quota(tenant, 0, size_bytes)?;
         // Reduce the copy count to what fits, so that a smaller quota or cluster cannot block the undelete.
         let fits = |copies: &u32| {
@@ -107,6 +108,8 @@ impl State {
         let key = (content.id, tenant.clone(), name.clone());
         let mut volume = VolumeRecord::new(key, size_bytes, (copies, content.sync_interval_ms), request.created_ms);
         volume.options.backup_group = request.backup_group;
+        volume.options.constraints.clone_from(&request.constraints);
+        volume.options.preferences.clone_from(&request.preferences);
         volume.options.snapshot_group.clone_from(&request.snapshot_group);
         self.put_volume(VolumeRecord {
             primary: Some(primary),

@@ -17,6 +17,8 @@ pub struct RemovalImpact {
     pub reverted_volumes: BTreeSet<String>,
     /// Machines that cannot start on any remaining node.
     pub blocked_machines: BTreeSet<String>,
+    /// Exclusive machines that need no lease, and so keep running if their host is up.
+    pub unleased_machines: BTreeSet<String>,
 }
 
 impl State {
@@ -35,6 +37,9 @@ impl State {
             {
                 impact.reverted_volumes.insert(name);
             }
+        }
+        for machine in removed.iter().flat_map(|node| self.machines_on(*node)).filter(|it| self.is_lease_waived(it)) {
+            impact.unleased_machines.insert(format!("{}/{}", machine.tenant, machine.name));
         }
         let machines = removed.iter().flat_map(|node| self.machines_on(*node));
         impact.blocked_machines = machines
