@@ -68,13 +68,16 @@ impl CustomCertificate {
 pub(super) struct AdminCertificates {
     pub(super) node: Arc<NodeCertificate>,
     pub(super) custom: Option<Arc<CustomCertificate>>,
+    /// For clients that do not support the node certificate's key type.
+    pub(super) browser: Option<Arc<CustomCertificate>>,
 }
 
 impl ResolvesServerCert for AdminCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         match (&self.custom, hello.server_name()) {
             (Some(custom), Some(_)) => Some(custom.current()),
-            _ => Some(self.node.current()),
+            _ if hello.signature_schemes().contains(&rustls::SignatureScheme::ED25519) => Some(self.node.current()),
+            _ => self.browser.as_ref().map(|browser| browser.current()),
         }
     }
 }

@@ -11,6 +11,7 @@ use quinn::{Connection, VarInt};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use super::mtu_probe::MtuProbe;
 use super::protocols::Class;
 use super::{close_reason, request, socket};
 use crate::limits::{ACK_TIMEOUT, IDLE_TIMEOUT, PEER_STREAMS_MAX, PUBLISHED_STREAMS_MAX, STREAMS_OPEN_MAX};
@@ -178,6 +179,7 @@ impl Link {
     pub(super) async fn keep_alive<T>(&self) -> T {
         let (mut silence, ack_timeout) = (SilenceTimer::default(), self.ack_timeout());
         let interval = ack_timeout / MISSED_CHECKS_MAX;
+        let mut mtu_probe = MtuProbe::default();
         loop {
             if !self.is_used() {
                 self.activity.notified().await;
@@ -188,6 +190,9 @@ impl Link {
             let has_received = self.connection.stats().udp_rx.datagrams != before;
             if silence.tick(has_received, interval, ack_timeout) {
                 self.close(close_reason::CLOSE_SILENT, "connection timed out");
+            }
+            if self.class == Class::Data {
+                mtu_probe.send_if_due(&self.connection, KEEPALIVE);
             }
             if !has_received {
                 self.send_keepalive();

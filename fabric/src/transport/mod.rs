@@ -22,6 +22,7 @@
 
 mod accept;
 mod admission;
+mod browser_cert;
 mod close_reason;
 mod custom_cert;
 pub mod data;
@@ -32,6 +33,7 @@ mod handshake_limit;
 mod inbound;
 pub mod join;
 mod link;
+mod mtu_probe;
 mod nat;
 mod pool;
 mod protocols;
@@ -70,6 +72,7 @@ use request::{RequestError, Tag, call_error};
 use shared::Shared;
 use socket::Relay;
 
+pub use browser_cert::BROWSER_CERT_FILE;
 pub use custom_cert::{CustomCertError, CustomCertificate};
 pub use handlers::Handlers;
 pub use protocols::Class;
@@ -201,9 +204,10 @@ impl Transport {
     }
 
     /// TLS configuration for a remote admin port. Serves the certificate from [`Transport::set_credentials`], or
-    /// `custom` to clients that send SNI.
+    /// `custom` to clients that send SNI. Without `custom`, browsers get a self-signed certificate.
     pub fn admin_tls(&self, custom: Option<Arc<CustomCertificate>>) -> Arc<rustls::ServerConfig> {
-        let certificates = custom_cert::AdminCertificates { node: self.shared.certificate.clone(), custom };
+        let browser = custom.clone().or_else(|| browser_cert::load_or_generate(&*self.shared.seams.disk).map(Arc::new));
+        let certificates = custom_cert::AdminCertificates { node: self.shared.certificate.clone(), custom, browser };
         Arc::new(tls::admin_server_config(self.shared.seams.clock.clone(), Arc::new(certificates)))
     }
 
@@ -380,6 +384,18 @@ impl Transport {
                 .verify_allow_expired(&link.certificate);
             if matches!(verified, Err(IdentityError::Untrusted)) {
                 link.close(CLOSE_REFUSED, "the certificate's CA was retired");
+                self.shared.pool().remove(link);
+            }
+        }
+    }
+
+    /// Closes connections whose certificate no longer gives the role with which they were opened.
+    pub fn close_demoted(&self) {
+        let (links, trust) = (self.shared.pool().links(), &self.shared.trust);
+        for link in links.iter().filter(|link| link.peer.role == crate::model::Role::Voter) {
+            let verified = trust.read().unwrap_or_else(PoisonError::into_inner).verify_allow_expired(&link.certificate);
+            if verified.is_ok_and(|peer| peer != link.peer) {
+                link.close(CLOSE_REFUSED, "the node was demoted");
                 self.shared.pool().remove(link);
             }
         }

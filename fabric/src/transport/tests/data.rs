@@ -51,6 +51,36 @@ fn numbered_datagram(number: u32) -> Bytes {
 }
 
 #[tokio::test]
+async fn one_lost_datagram_reveals_a_smaller_path_mtu() {
+    let cluster = Cluster::new();
+    let (a, b) = (cluster.node(), cluster.node());
+    #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a router between the nodes")]
+    let router = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
+    a.transport.set_peer_address(b.id(), router.local_addr().unwrap());
+    let payload_max = AtomicUsize::new(1_472);
+    let forward = async {
+        let mut packet = [0; 2_048];
+        while let Ok((length, from)) = router.recv_from(&mut packet).await {
+            if length <= payload_max.load(Ordering::Relaxed) {
+                router.send_to(&packet[..length], if from == a.addr() { b.addr() } else { a.addr() }).await.unwrap();
+            }
+        }
+    };
+    let shrink = async {
+        let path = a.transport.data_path(b.id(), deadline()).await.unwrap();
+        eventually("discovery ends", || path.datagram_bytes() >= 1_400).await;
+        payload_max.store(1_252, Ordering::Relaxed);
+        path.send(vec![7; 1_400].into()).await.unwrap();
+        timeout(scaled(10 * SECOND), eventually("the MTU falls", || path.datagram_bytes() < 1_252)).await.unwrap();
+    };
+    tokio::select! {
+        biased;
+        () = forward => panic!("the router failed"),
+        () = shrink => {}
+    }
+}
+
+#[tokio::test]
 async fn datagrams_arrive_in_order_on_a_dedicated_connection() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
