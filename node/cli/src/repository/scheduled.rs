@@ -1,0 +1,75 @@
+//! Backups in the target of a volume's schedule. The cluster accesses the target, so tenants can use these commands.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use fabric::human;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::{Operation, VolumeBackup};
+use smartnode_settings::config::text;
+use smartnode_settings::error::Result;
+
+use super::read_key_file;
+use crate::flags::ListArgs;
+use crate::lists::{list_all, list_query};
+use crate::output::{self, Row};
+use crate::session::Session;
+
+#[derive(Debug, Args)]
+pub struct RestoreBackupArgs {
+    /// Name of the volume
+    name: String,
+    /// Backup id, as shown by `smartnode volume list-backups NAME`
+    backup: String,
+    /// File with the backup encryption key, which is sent to the node
+    #[arg(long, env = "SMARTNODE_BACKUP_KEY", value_name = "PATH", value_parser = text::path_parser())]
+    key: PathBuf,
+    /// Restore into a new volume [default: replace the volume's data, and retain it for seven days]
+    #[arg(long, value_name = "NAME")]
+    to: Option<String>,
+}
+
+impl Row for VolumeBackup {
+    const COLUMNS: &'static [&'static str] = &["id", "created", "size", "volumes"];
+    fn name(&self) -> String {
+        self.id.clone()
+    }
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        vec![self.name(), human::age(now_ms, self.created_ms), human::bytes(self.size_bytes), self.volumes.to_string()]
+    }
+}
+
+fn backups_path(session: &Session, name: &str) -> String {
+    session.tenant_path(&format!("volumes/{}/backups", encode_segment(name)))
+}
+
+async fn run_operation(session: &mut Session, path: &str, body: serde_json::Value, done: &str) -> Result<()> {
+    let operation: Operation = session.write(Method::POST, path, &body).await?;
+    if session.global.dry_run {
+        return Ok(());
+    }
+    session.follow_or_cancel(operation).await?;
+    session.report_done(done)
+}
+
+pub(crate) async fn list(session: &mut Session, name: &str) -> Result<()> {
+    let path = backups_path(session, name);
+    let all = list_all::<VolumeBackup>(session, &path, &list_query(&ListArgs::default())).await?;
+    output::print_list(session.global.output, &all)
+}
+
+pub(super) async fn create(session: &mut Session, name: &str) -> Result<()> {
+    let path = backups_path(session, name);
+    run_operation(session, &path, serde_json::json!({}), &format!("backed up volume {name}")).await
+}
+
+pub(crate) async fn restore(session: &mut Session, args: RestoreBackupArgs) -> Result<()> {
+    let RestoreBackupArgs { name, backup, key, to } = args;
+    let path = format!("{}/restore", backups_path(session, &name));
+    let body = serde_json::json!({ "backup": backup, "key": read_key_file(&key)?, "to": to });
+    if to.is_none() && !session.global.dry_run {
+        session.confirm(&format!("Replace the data of volume {name}, and of the volumes backed up with it"))?;
+    }
+    run_operation(session, &path, body, &format!("restored volume {}", to.unwrap_or(name))).await
+}
