@@ -41,6 +41,14 @@ pub enum NodeCommand {
     ///
     /// These values take precedence over the node's own configuration.
     Update(UpdateArgs),
+    /// Make a worker a voter
+    ///
+    /// The node receives the whole ledger and the CA key. Its daemon restarts, and its machines keep running.
+    Promote(NodeName),
+    /// Make a voter a worker
+    ///
+    /// The node erases its ledger replica and the CA key. Its daemon restarts, and its machines keep running.
+    Demote(NodeName),
     /// Stop scheduling new machines on a node
     Cordon(NodeName),
     /// Resume scheduling on a node, and cancel its drain
@@ -48,8 +56,9 @@ pub enum NodeCommand {
     Uncordon(NodeName),
     /// Cordon a node and move its machines and volumes away
     ///
-    /// Use --dry-run to see where they would go.
-    Drain(NodeName),
+    /// Use --dry-run to see where they would go. Services keep their disruption budget, and running jobs get time to
+    /// finish.
+    Drain(migration::DrainArgs),
     /// Dedicate a node to one tenant
     ///
     /// The node runs only the machines of the tenant given by --tenant, and that tenant's machines run only on its
@@ -68,7 +77,7 @@ pub enum NodeCommand {
     },
     /// Rebalance machines across nodes
     ///
-    /// Moves machines from the fullest nodes to the emptiest. Nothing moves if the nodes are nearly balanced.
+    /// Makes room for pending machines, spreads services over zones and nodes, and evens out the load.
     Balance(BalanceArgs),
     /// Remove a node permanently and revoke its certificate
     #[command(visible_alias = "rm")]
@@ -113,18 +122,32 @@ pub struct UpdateArgs {
     /// Remove a label (repeatable)
     #[arg(long, value_name = "KEY")]
     remove_label: Vec<String>,
+    /// Approve the zone and labels that the node declares, so that constraints can match them
+    #[arg(long)]
+    approve: bool,
 }
 
 async fn update(session: &mut Session, args: UpdateArgs) -> Result<(), CliError> {
-    let mut body = UpdateNode { zone: args.zone, remove_labels: args.remove_label, ..UpdateNode::default() };
+    let mut body = UpdateNode {
+        zone: args.zone,
+        remove_labels: args.remove_label,
+        approve: args.approve,
+        ..UpdateNode::default()
+    };
     for label in &args.label {
         let (key, value) = label.split_once('=').unwrap_or((label, ""));
         body.labels.insert(key.to_owned(), value.to_owned());
     }
     if body == UpdateNode::default() {
-        return Err(CliError::new(Exit::Usage, "nothing to update").hint("add --zone, --label or --remove-label"));
+        return Err(
+            CliError::new(Exit::Usage, "nothing to update").hint("add --zone, --label, --remove-label or --approve")
+        );
     }
     let node: ItemResponse<Node> = session.write(Method::PATCH, &node_path(&args.node, ""), &body).await?;
+    if args.approve && !session.global.dry_run {
+        let labels: Vec<_> = node.item.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        session.info(&format!("approved zone {:?} and labels [{}]", node.item.zone, labels.join(", ")));
+    }
     output::print_object(session.global.output, &node, &node.item.name, || format!("{}\n", node.item.name))
 }
 
@@ -266,6 +289,8 @@ pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(
         }
         NodeCommand::Add(args) => super::hosts::add(session, args).await,
         NodeCommand::Upgrade(args) => super::hosts::upgrade(session, args).await,
+        NodeCommand::Promote(args) => super::node_role::set_role(session, &args.node, Role::Voter).await,
+        NodeCommand::Demote(args) => super::node_role::set_role(session, &args.node, Role::Worker).await,
         NodeCommand::Cordon(args) => {
             let node: ItemResponse<Node> =
                 session.write(Method::POST, &node_path(&args.node, "/cordon"), &empty_body).await?;
@@ -276,11 +301,7 @@ pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(
                 session.write(Method::POST, &node_path(&args.node, "/uncordon"), &empty_body).await?;
             output::print_object(output, &node, &node.item.name, || format!("{}\n", node.item.name))
         }
-        NodeCommand::Drain(args) => {
-            let operation: Operation =
-                session.write(Method::POST, &node_path(&args.node, "/drain"), &empty_body).await?;
-            migration::follow_and_print(session, operation).await
-        }
+        NodeCommand::Drain(args) => migration::drain(session, args).await,
         NodeCommand::Update(args) => update(session, args).await,
         NodeCommand::Relocate { node } => {
             let query = node.map(|node| format!("?node={}", encode_segment(&node))).unwrap_or_default();

@@ -16,6 +16,7 @@ use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use self::destructive::delete;
+use super::constraint_flags::ConstraintFlags;
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::repository::{self, BackupArgs, BackupsCommand, RestoreArgs};
@@ -45,6 +46,8 @@ pub enum VolumeCommand {
         /// Interval at which the copies are synced [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         every: Option<Duration>,
+        #[command(flatten, next_help_heading = "Placement of copies")]
+        placement: ConstraintFlags,
     },
     /// List volumes and the age of their copies
     #[command(visible_alias = "ls")]
@@ -72,6 +75,8 @@ pub enum VolumeCommand {
         /// Interval at which the copies are synced
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         every: Option<Duration>,
+        #[command(flatten, next_help_heading = "Placement of copies")]
+        placement: ConstraintFlags,
     },
     /// Create a volume from another volume or a snapshot
     Clone {
@@ -124,6 +129,13 @@ pub enum VolumeCommand {
     Backups(BackupsCommand),
     /// Create a volume from a backup of any cluster
     Restore(RestoreArgs),
+    /// List the backups in the target of a volume's schedule
+    ListBackups {
+        /// Name of the volume
+        name: String,
+    },
+    /// Restore a backup from the target of a volume's schedule
+    RestoreBackup(repository::scheduled::RestoreBackupArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -243,7 +255,8 @@ impl DiskFlags {
                 if !self.wants_volume() {
                     return Ok(existing.item);
                 }
-                let update = UpdateVolume { copies: self.copies, every_ms, size_bytes: self.size };
+                let update =
+                    UpdateVolume { copies: self.copies, every_ms, size_bytes: self.size, ..UpdateVolume::default() };
                 session.write(Method::PATCH, &path, &update).await
             }
         }
@@ -272,7 +285,10 @@ impl VolumeCommand {
     pub fn is_read_only(&self) -> bool {
         match self {
             VolumeCommand::Kept(command) => command.is_read_only(),
-            VolumeCommand::List | VolumeCommand::Inspect { .. } | VolumeCommand::Backups(_) => true,
+            VolumeCommand::List
+            | VolumeCommand::Inspect { .. }
+            | VolumeCommand::Backups(_)
+            | VolumeCommand::ListBackups { .. } => true,
             _ => false,
         }
     }
@@ -434,8 +450,12 @@ fn millis(duration: Duration) -> u64 {
 
 pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {
     match command {
-        VolumeCommand::Create { name, size, outside, copies, every } => {
-            let new = CreateVolume::named(name);
+        VolumeCommand::Create { name, size, outside, copies, every, placement } => {
+            let new = CreateVolume {
+                constraints: placement.required().unwrap_or_default(),
+                preferences: placement.preferred().unwrap_or_default(),
+                ..CreateVolume::named(name)
+            };
             let (size_bytes, every_ms) = (size.unwrap_or(new.size_bytes), every.map_or(new.every_ms, millis));
             let ExternalFlags { host_path, node, nfs } = outside;
             create(session, CreateVolume { size_bytes, copies, every_ms, host_path, node, nfs, ..new }).await
@@ -455,9 +475,11 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
             )
             .await
         }
-        VolumeCommand::Copies { name, copies, every } => {
+        VolumeCommand::Copies { name, copies, every, placement } => {
             let (copies, every_ms) = (Some(copies), every.map(millis));
-            patch_volume(session, &name, UpdateVolume { copies, every_ms, size_bytes: None }, &copies_complete).await
+            let (constraints, preferences) = (placement.required(), placement.preferred());
+            let update = UpdateVolume { copies, every_ms, constraints, preferences, size_bytes: None };
+            patch_volume(session, &name, update, &copies_complete).await
         }
         VolumeCommand::Clone { from, name } => {
             create(session, CreateVolume { of: Some(from), ..CreateVolume::named(name) }).await
@@ -465,6 +487,8 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
         VolumeCommand::Delete { name } => delete(session, "volume", &name).await,
         VolumeCommand::Move { name, to } => retained_volumes::move_volume(session, &name, to).await,
         VolumeCommand::Kept(command) => retained_volumes::run(session, command).await,
+        VolumeCommand::ListBackups { name } => repository::scheduled::list(session, &name).await,
+        VolumeCommand::RestoreBackup(args) => repository::scheduled::restore(session, args).await,
         VolumeCommand::Backup(args) => repository::back_up(session, args).await,
         VolumeCommand::Backups(command) => repository::run_backups(&session.global, command).await,
         VolumeCommand::Restore(args) => repository::restore(session, args).await,

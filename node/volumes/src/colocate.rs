@@ -40,6 +40,7 @@ fn next_move(
     sizes.retain(|node, _| {
         pinned.is_none_or(|pinned| pinned == *node)
             && state.check_eligibility(*node, &machine.tenant, Purpose::Failover).is_ok()
+            && state.find_group_mismatch(*node, group.machines()).is_none()
     });
     let (to, _) = sizes.into_iter().max_by_key(|(_, bytes)| *bytes)?;
     // Skip volumes shared with another group, or the two groups could move them back and forth.

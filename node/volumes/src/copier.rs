@@ -66,6 +66,8 @@ struct MemberConfig {
     is_replicated: bool,
     is_stranded: bool,
     has_ineligible_copy: bool,
+    constraints: Vec<String>,
+    preferences: Vec<String>,
 }
 
 /// The configuration of all members of a volume's set on this node.
@@ -78,6 +80,8 @@ fn member_configs(state: &State, id: VolumeId, me: NodeId) -> Vec<MemberConfig> 
         is_replicated: is_replicated(volume),
         is_stranded: is_stranded(state, volume),
         has_ineligible_copy: copy_placement::has_ineligible_copy(state, volume),
+        constraints: volume.options.constraints.clone(),
+        preferences: volume.options.preferences.clone(),
     };
     sets::members_on_node(state, id, me).into_iter().map(config).collect()
 }

@@ -219,7 +219,10 @@ pub(crate) fn find_shortfall(
     let mut reasons: Vec<String> = copies.iter().filter_map(|copy| describe_problem(copy, &name_of)).collect();
     reasons.dedup();
     if reasons.is_empty() {
-        reasons.push("no other node can store a copy".to_owned());
+        reasons.push(match volume.options.constraints.join(" and ") {
+            constraints if constraints.is_empty() => "no other node can store a copy (workers store none)".to_owned(),
+            constraints => format!("no other available voter has an approved match for {constraints}"),
+        });
     }
     Some(Shortfall { wanted, complete, stale, reason: reasons.join("; ") })
 }
@@ -366,7 +369,10 @@ mod tests {
             Some(found.message(now_ms, name_of))
         };
         assert_eq!(message(&copies, 20_000), None, "it may be there soon");
-        assert_eq!(message(&copies, 40_000).unwrap(), "0 of 2 copies: no other node can store a copy");
+        assert_eq!(
+            message(&copies, 40_000).unwrap(),
+            "0 of 2 copies: no other node can store a copy (workers store none)"
+        );
         copies.add_copy(NEAR);
         assert_eq!(message(&copies, 40_000).unwrap(), "0 of 2 copies: the first sync to n2 is in progress");
         copies.record_sync(

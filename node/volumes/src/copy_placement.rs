@@ -54,11 +54,13 @@ const GROUP_MAX: usize = 256;
 pub(crate) enum Suitability {
     /// The volume's machines can fail over to the node.
     Failover,
-    /// The node is in the tenant's pool, but is cordoned, is too small or lacks a hypervisor.
+    /// The node is in the tenant's pool, but is cordoned, is too small, lacks a hypervisor or misses a constraint of
+    /// the machines or of their other volumes.
     Restricted,
     /// The node is shared and the tenant has dedicated nodes. The copy only preserves the data.
     Fallback,
-    /// The node is dedicated to another tenant. An existing copy stays only until it can be replaced.
+    /// The node is dedicated to another tenant, or misses a constraint of the volume. An existing copy
+    /// stays only until it can be replaced.
     Forbidden,
 }
 
@@ -70,6 +72,8 @@ pub(crate) struct CopyCandidate {
     pub zone: String,
     /// Whether a failover could use the copy.
     pub suitability: Suitability,
+    /// Number of the volumes' preferred constraints that the node does not meet.
+    pub missed_preferences: usize,
     /// The node can take neither a new copy nor a failover: its disk is nearly full, it accepts no connections, or it
     /// is older than the cluster's feature level.
     pub unusable: bool,
@@ -86,6 +90,7 @@ pub(crate) struct CopyCandidate {
 /// Nodes are ranked by these criteria, in order:
 /// - not unusable, unfit or forbidden (such a node keeps its copies only if there is no alternative)
 /// - best [`Suitability`], so that a copy that no failover could use moves to an eligible node
+/// - most preferred constraints met
 /// - most of the group's data already copied there, so that copies stay in place and together
 /// - enough disk space for the machines' images
 /// - fewest copies in the same zone
@@ -117,6 +122,7 @@ pub(crate) fn choose_nodes(volumes: &[VolumeRecord], mut candidates: Vec<CopyCan
             (
                 is_poor(candidate),
                 candidate.suitability,
+                candidate.missed_preferences,
                 Reverse(copied_bytes(candidate)),
                 candidate.low_on_space,
                 in_zone,
@@ -194,7 +200,10 @@ pub(crate) fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &B
 /// sync, which may be a day away.
 pub(crate) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {
     let mut on_members = volume.copies.iter().filter(|copy| state.nodes.contains_key(&copy.node));
-    on_members.any(|copy| state.check_eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err())
+    on_members.any(|copy| {
+        state.check_eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err()
+            || state.find_mismatch(copy.node, &volume.options.constraints).is_some()
+    })
 }
 
 /// Milliseconds since a node became suspect or down; `None` while it is alive.
@@ -243,6 +252,9 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
                 .is_none_or(|ms| keeps_copies(volumes, node.id, *ms, has_planned_absence(node, now_ms)));
             is_available && node.role == Role::Voter && node.capacity.memory_bytes > 0 && !node.draining
         });
+        let excludes = |volume: &VolumeRecord, node| state.find_mismatch(node, &volume.options.constraints).is_some();
+        let (own, holders) = (&volumes[0], state.nodes_with_good_copy(&volumes[0]));
+        let eligible = eligible.filter(|node| !excludes(own, node.id) || holders.contains(&node.id));
         let check = state.failover_checker(first);
         let suitability = |node| {
             let allows = |purpose| state.check_eligibility(node, &first.tenant, purpose).is_ok();
@@ -250,7 +262,10 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
                 users.iter().any(|user| user.spec.options.unmet_requirement(host.hypervisor.as_ref()).is_some())
             });
             match check(node) {
-                Ok(()) if !lacks_hypervisor => Suitability::Failover,
+                _ if excludes(own, node) => Suitability::Forbidden,
+                Ok(()) if !lacks_hypervisor && !volumes.iter().any(|volume| excludes(volume, node)) => {
+                    Suitability::Failover
+                }
                 _ if allows(Purpose::Primary) => Suitability::Restricted,
                 _ if allows(Purpose::Storage) => Suitability::Fallback,
                 _ => Suitability::Forbidden,
@@ -260,6 +275,10 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
             id: node.id,
             zone: node.zone.clone(),
             suitability: suitability(node.id),
+            missed_preferences: volumes
+                .iter()
+                .map(|it| state.missed_preferences(node.id, &it.options.preferences))
+                .sum(),
             unusable: gossiped.get(&node.id).is_some_and(|reported| {
                 let level = feature_level_of(&reported.version);
                 reports_disk_full(reported)
@@ -289,6 +308,7 @@ mod tests {
             id: NodeId([number; 32]),
             zone: zone.to_owned(),
             suitability: Suitability::Failover,
+            missed_preferences: 0,
             unusable: false,
             unfit: false,
             low_on_space: false,
@@ -364,6 +384,14 @@ mod tests {
             let new = choose_nodes(&[volume(1, &[])], nodes[..2].to_vec());
             assert_eq!(new.is_empty(), suitability == Suitability::Forbidden);
         }
+    }
+
+    #[test]
+    fn copies_move_to_preferred_nodes() {
+        let nodes =
+            [candidate(1, "a"), CopyCandidate { missed_preferences: 1, ..candidate(2, "b") }, candidate(3, "a")];
+        assert_eq!(choose_nodes(&[volume(1, &[2])], nodes.to_vec()), [nodes[2].id]);
+        assert_eq!(choose_nodes(&[volume(1, &[])], nodes[..2].to_vec()), [nodes[1].id]);
     }
 
     #[test]

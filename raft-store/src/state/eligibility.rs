@@ -4,7 +4,7 @@
 //! so they cannot disagree. Liveness and free disk space are not in the ledger; callers check them separately.
 
 use fabric::ids::NodeId;
-use fabric::model::{Name, VolumeRecord};
+use fabric::model::{Name, RolloutState, ServiceRecord, VolumeRecord};
 use fabric::reason;
 use fabric::reason::Reason;
 use fabric::rpc::Refusal;
@@ -53,6 +53,8 @@ pub enum Ineligible {
     NoCapacity,
     /// The node's total capacity is too small for the placement group.
     TooSmall,
+    /// The node does not meet a required constraint of the machines.
+    Constrained,
 }
 
 impl Ineligible {
@@ -66,6 +68,7 @@ impl Ineligible {
             Self::NotDedicated => reason!(IsNotDedicated),
             Self::NoCapacity => reason!(CannotRunMachines),
             Self::TooSmall => reason!(IsTooSmall),
+            Self::Constrained => reason!(IsExcluded),
         }
     }
 }
@@ -94,12 +97,23 @@ impl State {
         }
     }
 
+    /// Whether a service may use a node. A paused update keeps the constraints of the last good template.
+    pub fn is_service_node(&self, service: &ServiceRecord, node: NodeId, purpose: Purpose) -> bool {
+        let paused = service.last_good_template.filter(|_| service.rollout.state == RolloutState::Paused);
+        let spec = paused.and_then(|number| service.find_template(number)).map_or(&service.spec.machine, |it| it.0);
+        self.check_eligibility(node, &service.tenant, purpose).is_ok()
+            && self.find_mismatch(node, &spec.options.constraints).is_none()
+    }
+
     /// Returns a function that checks whether the machines using `volume` could fail over to a given node.
     pub fn failover_checker<'a>(&'a self, volume: &'a VolumeRecord) -> impl Fn(NodeId) -> Result<(), Ineligible> + 'a {
         let group = self.users_of(volume).into_iter().next().map(|user| self.scheduling_group(user));
-        let (cpu_millis, memory_bytes) = group.map_or((0, 0), |group| group.total_resources(|_| true));
+        let (cpu_millis, memory_bytes) = group.as_ref().map_or((0, 0), |group| group.total_resources(|_| true));
         move |node| {
             self.check_eligibility(node, &volume.tenant, Purpose::Failover)?;
+            if group.as_ref().is_some_and(|group| self.find_group_mismatch(node, group.machines()).is_some()) {
+                return Err(Ineligible::Constrained);
+            }
             let capacity = self.nodes.get(&node).ok_or(Ineligible::Unknown)?.capacity;
             let fits = cpu_millis <= u64::from(capacity.cpu_millis) && memory_bytes <= capacity.memory_bytes;
             if fits { Ok(()) } else { Err(Ineligible::TooSmall) }

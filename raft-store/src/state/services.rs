@@ -7,8 +7,11 @@
 
 mod addresses;
 mod demand;
+mod evictions;
+mod lifecycle;
 mod reconcile;
 mod replacement;
+mod surge;
 
 use std::collections::BTreeSet;
 
@@ -54,13 +57,14 @@ impl State {
 
     /// Whether a service's machine is draining, so that ports and names no longer route to it.
     pub fn is_machine_draining(&self, machine: MachineId) -> bool {
-        let member = self.service_of(machine).and_then(|service| service.members.get(&machine));
-        member.is_some_and(|member| member.drain_start_ms.is_some())
+        let Some(service) = self.service_of(machine) else { return false };
+        service.members.get(&machine).is_some_and(|member| member.drain_start_ms.is_some())
+            || service.options.evictions.iter().any(|it| it.machine == machine && it.is_withdrawn)
     }
 
     /// Sorts a replica's candidate nodes so that zones and nodes with the fewest other replicas come first. The ledger
     /// does this because concurrent schedulers do not see each other's placements. Nodes where the machine failed to
-    /// start come last.
+    /// start come last, and preferred constraints take precedence over the spread.
     pub(super) fn sort_for_spread(&self, machine: &MachineRecord, mut candidates: Vec<NodeId>) -> Vec<NodeId> {
         let Some(service) = self.service_of(machine.id) else { return candidates };
         let others = service.members.keys().filter(|other| **other != machine.id);
@@ -70,6 +74,7 @@ impl State {
             let in_zone = taken.iter().filter(|other| zone(other) == zone(node)).count();
             (
                 machine.spec.options.history.failure_recency(*node),
+                self.missed_preferences(*node, &machine.spec.options.preferences),
                 in_zone,
                 taken.iter().filter(|other| *other == node).count(),
             )
@@ -151,7 +156,9 @@ impl State {
         match command {
             ServiceCommand::Create(request) => self.create_service(tenant, name, request),
             ServiceCommand::Change { change, expected_revision } => {
-                self.change_service(tenant, name, change, *expected_revision)
+                let outcome = self.change_service(tenant, name, change, *expected_revision)?;
+                self.switch_members(tenant, name, change);
+                Ok(outcome)
             }
             ServiceCommand::Delete { expected_revision } => self.delete_service(tenant, name, *expected_revision),
             ServiceCommand::Reconcile(steps) => self.reconcile_service(tenant, name, steps),
@@ -219,6 +226,9 @@ impl State {
             ServiceChange::Resume => with_update_resumed(service, now_ms),
             ServiceChange::Run => with_new_run(service, now_ms)?,
             ServiceChange::RotateToken => self.with_rotated_token(service)?,
+            ServiceChange::Restart { update_secrets } => self.with_restart(service, *update_secrets)?,
+            ServiceChange::Stop { .. } => self.with_stopped(service, true)?,
+            ServiceChange::Start => self.with_stopped(service, false)?,
         };
         issue_token_if_enabled(&mut changed, service.spec.machine.options.api, self.next_token_generation(), now_ms);
         // After an automatic rollback, resubmitting the restored spec changes nothing else, but still clears the
@@ -302,6 +312,8 @@ impl State {
         let service = self.index.machine_services.remove(&machine).and_then(|key| self.services.get_mut(&key));
         if let Some(service) = service {
             service.members.remove(&machine);
+            service.options.surge = None;
+            service.options.evictions.retain(|eviction| eviction.machine != machine);
         }
     }
 
@@ -310,6 +322,7 @@ impl State {
     pub(super) fn check_standalone(&self, command: &Command) -> Result<(), Refusal> {
         use CommandV1::*;
         let machine = match command {
+            SetDesired { machine, desired: Desired::Running, .. } => return self.check_member_start(*machine),
             SetDesired { machine, desired: Desired::Stopped, .. }
             | UpdateLabels { machine, .. }
             | SetMachineFirewall { machine, .. }

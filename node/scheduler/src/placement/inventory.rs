@@ -6,6 +6,7 @@ use raft_store::limits::feature_level_of;
 use raft_store::state::{Ineligible, Purpose, State};
 use smartnode_cluster::{Cluster, GOSSIPED_IMAGES_MAX, reports_disk_full, reports_unreachable};
 
+use super::constraints::Requirements;
 use super::{Candidate, ImageFit, Inventory, Unschedulable, count_zone_siblings};
 
 /// Whether a machine's image fits on a node, according to the node's gossip.
@@ -28,6 +29,9 @@ pub fn inventory(cluster: &Cluster, machine: &MachineRecord) -> Inventory {
     let (service, now_ms) = (machine.spec.service(), cluster.ledger().confirmed_time().as_millis() as u64);
     cluster.ledger().read(|state| {
         let (required_level, copy_nodes) = (state.settings.feature_level, state.nodes_with_copies(machine));
+        let group =
+            if machine.placement.is_some() { state.migration_group(machine) } else { state.scheduling_group(machine) };
+        let requirements = Requirements::new(state, group.machines());
         let candidate = |record: &NodeRecord| {
             let alive =
                 record.id == cluster.me() || members.get(&record.id).is_some_and(|m| m.state == MemberState::Alive);
@@ -43,6 +47,8 @@ pub fn inventory(cluster: &Cluster, machine: &MachineRecord) -> Inventory {
                 id: record.id,
                 name: record.name.clone(),
                 zone: record.zone.clone(),
+                mismatch: requirements.mismatch(record.id, gossip.map(|reported| &**reported)),
+                missed_preferences: requirements.missed_preferences(record.id),
                 capacity: record.capacity,
                 free: state.free_capacity(record.id),
                 alive,

@@ -4,6 +4,7 @@
 //! fits when it applies the command, so concurrent schedulers cannot overcommit a node.
 
 pub(crate) mod balance;
+pub(crate) mod constraints;
 mod image;
 pub(crate) mod inventory;
 pub(crate) mod preflight;
@@ -17,7 +18,7 @@ use fabric::limits::PLACE_CANDIDATES_MAX;
 use fabric::model::{Capacity, Hypervisor, MachineSpec, Name, Pressure};
 use fabric::reason;
 use fabric::reason::Reason;
-use raft_store::state::Ineligible;
+use raft_store::state::{Ineligible, Mismatch};
 use thiserror::Error;
 
 pub use image::ImageFit;
@@ -59,6 +60,10 @@ pub struct Candidate {
     pub name: Name,
     /// Failure domain.
     pub zone: String,
+    /// A requirement of the machine that the node does not meet.
+    pub mismatch: Option<Mismatch>,
+    /// Number of the machine's preferred constraints that the node does not meet.
+    pub missed_preferences: usize,
     /// Resources offered to machines.
     pub capacity: Capacity,
     /// Resources not guaranteed to any machine, according to the ledger.
@@ -184,7 +189,8 @@ pub fn count_zone_siblings(inventory: &mut Inventory) {
 /// Ranks the nodes that can run the machine, best first, and returns at most [`PLACE_CANDIDATES_MAX`].
 ///
 /// Nodes where the machine failed to start come last. Before them come nodes that lack KVM for a VM, or may lack disk
-/// space for the image. The rest are ordered by the number of the service's machines in the zone, then on the node, and
+/// space for the image. The rest are ordered by preferred constraints, then by
+/// the number of the service's machines in the zone, then on the node, and
 /// then by [`score`], because spreading over failure domains matters more than free capacity.
 pub fn rank_nodes(machine: MachineId, spec: &MachineSpec, inventory: &Inventory) -> Result<Vec<NodeId>, ScheduleError> {
     if let Some(pinned) = spec.pinned {
@@ -198,7 +204,7 @@ pub fn rank_nodes(machine: MachineId, spec: &MachineSpec, inventory: &Inventory)
     }
     let rank = |node: &Candidate| {
         let emulates = spec.options.is_vm() && !node.hypervisor.as_ref().is_some_and(|it| it.has_kvm);
-        let penalties = (node.failure_rank, emulates, node.image_fit.is_scarce());
+        let penalties = (node.failure_rank, emulates, node.image_fit.is_scarce(), node.missed_preferences);
         let siblings = (node.zone_siblings, node.siblings);
         (penalties, siblings, std::cmp::Reverse(score(node, spec)), tie_break(machine, node.id), node.id)
     };
@@ -235,6 +241,8 @@ pub fn rejection_reason(node: &Candidate, spec: &MachineSpec) -> Option<Reason> 
         Some(reason!(ThatNodeUnreachable))
     } else if let Some(reason) = node.unschedulable {
         Some(reason!(ThatNodeState, reason.reason()))
+    } else if let Some(mismatch) = &node.mismatch {
+        Some(reason!(ThatNodeState, mismatch.reason()))
     } else if let Some(why) = missing_feature(node, spec).or_else(|| disk_or_version_problem(node)) {
         Some(why)
     } else if !fits(node, spec) {
@@ -322,9 +330,25 @@ fn unschedulable_reasons(inventory: &Inventory) -> Reason {
     }
 }
 
+/// Names the requirements that exclude all available nodes, but no node, since tenants read the result.
+fn explain_mismatches(mismatches: &[&Mismatch]) -> Reason {
+    if let Some(mismatch) = mismatches.iter().find(|mismatch| mismatch.needs_approval) {
+        return reason!(NoApprovedNode, mismatch.requirement);
+    }
+    let mut requirements: Vec<Reason> = mismatches.iter().map(|mismatch| mismatch.requirement.clone()).collect();
+    requirements.compact_sort_by_key(Reason::to_string);
+    requirements.dedup();
+    reason!(NoMatchingNode, Reason::list(requirements))
+}
+
 fn explain_no_fit(spec: &MachineSpec, inventory: &Inventory) -> ScheduleError {
     let alive: Vec<_> = inventory.values().filter(|node| node.alive).collect();
-    let schedulable: Vec<_> = alive.iter().filter(|node| node.unschedulable.is_none()).collect();
+    let mut schedulable: Vec<_> = alive.iter().filter(|node| node.unschedulable.is_none()).collect();
+    let mismatches: Vec<&Mismatch> = schedulable.iter().filter_map(|node| node.mismatch.as_ref()).collect();
+    schedulable.retain(|node| node.mismatch.is_none());
+    if schedulable.is_empty() && !mismatches.is_empty() {
+        return ScheduleError::Obstructed { why: vec![explain_mismatches(&mismatches)] };
+    }
     let Some(most_memory) = schedulable.iter().max_by_key(|node| (node.free.memory_bytes, node.id)) else {
         return ScheduleError::Unschedulable { reasons: unschedulable_reasons(inventory) };
     };

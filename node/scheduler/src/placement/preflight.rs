@@ -10,7 +10,7 @@ use super::{Candidate, ImageFit, fits, image::too_large_message};
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreflightCheck {
-    /// Stable name: `pinned`, `node`, `version`, `disk`, `room`, `image` or `qemu`.
+    /// Stable name: `pinned`, `node`, `version`, `disk`, `room`, `image`, `constraints` or `qemu`.
     pub name: &'static str,
     pub passed: bool,
     pub message: String,
@@ -75,6 +75,9 @@ pub fn preflight_checks(spec: &MachineSpec, node: &Candidate, image_bytes: Optio
             ImageFit::Enough | ImageFit::Scarce => check("image", true, image, String::new()),
         },
     ];
+    checks.extend(
+        node.mismatch.iter().map(|it| check("constraints", false, String::new(), format!("{name} {}", it.reason()))),
+    );
     checks.extend(spec.options.is_vm().then(|| check_hypervisor(spec, node)));
     checks
 }

@@ -248,6 +248,8 @@ impl OriginalVolume {
             snapshot_of: old.snapshot_of,
             backup: old.backup.clone(),
             backup_group: old.options.backup_group,
+            constraints: old.options.constraints.clone(),
+            preferences: old.options.preferences.clone(),
             snapshot_group: old.options.snapshot_group.clone(),
             created_ms: old.created_ms,
         }))

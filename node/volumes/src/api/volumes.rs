@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{ExternalSource, Name, VolumeRecord, round_volume_size};
 use fabric::seams::random_bytes;
-use raft_store::command::{Command, MountVolume, Outcome, VolumeCommand};
+use raft_store::command::{Command, ConfigureVolume, MountVolume, Outcome, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy};
@@ -124,6 +124,8 @@ impl VolumeManager {
             snapshot_of: source,
             snapshot_group: self.snapshot_group_names(volume),
             backup_group: volume.options.backup_group,
+            constraints: volume.options.constraints.clone(),
+            preferences: volume.options.preferences.clone(),
             backups: volume.backup.as_deref().cloned().map(Into::into),
             on_delete: None,
             epoch: volume.primary.map(|primary| primary.epoch),
@@ -157,7 +159,10 @@ impl VolumeManager {
     /// Builds the record for a volume that is not in the ledger.
     pub fn new_volume_record(&self, tenant: &Name, name: &Name, new: &CreateVolume) -> VolumeRecord {
         let key = (VolumeId(random_bytes(&*self.cluster.seams().entropy)), tenant.clone(), name.clone());
-        VolumeRecord::new(key, new.size_bytes, (new.copies, new.every_ms), self.cluster.now_ms())
+        let mut record = VolumeRecord::new(key, new.size_bytes, (new.copies, new.every_ms), self.cluster.now_ms());
+        record.options.constraints.clone_from(&new.constraints);
+        record.options.preferences.clone_from(&new.preferences);
+        record
     }
 
     /// The command that creates an external volume. A host folder's path is resolved and stored in `record`.
@@ -255,6 +260,19 @@ impl VolumeBackend for VolumeManager {
 }
 
 fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -> VolumeCommand {
+    if !record.options.constraints.is_empty() || !record.options.preferences.is_empty() {
+        return VolumeCommand::Configure(Box::new(ConfigureVolume {
+            new_id: Some(record.id),
+            tenant: record.tenant.clone(),
+            name: record.name.clone(),
+            size_bytes: Some(record.size_bytes),
+            copies: Some(record.desired_copies),
+            sync_interval_ms: Some(record.interval_ms),
+            constraints: Some(record.options.constraints.clone()),
+            preferences: Some(record.options.preferences.clone()),
+            expected_revision: None,
+        }));
+    }
     VolumeCommand::Create {
         id: record.id,
         tenant: record.tenant.clone(),
@@ -269,7 +287,7 @@ fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -
 
 /// The command for a change of an existing volume.
 fn change_command(tenant: Name, name: Name, change: VolumeChange, expected_revision: Option<u64>) -> VolumeCommand {
-    let UpdateVolume { size_bytes, copies, every_ms } = match change {
+    let UpdateVolume { size_bytes, copies, every_ms, constraints, preferences } = match change {
         VolumeChange::Update(update) => update,
         VolumeChange::Delete => return VolumeCommand::Delete { tenant, name, expected_revision },
         VolumeChange::Create { .. }
@@ -278,6 +296,19 @@ fn change_command(tenant: Name, name: Name, change: VolumeChange, expected_revis
         | VolumeChange::Schedule(_) => UpdateVolume::default(),
     };
     let size_bytes = size_bytes.map(round_volume_size);
+    if constraints.is_some() || preferences.is_some() {
+        return VolumeCommand::Configure(Box::new(ConfigureVolume {
+            new_id: None,
+            tenant,
+            name,
+            size_bytes,
+            copies,
+            sync_interval_ms: every_ms,
+            constraints,
+            preferences,
+            expected_revision,
+        }));
+    }
     VolumeCommand::Change { tenant, name, size_bytes, copies, sync_interval_ms: every_ms, expected_revision }
 }
 

@@ -41,6 +41,8 @@ impl State {
         for (name, spec) in services {
             let eligible =
                 self.nodes.keys().filter(|node| self.check_eligibility(**node, tenant, Purpose::Running).is_ok());
+            let eligible =
+                eligible.filter(|node| self.find_mismatch(**node, &spec.machine.options.constraints).is_none());
             let replicas = if spec.every_node { eligible.count() as u32 } else { spec.replicas };
             let key = (MachineId::default(), tenant.clone(), name.clone());
             let machine = MachineRecord::new(key, spec.machine.clone(), Digest::default(), 0);

@@ -19,6 +19,7 @@ use crate::audit_text::ServiceEvent;
 use crate::codes;
 use crate::command::{Command, Outcome, PlaceItem, ServiceCommand, ServiceStep, ServiceSteps};
 use crate::limits::{BACKGROUND_DRAIN_LEVEL, REASON_BYTES_MAX};
+use crate::state::machines::QuotaCheck;
 use crate::state::service_tokens::issue_token_if_enabled;
 use crate::state::truncate;
 
@@ -49,6 +50,9 @@ impl State {
         }
         let service = self.require_service(tenant, name)?;
         check_revision(Some(plan.expected_step_count), service.step_count)?;
+        if plan.steps.iter().any(|step| matches!(step, ServiceStep::Add { .. })) {
+            super::lifecycle::check_not_stopped(service)?;
+        }
         let key = (tenant.clone(), name.clone());
         let mut first_error = None;
         let counts = (self.index.tallies.clone(), self.index.totals);
@@ -81,7 +85,7 @@ impl State {
         match step {
             ServiceStep::Add { number, template, node, run } => {
                 let (number, template, node, run) = (*number, *template, *node, *run);
-                return self.add_within_limits(
+                return self.admit_member(
                     key,
                     ServiceMember { number, template, node, run_number: run, drain_start_ms: None },
                 );
@@ -101,6 +105,8 @@ impl State {
             | ServiceStep::Remove { .. }
             | ServiceStep::Place { .. }
             | ServiceStep::Stop { .. } => {}
+            ServiceStep::Evict(eviction) => super::evictions::record(service, eviction, now_ms),
+            ServiceStep::EndEviction { machine } => service.options.evictions.retain(|it| it.machine != *machine),
             ServiceStep::Retire { machine } => {
                 if let Some(member) = service.members.get_mut(machine) {
                     member.drain_start_ms.get_or_insert(now_ms);
@@ -137,19 +143,24 @@ impl State {
 
     /// Adds a machine, and reverts the change if it exceeds a tenant limit. Limits apply as if the client that last
     /// changed the service had created the machine.
-    fn add_within_limits(&mut self, key: &ServiceKey, member: ServiceMember) -> Result<(), Refusal> {
+    pub(super) fn add_within_limits(&mut self, key: &ServiceKey, member: ServiceMember) -> Result<(), Refusal> {
         let token = self.services.get(key).and_then(|service| service.options.requested_by.clone());
         if !self.enforces_shares() || (token.is_none() && self.bounds_of(&key.0).is_none()) {
-            return self.add_member(key, member);
+            return self.add_member(key, member, QuotaCheck::Enforce);
         }
         let before = self.clone();
-        self.add_member(key, member)?;
+        self.add_member(key, member, QuotaCheck::Enforce)?;
         let changed = self.update_tallies(&before);
         self.check_changes(&before, &changed, token.as_ref()).inspect_err(|_| *self = before)
     }
 
     /// Creates a machine for a service, unless the service is at its limit.
-    fn add_member(&mut self, key: &ServiceKey, member: ServiceMember) -> Result<(), Refusal> {
+    pub(super) fn add_member(
+        &mut self,
+        key: &ServiceKey,
+        member: ServiceMember,
+        quota: QuotaCheck,
+    ) -> Result<(), Refusal> {
         let Some(service) = self.services.get(key) else { return Ok(()) };
         let (tenant, service_name) = key;
         let is_gone = |id: &&MachineId| self.machines.get(*id).is_none_or(|it| it.desired == Desired::Deleted);
@@ -172,6 +183,7 @@ impl State {
         let mut spec = machine.clone();
         spec.pinned = member.node.or(spec.pinned);
         spec.options.resolve_replica_volumes(&member);
+        self.check_predecessors(service, &spec)?;
         let full_name = format!("{service_name}-{}", member.number);
         let name: Name =
             full_name.parse().map_err(|_| Refusal::new(codes::INVALID, reason!(InvalidName, full_name)))?;
@@ -182,7 +194,7 @@ impl State {
         let Digest(hash) = Digest::of(format!("{tenant}/{name} by {}", self.revision()).as_bytes());
         let mut id = MachineId::default();
         id.0.copy_from_slice(&hash[..16]);
-        self.add_machine((id, tenant, &name), &spec, image, Desired::Running)?;
+        self.add_machine((id, tenant, &name), &spec, image, Desired::Running, quota)?;
         self.index.machine_services.insert(id, key.clone());
         if let Some(service) = self.services.get_mut(key) {
             service.members.insert(id, member);
@@ -227,6 +239,8 @@ impl State {
             ServiceStep::Scale { replicas } => {
                 Some(("service-scaled", reason!(Autoscaled, count(*replicas as usize, "machine"))))
             }
+            ServiceStep::Evict(it) => Some(("service-machines", reason!(ReplicaEvicting, self.name_of(it.from)))),
+            ServiceStep::EndEviction { .. } => Some(("service-machines", reason!(EvictionEnded))),
             ServiceStep::StartRun { skipped: true, .. } => Some(("job-skipped", reason!(RunSkipped))),
             ServiceStep::StartRun { .. } => Some(("job-begun", reason!(RunStarted))),
             ServiceStep::EndRun { failure: Some(failure), .. } => Some(("job-failed", reason!(RunFailed, failure))),

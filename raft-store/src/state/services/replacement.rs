@@ -36,8 +36,7 @@ impl State {
             let Some(old) = self.machines.get(id).filter(|old| old.desired == Desired::Running) else { continue };
             let Some(owner) = old.placement.map(|placement| placement.node) else { continue };
             // In a service with one machine per node, a machine on an ineligible node is removed without a replacement.
-            let is_stray =
-                member.node.is_some_and(|node| self.check_eligibility(node, &old.tenant, Purpose::Running).is_err());
+            let is_stray = member.node.is_some_and(|node| !self.is_service_node(service, node, Purpose::Running));
             if member.template == service.template || member.drain_start_ms.is_some() || is_stray {
                 continue;
             }
@@ -71,6 +70,7 @@ impl State {
         vacated.memory_bytes = vacated.memory_bytes.saturating_add(released.memory_bytes);
         let remaining = |node| -> Result<Capacity, Reason> {
             self.check_eligibility(node, &new.tenant, Purpose::Failover).map_err(|why| why.reason())?;
+            self.find_mismatch(node, &new.spec.options.constraints).map_or(Ok(()), |it| Err(it.reason()))?;
             check_node(node).map_or(Ok(()), |reason| Err(Reason::from(reason)))?;
             let before = if node == owner { vacated } else { free_on(node) };
             let cpu_millis = before.cpu_millis.checked_sub(needed.cpu_millis).ok_or(reason!(HasNoCpu))?;
@@ -109,6 +109,15 @@ impl State {
 
     /// Refuses a new template whose machines could not be placed.
     pub(super) fn check_replacements(&self, before: &ServiceRecord, after: &ServiceRecord) -> Result<(), Refusal> {
+        // An every-node service would lose all of its machines at once.
+        let constraints = &after.spec.machine.options.constraints;
+        let has_node = |service: &ServiceRecord| {
+            self.nodes.keys().any(|node| self.is_service_node(service, *node, Purpose::Running))
+        };
+        if after.spec.every_node && !constraints.is_empty() && has_node(before) && !has_node(after) {
+            let message = reason!(NoMatchingNode, reason!(RequiredConstraint, constraints.join(" and ")));
+            return Err(Refusal::new(codes::NO_NODE, message).hint(reason!(CheckNodes)));
+        }
         // Skip the check when scaling down, which frees capacity and may remove the blocked machines. The controller
         // checks the remaining ones later.
         let scales_down = !after.spec.every_node && after.members.len() > after.replicas() as usize;

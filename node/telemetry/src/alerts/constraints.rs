@@ -1,0 +1,42 @@
+//! Alerts for machines and volume copies on nodes that no longer match their required constraints.
+
+use fabric::model::{Desired, MachineRecord, VolumeRecord};
+use raft_store::state::State;
+use smartnode_api_types::types::AlertKind;
+
+use super::{Alert, tenant_command};
+
+/// Needs the full ledger, since a worker's part has no approvals.
+pub(super) fn alerts(state: &State) -> Vec<Alert> {
+    let machines = state.machines.values().filter_map(|machine| machine_alert(state, machine));
+    machines.chain(state.volumes.values().filter_map(|volume| volume_alert(state, volume))).collect()
+}
+
+fn machine_alert(state: &State, machine: &MachineRecord) -> Option<Alert> {
+    let placement =
+        machine.placement.filter(|it| machine.desired != Desired::Deleted && state.nodes.contains_key(&it.node))?;
+    let mismatch = state.find_mismatch(placement.node, &machine.spec.options.constraints)?;
+    Some(Alert {
+        kind: AlertKind::Machine,
+        tenant: Some(machine.tenant.clone()),
+        name: machine.name.to_string(),
+        code: "constraint-unmet",
+        reason: format!("misplaced: the machine's node {}", mismatch.reason()),
+        since_ms: None,
+        hint: tenant_command(&machine.tenant, &format!("machine move {}", machine.name)),
+    })
+}
+
+fn volume_alert(state: &State, volume: &VolumeRecord) -> Option<Alert> {
+    let mut copies = volume.copies.iter().filter(|_| !volume.deleted);
+    let mismatch = copies.find_map(|copy| state.find_mismatch(copy.node, &volume.options.constraints))?;
+    Some(Alert {
+        kind: AlertKind::Volume,
+        tenant: Some(volume.tenant.clone()),
+        name: volume.name.to_string(),
+        code: "constraint-unmet",
+        reason: format!("misplaced: the node of a copy {}", mismatch.reason()),
+        since_ms: None,
+        hint: tenant_command(&volume.tenant, &format!("volume inspect {}", volume.name)),
+    })
+}
