@@ -70,11 +70,11 @@ pub enum Command {
     Join(JoinArgs),
     /// Start this node's daemon
     ///
-    /// To start a machine, use smartnode start NAME.
+    /// To start a machine or service, use smartnode start NAME. For a project, use smartnode projects start.
     Start(StartArgs),
     /// Stop this node's daemon; its machines keep running
     ///
-    /// To stop a machine, use smartnode stop NAME.
+    /// To stop a machine or service, use smartnode stop NAME. For a project, use smartnode projects stop.
     Stop(StopArgs),
     /// Remove this node from the cluster permanently
     ///
@@ -144,7 +144,7 @@ pub enum Command {
     Up(compose::UpArgs),
     /// Remove a compose project, but keep its volumes
     Down(compose::DownArgs),
-    /// List compose projects, or show a project's versions
+    /// List, inspect, stop and start compose projects
     Projects(compose::ProjectsArgs),
     /// Validate and print the resolved compose file (offline)
     Config(compose::ConfigArgs),

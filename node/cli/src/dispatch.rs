@@ -15,8 +15,8 @@ use super::session::Session;
 use super::tenant::TenantCommand;
 use super::token::TokenCommand;
 use super::{
-    app, backup, cluster, compose, daemon, debug, demo, disk, doctor, image, ingress, login, machine, member, network,
-    node, output, recover, run, secret, service, streams, systemd_unit, tenant, token, volume,
+    app, backup, cluster, compose, daemon, debug, demo, disk, doctor, image, ingress, login, member, network, node,
+    output, recover, run, secret, service, streams, systemd_unit, tenant, token, volume,
 };
 
 /// Runs a command and returns the exit code. For `exec`, this is the exit code of the remote process.
@@ -151,7 +151,7 @@ pub(crate) fn supports_idempotency_key(command: &Command) -> bool {
             use MachineCommand::*;
             matches!(
                 command,
-                Create(_) | Update(_) | Start(_) | Stop(_) | Restart(_) | Delete(_) | Move(_) | Firewall { .. }
+                Create(_) | Update(_) | Start(_) | Stop { .. } | Restart(_) | Delete(_) | Move(_) | Firewall { .. }
             )
         }
         _ => false,
@@ -175,6 +175,8 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
     let session = &mut session;
     if matches!(command, Command::Stop(_) | Command::Leave(_) | Command::Recover(_)) {
         super::context::require_single_address(&session.global)?;
+    } else if !matches!(command, Command::Status(_) | Command::Node(_) | Command::Whoami | Command::Events(_)) {
+        super::tenant_scope::use_token_tenant(session).await?;
     }
     match command {
         Command::Status(status) => cluster::status(session, status).await,
@@ -198,7 +200,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Sso(command) => super::sso::run(session, command).await,
         Command::App(app) => app::run(session, app).await,
         Command::Node(node) => node::run(session, node).await,
-        Command::Machine(machine) => return machine::run(session, machine).await,
+        Command::Machine(machine) => return super::targets::run_machine(session, machine).await,
         Command::Run(run) => return run::run(session, *run).await,
         Command::Up(up) => compose::up(session, up).await,
         Command::Down(down) => compose::down(session, down).await,
@@ -207,7 +209,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Logs(logs) => compose::logs(session, logs).await,
         Command::Export(export) => compose::export(session, export).await,
         Command::Image(image) => image::run(session, image).await,
-        Command::Service(service) => service::run(session, service).await,
+        Command::Service(service) => super::targets::run_service(session, service).await,
         Command::Disk(disk) => disk::run(session, disk).await,
         Command::Ingress(command) => ingress::run(session, command).await,
         Command::Domain(command) => super::domain::run(session, command).await,

@@ -50,10 +50,22 @@ pub enum MachineCommand {
     #[command(visible_alias = "stats")]
     Top(TopArgs),
     /// Start machines
+    ///
+    /// With a service's name, acts as `service start`.
     Start(MachineNames),
     /// Stop machines and keep their disks
-    Stop(MachineNames),
+    ///
+    /// With a service's name, acts as `service stop`.
+    Stop {
+        #[command(flatten)]
+        machines: MachineNames,
+        /// Kill a container or power off a VM immediately, even during a shutdown; unsaved data is lost
+        #[arg(short, long)]
+        force: bool,
+    },
     /// Restart machines
+    ///
+    /// With a service's name, acts as `service restart`.
     Restart(MachineNames),
     /// Delete machines and their disks
     #[command(visible_alias = "rm")]
@@ -225,7 +237,10 @@ pub(crate) async fn run(session: &mut Session, command: MachineCommand) -> Resul
         MachineCommand::Update(args) => update::run(session, *args).await,
         MachineCommand::Top(args) => top::run(session, args).await,
         MachineCommand::Start(args) => apply_all(session, &args.names, MachineAction::Start).await,
-        MachineCommand::Stop(args) => apply_all(session, &args.names, MachineAction::Stop).await,
+        MachineCommand::Stop { machines, force } => {
+            let action = if force { MachineAction::Kill } else { MachineAction::Stop };
+            apply_all(session, &machines.names, action).await
+        }
         MachineCommand::Restart(args) => apply_all(session, &args.names, MachineAction::Restart).await,
         MachineCommand::Delete(args) => delete(session, &args).await,
         MachineCommand::Exec(args) => {
@@ -285,6 +300,7 @@ pub(crate) async fn list(session: &mut Session, args: MachineListArgs) -> Result
 enum MachineAction {
     Start,
     Stop,
+    Kill,
     Restart,
     Delete,
 }
@@ -322,6 +338,12 @@ async fn apply(session: &mut Session, name: &str, verb: MachineAction) -> Result
     match verb {
         MachineAction::Start => set_desired_state(session, name, "/start", "running").await,
         MachineAction::Stop => set_desired_state(session, name, "/stop", "stopped").await,
+        MachineAction::Kill => {
+            let path = machine_path(session, name, "/stop?force=true");
+            let machine: Machine = session.write(Method::POST, &path, &json!({})).await?;
+            let stopped = if session.should_wait() { wait_for_machine(session, name, "stopped").await? } else { None };
+            Ok(stopped.unwrap_or(machine))
+        }
         MachineAction::Restart => restart(session, name).await,
         MachineAction::Delete => {
             let machine: Machine = session.write(Method::DELETE, &machine_path(session, name, ""), &json!({})).await?;

@@ -1,6 +1,7 @@
 //! The `service` commands, which manage replicated services and jobs.
 
 mod args;
+mod lifecycle;
 mod logs;
 
 use fabric::human;
@@ -8,8 +9,8 @@ use serde_json::{Value, json};
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::types::{
-    CreateService, ItemResponse, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges, ServiceSpec,
-    UpdateService, UpdatedService,
+    CreateService, ItemResponse, LifecycleAction, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges,
+    ServiceSpec, UpdateService, UpdatedService,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -84,6 +85,7 @@ fn describe_state(service: &Service, now_ms: u64) -> String {
     }
     let reason = service.rollout.reason.as_ref();
     match service.rollout.state {
+        _ if service.stopped => "stopped".into(),
         RolloutState::Done => format!("up to date{}", suffix(service.waiting.as_ref())),
         RolloutState::Running => format!("deploying{}", suffix(service.waiting.as_ref())),
         RolloutState::Paused => format!("update paused{}", suffix(reason)),
@@ -110,6 +112,13 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
         }
         ServiceCommand::Update(args) => update(session, *args).await,
         ServiceCommand::Scale(args) => scale(session, &args).await,
+        ServiceCommand::Restart { names, keep_secrets } => {
+            lifecycle::run(session, &names, LifecycleAction::Restart, keep_secrets.then_some("keep_secrets")).await
+        }
+        ServiceCommand::Stop { names, force } => {
+            lifecycle::run(session, &names, LifecycleAction::Stop, force.then_some("force")).await
+        }
+        ServiceCommand::Start { names } => lifecycle::run(session, &names, LifecycleAction::Start, None).await,
         ServiceCommand::Rollback { name, to } => {
             post_action(session, &name, "/rollback", &json!(RollBackService { to })).await
         }
@@ -129,7 +138,11 @@ fn print_service(session: &Session, service: &Service) -> Result<()> {
 
 /// With `--wait`, waits until all machines are ready or the job has run.
 async fn wait_if_requested(session: &mut Session, service: Service) -> Result<Service> {
-    if !session.should_wait() {
+    if service.stopped && !session.global.dry_run {
+        let name = &service.name;
+        session.info(&format!("{name} is stopped; the change takes effect with `smartnode service start {name}`"));
+    }
+    if !session.should_wait() || service.stopped {
         return Ok(service);
     }
     allow_for_shutdown(session, &service.spec.machine);
@@ -219,12 +232,17 @@ async fn patch_service(session: &mut Session, name: &str, body: &UpdateService) 
 }
 
 async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()> {
-    let secrets = std::mem::take(&mut args.secrets);
+    let (secrets, volumes) = (std::mem::take(&mut args.secrets), std::mem::take(&mut args.volumes));
     let (name, mut body) = (args.name.clone(), args.into_request());
-    if body == UpdateService::default() && secrets == SecretFlags::default() {
+    if body == UpdateService::default() && secrets == SecretFlags::default() && volumes.is_empty() {
         return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode service update --help"));
     }
     fetch_image(session, &name, &mut body).await?;
+    if !volumes.is_empty() {
+        let service: ItemResponse<Service> = session.client.get(&service_path(session, &name, "")).await?;
+        let mounts = json!(volumes.apply_to(service.item.spec.machine.volumes)?);
+        body.spec.entry("machine".to_owned()).or_insert_with(|| json!({}))["volumes"] = mounts;
+    }
     if secrets != SecretFlags::default() {
         let service: ItemResponse<Service> = session.client.get(&service_path(session, &name, "")).await?;
         if let Some(secrets) = secrets.build_patch(session, &service.item.spec.machine.secrets).await? {

@@ -23,6 +23,7 @@ use super::update_helpers::{
     OrNone, cores_or_none, domain_or_none, list_patch, map_patch, or_none, parse_json_or_string, ports_or_none,
     ports_patch, size_or_none, stale_image_warning, summarize,
 };
+use super::volume_flags::VolumeFlags;
 use super::waiting::{wait_for_machine, wait_for_restart};
 
 fn parse_network(text: &str) -> Result<OrNone<Attachment>, ParseValueError> {
@@ -51,6 +52,8 @@ pub struct UpdateArgs {
     /// Replace the routed domains; "none" removes them (live, repeatable)
     #[arg(long = "domain", value_name = "HOST[/PATH][=PORT]", value_parser = domain_or_none)]
     domains: Vec<OrNone<String>>,
+    #[command(flatten)]
+    placement: crate::constraint_flags::ConstraintFlags,
     /// Set a label (live, repeatable)
     #[arg(short, long = "label", value_name = "K=V", value_parser = units::parse_key_value)]
     labels: Vec<(String, String)>,
@@ -74,6 +77,8 @@ pub struct UpdateArgs {
     removed_environment: Vec<String>,
     #[command(flatten)]
     secrets: SecretFlags,
+    #[command(flatten)]
+    volumes: VolumeFlags,
     /// New image; a container gets a new disk, and its old disk is quarantined for seven days
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
@@ -119,6 +124,8 @@ impl UpdateArgs {
             ("burst_memory_bytes", self.burst_memory.map(|cap| json!(cap.0))),
             ("publish", ports_patch(&self.publish)),
             ("domains", list_patch(self.domains)),
+            ("constraints", self.placement.required().map(Value::from)),
+            ("preferences", self.placement.preferred().map(Value::from)),
             ("labels", map_patch(self.labels, self.removed_labels)),
             ("restart", self.restart.map(|policy| json!(policy))),
             ("on_loss", self.on_loss.map(|policy| json!(policy))),
@@ -165,11 +172,16 @@ async fn fetch_image(session: &mut Session, path: &str, body: &mut UpdateMachine
 
 pub(crate) async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliError> {
     let (name, secrets) = (args.name.clone(), std::mem::take(&mut args.secrets));
+    let volumes = std::mem::take(&mut args.volumes);
     let (path, mut body) = (session.tenant_path(&format!("machines/{}", encode_segment(&name))), args.into_request());
-    if body == UpdateMachine::default() && secrets == SecretFlags::default() {
+    if body == UpdateMachine::default() && secrets == SecretFlags::default() && volumes.is_empty() {
         return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode machine update --help"));
     }
     fetch_image(session, &path, &mut body).await?;
+    if !volumes.is_empty() {
+        let machine: ItemResponse<Machine> = session.client.get(&path).await?;
+        body.spec.insert("volumes".to_owned(), json!(volumes.apply_to(machine.item.spec.volumes)?));
+    }
     if secrets != SecretFlags::default() {
         let machine: ItemResponse<Machine> = session.client.get(&path).await?;
         let change = secrets.build_patch(session, &machine.item.spec.secrets).await?;

@@ -3,8 +3,9 @@
 use clap::Args;
 use fabric::human;
 use smartnode_api_types::types::{ItemResponse, OperationState, Project};
-use smartnode_settings::error::Result;
+use smartnode_settings::error::{CliError, Exit, Result};
 
+use super::lifecycle::{self, LifecycleCommand};
 use super::project::project_path;
 use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
@@ -15,6 +16,8 @@ use crate::session::Session;
 pub struct ProjectsArgs {
     /// Show this project's versions and last operation [default: list all projects]
     name: Option<String>,
+    #[command(subcommand)]
+    command: Option<LifecycleCommand>,
 }
 
 impl Row for Project {
@@ -24,6 +27,7 @@ impl Row for Project {
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let (ready, wanted) = self.services.iter().fold((0, 0), |sum, it| (sum.0 + it.ready, sum.1 + it.wanted));
+        let is_stopped = !self.services.is_empty() && self.services.iter().all(|service| service.stopped);
         let last = self.operation.as_ref().map(|operation| {
             let state = match operation.state {
                 OperationState::Running => "running",
@@ -38,13 +42,20 @@ impl Row for Project {
             self.name(),
             version,
             self.services.len().to_string(),
-            format!("{ready}/{wanted}"),
+            if is_stopped { "stopped".to_owned() } else { format!("{ready}/{wanted}") },
             last.unwrap_or_default(),
         ]
     }
 }
 
 pub(crate) async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
+    if let Some(command) = args.command {
+        if args.name.is_some() {
+            return Err(CliError::new(Exit::Usage, "the project's name must follow the command")
+                .hint("for example: smartnode projects stop NAME"));
+        }
+        return lifecycle::run(session, command).await;
+    }
     if let Some(name) = args.name {
         let ItemResponse { item, .. } =
             session.client.get::<ItemResponse<Project>>(&project_path(session, &name)).await?;

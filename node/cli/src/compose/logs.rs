@@ -4,10 +4,11 @@ use clap::Args;
 use serde_json::Value;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
-use smartnode_api_types::types::Machine;
+use smartnode_api_types::types::{ItemResponse, Machine, Service};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::project::{ProjectArgs, belongs_to, project_query};
+use super::service_names::{exists, find_service};
 use crate::lists::list_all;
 use crate::log_search::search;
 use crate::merged_logs::{LogSelection, print_logs};
@@ -48,7 +49,7 @@ pub struct LogsArgs {
     project_name: Option<String>,
 }
 
-/// Runs `logs`. A single name is first tried as a machine. Otherwise the names select services of the project.
+/// Runs `logs`. A single name is first tried as a machine. Otherwise the names select services.
 pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     if let LogsArgs { search: Some(text), names, since, until, tail, before, .. } = args {
         if names.len() > 1 {
@@ -77,7 +78,9 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     if let [name] = &args.names[..] {
         let path = session.tenant_path(&format!("machines/{}", encode_segment(name)));
         match session.client.get::<Value>(&path).await {
-            Err(failure) if failure.class == Class::NotFound => not_found = Some(CliError::from(failure)),
+            Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => {
+                not_found = Some(CliError::from(failure))
+            }
             found => {
                 found?;
                 let LogsArgs { follow, tail, since, until, timestamps, .. } = args;
@@ -86,9 +89,53 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
             }
         }
     }
+    if !args.names.is_empty() && args.files.is_empty() && args.project_name.is_none() {
+        match find_sources(session, &args.names).await {
+            Ok(Some(sources)) => return merged_logs(session, sources, args).await,
+            // Within a project, an alias that several services share selects all of them.
+            Err(error) if error.exit != Exit::Conflict || project.resolve().is_err() => return Err(error),
+            _ => {}
+        }
+    }
     // Without a project the name can only be a machine, so report that the machine was not found.
     let (name, _) = project.resolve().map_err(|error| not_found.take().unwrap_or(error))?;
     service_logs(session, &name, args, not_found).await
+}
+
+#[derive(Default)]
+struct LogSources {
+    services: Vec<String>,
+    machines: Vec<String>,
+}
+
+/// `None` if a name matches nothing.
+async fn find_sources(session: &mut Session, names: &[String]) -> Result<Option<LogSources>> {
+    let mut sources = LogSources::default();
+    for name in names {
+        match find_service(session, name).await? {
+            Some(service) => sources.services.push(service),
+            None if exists(session, "machines", name).await? => sources.machines.push(name.clone()),
+            None => return Ok(None),
+        }
+    }
+    Ok(Some(sources))
+}
+
+async fn merged_logs(session: &mut Session, sources: LogSources, args: LogsArgs) -> Result<()> {
+    let LogsArgs { follow, tail, since, until, timestamps, .. } = args;
+    let machines = async |session: &mut Session| -> Result<Vec<String>> {
+        let mut machines = sources.machines.clone();
+        for name in &sources.services {
+            let path = session.tenant_path(&format!("services/{}", encode_segment(name)));
+            match session.client.get::<ItemResponse<Service>>(&path).await {
+                // `--follow` continues across `down` and `up`.
+                Err(failure) if failure.class == Class::NotFound => {}
+                service => machines.extend(service?.item.machines.into_iter().map(|machine| machine.name)),
+            }
+        }
+        Ok(machines)
+    };
+    print_logs(session, &LogSelection { follow, timestamps, tail, since, until }, machines).await
 }
 
 async fn service_logs(

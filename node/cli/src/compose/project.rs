@@ -5,7 +5,7 @@ use fabric::compact::{CompactCollect, CompactSort};
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::API_LIST_MAX;
-use smartnode_api_types::types::{Machine, ProjectSource};
+use smartnode_api_types::types::{Machine, MachineSpec, ProjectSource};
 use smartnode_compose::bundle::FileBundle;
 use smartnode_compose::{ComposeError, Diagnostic, Level, LoadOptions, Project};
 use smartnode_project::{PROJECT_LABEL, source_of};
@@ -75,6 +75,18 @@ impl ProjectArgs {
         .map_err(usage_error)
     }
 
+    /// Adds the compose file as written and the variables that it uses, so that the console can edit them.
+    pub(crate) fn attach_original(&self, project: &Project, source: &mut ProjectSource) -> Option<()> {
+        let sources = smartnode_compose::find_sources(&LocalFiles, self.load_options().ok()?).ok()?;
+        // Standard input and pipes cannot be read twice.
+        let path = sources.files.first().filter(|path| std::path::Path::new(path).is_file())?;
+        let content = smartnode_compose::files::read_text(&LocalFiles, path).ok()?;
+        source.variables.extend(project.variables_to_reproduce(&content)?);
+        let file = smartnode_api_types::types::ProjectFile { content, ..Default::default() };
+        source.files.insert(smartnode_project::ORIGINAL_PATH.to_owned(), file);
+        Some(())
+    }
+
     /// Returns the project's name and the loaded project. With `--project-name` and no `--file`, the project is `None`
     /// if it cannot be loaded.
     pub(crate) fn resolve(&self) -> Result<(String, Option<Project>)> {
@@ -105,9 +117,14 @@ pub(crate) fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_lev
     }
 }
 
-/// Whether a machine belongs to the service that has this name in the compose file.
+/// Whether a machine belongs to the service that has this name in the cluster or in the compose file.
 pub(crate) fn belongs_to(machine: &Machine, service: &str) -> bool {
-    let aliases = machine.spec.labels.get(smartnode_settings::ALIASES_LABEL);
+    machine.spec.labels.get(fabric::model::SERVICE_LABEL).is_some_and(|name| name == service)
+        || has_alias(&machine.spec, service)
+}
+
+pub(crate) fn has_alias(spec: &MachineSpec, service: &str) -> bool {
+    let aliases = spec.labels.get(smartnode_settings::ALIASES_LABEL);
     aliases.is_some_and(|aliases| aliases.split(',').any(|alias| alias.eq_ignore_ascii_case(service)))
 }
 

@@ -41,6 +41,32 @@ pub enum ServiceCommand {
     Update(Box<UpdateServiceArgs>),
     /// Set the number of replicas or an autoscaling range
     Scale(ScaleArgs),
+    /// Restart services, and apply changed secrets
+    ///
+    /// The machines are replaced in a rolling update. Files outside of volumes are not kept.
+    Restart {
+        /// Names of the services.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Keep the secret versions that are in use
+        #[arg(long)]
+        keep_secrets: bool,
+    },
+    /// Stop services, and keep their machines and data
+    Stop {
+        /// Names of the services.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Kill the machines immediately; unsaved data is lost
+        #[arg(short, long)]
+        force: bool,
+    },
+    /// Start stopped services
+    Start {
+        /// Names of the services.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
     /// Roll a service back to an earlier version
     #[command(visible_alias = "roll-back")]
     Rollback {
@@ -143,6 +169,9 @@ pub struct UpdatePolicyArgs {
     /// Time an old machine gets to finish its requests after traffic has moved away [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
     update_drain: Option<Duration>,
+    /// Number of replicas that may be unavailable while nodes are drained or balanced [default: 1]
+    #[arg(long, value_name = "N")]
+    max_unavailable: Option<u32>,
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -154,6 +183,7 @@ impl UpdatePolicyArgs {
     fn to_patch(&self) -> Map<String, Value> {
         let fields = [
             ("parallelism", self.update_parallelism.map(Value::from)),
+            ("max_unavailable", self.max_unavailable.map(Value::from)),
             ("order", self.update_order.map(|order| json!(order))),
             ("on_failure", self.update_failure_action.map(|action| json!(action))),
             ("monitor_ms", self.update_monitor.map(|time| millis(time).into())),
@@ -319,6 +349,8 @@ pub struct UpdateServiceArgs {
     /// Replace the routed domains; "none" removes them (repeatable)
     #[arg(long = "domain", value_name = "HOST[/PATH][=PORT]", value_parser = domain_or_none)]
     domains: Vec<OrNone<String>>,
+    #[command(flatten)]
+    placement: crate::constraint_flags::ConstraintFlags,
     /// Set an environment variable (repeatable)
     #[arg(short, long = "env", value_name = "K[=V]", value_parser = parse_variable)]
     environment: Vec<(String, String)>,
@@ -327,6 +359,8 @@ pub struct UpdateServiceArgs {
     removed_environment: Vec<String>,
     #[command(flatten)]
     pub secrets: SecretFlags,
+    #[command(flatten)]
+    pub(super) volumes: crate::volume_flags::VolumeFlags,
     /// Set a label (repeatable)
     #[arg(short, long = "label", value_name = "K=V", value_parser = units::parse_key_value)]
     labels: Vec<(String, String)>,
@@ -354,6 +388,8 @@ impl UpdateServiceArgs {
             ("memory_bytes", self.memory.map(Value::from)),
             ("publish", ports_patch(&self.publish)),
             ("domains", list_patch(self.domains)),
+            ("constraints", self.placement.required().map(Value::from)),
+            ("preferences", self.placement.preferred().map(Value::from)),
             ("env", map_patch(self.environment, self.removed_environment)),
             ("labels", map_patch(self.labels, self.removed_labels)),
             ("command", (!self.command.is_empty()).then(|| json!(self.command))),

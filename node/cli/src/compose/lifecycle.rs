@@ -1,0 +1,50 @@
+//! `projects stop`, `start` and `restart`.
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::LifecycleAction;
+use smartnode_settings::error::Result;
+
+use super::project::{ProjectArgs, project_path};
+use crate::deployment;
+use crate::session::Session;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum LifecycleCommand {
+    /// Stop a project's services, and keep their machines and data
+    Stop(ProjectName),
+    /// Start a stopped project
+    Start(ProjectName),
+    /// Restart a project's services, and apply changed secrets
+    ///
+    /// Each service's machines are replaced in a rolling update. Files outside of volumes are not kept.
+    Restart(ProjectName),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ProjectName {
+    /// Name of the project [default: the project in the current directory]
+    name: Option<String>,
+}
+
+pub(super) async fn run(session: &mut Session, command: LifecycleCommand) -> Result<()> {
+    let (action, ProjectName { name }) = match command {
+        LifecycleCommand::Stop(name) => (LifecycleAction::Stop, name),
+        LifecycleCommand::Start(name) => (LifecycleAction::Start, name),
+        LifecycleCommand::Restart(name) => (LifecycleAction::Restart, name),
+    };
+    let name = match name {
+        Some(name) => name,
+        None => ProjectArgs::default().resolve()?.0,
+    };
+    let (path, body) = (format!("{}/{}", project_path(session, &name), action.verb()), json!({}));
+    if session.global.dry_run {
+        for change in deployment::fetch_plan(session, Method::POST, &path, &body).await?.changes {
+            session.info(&format!("service {} would be {}", change.name, action.participle()));
+        }
+    } else {
+        deployment::execute(session, (Method::POST, &path), &body, "smartnode projects").await?;
+    }
+    session.report_done(&format!("project {name} {}", action.participle()))
+}

@@ -1,0 +1,49 @@
+//! `service restart`, `stop` and `start`.
+
+use serde_json::json;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{ItemResponse, LifecycleAction, Service};
+use smartnode_settings::error::Result;
+
+use super::{print_service, service_path, wait_if_requested};
+use crate::output;
+use crate::session::Session;
+use crate::waiting::allow_for_shutdown;
+
+/// Applies an action to each service in turn, until one fails. `flag` is a query parameter to set.
+pub(super) async fn run(
+    session: &mut Session,
+    names: &[String],
+    action: LifecycleAction,
+    flag: Option<&str>,
+) -> Result<()> {
+    let suffix = format!("/{}{}", action.verb(), flag.map(|flag| format!("?{flag}=true")).unwrap_or_default());
+    let mut done = Vec::new();
+    for name in names {
+        let service: Service = session.write(Method::POST, &service_path(session, name, &suffix), &json!({})).await?;
+        if action == LifecycleAction::Restart && !session.global.dry_run {
+            let secrets: Vec<&str> = service.spec.machine.secrets.values().map(String::as_str).collect();
+            let with = if secrets.is_empty() { "" } else { " with secrets " };
+            session.info(&format!("restarting {name}{with}{} (rolling update)", secrets.join(", ")));
+        }
+        done.push(match action {
+            LifecycleAction::Stop => wait_until_stopped(session, service).await?,
+            _ => wait_if_requested(session, service).await?,
+        });
+    }
+    match &done[..] {
+        [service] => print_service(session, service),
+        _ => output::print_object(session.global.output, &done, &names.join("\n"), || names.join("\n") + "\n"),
+    }
+}
+
+async fn wait_until_stopped(session: &mut Session, service: Service) -> Result<Service> {
+    if !session.should_wait() {
+        return Ok(service);
+    }
+    allow_for_shutdown(session, &service.spec.machine);
+    let path = service_path(session, &service.name, "?wait=stopped");
+    let status_command = format!("smartnode service inspect {}", service.name);
+    let response = session.wait_for::<ItemResponse<Service>>(&path, &status_command).await?;
+    Ok(response.map_or(service, |response| response.item))
+}

@@ -1,0 +1,89 @@
+//! Lets machine and service commands accept service names and the names in compose files.
+//!
+//! The exact name of a command's own kind of resource always wins. A name that matches nothing is passed on unchanged,
+//! so that the command reports it.
+
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::{ItemResponse, MachineState, Service};
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::compose::{exists, find_service};
+use super::machine::{self, MachineCommand};
+use super::service::{self, ServiceCommand};
+use super::session::Session;
+use super::terminal::ExecArgs;
+
+pub(crate) async fn run_service(session: &mut Session, mut command: ServiceCommand) -> Result<()> {
+    let names: Vec<&mut String> = match &mut command {
+        ServiceCommand::Restart { names, .. }
+        | ServiceCommand::Stop { names, .. }
+        | ServiceCommand::Start { names } => names.iter_mut().collect(),
+        ServiceCommand::Scale(args) => args.services.iter_mut().map(|(name, _)| name).collect(),
+        ServiceCommand::Logs(args) => vec![&mut args.name],
+        _ => Vec::new(),
+    };
+    for name in names {
+        if let Some(service) = resolve(session, "services", name).await? {
+            *name = service;
+        }
+    }
+    service::run(session, command).await
+}
+
+pub(crate) async fn run_machine(session: &mut Session, mut command: MachineCommand) -> Result<u8> {
+    let machines = match &mut command {
+        MachineCommand::Exec(args) => return exec(session, args).await,
+        MachineCommand::Start(machines) | MachineCommand::Restart(machines) | MachineCommand::Stop { machines, .. } => {
+            &mut machines.names
+        }
+        _ => return machine::run(session, command).await,
+    };
+    let mut names = Vec::new();
+    for name in std::mem::take(machines) {
+        match resolve(session, "machines", &name).await? {
+            Some(service) => names.push(service),
+            None => machines.push(name),
+        }
+    }
+    let has_machines = !machines.is_empty();
+    if !names.is_empty() {
+        let for_services = match command {
+            MachineCommand::Start(_) => ServiceCommand::Start { names },
+            MachineCommand::Stop { force, .. } => ServiceCommand::Stop { names, force },
+            _ => ServiceCommand::Restart { names, keep_secrets: false },
+        };
+        service::run(session, for_services).await?;
+    }
+    if has_machines { machine::run(session, command).await } else { Ok(0) }
+}
+
+/// The service that `name` refers to, unless `collection` has an item with exactly that name.
+async fn resolve(session: &mut Session, collection: &str, name: &str) -> Result<Option<String>> {
+    if exists(session, collection, name).await? { Ok(None) } else { find_service(session, name).await }
+}
+
+/// Tries the name as a machine first, which costs no extra request in the common case.
+async fn exec(session: &mut Session, args: &ExecArgs) -> Result<u8> {
+    let error = match machine::run(session, MachineCommand::Exec(args.clone())).await {
+        Err(error) if error.exit == Exit::NotFound || args.name.parse::<fabric::model::Name>().is_err() => error,
+        result => return result,
+    };
+    let Some(service) = resolve(session, "machines", &args.name).await? else { return Err(error) };
+    let path = session.tenant_path(&format!("services/{}", encode_segment(&service)));
+    let name = pick_machine(&session.client.get::<ItemResponse<Service>>(&path).await?.item)?;
+    machine::run(session, MachineCommand::Exec(ExecArgs { name, ..args.clone() })).await
+}
+
+/// Prefers a ready, up-to-date machine. An unhealthy one is still useful for debugging.
+fn pick_machine(service: &Service) -> Result<String> {
+    let running = service.machines.iter().filter(|machine| machine.state == MachineState::Running);
+    let best = running.min_by_key(|machine| (machine.leaving, !machine.ready, machine.template != service.template));
+    let name = &service.name;
+    match best {
+        Some(machine) => Ok(machine.name.clone()),
+        None if service.stopped => Err(CliError::new(Exit::Conflict, format!("service {name} is stopped"))
+            .hint(format!("smartnode service start {name}"))),
+        None => Err(CliError::new(Exit::Conflict, format!("service {name} has no running machine"))
+            .hint(format!("smartnode service inspect {name}"))),
+    }
+}
