@@ -15,9 +15,9 @@ const form = (id, name, tenant) => [id, name, ...tenant ? [tenant] : []];
 export const acknowledgeButton = (alert) => alert.can_acknowledge && opens('Acknowledge', 'member', ['alert-acknowledge', alert.key]);
 
 export function alarms() {
-  const all = get('v1/alarms', 5e3), sinks = items('v1/sinks', 5e3);
+  const all = get('v1/alerts', 5e3), sinks = items('v1/sinks', 5e3);
   return page('Alerts', { acts: [opens('Mute', 'member', ['alarm-mute']), opens('New sink', 'admin', ['sink-create'], 'main')] },
-    section('Active alerts', all?.count > all?.items.length && `Showing the ${all.items.length} most urgent of ${all.count}`, !all ? missing('v1/alarms') : !all.count ? h('p.soft', 'No active alerts.')
+    section('Active alerts', all?.count > all?.items.length && `Showing the ${all.items.length} most urgent of ${all.count}`, !all ? missing('v1/alerts') : !all.count ? h('p.soft', 'No active alerts.')
       : table('Alerts', ['Resource', 'Severity', 'Code', '~Problem', 'Age', ''], all.items, (a) => [`${a.kind} ${a.name}`, state(alertTone(a), a.severity), a.code, a.reason, age(a.since_ms),
         acts(acknowledgeButton(a), a.muted_until_ms ? note('muted for ', age(a.muted_until_ms)) : opens('Mute', 'member', ['alarm-mute', a.key || `${a.kind}/${a.name}`]))]), command(bare('alert', 'list'))),
     all?.resolving?.length > 0 && section('Resolving', 'not currently observed, but not yet reported as resolved', table('Resolving alerts', ['Resource', 'Code', '~Last problem'], all.resolving,
@@ -36,8 +36,8 @@ export const forms = {
     { intro: `Closes the alert ${key}. The next failure raises it again.` }),
   'alarm-mute': (start) => ({ title: 'Mute alerts', up: ['alerts'], role: 'member', button: (v) => `Mute ${v.what}`,
     fields: [{ id: 'what', label: 'Alerts to mute', needed: true, start, help: '“all”, a resource kind (volume), a resource (node/n2), an alert code or an alert key' }, { id: 'ttl', label: 'Duration', needed: true, start: '2h' }, { id: 'why', label: 'Reason' }],
-    request: (v) => ['POST', 'v1/alarms/mute', { what: v.what, for_ms: duration(v.ttl), why: v.why }], line: (v) => bare('alert', 'mute', v.what, '--for', v.ttl, !!v.why && ['--reason', v.why]) }),
-  'alarm-unmute': (what, tenant) => simple(`Unmute ${what}`, ['alerts'], 'member', ['POST', `v1/alarms/mute${of(tenant)}`, { what, for_ms: 0 }], line(tenant, 'alert', 'unmute', what)),
+    request: (v) => ['POST', 'v1/alerts/mute', { what: v.what, for_ms: duration(v.ttl), why: v.why }], line: (v) => bare('alert', 'mute', v.what, '--for', v.ttl, !!v.why && ['--reason', v.why]) }),
+  'alarm-unmute': (what, tenant) => simple(`Unmute ${what}`, ['alerts'], 'member', ['POST', `v1/alerts/mute${of(tenant)}`, { what, for_ms: 0 }], line(tenant, 'alert', 'unmute', what)),
   'sink-create': () => ({ title: seesCluster() ? 'New cluster sink' : `New sink for ${S.me.tenant}`, up: ['alerts'], role: 'admin', button: (v) => `Create ${v.name}`,
     fields: [{ id: 'name', label: 'Name', needed: true }, { id: 'address', label: 'Address', needed: true, help: 'https://…, smtp://USER:PASSWORD@HOST?from=…&to=…, or syslog://HOST' },
       { id: 'format', label: 'Format', list: FORMATS }, { id: 'topics', label: 'Topics', needed: true, start: 'alerts', help: 'One or more of alerts, events, audit, usage and logs' }],

@@ -6,7 +6,7 @@ let own = null; // where a browser has no storage
 export const kept = (name) => { try { return localStorage.getItem(name); } catch { return null; } };
 export const keep = (name, value) => { try { value ? localStorage.setItem(name, value) : localStorage.removeItem(name); } catch { /* see `own` */ } };
 export const key = () => kept(KEY) || own;
-export const node = { ahead: 0, onAnswer: () => {}, onSilence: () => {}, onLoggedOut: () => {} };
+export const node = { ahead: 0, tenant: null, onAnswer: () => {}, onSilence: () => {}, onLoggedOut: () => {} };
 
 const SILENT = { code: 'silent', detail: 'The node is not responding' };
 const PATIENCE = 10e3;
@@ -14,7 +14,8 @@ const PATIENCE = 10e3;
 // Resolves to the response, or rejects with a problem.
 export async function open(method, path, { body, headers, signal } = {}) {
   const late = new AbortController(), timer = setTimeout(() => late.abort(), method === 'GET' ? PATIENCE : 130e3), shown = key();
-  const all = { 'Smartnode-Session': shown || '', ...body && { 'Content-Type': 'application/json' }, ...headers };
+  const all = { 'Smartnode-Session': shown || '', ...node.tenant && { 'Smartnode-Tenant': encodeURIComponent(node.tenant) },
+    ...body && { 'Content-Type': 'application/json' }, ...headers };
   const asked = { method, headers: all, body: body && JSON.stringify(body), cache: 'no-store', signal: AbortSignal.any([late.signal, signal].filter(Boolean)) };
   const response = await fetch(path, asked).catch(() => null).finally(() => clearTimeout(timer));
   const problem = response?.ok ? null : await response?.json().catch(() => null);

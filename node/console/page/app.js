@@ -1,6 +1,6 @@
 // Joins the views with the browser: drawing, addresses, keys, dropped files and the session.
 import { fill } from './dom.js';
-import { S, change, href, io } from './state.js';
+import { ALL_TENANTS, S, change, href, io } from './state.js';
 import * as api from './api.js';
 import * as files from './files.js';
 import { frame, title } from './frame.js';
@@ -29,11 +29,26 @@ function draw() {
   rehearse();
 }
 
+/**
+ * A login with several grants has a different role and view in each tenant, so a switch reloads both.
+ * @param {string | null} selected
+ */
+function selectTenant(selected) {
+  S.asksFor = selected === ALL_TENANTS ? null : selected;
+  Object.assign(S, { noTenantSelected: !S.asksFor, firstTenant: 0 });
+  const isSwitch = S.asksFor !== api.node.tenant;
+  api.node.tenant = S.asksFor;
+  if (!isSwitch || !(S.me?.grants?.length > 1)) return;
+  S.me = undefined;
+  forget();
+  enter().catch(refused);
+}
+
 function route() {
   const [path, text] = location.hash.slice(2).split('?'), query = new URLSearchParams(text), code = query.get('code'), before = [S.tenant, S.path[0], S.path[1]].join();
   const parts = path.split('/').filter((part) => /[^.]/.test(part)).map((part) => { try { return decodeURIComponent(part); } catch { return part; } });
   if (parts[0] === 'alarms') parts[0] = 'alerts'; // the address in 0.4
-  S.asksFor = query.get('tenant');
+  selectTenant(query.get('tenant'));
   leaveView();
   change({ path: parts.length ? parts : ['overview'], tenant: S.asksFor || S.me?.tenant || 'default', form: dropped && { values: dropped },
     menu: false, hover: null, said: '', find: '', whole: '', logCursor: '', trace: {}, row: 0 });
@@ -53,9 +68,10 @@ function leave() {
   route();
 }
 async function enter() {
-  const me = await api.ask('GET', 'v1/whoami');
-  if (last && last !== me.subject) leave();
-  last = me.subject;
+  const { tenant } = api.node, me = await api.ask('GET', 'v1/whoami'), user = me.user_id || me.subject;
+  if (last && last !== user) leave();
+  last = user;
+  if (tenant !== api.node.tenant) return enter();
   outdateAll();
   change({ me, tenant: S.asksFor || me.tenant || 'default', login: { token: '', problem: null } });
 }
@@ -70,7 +86,16 @@ Object.assign(io, {
   go(address) { location.hash === address ? route() : location.hash = address; },
   logIn: (secret) => api.logIn(secret).then(enter).catch(refused),
   beginSso: () => api.beginSso().catch(refused),
-  print: () => print(),
+  print() {
+    document.querySelectorAll('details.bill').forEach((details) => { details.open = true; });
+    print();
+  },
+  /** @type {(text: string, download: string) => void} */
+  saveCsv(text, download) {
+    const address = URL.createObjectURL(new Blob([text], { type: 'text/csv' }));
+    Object.assign(document.createElement('a'), { download, href: address }).click();
+    setTimeout(() => URL.revokeObjectURL(address), 60e3);
+  },
   logOut() { api.logOut(); leave(); refused(null); },
   palette: () => change({ palette: { text: '', at: 0 } }),
   focusTitle: () => $('h1')?.focus({ preventScroll: true }),
@@ -118,6 +143,7 @@ addEventListener('resize', measure);
 addEventListener('hashchange', route);
 if (api.kept('theme')) root.dataset.theme = api.kept('theme');
 
+S.host = location.host;
 measure();
 const resume = () => (api.key() ? enter().catch((problem) => refused(problem.status === 401 ? null : problem)) : refused(null));
 api.onOtherLogin(() => { S.me = undefined; resume(); });

@@ -2,6 +2,7 @@
 import { S, T, cli, items, one } from './state.js';
 import { h, acts, age, joined, listing, note, opens, section, state, table, to } from './parts.js';
 import { simple } from './form.js';
+import { domainLink } from './links.js';
 
 function certificateState(c) {
   if (!c) return note('none');
@@ -14,7 +15,7 @@ export function domains() {
   return listing('Domains', { path: T('domains'), list: items(T('domains'), 10e3), line: cli('ingress', 'list'), acts: [opens('Add domain', 'member', ['domain-add']), opens('Upload certificate', 'member', ['certificate-add'])],
     none: ['No routes yet', 'The ingress routes HTTP and HTTPS requests to machines by domain.', cli('service', 'update', 'web', '--domain', 'shop.example.org')],
     heads: ['Domain', 'State', '#Requests', '~Certificate', '~Machines', 'Access'],
-    row: (d, ready = d.machines.filter((m) => m.ready).length) => [d.domain, state(ready ? 'ok' : 'warn', `${ready}/${d.machines.length} ready`), `${+(d.requests_per_second || 0).toFixed(1)}/s`,
+    row: (d, ready = d.machines.filter((m) => m.ready).length) => [domainLink(d.domain), state(ready ? 'ok' : 'warn', `${ready}/${d.machines.length} ready`), `${+(d.requests_per_second || 0).toFixed(1)}/s`,
       certificateState(d.certificate), joined(d.machines.slice(0, 5).map((m) => to('machines', m.machine))), opens(d.login ? 'Members only' : 'Public', 'member', ['door-login', d.domain])] },
   certificates.length > 0 && section('Certificates', null, table('Certificates', ['Domain', '~State', 'Source', ''], certificates,
     (c) => [c.domain, certificateState(c), c.given ? 'uploaded' : 'ACME', acts(opens('Delete', 'member', ['certificate-delete', c.domain]))])),

@@ -10,6 +10,19 @@ const isAsked = (e) => e.actor && e.actor !== 'fabric';
 /** @param {{name?: string, kind: string, actor?: string}} e */
 const eventDetails = (e) => h('p.note', e.name || e.kind, isAsked(e) && ` by ${e.actor}`);
 
+const ROUTINE_KINDS = new Set(['machine-placed', 'machine-running', 'machine-ended', 'machine-released', 'machine-deleted', 'service-machines',
+  'move-begun', 'move-switched', 'job-begun', 'job-done', 'volume-settled', 'volume-removed', 'set-volume-origin', 'index-image']);
+/**
+ * The newest events without scheduling steps. Node failures of the last hour are never pushed out by their consequences.
+ * @type {(all: {kind: string, at_ms: number}[], count: number) => object[]}
+ */
+export function notableEvents(all, count) {
+  const notable = all.filter((e) => !ROUTINE_KINDS.has(e.kind));
+  const ofNodes = notable.filter((e) => ['node-down', 'node-up'].includes(e.kind) && S.now - e.at_ms < 3600e3);
+  const chosen = [...new Set([...ofNodes.slice(0, count / 2), ...notable])].slice(0, count);
+  return notable.filter((e) => chosen.includes(e));
+}
+
 export const eventList = (list, details) => (list.length ? h('ol.events', list.map((e) => h('li', { key: e.cursor }, mark(toneOf(e)),
   h('div', h('p', e.message, e.tenant && e.tenant !== S.tenant && note(` (tenant ${e.tenant})`)), details?.(e)), note(age(e.at_ms))))) : h('p.soft', 'No recent events.'));
 

@@ -79,12 +79,12 @@ export function form(described) {
   const { answer, problem } = request && state.rehearsal?.key === request.key ? state.rehearsal : {};
   const why = refusal(role) || mistake || problem?.detail || (others.length > 0 && 'the resource changed while you were editing') || (!answer && 'the change has not been validated yet')
     || described.against?.(answer, values) || (described.confirm && state.values.confirm !== described.confirm && `type ${described.confirm} to confirm`) || undefined;
-  const send = () => io.send(typeof described.revision === 'function' ? described.revision(answer) : described.revision);
+  const send = () => io.send(typeof described.revision === 'function' ? described.revision(answer) : described.revision, described.followUps?.(values));
   const label = typeof described.button === 'function' ? described.button(values, answer) : described.button;
-  const field = (f) => h('div.field', { key: f.id }, h('label', { for: `field-${f.id}` }, f.label, changed.includes(f) && h('span.end.changed', 'changed')),
+  const field = (f) => h('div.field', { key: f.id, class: f.check && 'check' }, h('label', { for: `field-${f.id}` }, f.label, changed.includes(f) && h('span.end.changed', 'changed')),
     control(f, shown[f.id] ?? '', put(f.id)), f.help && h('p.note', { id: `help-${f.id}` }, f.help));
   const preview = () => [h('h2', 'Preview'), described.intro && h('p', described.intro), hint && h('p.soft', hint),
-    h('ul.rows', differences(changed, before, values)),
+    h('ul.rows', differences(changed, before, values)), described.preview?.(values),
     h('ul.checks', { 'aria-live': 'polite' }, mistake && line('bad', mistake), problem && line('bad', told(problem)),
       answer && (described.says?.(answer, values) || line('', 'Validation passed')), state.request && !answer && !problem && line('busy', 'Validating…'),
       state.problem && line('bad', state.problem.code === 'revision' ? 'Not applied: the resource has just changed. Review the preview and try again.' : told(state.problem)),
@@ -95,9 +95,10 @@ export function form(described) {
     described.confirm && field({ id: 'confirm', label: `Type ${described.confirm} to confirm` }), acts(action(label, 'main', send, why), button('Back', described.up))];
   const sent = (got) => [h('h2', { tabindex: -1, id: 'sent' }, 'Submitted'), h('div', { 'aria-live': 'polite' }, !got ? h('p.soft', 'Waiting for the node…')
     : described.result?.(got) || (got.phase != null ? operation(got) : h('ul.checks', line('', 'Request accepted.')))),
+  h('ul.checks', state.sent.followUps?.map((it) => (it.problem ? line('bad', `${it.label} failed: `, told(it.problem)) : line('', `${it.label} requested.`)))),
   got && acts(button(described.after ? 'View' : 'Back', described.after?.(values) || described.up, 'main'))];
   return page(described.title, { up: described.up, sub: !state.sent && 'No changes are applied until you submit.' },
-    h('div.form', { key: 'form' }, fields.length > 0 && h('form', { onsubmit: (e) => e.preventDefault() }, described.before, fields.map(field)),
+    h('div.form', { key: 'form', class: described.layout }, fields.length > 0 && h('form', { onsubmit: (e) => e.preventDefault() }, described.before, fields.map(field)),
       h('section.preview', { key: state.sent ? 'sent' : 'preview' }, state.sent ? sent(state.sent.answer) : preview())));
 }
 

@@ -1,5 +1,5 @@
 // The whole page as a tree: the login, or the menu with the view of the address.
-import { S, T, activeAlerts, bare, change, hitch, href, io, items, seesCluster, staleness, status } from './state.js';
+import { S, T, activeAlerts, bare, change, hitch, href, io, seesCluster, staleness, status } from './state.js';
 import { h, alertTone, answer, command, empty, icon, mark, missing, page, told } from './parts.js';
 import { form } from './form.js';
 import { banner, overview } from './overview.js';
@@ -19,6 +19,15 @@ import * as secrets from './secrets.js';
 import * as services from './services.js';
 import * as usage from './usage.js';
 import * as volumes from './volumes.js';
+import * as backups from './backups.js';
+import * as lifecycle from './lifecycle.js';
+import * as maintenance from './maintenance.js';
+import * as registries from './registries.js';
+import * as secretForms from './secret-forms.js';
+import * as tenantPolicy from './tenant-policy.js';
+import { allTenantsPage } from './all-tenants.js';
+import { tenantSwitcher } from './tenant-switcher.js';
+import { groupedMenu } from './menu.js';
 
 const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   overview: ['Overview', overview], machines: ['Machines', (name, tab) => (name ? machine.machine(name, tab) : machineList()), 'machine'],
@@ -26,11 +35,14 @@ const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   networks: ['Networks', networks.networks], domains: ['Domains', domains.domains, 'certificate'], images: ['Images', images.images], secrets: ['Secrets', secrets.secrets],
   nodes: ['Nodes', nodes.nodesPage, 'node'], alerts: ['Alerts', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
   tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
-export const FORMS = new Map([alarms, apps, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes].flatMap((part) => Object.entries(part.forms)));
+export const FORMS = new Map([alarms, apps, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
+  backups, lifecycle, maintenance, registries, secretForms, tenantPolicy].flatMap((part) => Object.entries(part.forms)));
 export const pages = () => [...PAGES].filter(([kind]) => kind !== 'nodes' || seesCluster());
 
 function view() {
   const [kind, ...rest] = S.path;
+  const combined = !rest.length && allTenantsPage(kind, PAGES.get(kind)?.[0]);
+  if (combined) return combined;
   if (kind !== 'do' || !FORMS.has(rest[0])) return PAGES.get(kind)?.[1](...rest) || page('Not found', {}, empty('This page does not exist', 'Choose a page from the menu.'));
   S.form ||= { values: {} };
   // A form that was sent stays as it was, also when its thing is gone.
@@ -40,7 +52,9 @@ function view() {
 
 function login() {
   const onsubmit = (e) => { e.preventDefault(); io.logIn(S.login.token.trim()); };
-  return h('main.login', { key: 'login' }, h('div.page', page('Log in', { sub: S.form && 'Your unsaved changes will be restored after you log in.' }, S.login.problem && h('div', { role: 'alert' }, answer('warn', told(S.login.problem))),
+  return h('main.login', { key: 'login' }, h('div.page',
+    h('div.line.brand', h('img', { src: 'console/icon.svg', alt: '', width: 32 }), h('strong', 'smartnode'), h('span.end.soft', S.host)),
+    page('Log in', { sub: S.form && 'Your unsaved changes will be restored after you log in.' }, S.login.problem && h('div', { role: 'alert' }, answer('warn', told(S.login.problem))),
     S.hasSso && h('p', { key: 'sso' }, h('button', { onclick: () => io.beginSso() }, 'Single sign-on')),
     h('form', { key: 'form', onsubmit }, h('div.field', h('label', { for: 'token' }, 'Token'),
       h('input', { id: 'token', type: 'password', autocomplete: 'off', required: true, value: S.login.token, oninput: (e) => { S.login.token = e.target.value; } }),
@@ -51,14 +65,13 @@ function login() {
 function side() {
   // Critical alerts come first, so the first alert of a kind sets its tone.
   const kinds = new Map((activeAlerts()?.items || []).map((t) => [t.kind, alertTone(t)]).reverse());
-  const tenants = (items('v1/tenants') || []).map((t) => t.name), isOld = S.lost || staleness() != null || hitch();
-  const onchange = (e) => io.go(href([PAGES.has(S.path[0]) ? S.path[0] : 'overview'], e.target.value));
+  const isOld = S.lost || staleness() != null || hitch();
   return h('header.side', { key: 'side', class: S.menu ? 'open' : '' },
     h('div.line.brand', h('img', { src: 'console/icon.svg', alt: '', width: 22 }), h('strong', 'smartnode'),
       h('button.quiet.menu.end', { 'aria-expanded': String(S.menu), 'aria-label': 'Menu', onclick: () => change({ menu: !S.menu }) }, icon('menu'))),
-    tenants.some((name) => name !== S.tenant) && h('select', { key: 'tenant', 'aria-label': 'Tenant', onchange }, [...new Set([...tenants, S.tenant])].map((name) => h('option', { value: name, selected: name === S.tenant }, name))),
+    tenantSwitcher(PAGES.has(S.path[0]) ? S.path[0] : 'overview'),
     h('button.search', { key: 'search', onclick: () => io.palette() }, icon('search'), 'Search', h('kbd.end', 'Ctrl K')),
-    h('nav', { key: 'pages', 'aria-label': 'Pages' }, pages().map(([k, [label, , kind]]) => h('a', { href: href([k]), 'aria-current': k === S.path[0] ? 'page' : null }, icon(k), label,
+    h('nav', { key: 'pages', 'aria-label': 'Pages' }, groupedMenu(pages(), ([k, [label, , kind]]) => h('a', { href: href([k]), 'aria-current': k === S.path[0] ? 'page' : null }, icon(k), label,
       kinds.has(kind) && h('span.end', mark(kinds.get(kind)), h('span.sr', 'has alerts'))))),
     h('footer', { key: 'footer' }, h('div.line', mark(isOld ? 'unknown' : 'ok'), isOld ? 'Out of date' : status() ? `Connected to ${status().node}` : 'Up to date',
       h('button.quiet.end', { 'aria-label': 'Toggle dark mode', onclick: () => io.theme() }, icon('theme'))),

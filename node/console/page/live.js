@@ -2,6 +2,7 @@
 import { S, T, change, one, paged } from './state.js';
 import { ask, follow, node } from './api.js';
 import { stateOf } from './parts.js';
+import { withoutColours } from './words.js';
 
 const EVENTS_MAX = 500, LOG_LINES_MAX = 1000, LINE_MAX = 2000;
 const ONE_BY_ONE_MAX = 50; // machines that are asked for singly; for more, their list is read again
@@ -51,13 +52,19 @@ async function mend(entry, slow) {
   change(() => Object.assign(entry, { value: { ...entry.value, items: [...all.values()] }, busy: false, rest: clock() + 1e3 }));
 }
 
+/**
+ * Backup lists and project versions are expensive to read, and few events change them.
+ * @type {(path: string, event: {kind: string}) => boolean}
+ */
+const isUnaffected = (path, { kind }) => (/\/backups\?/.test(path) && !/back/.test(kind)) || (/\/versions\/\d+$/.test(path) && !/deployment/.test(kind));
+
 // Marks as out of date what an event may have changed. What was read after it has it already.
 function outdate(event) {
   for (const [path, entry] of S.known) {
     const isOthers = event.tenant && path.startsWith('v1/tenants/') && path.split(/[/?]/)[2] !== event.tenant;
-    if (isOthers || path.includes('/history') || entry.asked > event.at_ms + 2e3) continue;
+    if (isOthers || path.includes('/history') || isUnaffected(path, event) || entry.asked > event.at_ms + 2e3) continue;
     const isOfNode = /^node-|well/.test(event.kind), isOfMachine = /machine|^move-|labels|-disk$/.test(event.kind);
-    if (path !== machineList() || isOfNode) entry.stale = true;
+    if (path !== machineList() || isOfNode || /service/.test(event.kind)) entry.stale = true;
     else if (isOfMachine) touched.add(event.subject);
   }
 }
@@ -99,7 +106,7 @@ async function readLog({ path, key, whole }) {
     log.problem = lines.find((line) => line.code);
     const found = lines.filter((line) => line.text?.toLowerCase().includes(whole)).slice(-LOG_LINES_MAX);
     // Colours are left out.
-    const kept = found.map((line) => ({ ...line, number: log.count++, text: line.text.slice(0, LINE_MAX).replace(/\x1b\[[\d;]*m/g, '') }));
+    const kept = found.map((line) => ({ ...line, number: log.count++, text: withoutColours(line.text.slice(0, LINE_MAX)) }));
     change(() => { log.lines = log.lines.concat(kept).sort((a, b) => a.at_ms - b.at_ms).slice(-LOG_LINES_MAX); log.isOpen = true; });
   };
   await follow(`${path}?follow=true${whole ? '' : '&tail=500'}`, { signal: log.stop.signal }, take).catch((problem) => { log.problem = problem; });

@@ -5,22 +5,25 @@ import { move, sentences, simple, warning } from './form.js';
 import { log } from './log.js';
 import { plots } from './plots.js';
 import * as spec from './spec.js';
-import { bytes, capital, cores, envText, imageOf, many, portText, quote } from './words.js';
+import { bytes, capital, cores, envText, imageOf, many, portText, quote, withoutColours } from './words.js';
+import { domainLink } from './links.js';
+import { placementFacts } from './placement.js';
 
 const volumesOf = (m) => (m.spec.volumes || []).map((mount) => mount.split(':')[0]);
 
 // The facts that machines and services share.
 export const specFacts = (s) => [['CPU', `${cores(s.cpu_millis)} guaranteed`], ['Memory', `${bytes(s.memory_bytes)} guaranteed`],
-  ['Command', s.command?.map(quote).join(' ')], ['Ports', s.publish?.map(portText).join(', ')], ['Domains', s.domains?.join(', ')],
+  ['Command', s.command?.map(quote).join(' ')], ['Ports', s.publish?.map(portText).join(', ')], ['Domains', joined((s.domains || []).map(domainLink))],
   ['Volumes', joined(volumesOf({ spec: s }).map((name) => to('volumes', name)))], ['Project', s.labels?.project && to('projects', s.labels.project)], ['App', s.labels?.app && to('apps', s.labels.app)],
   ['Labels', Object.entries(s.labels || {}).filter(([k]) => !['service', 'project', 'app'].includes(k)).map((pair) => pair.join('=')).join(', ')],
+  ...placementFacts(s),
   ['Variables', envText(s.env) && h('details', h('summary', many(Object.keys(s.env).length, 'variable')), h('p.lines', envText(s.env)))]];
 
 function figures(m) {
   const runs = [...m.status.past_runs || []].reverse(), loss = m.spec.on_loss === 'wait' || m.spec.node ? 'waits for the node to return'
     : volumesOf(m).length ? 'restarts from the latest volume copies, if any' : 'restarts on another node with an empty disk';
   return h('div.split', h('div', plots(one('machines', m.name), { cpu_millis: m.spec.cpu_millis, memory_bytes: m.spec.memory_bytes }),
-    runs.length > 0 && section('Past runs', null, table('Past runs', ['Ended', '#Exit code', '~Reason'], runs, (r) => [age(r.ended_ms, ' ago'), r.exit_code, [r.reason, h('p.note.lines', r.last_lines?.join('\n'))]]))),
+    runs.length > 0 && section('Past runs', null, table('Past runs', ['Ended', '#Exit code', '~Reason'], runs, (r) => [age(r.ended_ms, ' ago'), r.exit_code, [r.reason, h('p.note.lines', r.last_lines?.map(withoutColours).join('\n'))]]))),
   h('div', section('Details', null, facts([['Service', m.spec.labels?.service && to('services', m.spec.labels.service)], ...specFacts(m.spec),
     ['Networks', joined((m.interfaces || []).map((i) => [to('networks', i.network), ` ${i.addresses.join(' ')}`]))], ['Restarts', m.status.restarts], ['On node failure', loss]]),
   command(cli('machine', 'inspect', m.name)))));
@@ -48,7 +51,7 @@ const moves = (m) => (m.moves?.length ? table('Past moves', ['When', seesCluster
 export function machine(name, tab = '') {
   const path = one('machines', name), m = get(path, 3e3);
   if (!m) return page(name, { up: ['machines'] }, missing(path));
-  const mood = stateOf(m, unreached()), why = m.status.reason || (mood[0] !== 'ok' && m.waiting), service = m.spec.labels?.service, verb = m.desired === 'stopped' ? 'start' : 'stop';
+  const mood = stateOf(m, unreached()), why = m.status.reason || (mood[0] !== 'ok' && m.waiting), service = m.spec.labels?.service, verb = m.desired === 'stopped' && m.status.state !== 'running' ? 'start' : 'stop';
   const views = { '': figures, log: () => log(`${path}/logs`, cli('logs', '--follow', name), m.status.started_ms), terminal: () => terminal(m, 'exec'), console: () => terminal(m, 'console'), screen, moves };
   return page(name, { up: ['machines'], mood, sub: [imageOf(m), onNode(m.placement?.node, ' on '), mood[0] === 'ok' && m.status.started_ms && [', up for ', age(m.status.started_ms)]],
     acts: [opens('Restart', 'deployer', ['machine-restart', name]), !service && opens(capital(verb), 'deployer', [`machine-${verb}`, name]),
@@ -62,7 +65,6 @@ const verb = (word, intro) => (name) => simple(`${capital(word)} ${name}`, ['mac
 
 export const forms = {
   'machine-restart': verb('restart', 'Restarts the machine. Data on its disk is preserved.'),
-  'machine-stop': verb('stop', 'Stops the machine. Data on its disk is preserved.'),
   'machine-start': verb('start', 'Starts the machine.'),
   'machine-stay': (name) => simple('Cancel move', ['machines', name], 'member', ['DELETE', one('machines', name, '/move')], cli('machine', 'move', name, '--cancel')),
   'machine-delete': (name) => simple(`Delete ${name}`, ['machines'], 'member', ['DELETE', one('machines', name)], cli('machine', 'delete', name), { confirm: name, intro: 'Deletes the machine and its disk. Volumes are not deleted.' }),

@@ -3,8 +3,10 @@ import { T, bare, get, items, nodes, status, unreached, S } from './state.js';
 import { h, age, alertTone, answer, cells, command, facts, joined, listing, mark, meter, missing, opens, page, section, state, stateOf, table, to, worstFirst } from './parts.js';
 import { move, sentences, simple, warning } from './form.js';
 import { caForms, caSection } from './ca.js';
+import { allTenantsTable } from './all-tenants.js';
 import { plots } from './plots.js';
 import { bytes, capital, cores, env, envText, many } from './words.js';
+import { drainForm } from './maintenance.js';
 
 const NODES_SHOWN_MAX = 48;
 const path = (name, rest = '') => `v1/nodes/${encodeURIComponent(name)}${rest}`;
@@ -12,6 +14,7 @@ const path = (name, rest = '') => `v1/nodes/${encodeURIComponent(name)}${rest}`;
 export function nodeState(n) {
   if (n.liveness === 'down' || n.liveness === 'unknown') return n.absent_until_ms > S.now ? ['off', 'absent'] : [status()?.writable ? 'bad' : 'unknown', 'unreachable'];
   if (n.liveness === 'suspect') return ['warn', 'suspect'];
+  if (n.changing_role) return ['busy', 'changing role'];
   return n.draining && n.machines ? ['busy', 'draining'] : n.role === 'witness' ? ['ok', 'witness'] : n.cordoned ? ['off', 'cordoned'] : ['ok', n.gossip?.raft === 'leader' ? 'leader' : n.role];
 }
 
@@ -37,15 +40,21 @@ export function zones(all) {
 }
 
 function node(name) {
-  const n = get(path(name), 5e3), here = `${T('machines')}?node=${encodeURIComponent(name)}`, machines = items(here), use = plots(path(name));
+  const n = get(path(name), 5e3), here = `${T('machines')}?node=${encodeURIComponent(name)}`, machines = items(here), use = plots(path(name), {}, 'Usage by machines');
   if (!n) return page(name, { up: ['nodes'] }, missing(path(name)));
+  const combined = allTenantsTable('machines', 'Machines', `?node=${encodeURIComponent(name)}`);
   const wrong = (status()?.unwell || []).filter((t) => t.kind === 'node' && t.name === name), given = (k) => n.capacity[k] - n.free[k], out = unreached();
   return page(name, { up: ['nodes'], mood: nodeState(n), sub: [`${capital(n.role)} at ${n.address}, ${n.liveness} for `, age(n.liveness_since_ms) || 'an unknown time'],
     acts: [n.cordoned ? opens('Uncordon', 'operator', ['node-uncordon', name]) : opens('Cordon', 'operator', ['node-cordon', name]),
+      n.unapproved?.length > 0 && opens('Approve labels', 'operator', ['node-approve', name]),
       opens('Edit', 'operator', ['node-update', name]), opens('Dedicate', 'operator', ['node-dedicate', name]),
+      n.role === 'worker' && opens('Promote', 'operator', ['node-promote', name]), n.role === 'voter' && opens('Demote', 'operator', ['node-demote', name]),
       opens('Drain', 'operator', ['node-drain', name]), opens('Remove', 'operator', ['node-remove', name])] },
+  n.unapproved?.length > 0 && answer('warn', `Constraints ignore these values until an operator approves them: ${n.unapproved.join(', ')}`),
   wrong.map((t) => answer(alertTone(t), t.severity && `${capital(t.severity)}: `, t.reason, t.next && `\nhint: ${t.next}`)),
-  h('div.split', { key: 'split' }, h('div', use, section(`Machines in tenant ${S.tenant}`, `${n.machines} across all tenants`, !machines ? missing(here) : machines.length
+  h('div.split', { key: 'split' }, h('div', section('Host', 'all processes', meters(n, ['CPU', 'Memory']),
+    n.gossip && h('p.note', `Load: ${(n.gossip.load_millis / 1000).toFixed(1)} per core`)), use, combined ? section('Machines', null, combined)
+    : section(`Machines in tenant ${S.tenant}`, `${n.machines} across all tenants`, !machines ? missing(here) : machines.length
     ? table('Machines', ['Machine', 'State', '#Memory'], worstFirst(machines, stateOf), (m) => [to('machines', m.name), state(...stateOf(m, out)), bytes(m.status.memory_bytes)]) : h('p.soft', 'None.'))),
   h('div', section('Details', null, facts([['Zone', n.zone], ['Dedicated to', n.dedicated_to], ['CPU', `${cores(given('cpu_millis'))} of ${cores(n.capacity.cpu_millis)} guaranteed`],
     ['Memory', `${bytes(given('memory_bytes'))} of ${bytes(n.capacity.memory_bytes)} guaranteed`], ['Disk', bytes(n.capacity.disk_bytes)], ['Raft role', n.gossip?.raft],
@@ -106,7 +115,7 @@ export const forms = {
   'node-relocate': () => simple('Relocate misplaced machines', ['nodes'], 'operator', ['POST', 'v1/relocate'], bare('node', 'relocate'), { says: moves }),
   'node-cordon': verb('cordon', 'Stops scheduling new machines on this node. Existing machines keep running.'),
   'node-uncordon': verb('uncordon', 'Resumes scheduling machines on this node.'),
-  'node-drain': verb('drain', 'Cordons this node and moves its machines to other nodes.', { says: moves }),
+  'node-drain': (name) => drainForm(name, moves),
   'node-balance': () => simple('Balance nodes', ['nodes'], 'operator', ['POST', 'v1/balance'], bare('node', 'balance'), { says: moves }),
   'node-remove': (name) => ({ title: `Remove ${name}`, up: ['nodes'], role: 'operator', button: `Remove ${name}`, confirm: name, intro: 'Removes the node and permanently revokes its certificate.',
     says: () => removalWarning(name),

@@ -2,7 +2,7 @@
 import { S, T, activeAlerts, bare, hitch, href, items, may, nodes, ownTenant, refusal, seesCluster, staleness, status, unreached } from './state.js';
 import { h, age, alertTone, command, copy, link, mark, missing, note, opens, page, progress, section } from './parts.js';
 import { acknowledgeButton } from './alarms.js';
-import { eventList } from './events.js';
+import { eventList, notableEvents } from './events.js';
 import { zones } from './nodes.js';
 import { quota } from './people.js';
 import { plots } from './plots.js';
@@ -50,8 +50,8 @@ function underWay() {
 
 export function overview() {
   const { items: found, count } = activeAlerts() || {}, cluster = status(), all = nodes(10e3), tenant = !seesCluster() && ownTenant();
-  const side = h('div', underWay(), section('Recent events', link(['events'], 'All events'), eventList(S.events.slice(0, 8)))), use = plots(seesCluster() ? 'v1' : T());
-  if (!found) return page('Overview', {}, missing(seesCluster() ? 'v1/status' : 'v1/alarms'));
+  const side = h('div', underWay(), section('Recent events', link(['events'], 'All events'), eventList(notableEvents(S.events, 8)))), use = plots(seesCluster() ? 'v1' : T());
+  if (!found) return page('Overview', {}, missing(seesCluster() ? 'v1/status' : 'v1/alerts'));
   const isOld = S.lost || staleness() != null || hitch();
   const title = isOld ? 'Last known state' : count ? many(count, 'active alert') : 'No active alerts';
   const sub = cluster ? `${many(cluster.machines.total, 'machine')} on ${many(all?.length ?? cluster.nodes.alive, 'node')}. ${isOld ? '' : `${capital(cluster.summary)}.`}`

@@ -1,10 +1,12 @@
 // Tenants with their limits, their members, and tokens.
 import { S, T, bare, cli, get, href, items, may, one, seesCluster } from './state.js';
 import { h, acts, age, command, copy, facts, listing, meter, missing, opens, page, section, table, to } from './parts.js';
+import { deleteTenantForm } from './tenant-delete.js';
 import { simple } from './form.js';
 import { bytes, cores, duration, exact, millis, named, number, size, whole, words } from './words.js';
+import { ACCESS_FIELDS, accessBody, accessFlags, limitLabel } from './tenant-policy.js';
 
-const ROLES = [['viewer', 'viewer: read-only access'], ['deployer', 'deployer: update, restart and scale'], ['member', 'member: manage all resources'], ['admin', 'admin: also manage members, tokens and subtenants']];
+const ROLES = [['viewer', 'viewer: read-only, including variables and logs'], ['deployer', 'deployer: update, restart and scale'], ['member', 'member: manage all resources'], ['admin', 'admin: also manage members, tokens and subtenants']];
 // Field of a quota, its label and flag, and how it is shown, written and read.
 const QUOTA = [['machines', 'Machines', '--machines', number, String, whole], ['cpu_millis', 'CPU', '--cpu', cores, (n) => String(n / 1000), millis],
   ['memory_bytes', 'Memory', '--memory', bytes, exact, size], ['volume_bytes', 'Volumes', '--volumes', bytes, exact, size]];
@@ -20,10 +22,10 @@ function tenant(name) {
   if (!t) return page(name, { up: ['tenants'] }, missing(tenantPath(name)));
   return page(name, { up: ['tenants'], sub: t.parent && `Subtenant of ${t.parent}`,
     acts: [opens('Delete', 'admin', ['tenant-delete', name]), seesCluster() && opens('Placement', 'operator', ['tenant-placement', name]),
-      opens('Edit quota', 'admin', ['tenant-change', name]), h('a.button.main', { href: href(['machines'], name) }, 'View machines')] },
+      opens('Ports', 'operator', ['tenant-access', name]), opens('Edit quota', 'admin', ['tenant-change', name]), h('a.button.main', { href: href(['machines'], name) }, 'View machines')] },
   h('div.split', { key: 'split' }, h('div', section('Quota', 'including subtenants', quota(t)),
-    walls.limits && section('Other limits', null, limits(Object.entries(walls.limits).map(([key, { used, most }]) => [key, used, most, key.includes('bytes') ? bytes : number])))),
-  h('div', section('Details', null, facts([['Created', age(t.created_ms, ' ago')], ['Ports', walls.ports?.join(', ')], ['Allowed egress', walls.reach?.join(', ')], ['Dedicated nodes', walls.nodes?.join(', ')],
+    walls.limits && section('Other limits', null, limits(Object.entries(walls.limits).map(([key, { used, most }]) => [limitLabel(key), used, most, key.includes('bytes') ? bytes : number])))),
+  h('div', section('Details', null, facts([['Created', age(t.created_ms, ' ago')], ['Ports', walls.ports?.join(', ') || 'none'], ['Allowed egress', walls.reach?.join(', ')], ['Dedicated nodes', walls.nodes?.join(', ')],
     walls.require_dedicated && ['Placement', 'Dedicated nodes only']]), command(bare('tenant', 'inspect', name))))));
 }
 
@@ -48,9 +50,10 @@ const quotaFlags = (fields, v) => fields.map((f) => [f.flag, v[f.id].replace(' '
 export const forms = {
   'tenant-create'() {
     const fields = quotaFields(), given = (v) => fields.filter((f) => v[f.id]);
-    return { title: 'New tenant', up: ['tenants'], role: 'admin', button: (v) => `Create ${v.name}`, fields: [{ id: 'name', label: 'Name', needed: true }, { id: 'parent', label: 'Parent', start: S.me.tenant }, ...fields],
-      request: (v) => ['POST', 'v1/tenants', { name: named(v.name), parent: v.parent || undefined, quota: quotaOf(given(v), v) }],
-      line: (v) => bare('tenant', 'create', v.name, !!v.parent && ['--parent', v.parent], quotaFlags(given(v), v)) };
+    const access = may('operator') ? ACCESS_FIELDS : [], granted = (v) => access.filter((f) => v[f.id]);
+    return { title: 'New tenant', up: ['tenants'], role: 'admin', button: (v) => `Create ${v.name}`, fields: [{ id: 'name', label: 'Name', needed: true }, { id: 'parent', label: 'Parent', start: S.me.tenant }, ...fields, ...access],
+      request: (v) => ['POST', 'v1/tenants', { name: named(v.name), parent: v.parent || undefined, quota: quotaOf(given(v), v), ...accessBody(granted(v), v) }],
+      line: (v) => bare('tenant', 'create', v.name, !!v.parent && ['--parent', v.parent], quotaFlags(given(v), v), accessFlags(granted(v), v)) };
   },
   'tenant-change'(name) {
     const t = get(tenantPath(name), 2e3);
@@ -64,7 +67,7 @@ export const forms = {
       fields: [{ id: 'required', label: 'Require dedicated nodes', check: true, start: !!t.walls?.require_dedicated, help: 'Machines stay pending while the tenant has no dedicated node' }],
       request: (v) => ['PATCH', tenantPath(name), { require_dedicated: v.required }], line: (v) => bare('tenant', 'update', name, `--require-dedicated=${v.required}`) };
   },
-  'tenant-delete': (name) => simple(`Delete ${name}`, ['tenants'], 'admin', ['DELETE', tenantPath(name)], bare('tenant', 'delete', name), { confirm: name }),
+  'tenant-delete': deleteTenantForm,
   'member-add': (start) => ({ title: start ? `Change role of ${start}` : 'Add member', up: ['people'], role: 'admin', button: start ? 'Save' : 'Add member',
     fields: [{ id: 'name', label: 'Name', needed: true, start }, { id: 'role', label: 'Role', list: ROLES }],
     request: (v) => ['PUT', one('members', named(v.name)), { role: v.role }], line: (v) => cli('member', 'add', v.name, '--role', v.role) }),

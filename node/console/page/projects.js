@@ -5,34 +5,37 @@ import { operation, plan } from './form.js';
 import { log } from './log.js';
 import { rollout, serviceHeads, serviceList, serviceRow, serviceState } from './services.js';
 import { Mistake, env, many } from './words.js';
+import { lifecycleButtons } from './lifecycle.js';
+import { changeSummary, editPreview, editedVersion, fileTab, versionDiff } from './versions.js';
 
 const WAIT = '?timeout_ms=600000';
 const newest = (p) => [...p.versions].sort((a, b) => b.number - a.number);
 
-function projectState({ operation: op, services }) {
-  const ready = services.filter((s) => s.ready >= s.wanted).length;
-  if (op?.state === 'running') return ['busy', 'deploying'];
+export function projectState({ operation: op, services }) {
+  const ready = services.filter((s) => !s.stopped && s.ready >= s.wanted).length;
+  if (op?.state === 'running') return ['busy', op.kind === 'up' ? 'deploying' : `${op.kind} in progress`];
   if (op?.state === 'failed') return ['bad', 'last deployment failed'];
+  if (services.length && services.every((s) => s.stopped)) return ['off', 'stopped'];
   return !services.length ? ['off', 'down'] : [ready < services.length ? 'warn' : 'ok', `${ready}/${many(services.length, 'service')} ready`];
 }
 
-function project(name, tab = '') {
+function project(name, tab = '', version) {
   const path = one('projects', name), p = get(path, 10e3), all = serviceList();
   if (!p) return page(name, { up: ['projects'] }, missing(path));
   const own = worstFirst((all || []).filter((s) => s.spec.machine.labels?.project === name), serviceState), [last] = newest(p), op = p.operation;
   if (projectState(p)[0] !== 'ok') get(path, 2e3);
   const parts = () => [own.map(rollout), section('Services', null, table('Services', serviceHeads, own, serviceRow)),
-    section('Versions', null, table('Versions', ['Version', 'Created', 'By', 'State', ''], newest(p), (v) => [v.number, age(v.created_ms, ' ago'), v.made_by,
+    section('Versions', null, table('Versions', ['Version', '~Changes', 'Created', 'By', 'State', ''], newest(p), (v) => [v.number, changeSummary(p, v.number), age(v.created_ms, ' ago'), v.made_by,
       v.worked ? state('ok', 'succeeded') : v === last && op?.state === 'running' ? state('busy', 'deploying') : state('off', 'incomplete'), v !== last && acts(opens('Roll back', 'deployer', ['project-rollback', name, v.number]))]), command(cli('projects', name)))];
   return page(name, { up: ['projects'], mood: projectState(p), sub: [`Compose project with ${many(p.services.length, 'service')}`, last && [', deployed ', age(last.created_ms, ' ago'), ` by ${last.made_by}`]],
-    acts: [opens('Take down', 'member', ['project-down', name]), opens('Deploy new version', 'deployer', ['project-up', name], 'main')] },
+    acts: [lifecycleButtons('project', name, p.services), opens('Take down', 'member', ['project-down', name]), opens('Edit compose file', 'deployer', ['project-up', name], 'main')] },
   op?.state === 'running' && section('In progress', null, operation(op)), op?.state === 'failed' && op.error && answer('bad', told(op.error)),
-  tabs(['projects', name], { '': 'Overview', log: 'Logs' }, tab),
-  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), own.flatMap((s) => s.machines).filter((m) => m.state === 'running').map((m) => m.name)) : parts()));
+  tabs(['projects', name], { '': 'Overview', file: 'Compose file', log: 'Logs' }, tab),
+  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), own.flatMap((s) => s.machines).filter((m) => m.state === 'running').map((m) => m.name)) : tab === 'file' ? fileTab(p, version) : parts()));
 }
 
-export function projects(name, tab) {
-  if (name) return project(name, tab);
+export function projects(name, tab, version) {
+  if (name) return project(name, tab, version);
   const all = items(T('projects'));
   return listing('Projects', { path: T('projects'), list: all && worstFirst(all, projectState), line: cli('projects'), heads: ['Project', 'State', '#Version', 'Deployed', 'By'],
     acts: opens('Deploy compose file', 'deployer', ['project-up'], 'main'), none: ['No projects yet', 'Drop a compose file or its folder on this page.', cli('up')],
@@ -48,23 +51,30 @@ const changes = (dry) => (dry?.changes || []).filter((c) => c.action !== 'keep')
 
 export const forms = {
   'project-up'(known) {
+    const edited = known ? editedVersion(known) : {};
+    if (!edited) return undefined;
+    const overwrite = { id: `overwrite-${edited.newer}`, label: `Overwrite version ${edited.newer}`, check: true };
     const others = Object.keys(S.form.values.files || {});
     const chooser = h('div.field', { key: 'choose' }, h('label', { for: 'choose' }, 'Files'), h('input', { id: 'choose', type: 'file', multiple: true, disabled: !!S.form.sent, onchange: (e) => io.take(e.target) }),
       h('p.note', others.length ? `Includes ${many(others.length, 'file')}: ${others.slice(0, 8).join(', ')}` : 'You can also drop a compose file or its folder on this page'));
     return { ...planned, title: known ? `Deploy ${known}` : 'Deploy compose file', up: known ? ['projects', known] : ['projects'], before: chooser, after: (v) => ['projects', v.name],
+      layout: 'editor', preview: (v) => editPreview(known, edited, v),
+      against: (dry, v) => (edited.newer && !v[overwrite.id] ? 'the project changed while you were editing' : planned.against(dry, v)),
       button: (v, dry) => (changes(dry) ? `Apply ${many(changes(dry), 'change')}` : 'Deploy'),
-      fields: [{ id: 'name', label: 'Project', needed: true, start: known }, { id: 'compose', label: 'Compose file', needed: true, area: 16 },
-        { id: 'variables', label: 'Variables', area: 3, help: 'KEY=value, one per line, as in .env' }, { id: 'orphans', label: 'Delete services that are not in the compose file', check: true },
-        ...others.length ? syncFields : [], ...lossField()],
+      fields: [{ id: 'name', label: 'Project', needed: true, start: known }, { id: 'compose', label: 'Compose file', needed: true, area: 16, start: edited.compose, help: edited.help },
+        { id: 'variables', label: 'Variables', area: 3, start: edited.variables, help: 'KEY=value, one per line, as in .env' }, { id: 'orphans', label: 'Delete services that are not in the compose file', check: true },
+        ...others.length ? syncFields : [], ...lossField(), ...edited.newer ? [overwrite] : []],
       request(v) {
         if (!/^[a-z0-9][a-z0-9_-]*$/.test(v.name)) throw new Mistake(`Invalid project name “${v.name}”: expected only a-z, 0-9, - and _`);
-        return ['PUT', one('projects', v.name, WAIT), { source: { compose: v.compose, files: v.files, variables: Object.fromEntries(env(v.variables)) },
+        return ['PUT', one('projects', v.name), { base: v.name === known && !others.length ? edited.newer ?? edited.number : undefined,
+          source: { compose: v.compose, files: v.files, variables: Object.fromEntries(env(v.variables)) },
           options: { wait: true, remove_orphans: !!v.orphans, sync: !!(v.sync || v.prune), ...v.prune && { sync_delete: true }, accept_loss: !!v.loss } }];
       },
       line: (v) => cli('up', '--project-name', v.name, !!v.file && ['--file', v.file], !!v.orphans && '--remove-orphans', v.prune ? '--sync=delete' : !!v.sync && '--sync', '--wait', !!v.loss && '--yes') };
   },
   'project-rollback': (name, version) => ({ ...planned, title: `Roll back ${name} to version ${version}`, up: ['projects', name], fields: lossField(), button: `Roll back to version ${version}`,
-    request: (v) => ['POST', one('projects', name, `/rollback${WAIT}`), { to: +version, options: { wait: true, accept_loss: !!v.loss } }],
+    preview: (_, current = get(one('projects', name))?.versions.at(-1)) => current && versionDiff(name, current.number, version),
+    request: (v) => ['POST', one('projects', name, '/rollback'), { to: +version, options: { wait: true, accept_loss: !!v.loss } }],
     line: (v) => cli('up', '--project-name', name, `--rollback=${version}`, '--wait', !!v.loss && '--yes') }),
   'project-down': (name) => ({ ...planned, against: null, role: 'member', title: `Take down ${name}`, up: ['projects'], button: `Take down ${name}`, confirm: name,
     fields: [{ id: 'volumes', label: 'Also delete volumes', check: true }],

@@ -2,6 +2,7 @@
 import { S, T, change, paged } from './state.js';
 import { ask } from './api.js';
 import { outdateAll } from './live.js';
+import { sendFollowUps } from './follow-ups.js';
 
 const PAUSE = 300;
 let timer;
@@ -20,14 +21,14 @@ export function rehearse() {
 }
 
 // `revision` is that of the thing as the form has shown it.
-export async function send(revision) {
+export async function send(revision, followUps = []) {
   const form = S.form, { method, path, body, key } = form.request;
   // A request whose answer was lost is repeated with its key, and so takes effect once.
   if (form.once?.key !== key) form.once = { key, id: crypto.getRandomValues(new Uint32Array(4)).join('-') };
   const headers = { 'Idempotency-Key': form.once.id, ...revision != null && { 'If-Match': `"${revision}"` } };
   change(() => Object.assign(form, { sent: {}, problem: null }));
   try {
-    form.sent = { answer: await ask(method, path, { body, headers }) };
+    form.sent = { answer: await ask(method, path, { body, headers }), followUps: await sendFollowUps(followUps) };
   } catch (problem) {
     Object.assign(form, { sent: null, problem, rehearsal: null }, problem.code !== 'silent' && problem.status !== 504 && { once: null });
   }

@@ -6,11 +6,14 @@ import { log } from './log.js';
 import { specFacts } from './machine.js';
 import { plots } from './plots.js';
 import * as spec from './spec.js';
-import { imageOf, many, portText, span, whole } from './words.js';
+import { familiar, imageOf, many, portText, span, whole, withoutColours } from './words.js';
+import { lifecycleButtons } from './lifecycle.js';
+import { domainLink } from './links.js';
 
-export function serviceState({ spec: { job }, runs = [], rollout, ready, wanted, machines, template }) {
+export function serviceState({ spec: { job }, runs = [], rollout, ready, wanted, machines, template, stopped }) {
   const last = runs.reduce((a, b) => (a?.number > b.number ? a : b), null), count = `${ready}/${wanted} ready`;
   if (job) return !last ? ['off', 'no runs yet'] : !last.ended_ms ? ['busy', 'running'] : last.failure ? ['bad', 'last run failed'] : ['off', 'last run succeeded'];
+  if (stopped) return machines.some((m) => m.state === 'running') ? ['busy', 'stopping'] : ['off', 'stopped'];
   if (rollout.state === 'paused') return ['bad', 'update paused'];
   if (rollout.state === 'rolling-back') return ['busy', 'rolling back'];
   if (machines.some((m) => stateOfStatus(m)[0] === 'bad')) return ['bad', count];
@@ -26,7 +29,7 @@ export function serviceList() {
 
 export const serviceHeads = ['Service', 'State', 'Machines', 'Image', 'Endpoints', ''];
 export const serviceRow = (s) => [to('services', s.name), state(...serviceState(s)), cells(s.machines.map((m) => [m.name, ...stateOfStatus(m)])), imageOf(s, s.spec.machine),
-  s.spec.job ? note(s.spec.job.schedule || 'on demand') : [...s.spec.machine.domains || [], ...(s.spec.machine.publish || []).map(portText)].join(', '),
+  s.spec.job ? note(s.spec.job.schedule || 'on demand') : joined([...(s.spec.machine.domains || []).map(domainLink), ...(s.spec.machine.publish || []).map(portText)]),
   acts(opens('Edit', 'deployer', ['service-change', s.name]))];
 
 // An update, machine by machine.
@@ -44,7 +47,7 @@ export function rollout(s) {
 function figures(s) {
   const { job, scaling, machine } = s.spec, times = (key) => machine[key] * s.wanted;
   const runs = job && section('Runs', job.schedule, table('Runs', ['Run', 'State', 'Started', '#Duration', '~Last output'], [...s.runs || []].sort((a, b) => b.number - a.number), (r) => [r.number,
-    !r.ended_ms ? state('busy', 'running') : r.failure ? state('bad', 'failed') : state('off', 'succeeded'), age(r.begun_ms, ' ago'), r.ended_ms ? span(r.ended_ms - r.begun_ms) : '', [r.failure, h('p.note.lines', r.last_lines?.join('\n'))]]));
+    !r.ended_ms ? state('busy', 'running') : r.failure ? state('bad', 'failed') : state('off', 'succeeded'), age(r.begun_ms, ' ago'), r.ended_ms ? span(r.ended_ms - r.begun_ms) : '', [r.failure, h('p.note.lines', r.last_lines?.map(withoutColours).join('\n'))]]));
   return h('div.split', h('div', runs, s.machines.length > 0 && section('Machines', null, table('Machines', ['Machine', 'State', seesCluster() && 'Node', '#Version', '~Reason'], worstFirst(s.machines, stateOfStatus),
     (m) => [to('machines', m.name), state(...stateOfStatus(m)), onNode(m.node), m.template, m.reason])), plots(one('services', s.name), { cpu_millis: times('cpu_millis'), memory_bytes: times('memory_bytes') })),
   h('div', section('Details', null, facts([['Version', s.template], scaling && ['Autoscaling', `${scaling.min} to ${scaling.max} machines`], ...specFacts(machine),
@@ -57,7 +60,7 @@ function service(name, tab = '') {
   get(path, pace(s));
   const why = s.waiting || (s.rollout.state === 'rolled-back' && s.rollout.reason), running = s.machines.filter((m) => m.state === 'running').map((m) => m.name);
   return page(name, { up: ['services'], mood: serviceState(s), sub: `${s.spec.job ? 'Job' : 'Service'}, image ${imageOf(s, s.spec.machine)}`,
-    acts: [s.spec.job && opens('Run now', 'deployer', ['service-run', name]), s.history?.length > 0 && opens('Roll back', 'deployer', ['service-rollback', name]),
+    acts: [!s.spec.job && lifecycleButtons('service', name, [s]), s.spec.job && opens('Run now', 'deployer', ['service-run', name]), s.history?.length > 0 && opens('Roll back', 'deployer', ['service-rollback', name]),
       s.spec.machine.api && opens('Rotate token', 'deployer', ['service-rotate-token', name]),
       opens('Delete', 'member', ['service-delete', name]), opens(s.spec.job ? 'Edit' : 'Edit or scale', 'deployer', ['service-change', name], 'main')] },
   why && answer('warn', why), rollout(s), tabs(['services', name], { '': 'Overview', log: 'Logs' }, tab),
@@ -73,6 +76,8 @@ export function services(name, tab) {
 }
 
 const verb = (word, title) => (name) => simple(`${title} ${name}`, ['services', name], 'deployer', ['POST', one('services', name, `/${word}`)], cli('service', word, name));
+/** @param {string} name */
+const imageTag = (name) => familiar(items(T('images'))?.find((image) => image.name === name)?.reference || name);
 const replicas = { id: 'replicas', label: 'Replicas', needed: true };
 
 export const forms = {
@@ -81,7 +86,7 @@ export const forms = {
   'service-resume': verb('resume', 'Resume updating'),
   'service-delete': (name) => simple(`Delete ${name}`, ['services'], 'member', ['DELETE', one('services', name)], cli('service', 'delete', name), { confirm: name, intro: 'Deletes the service and its machines. Volumes are not deleted.' }),
   'service-rollback'(name) {
-    const s = get(one('services', name)), list = [...s?.history || []].sort((a, b) => b.until_ms - a.until_ms).map((t) => [String(t.number), `${t.number}: ${t.machine.image}`]);
+    const s = get(one('services', name)), list = [...s?.history || []].sort((a, b) => b.until_ms - a.until_ms).map((t) => [String(t.number), `${t.number}: ${imageTag(t.machine.image)}`]);
     return s && { title: `Roll back ${name}`, up: ['services', name], role: 'deployer', after: () => ['services', name], button: `Replace ${many(s.wanted, 'machine')}`,
       fields: [{ id: 'to', label: 'Version', needed: true, list }], line: (v) => cli('service', 'rollback', name, '--to', v.to), request: (v) => ['POST', one('services', name, '/rollback'), { to: +v.to }],
       says: ({ spec: { machine } }) => sentences(`Changed fields: ${Object.keys({ ...machine, ...s.spec.machine }).filter((k) => JSON.stringify(machine[k]) !== JSON.stringify(s.spec.machine[k])).join(', ') || 'image'}`) };

@@ -2,6 +2,7 @@
 import { S, T, items } from './state.js';
 import { link } from './parts.js';
 import { env, envText, exact, familiar, millis, named, port, portText, size, split, words } from './words.js';
+import { placementFields } from './placement.js';
 
 const each = (flag, list) => list.map((value) => [flag, value]);
 const NEW = { image: '', cpu_millis: 100, memory_bytes: 64 << 20 };
@@ -26,6 +27,7 @@ export function fields(had) {
       flag: (v) => each('--domain', words(v || 'none')), put: (v) => ({ domains: words(v) }) },
     { id: 'env', label: 'Variables', help: 'KEY=value, one per line', area: 5, ...value(envText(spec.env)),
       flag: (v) => variables(v).map(([k, to]) => (to == null ? ['--remove-env', k] : ['--env', `${k}=${to}`])), put: (v) => ({ env: Object.fromEntries(variables(v)) }) },
+    ...placementFields(had),
     ...had ? [] : [
       { id: 'volumes', label: 'Volumes', help: 'Example: data:/var/lib/data. Missing volumes are created', flag: (v) => each('--volume', words(v)), put: (v) => ({ volumes: words(v) }) },
       { id: 'command', label: 'Command', help: 'Overrides the default command of the image', flag: (v) => ['--', split(v)], put: (v) => ({ command: split(v) }) }]];

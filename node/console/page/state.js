@@ -5,6 +5,7 @@ export const S = {
   me: undefined, // the answer of whoami; null when nobody is logged in
   now: 0, // by the node's clock
   tenant: 'default', path: ['overview'],
+  noTenantSelected: false, firstTenant: 0,
   known: new Map(), // by path: { value, problem, at }
   wanted: new Map(), // by the view that was drawn last: path and how often, milliseconds
   events: [], // the newest first
@@ -33,6 +34,8 @@ export function get(path, every = Infinity) {
 export const items = (path, every) => get(paged(path), every)?.items;
 
 export const seesCluster = () => !S.me.tenant;
+export const ALL_TENANTS = '*';
+export const showsAllTenants = () => S.noTenantSelected && !!S.me && seesCluster();
 export const status = () => (seesCluster() ? get('v1/status', 5e3) : undefined);
 export const nodes = (every) => (seesCluster() ? items('v1/nodes', every) : undefined);
 export const ownTenant = () => get(T(), seesCluster() ? Infinity : 5e3);
@@ -44,7 +47,7 @@ export const ownTenant = () => get(T(), seesCluster() ? Infinity : 5e3);
  * @returns {{items: Alert[], count: number} | undefined}
  */
 export function activeAlerts() {
-  if (!seesCluster()) return get('v1/alarms', 5e3);
+  if (!seesCluster()) return get('v1/alerts', 5e3);
   const cluster = status();
   return cluster && { items: cluster.unwell || [], count: cluster.unwell_count };
 }
@@ -70,7 +73,7 @@ export function refusal(role = 'viewer') {
   return node && up < need ? `${node} can reach only ${up} of ${voters.length} voters, and writes require ${need}` : 'this node cannot reach the cluster leader';
 }
 
-export const href = (path, tenant = S.tenant) => `#/${path.map(encodeURIComponent).join('/')}?tenant=${encodeURIComponent(tenant)}`;
+export const href = (path, tenant = showsAllTenants() ? ALL_TENANTS : S.tenant) => `#/${path.map(encodeURIComponent).join('/')}?tenant=${encodeURIComponent(tenant)}`;
 // A command about the cluster, and one about this tenant.
 export const bare = (...words) => ['smartnode', ...words.flat(Infinity)].filter((w) => w != null && w !== false).map(quote).join(' ');
 export const cli = (...words) => bare(S.tenant !== 'default' && ['--tenant', S.tenant], words);

@@ -1,8 +1,9 @@
 // What tenants have used in a month and what it costs, as a page that can be printed; and their budgets.
-import { S, T, bare, cli, get, href, io } from './state.js';
+import { S, T, bare, cli, get, href, io, showsAllTenants } from './state.js';
 import { h, action, answer, command, meter, missing, opens, page, section, table } from './parts.js';
 import { simple } from './form.js';
 import { Mistake } from './words.js';
+import { projectTotals, usageCsv } from './bill.js';
 
 const monthAt = (back, d = new Date(S.now)) => new Date(Date.UTC(d.getUTCFullYear(), d.getUTCMonth() - back)).toISOString().slice(0, 7);
 
@@ -13,18 +14,17 @@ function micros(text) {
 
 export function usage(asked) {
   const months = Array.from({ length: 14 }, (_, back) => monthAt(back)), month = months.includes(asked) ? asked : months[0];
-  const path = `v1/usage?month=${month}&tenant=${encodeURIComponent(S.tenant)}`, report = get(path, 30e3), budget = report?.budgets.find((b) => b.tenant === S.tenant);
+  const isAll = showsAllTenants(), filter = isAll ? '' : `&tenant=${encodeURIComponent(S.tenant)}`;
+  const path = `v1/usage?month=${month}${filter}`, report = get(path, 30e3), budget = report?.budgets.find((b) => b.tenant === S.tenant);
   const money = (amount) => `${(amount / 1e6).toFixed(2)} ${report.prices?.currency || ''}`, priced = !!report?.prices;
-  // A table shows a hundred rows, and a bill all of them.
-  const parts = Array.from({ length: Math.ceil((report?.lines.length || 0) / 100) }, (_, at) => report.lines.slice(at * 100, at * 100 + 100));
-  return page(`Usage for ${S.tenant} in ${month}`, { sub: 'Includes subtenants. Months are in UTC.',
+  return page(`Usage for ${isAll ? 'all tenants' : S.tenant} in ${month}`, { sub: 'Includes subtenants. Months are in UTC.',
     acts: [h('select', { 'aria-label': 'Month', onchange: (e) => io.go(href(['usage', e.target.value])) }, months.map((it) => h('option', { value: it, selected: it === month }, it))),
+      report && action('Download CSV', '', () => io.saveCsv(usageCsv(report), `usage-${month}.csv`)),
       action('Print', '', () => io.print()), budget && opens('Delete budget', 'admin', ['budget-delete']), opens('Set budget', 'admin', ['budget-set'])] },
   !report ? missing(path) : [report.partial && answer('unknown', 'A node is not responding, so its recent usage may be missing.'),
     report.missing_hours > 0 && answer('warn', `Usage is missing for about ${report.missing_hours} h: the cluster was restored from a backup.`),
-    section(priced ? `Total: ${money(report.cost_micros)}` : 'No prices configured', null, !parts.length && h('p.soft', 'No usage recorded.'),
-      parts.map((lines) => table('Usage', ['Resource', 'Tenant', 'Meter', '#Quantity', 'Unit', priced && '#Price', priced && '#Cost'], lines,
-        (l) => [`${l.kind} ${l.name}`, l.tenant, l.meter, l.quantity.toFixed(4), l.unit, String(l.price_micros / 1e6), money(l.cost_micros)])), command(bare('--tenant', S.tenant, 'usage', '--month', month, '-o', 'csv'))),
+    section(priced ? `Total: ${money(report.cost_micros)}` : 'No prices configured', null, !report.lines.length && h('p.soft', 'No usage recorded.'),
+      projectTotals(report, money), command(bare(!isAll && ['--tenant', S.tenant], 'usage', '--month', month, '-o', 'csv'))),
     report.budgets.length > 0 && section('Budgets', null, table('Budgets', ['Tenant', '#Budget', '#Spent', 'Used', 'When exceeded'], report.budgets,
       (b) => [b.tenant, money(b.budget_micros), money(b.cost_micros), b.budget_micros > 0 && meter('', b.cost_micros, b.budget_micros), b.stop ? 'stop machines' : 'alert only']))]);
 }

@@ -1,17 +1,20 @@
 // Volumes: where their content is, how old each copy is, and the ways back.
 import { S, T, cli, get, items, one, seesCluster, unreached } from './state.js';
-import { h, acts, age, answer, command, joined, listing, mark, meter, missing, note, onNode, opens, page, section, state, table, to, worstFirst } from './parts.js';
+import { h, acts, age, answer, joined, listing, mark, meter, missing, note, onNode, opens, page, section, state, table, to, worstFirst } from './parts.js';
 import { sentences, simple, warning } from './form.js';
 import { bytes, exact, many, named, size, span, whole } from './words.js';
+import { backupSection } from './backups.js';
+import { placementFields } from './placement.js';
+import * as spec from './spec.js';
 
 // A logarithmic axis, from now to 30 days ago: seconds matter for copies, days for backups.
 const place = (ms) => ({ '--x': Math.min(1, Math.log(Math.max(1, ms / 1000)) / Math.log(30 * 86400)) });
 const TICKS = { now: 1, '10 s': 10, '1 min': 60, '10 min': 600, '1 h': 3600, '6 h': 21600, '1 d': 86400, '7 d': 604800, '30 d': 2592e3 };
 const newest = (v) => v.copies.filter((c) => c.complete && c.as_of_ms).sort((a, b) => b.as_of_ms - a.as_of_ms)[0];
 const nodeOr = (name, otherwise) => (seesCluster() && name) || otherwise;
-const keptPath = () => `v1/kept-volumes?tenant=${encodeURIComponent(S.tenant)}`;
+const keptPath = () => `v1/retained-volumes?tenant=${encodeURIComponent(S.tenant)}`;
 
-function volumeState(v) {
+export function volumeState(v) {
   if (v.lost) return ['bad', 'lost'];
   if (v.damage) return ['bad', 'damaged'];
   if (unreached().has(v.node)) return ['unknown', 'unreachable'];
@@ -65,11 +68,11 @@ function volume(name) {
   if (!v) return page(name, { up: ['volumes'] }, missing(one('volumes', name)));
   const isOwn = !v.nfs && !v.host_path, where = isOwn ? `${v.used_bytes == null ? '' : `${bytes(v.used_bytes)} of `}${bytes(v.size_bytes)}` : v.nfs || v.host_path;
   return page(name, { up: ['volumes'], mood: volumeState(v), sub: [where, onNode(v.node, ' on '), v.machines.length > 0 && [', used by ', joined(v.machines.slice(0, 10).map((m) => to('machines', m)))]],
-    acts: [isOwn && opens('New snapshot', 'member', ['snapshot-create', name]), opens('Delete', 'member', ['volume-delete', name]), isOwn && opens('Edit', 'member', ['volume-change', name], 'main')] },
+    acts: [isOwn && opens('New snapshot', 'member', ['snapshot-create', name]), isOwn && opens('Placement', 'member', ['volume-placement', name]), opens('Delete', 'member', ['volume-delete', name]), isOwn && opens('Edit', 'member', ['volume-change', name], 'main')] },
   v.damage ? damageNotice(name, v.damage) : v.problem && answer('warn', v.problem), ifItFails(v), isOwn && [section('Recovery points', null, lanes(v, snapshots)),
     section('Snapshots', null, snapshots.length ? table('Snapshots', ['Snapshot', 'Created', ''], snapshots, (s) => [[s.name, s.snapshot_group && note(` group: ${s.snapshot_group.join(', ')}`)], age(s.created_ms, ' ago'),
       acts(opens('Restore', 'member', [s.snapshot_group ? 'snapshot-restore-group' : 'snapshot-restore', name, s.name]), opens('Delete', 'member', ['snapshot-delete', name, s.name]))]) : h('p.soft', 'No snapshots yet.')),
-    section('Backups', null, h('p.soft', v.backups ? `Backed up to ${v.backups.to}${v.backup_group ? ', with all volumes of its placement group' : ''}. ` : 'No backups are scheduled. ', 'Use the CLI to create and restore backups: they require your encryption key.'), command(cli('volume', 'backup', '--help')))], kept(name));
+    backupSection(v)], kept(name));
 }
 
 export function volumes(name) {
@@ -91,7 +94,16 @@ function deletionCost(name) {
 const sizeField = { id: 'size', label: 'Size', needed: true, help: 'A volume can grow while in use, but cannot shrink' };
 const copiesField = { id: 'copies', label: 'Copies', needed: true, help: 'Number of copies on other nodes. Failover uses the latest copy' };
 
+/** @param {string} name */
+function placementForm(name) {
+  const had = get(one('volumes', name), 2e3);
+  return had && { title: `Placement of the copies of ${name}`, up: ['volumes', name], revision: had.revision, button: 'Save', fields: placementFields(had),
+    request: (v, changed) => ['PATCH', one('volumes', name), spec.patch(changed, v)],
+    line: (v, changed) => cli('volume', 'copies', name, had.copies_wanted, spec.flags(changed, v)) };
+}
+
 export const forms = {
+  'volume-placement': placementForm,
   'volume-create': () => ({ title: 'New volume', up: ['volumes'], after: (v) => ['volumes', v.name], button: (v) => `Create ${v.name}`,
     fields: [{ id: 'name', label: 'Name', needed: true }, { ...sizeField, start: '10GiB' }, { ...copiesField, start: '1' }],
     request: (v) => ['POST', T('volumes'), { name: named(v.name), size_bytes: size(v.size), copies: whole(v.copies) }],
@@ -125,5 +137,5 @@ export const forms = {
     { confirm: name, says: () => deletionCost(name) }),
   'kept-restore': (id) => ({ title: 'Restore retained volume', up: ['volumes'], button: (v) => (v.to ? `Restore as ${v.to}` : 'Restore in place'),
     fields: [{ id: 'to', label: 'New volume name', help: 'Leave empty to restore into the original volume. The data that it replaces is retained' }],
-    request: (v) => ['POST', `v1/kept-volumes/${encodeURIComponent(id)}/restore`, v.to ? { to: named(v.to) } : {}], line: (v) => cli('volume', 'retained', 'restore', id, !!v.to && ['--to', v.to]) }),
+    request: (v) => ['POST', `v1/retained-volumes/${encodeURIComponent(id)}/restore`, v.to ? { to: named(v.to) } : {}], line: (v) => cli('volume', 'retained', 'restore', id, !!v.to && ['--to', v.to]) }),
 };

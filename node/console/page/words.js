@@ -19,6 +19,8 @@ export const time = (at, d = new Date(at)) => [d.getHours(), d.getMinutes(), d.g
 export const date = (at, d = new Date(at)) => `${d.getFullYear()}-${two(d.getMonth() + 1)}-${two(d.getDate())} ${time(at)}`;
 export const words = (text) => text.split(/[\s,]+/).filter(Boolean);
 export const lines = (text) => text.split(/\r?\n/).filter((line) => line.trim());
+/** @param {string} text */
+export const withoutColours = (text) => text.replace(/\x1b\[[\d;:]*[mK]/g, '');
 export const familiar = (reference) => reference.replace(/^docker\.io\/(library\/)?/, '');
 export const imageOf = (thing, spec = thing.spec) => (thing.image_reference ? familiar(thing.image_reference) : spec.image);
 

@@ -29,6 +29,9 @@ const MODULES: &[(&str, &[u8])] = files!(
     "live.js" "log.js" "machine.js" "machines.js" "networks.js" "nodes.js" "overview.js" "palette.js" "parts.js" "people.js"
     "plots.js" "projects.js" "search.js" "secrets.js" "send.js" "services.js" "spec.js" "state.js" "usage.js"
     "volumes.js" "words.js"
+    "axes.js" "backups.js" "bill.js" "diff.js" "follow-ups.js" "lifecycle.js" "links.js" "maintenance.js" "menu.js"
+    "placement.js" "registries.js" "secret-forms.js" "tenant-policy.js" "versions.js" "yaml.js"
+    "all-tenants.js" "tenant-delete.js" "tenant-switcher.js"
 );
 /// Other files fetched on the initial page load.
 const ASSETS: &[(&str, &[u8])] = files!("icon.svg" "style.css");

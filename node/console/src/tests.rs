@@ -56,6 +56,11 @@ fn overview_and_alerts_page_show_the_same_alerts() {
 }
 
 #[test]
+fn diffs_links_secrets_and_bills_show_the_right_values() {
+    run(include_str!("../tests/daily-work.js"));
+}
+
+#[test]
 fn input_is_parsed_and_copied_text_is_quoted() {
     run(include_str!("../tests/words.js"));
 }

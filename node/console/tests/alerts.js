@@ -19,7 +19,7 @@ function render(page, caller, items) {
   return draw(0, (path, value) => {
     healthy(path, value);
     if (path === 'v1/status') Object.assign(value, { unwell: items, unwell_count: items.length });
-    if (path === 'v1/alarms') Object.assign(value, { items, count: items.length });
+    if (path === 'v1/alerts') Object.assign(value, { items, count: items.length });
   });
 }
 

@@ -5,9 +5,9 @@ import { palette } from './palette.js';
 import { HOSTILE, all, answerOf, check, checkBody, described, draw, healthy, text, visit } from './samples.js';
 
 const TENANT = { subject: 'member acme/anna', role: 'admin', tenant: 'acme' };
-const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log'], apps: ['log'] };
+const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log', 'file'], apps: ['log'] };
 // What a field takes.
-const TYPED = { cpu: '2', memory: '1g', size: '20g', publish: '80:80', env: 'A=b', variables: 'A=b', labels: 'A=b', ttl: '1d', command: 'a "b c"' };
+const TYPED = { cpu: '2', memory: '1g', size: '20g', publish: '80:80', env: 'A=b', variables: 'A=b', labels: 'A=b', ttl: '1d', every: '1d', timeout: '1h', command: 'a "b c"' };
 
 function inspect(tree, where) {
   const slip = /.{0,60}(undefined|NaN|\[object|null).{0,20}/.exec(text(tree));
@@ -31,7 +31,8 @@ for (const me of [undefined, TENANT]) {
   }
 }
 
-for (const id of FORMS.keys()) for (const turn of [1, 2, 3]) {
+// Applying a secret needs a service that uses it: see daily-work.js.
+for (const id of [...FORMS.keys()].filter((it) => it !== 'secret-apply')) for (const turn of [1, 2, 3]) {
   visit(['do', id, 'one', '2']);
   draw(turn, healthy);
   for (const f of S.form.described.fields || []) S.form.values[f.id] = f.check || TYPED[f.id] || '7';

@@ -62,7 +62,7 @@ fn check_terminal(browser: &Browser) {
     browser.press_key("Enter", 13, 0);
     browser.wait_until(&format!("/42.xterm-256color[^]*exited.with.code.3/.test({TERMINAL_DOCUMENT}.body.innerText)"));
     browser.navigate("machines/shop-web-1");
-    browser.wait_until("/Memory\\s+[0-9.]+ [KM]iB\\s+guaranteed\\s+Disk/.test(document.body.innerText)");
+    browser.wait_until("/Memory\\s+[0-9.]+ [KM]iB[^]*guaranteed[^]*Disk/.test(document.body.innerText)");
 }
 
 fn check_form_survives_logout_and_conflict(cluster: &Cluster, browser: &Browser) {

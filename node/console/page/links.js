@@ -1,0 +1,19 @@
+// Links to the sites that the cluster serves.
+import { T, items } from './state.js';
+import { h } from './dom.js';
+
+/**
+ * Anything but a plain HTTP or HTTPS address stays text.
+ * @type {(url: string, label?: string) => unknown}
+ */
+export function externalLink(url, label = url) {
+  if (!/^https?:\/\/[a-z0-9.-]+(:\d+)?(\/[\w./~%+-]*)?$/i.test(url)) return label;
+  return h('a.external', { href: url, target: '_blank', rel: 'noopener noreferrer' }, label);
+}
+
+/** @param {string} route `HOST[/PATH][=PORT]`, where the port is the machine's. */
+export function domainLink(route) {
+  const [address] = route.split('=');
+  const domain = items(T('domains'))?.find((it) => it.domain === address.split('/')[0]);
+  return externalLink(`${domain?.certificate?.until_ms ? 'https' : 'http'}://${address}`, address);
+}

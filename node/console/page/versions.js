@@ -1,0 +1,102 @@
+// The compose files of a project's versions, and their differences.
+import { S, get, may, one } from './state.js';
+import { h, link, missing, section } from './parts.js';
+import { diffView } from './diff.js';
+import { envText } from './words.js';
+import { toYaml } from './yaml.js';
+
+/** @typedef {{compose: object, text?: string, variables: Record<string, string>}} VersionFile */
+/** @typedef {{name: string, versions: {number: number}[]}} Project */
+
+const NAMED_CHANGES_MAX = 4;
+const RESOLVED_NOTE = 'The original file is not stored, so variables and env files are already filled in.';
+
+/** @type {(name: string, number: number | string) => string} */
+const versionPath = (name, number) => one('projects', name, `/versions/${Number(number)}`);
+/** @type {(file: VersionFile) => string} */
+const textOf = (file) => file.text?.replaceAll('\r\n', '\n') ?? toYaml(file.compose);
+/** @type {(project: Project, number: number) => number | undefined} */
+const previousNumber = (project, number) => project.versions.findLast((it) => it.number < number)?.number;
+
+/** @type {(before?: object, after?: object) => string[]} */
+function changedKeys(before, after) {
+  const differs = (key) => JSON.stringify(before?.[key]) !== JSON.stringify(after?.[key]);
+  return Object.keys({ ...before, ...after }).filter(differs);
+}
+
+/**
+ * Names what a version changed, and links to its diff.
+ * @type {(project: Project, number: number) => unknown}
+ */
+export function changeSummary(project, number) {
+  if (!may('viewer')) return null;
+  const target = ['projects', project.name, 'file', number];
+  const previous = previousNumber(project, number);
+  if (previous === undefined) return link(target, 'View file');
+  const [before, after] = [previous, number].map((it) => get(versionPath(project.name, it))?.compose);
+  if (!before || !after) return null;
+  const services = changedKeys(before.services, after.services).map((key) => {
+    const [old, now] = [before.services?.[key], after.services?.[key]];
+    return old && now ? `${key}: ${changedKeys(old, now).join(', ')}` : `${key} ${now ? 'added' : 'removed'}`;
+  });
+  const all = [...services, ...changedKeys(before, after).filter((key) => key !== 'services')];
+  const text = all.slice(0, NAMED_CHANGES_MAX).join('; ') || 'files, secrets, builds or comments';
+  return link(target, text, all.length > NAMED_CHANGES_MAX && '; …');
+}
+
+/** @type {(name: string, from: number, to: number | string) => unknown} */
+export function versionDiff(name, from, to) {
+  const [before, after] = [from, to].map((number) => get(versionPath(name, number)));
+  if (!before || !after) return missing(versionPath(name, before ? to : from));
+  const diffs = before.text && after.text
+    ? [
+      diffView('Compose file', textOf(before), textOf(after)),
+      diffView('Variables', envText(before.variables), envText(after.variables)),
+    ]
+    : [diffView('Resolved compose file', toYaml(before.compose), toYaml(after.compose))];
+  return diffs.some(Boolean) ? diffs : h('p.soft', 'The compose file and its variables are the same.');
+}
+
+/** @type {(project: Project, chosen?: string) => unknown} */
+export function fileTab(project, chosen) {
+  const number = Number(chosen) || project.versions.at(-1)?.number;
+  if (!number) return h('p.soft', 'No compose file is stored. Deploy the project again to store one.');
+  const file = get(versionPath(project.name, number));
+  if (!file) return missing(versionPath(project.name, number));
+  const previous = previousNumber(project, number);
+  const variables = envText(file.variables);
+  return [
+    previous && section(`Changes since version ${previous}`, null, versionDiff(project.name, previous, number)),
+    section(`Version ${number}`, !file.text && RESOLVED_NOTE, h('div.listing', { tabindex: 0 }, textOf(file))),
+    variables && section('Variables', null, h('div.listing', { tabindex: 0 }, variables)),
+  ];
+}
+
+/**
+ * The version that was current when the form opened. Undefined while it loads, and empty if there is none.
+ * @param {string} name
+ * @returns {{number?: number, compose?: string, variables?: string, help?: string, newer?: number} | undefined}
+ */
+export function editedVersion(name) {
+  const path = one('projects', name);
+  const project = get(path, 2e3);
+  if (!project) return S.known.get(path)?.problem?.status === 404 ? {} : undefined;
+  const number = project.versions.at(-1)?.number;
+  if (!number) return {};
+  if (!S.form.edited) {
+    const file = get(versionPath(name, number));
+    if (!file) return undefined;
+    const help = file.text ? undefined : RESOLVED_NOTE;
+    S.form.edited = { number, compose: textOf(file), variables: envText(file.variables), help };
+  }
+  return { ...S.form.edited, newer: number === S.form.edited.number ? undefined : number };
+}
+
+/** @type {(name: string, edited: object, values: {compose: string, variables: string}) => unknown} */
+export const editPreview = (name, edited, values) => edited.number && [
+  diffView('Compose file', edited.compose, values.compose),
+  diffView('Variables', edited.variables, values.variables),
+  edited.newer && h('div', { role: 'alert' },
+    h('h3', `Version ${edited.newer} was deployed while you were editing`),
+    versionDiff(name, edited.number, edited.newer)),
+];
