@@ -1,25 +1,28 @@
-//! Load balancing: the plan for `node balance`, and the task that balances automatically.
+//! Balancing: `node balance`, and the task that balances automatically.
 //!
 //! Only the leader acts, and with a delay, since each move causes an outage. The imbalance must last for the configured
 //! time; then a few machines move at a time. The ledger records them, so that none moves twice within an hour.
+
+mod inputs;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::membership;
 use fabric::model::{MachineRecord, NodeRecord, RaftRole};
 use fabric::rpc::Refusal;
+use raft_store::codes;
 use raft_store::command::{Command, SettingCommand};
-use raft_store::state::{Purpose, State};
+use raft_store::state::State;
 use smartnode_api_types::types::Balancing;
-use smartnode_cluster::{Cluster, has_planned_absence, wait_for_ledger};
-use smartnode_scheduler::{ImbalanceTimer, LOAD_PERCENT, MachineLoad, combine_loads, node_loads, plan_balance};
+use smartnode_cluster::{Cluster, Progress, has_planned_absence, wait_for_ledger};
+use smartnode_scheduler::{BalanceGoal, ImbalanceTimer, LOAD_PERCENT, node_loads, plan_balance};
 use smartnode_settings::limits::BALANCE_MOVES_MAX;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use self::inputs::{Exclusion, is_pending};
 use crate::eviction::{self, Eviction};
 use crate::migrator::Migrator;
 
@@ -29,64 +32,109 @@ const CHECKS_PER_DELAY: u32 = 5;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Plans balancing moves from the machines' guaranteed resources and reported usage. Machines for which `must_stay`
-/// returns true do not move.
-///
-/// Each pool is balanced separately, since no machine can move between pools. The shared nodes form one pool, and each
-/// tenant's dedicated nodes form another. Also returns the node loads of the first imbalanced pool.
-pub(crate) async fn plan(
-    migrator: &Migrator,
-    must_stay: impl Fn(&State, MachineId) -> bool,
-) -> (Vec<Eviction>, BTreeMap<NodeId, u64>) {
-    let cluster = &migrator.cluster;
+/// Maximum plans in one run of `node balance`. Each but the last makes room for one pending machine.
+const PLANS_MAX: usize = 64;
+/// How long to wait for the scheduler to use the capacity that was freed for a machine.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(crate) struct Plan {
+    pub moves: Vec<Eviction>,
+    /// The goal of each move.
+    goals: Vec<BalanceGoal>,
+    /// The node loads in the first pool that has moves.
+    loads: BTreeMap<NodeId, u64>,
+}
+
+impl Plan {
+    /// If the plan makes room for pending machines, keeps only the moves for the first one, and returns that machine.
+    fn narrow_to_first_pending(&mut self) -> Option<MachineId> {
+        let machine = self.goals.iter().find_map(|goal| match goal {
+            BalanceGoal::Place(machine) => Some(*machine),
+            BalanceGoal::Constraints | BalanceGoal::Spread | BalanceGoal::Load => None,
+        })?;
+        let mut goals = self.goals.iter();
+        self.moves.retain(|_| goals.next() == Some(&BalanceGoal::Place(machine)));
+        self.goals.retain(|goal| *goal == BalanceGoal::Place(machine));
+        Some(machine)
+    }
+}
+
+/// Plans moves from the machines' guaranteed resources and reported usage. Each pool is balanced separately, since no
+/// machine can move between pools.
+pub(crate) async fn plan(migrator: &Migrator, is_excluded: Exclusion<'_>) -> Plan {
     let placed = |state: &State| -> Vec<MachineRecord> {
         state.machines.values().filter(|record| record.placement.is_some()).cloned().collect()
     };
-    let records = cluster.ledger().read(placed);
-    let statuses = migrator.agent.observe(&records).await.statuses;
-    let now_ms = cluster.now_ms();
-    // Pick one representative machine per pool. The scheduler inventory for that machine shows which nodes belong to
-    // the pool.
-    let pools: BTreeMap<_, &MachineRecord> = cluster.ledger().read(|state| {
-        let members = records.iter().filter(|record| is_in_pool(state, record));
-        members
-            .filter_map(|record| Some((state.dedicated_to(record.placement?.node).cloned(), record)))
-            .compact_collect()
-    });
-    let weights: Vec<MachineLoad> = cluster.ledger().read(|state| {
-        let weigh = |record: &MachineRecord| {
-            let weight = MachineLoad::from_record(record, statuses.get(&record.id), now_ms)?;
-            // Treat a machine as immovable if its volumes cannot migrate, for example because another machine uses
-            // them. Otherwise every pass would plan a move that is then rejected.
-            let is_blocked = state.check_volume_migration(record, NodeId::default()).is_err();
-            Some(MachineLoad {
-                immovable: weight.immovable || is_blocked || !is_in_pool(state, record) || must_stay(state, record.id),
-                ..weight
-            })
-        };
-        let groups = eviction::migration_groups(state, records.iter());
-        groups.iter().filter_map(|group| combine_loads(group.iter().filter_map(&weigh))).collect()
-    });
-    let (mut steps, mut loads) = (Vec::new(), BTreeMap::new());
-    for inventory in pools.into_values().map(|member| smartnode_scheduler::inventory(cluster, member)) {
-        if steps.is_empty() {
-            loads = node_loads(&inventory, &weights);
+    let records = migrator.cluster.ledger().read(placed);
+    let machines = inputs::machine_loads(migrator, &records, is_excluded).await;
+    let (pending, mut plan) = (inputs::pending_machines(migrator, is_excluded), Plan::default());
+    for inventory in inputs::pools(migrator, &records) {
+        if plan.moves.is_empty() {
+            plan.loads = node_loads(&inventory, &machines);
         }
-        steps.extend(plan_balance(&inventory, &weights));
+        for step in plan_balance(&inventory, &machines, &pending) {
+            let Some(record) = records.iter().find(|record| record.id == step.machine) else { continue };
+            plan.moves.push(Eviction { record: record.clone(), from: step.from, to: Some(step.to) });
+            plan.goals.push(step.goal);
+        }
     }
-    let mut records: BTreeMap<MachineId, MachineRecord> =
-        records.into_iter().map(|record| (record.id, record)).compact_collect();
-    let moves = steps.into_iter().filter_map(|step| {
-        let record = records.remove(&step.machine)?;
-        Some(Eviction { record, from: step.from, to: Some(step.to) })
-    });
-    (moves.collect(), loads)
+    plan
 }
 
-/// Whether a machine is on a node that its tenant may use. This can be false if nodes were dedicated to a tenant after
-/// the machine was placed.
-fn is_in_pool(state: &State, machine: &MachineRecord) -> bool {
-    machine.placement.is_some_and(|at| state.check_eligibility(at.node, &machine.tenant, Purpose::Primary).is_ok())
+/// Runs `node balance`. Plans again after each pending machine, since the scheduler decides who gets freed capacity.
+pub(crate) async fn balance(migrator: &Arc<Migrator>, mut current: Plan, progress: &Progress) -> Result<(), Refusal> {
+    let (mut skipped, mut result) = (Vec::new(), Ok(()));
+    for _ in 0..PLANS_MAX {
+        let Some(machine) = current.narrow_to_first_pending() else {
+            return result.and(eviction::move_all(migrator, current.moves, progress).await);
+        };
+        if let Err(refusal) = free_capacity(migrator, machine, current.moves, progress).await {
+            if progress.cancelled.is_cancelled() {
+                return Err(refusal);
+            }
+            skipped.push(machine);
+            result = result.and(Err(refusal));
+        }
+        migrator.cluster.ledger().linearizable().await?;
+        current = plan(migrator, &|_, machine| skipped.contains(&machine)).await;
+    }
+    result
+}
+
+/// Runs the moves for a pending machine in order, and waits for its placement. Returns early if any pending machine is
+/// placed or deleted, since that outdates the plan.
+async fn free_capacity(
+    migrator: &Arc<Migrator>,
+    machine: MachineId,
+    moves: Vec<Eviction>,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let cluster = &migrator.cluster;
+    let waiting: Vec<MachineId> = cluster.ledger().read(|state| {
+        state.machines.values().filter(|record| is_pending(record)).map(|record| record.id).chain([machine]).collect()
+    });
+    let is_outdated = |state: &State| waiting.iter().any(|id| !state.machines.get(id).is_some_and(is_pending));
+    for step in moves {
+        if cluster.ledger().read(is_outdated) {
+            return Ok(());
+        }
+        match eviction::move_all(migrator, vec![step], progress).await {
+            Err(refusal) if progress.cancelled.is_cancelled() || !cluster.ledger().read(is_outdated) => {
+                return Err(refusal);
+            }
+            _ => {}
+        }
+    }
+    timeout(PLACEMENT_TIMEOUT, wait_for_ledger(cluster, is_outdated)).await.map_err(|_| {
+        let name =
+            cluster.ledger().read(|state| state.machines.get(&machine).map(|it| format!("{}/{}", it.tenant, it.name)));
+        Refusal::new(
+            codes::NO_NODE,
+            format!("made room for machine {}, but it is still pending", name.unwrap_or_default()),
+        )
+        .hint("check its waiting reason, then try again: smartnode node balance")
+    })
 }
 
 /// Rebalances the nodes whenever automatic balancing is enabled and this node is the leader. Returns when the node
@@ -134,17 +182,26 @@ async fn balance_once(
     // Confirm leadership, since the local role may be stale.
     cluster.ledger().linearizable().await?;
     let now_ms = cluster.ledger().now_ms();
-    let (mut moves, loads) = match pause_reason(cluster) {
-        Some(_) => (Vec::new(), BTreeMap::new()),
-        None => plan(migrator, |state, machine| state.in_balance_cooldown(machine, now_ms)).await,
+    let mut current = match pause_reason(cluster) {
+        Some(_) => Plan::default(),
+        None => plan(migrator, &|state, machine| state.in_balance_cooldown(machine, now_ms)).await,
     };
-    if !imbalance.observe(!moves.is_empty(), cluster.clock().boottime(), delay) {
+    if !imbalance.observe(!current.moves.is_empty(), cluster.clock().boottime(), delay) {
         return Ok(());
     }
-    moves.truncate(BALANCE_MOVES_MAX);
+    let pending = current.narrow_to_first_pending();
+    let Plan { mut moves, goals, loads } = current;
+    if pending.is_none() {
+        moves.truncate(BALANCE_MOVES_MAX);
+    }
+    let reason = match goals.first() {
+        Some(BalanceGoal::Place(_)) => "a pending machine needs the capacity".to_owned(),
+        Some(BalanceGoal::Constraints) => "another node meets a machine's constraints better".to_owned(),
+        Some(BalanceGoal::Spread) => "replicas of a service share a node or zone".to_owned(),
+        Some(BalanceGoal::Load) | None => describe_imbalance(&loads, |node| cluster.node_name(node)),
+    };
     let machines = moves.iter().map(|machine| machine.record.id).collect();
-    let command =
-        SettingCommand::Rebalance { machines, reason: describe_imbalance(&loads, |node| cluster.node_name(node)) };
+    let command = SettingCommand::Rebalance { machines, reason };
     // Register the operation before writing to the ledger. Otherwise a full operation registry would leave these
     // machines in their cooldown without having moved.
     let progress = migrator.requests.operations().begin("balance", None, cluster.name().as_str())?;
@@ -152,7 +209,12 @@ async fn balance_once(
         Ok(_) => {
             tracing::info!(name: "balanced", machines = moves.len(), "moving machines to rebalance nodes");
             let disabled = wait_for_ledger(cluster, |state| balance_delay_ms(state).is_none());
-            eviction::move_all_until(migrator, moves, &progress, disabled).await
+            match pending {
+                Some(machine) => {
+                    eviction::cancel_on(&progress, disabled, free_capacity(migrator, machine, moves, &progress)).await
+                }
+                None => eviction::move_all_until(migrator, moves, &progress, disabled).await,
+            }
         }
         Err(refusal) => Err(refusal),
     };
