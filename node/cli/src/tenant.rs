@@ -9,7 +9,7 @@ use fabric::model::Bound;
 use serde_json::{Value, json};
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, Tenant, UpdateTenant};
+use smartnode_api_types::types::{ItemResponse, Operation, Tenant, UpdateTenant};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::{ListArgs, PlainListArgs};
@@ -52,11 +52,14 @@ pub enum TenantCommand {
         /// Name of the tenant.
         name: String,
     },
-    /// Delete an empty tenant
+    /// Delete a tenant
     #[command(visible_alias = "rm")]
     Delete {
         /// Name of the tenant.
         name: String,
+        /// Also delete its subtenants and all their resources, including volumes; repeat the command to resume
+        #[arg(long)]
+        cascade: bool,
     },
 }
 
@@ -197,6 +200,23 @@ fn tenant_api_path(name: &str) -> String {
     format!("/v1/tenants/{}", encode_segment(name))
 }
 
+async fn delete_with_resources(session: &mut Session, name: &str) -> Result<(), CliError> {
+    let (path, body) = (format!("{}/purge", tenant_api_path(name)), json!({}));
+    // A repeated request with an idempotency key must reach the node even if the tenant is already gone.
+    if session.global.dry_run || !session.global.yes || session.global.idempotency_key.is_none() {
+        let preview: Operation = session.client.send(Method::POST, &format!("{path}?dry_run=true"), &body).await?;
+        let text = format!("deleting tenant {name} also deletes:\n  {}", preview.notes.join("\n  "));
+        if session.global.dry_run {
+            session.report_dry_run();
+            return output::print_object(session.global.output, &preview, name, || format!("{text}\n"));
+        }
+        session.explain_and_confirm(&text, &format!("Delete tenant {name} and all its resources"))?;
+    }
+    let operation: Operation = session.write(Method::POST, &path, &body).await?;
+    session.follow_operation(operation).await?;
+    session.report_done(&format!("tenant {name} deleted"))
+}
+
 pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result<(), CliError> {
     let output = session.global.output;
     match command {
@@ -223,7 +243,8 @@ pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result
             let tenant: ItemResponse<Tenant> = session.client.get(&tenant_api_path(&name)).await?;
             output::print_details(output, &tenant, &name)
         }
-        TenantCommand::Delete { name } => {
+        TenantCommand::Delete { name, cascade: true } => delete_with_resources(session, &name).await,
+        TenantCommand::Delete { name, cascade: false } => {
             session.confirm(&format!("Delete tenant {name}"))?;
             session
                 .write_no_response(Method::DELETE, &tenant_api_path(&name), &json!({}))

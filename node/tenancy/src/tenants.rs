@@ -52,6 +52,10 @@ impl TenantBackend for Tenancy {
         found.map(|tenant| self.requests.single_item(tenant)).ok_or_else(|| Failure::not_found("tenant", name))
     }
 
+    async fn purge_tenant(&self, write: &Write, name: &Name) -> Result<OperationView> {
+        crate::purge::start(&self.requests, write, name).await
+    }
+
     async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()> {
         if self.cluster.ledger().read(|state| has_only_default_network(state, name)) {
             let network = DEFAULT_NETWORK.parse().expect("the default network name is valid");
