@@ -47,7 +47,7 @@ pub struct LoginArgs {
     /// API address: https://HOST[:PORT][/PATH]. Without a port, 7421 and 443 are tried. Additional URLs are fallbacks
     #[arg(value_name = "URL", required = true)]
     urls: Vec<LoginUrl>,
-    /// Name of the context [default: derived from the host name]
+    /// Name of the context; replacing a different login requires --yes [default: derived from the host name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Fingerprint of the cluster CA, as printed by token create --api; not needed with --ca, or if this host trusts
@@ -160,6 +160,7 @@ fn selection_note(global: &Global, name: &str) -> String {
 }
 
 async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_flow }: LoginArgs) -> Result<()> {
+    let is_explicit = name.is_some();
     let name = name.unwrap_or_else(|| default_name(urls[0].address()));
     if !saved::is_valid_name(&name) {
         return Err(CliError::new(
@@ -186,12 +187,15 @@ async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_fl
             .hint("paste the token, pipe it in, or pass --token-file FILE"));
     }
     let mut client = client(Some(token.clone()))?;
+    client.tenant.clone_from(&global.tenant);
     let me: WhoAmI = client.get("/v1/whoami").await?;
     let tenant = global.tenant.clone().or_else(|| me.tenant.clone());
     let (directory, ca) = (directory()?, endpoints.ca.map(|ca| ca.to_pem()));
     let mut fallbacks: Vec<String> = endpoints.addresses.iter().map(Address::to_string).collect();
     let admin = fallbacks.remove(0);
-    saved::save(&directory, &name, &Login { admin, fallbacks, ca, token, tenant })?;
+    let login = Login { admin, fallbacks, ca, token, tenant };
+    let name = super::context_name::choose(global, &name, is_explicit, &login, &me).await?;
+    saved::save(&directory, &name, &login)?;
     saved::set_current(&directory, Some(&name))?;
     print_info(global, &format!("logged in as {}; {}", member::describe_caller(&me), selection_note(global, &name)));
     Ok(())

@@ -32,6 +32,8 @@ pub struct Session {
     pub global: Global,
     /// The client of the admin port.
     pub client: Client,
+    /// False for root, a node's operator token and service tokens.
+    pub(crate) has_api_token: bool,
     /// The target node's data directory, if it is on this host.
     local_data_dir: Option<PathBuf>,
 }
@@ -118,6 +120,7 @@ impl Session {
             None if matches!(address, Address::Tls(_)) || address.is_insecure() => None,
             None => local_token(&data_dir),
         };
+        let has_api_token = token.as_ref().is_some_and(|token| token.starts_with(fabric::token::api::PREFIX));
         let mut client = match &address {
             Address::Tls(_) => match &global.ca {
                 Some(ca) if ca.as_os_str() == SYSTEM_CAS => Client::new(address, token).with_system_cas()?,
@@ -130,8 +133,9 @@ impl Session {
             },
             _ => Client::new(address, token),
         };
+        client.tenant.clone_from(&global.tenant);
         client.idempotency_key.clone_from(&global.idempotency_key);
-        Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, local_data_dir })
+        Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, has_api_token, local_data_dir })
     }
 
     /// Prints a message to stderr, unless `--quiet` was given.
@@ -200,7 +204,7 @@ impl Session {
         left
     }
 
-    fn report_dry_run(&self) {
+    pub(crate) fn report_dry_run(&self) {
         if self.global.dry_run {
             self.info("dry run: the request is valid; nothing was changed");
         }
@@ -324,6 +328,7 @@ impl Session {
     pub async fn follow_operation(&mut self, operation: Operation) -> Result<Operation, CliError> {
         let status_command = match operation.kind.as_str() {
             "move" | "restore" => format!("smartnode machine inspect {}", operation.subject),
+            "delete-tenant" => format!("smartnode tenant inspect {}", operation.subject),
             "balance" | "relocate" => "smartnode node list".to_owned(),
             "backup" | "move-volume" | "restore-volume" => format!("smartnode volume inspect {}", operation.subject),
             _ => format!("smartnode node inspect {}", operation.subject),

@@ -18,6 +18,7 @@ use super::flags::{ListArgs, Output};
 use super::lists::{list_all, list_query};
 use super::output;
 use super::session::Session;
+use super::tenant_scope::{collection_path, listed_tenants, qualified_name};
 
 /// Moves the cursor to the upper left corner.
 const CURSOR_HOME: &str = "\u{1b}[H";
@@ -114,16 +115,39 @@ fn compute_usage(machines: &[Machine], before: &BTreeMap<String, u64>, elapsed: 
     usages
 }
 
-/// `machine top`. Runs until it is interrupted, or until the reader closes the pipe.
+/// Lists the machines of all tenants in scope, with qualified names.
+pub(crate) async fn list_machines(
+    session: &mut Session,
+    tenants: &[String],
+    query: &str,
+) -> Result<Vec<Machine>, CliError> {
+    let mut all = Vec::new();
+    for tenant in tenants {
+        for mut machine in list_all::<Machine>(session, &collection_path(tenant, "machine"), query).await?.items {
+            machine.name = qualified_name(session, tenant, &machine.name);
+            all.push(machine);
+        }
+    }
+    Ok(all)
+}
+
+/// `machine top`, which covers one tenant like the other `machine` commands.
 pub(crate) async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
+    session.global.tenant = Some(session.global.tenant().to_owned());
+    print_usage(session, args).await
+}
+
+/// Runs until it is interrupted, or until the reader closes the pipe.
+pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
     if let Some(since) = args.since {
         return super::usage_history::run(session, &args.names, since).await;
     }
-    let (path, query) = (session.tenant_path("machines"), list_query(&args.list));
+    let query = list_query(&args.list);
     let redraw_in_place = !args.once && session.global.output == Output::Table && std::io::stdout().is_terminal();
     let (mut before, mut sampled_at, mut first) = (BTreeMap::new(), Instant::now(), true);
     loop {
-        let mut machines = list_all::<Machine>(session, &path, &query).await?.items;
+        let tenants = listed_tenants(session, "machine").await?;
+        let mut machines = list_machines(session, &tenants, &query).await?;
         let is_missing = |name: &&String| machines.iter().all(|machine| machine.name != **name);
         let check_names = first && args.list.labels.is_empty();
         if let Some(missing) = args.names.iter().find(is_missing).filter(|_| check_names) {

@@ -15,6 +15,7 @@ use smartnode_api_types::types::{self, TenantMember};
 use smartnode_cluster::token_already_issued;
 
 use crate::handle::Tenancy;
+use crate::login_tokens::records_of;
 
 fn member_view(member: &MemberRecord) -> TenantMember {
     TenantMember {
@@ -77,7 +78,7 @@ impl Tenancy {
         }
     }
 
-    async fn write_access(&self, write: &Write, command: AccessCommand) -> Result<Outcome> {
+    pub(crate) async fn write_access(&self, write: &Write, command: AccessCommand) -> Result<Outcome> {
         self.requests.write(write, Command::Access(Box::new(command))).await
     }
 }
@@ -177,6 +178,17 @@ impl AccessBackend for Tenancy {
     }
 
     async fn revoke_api_token(&self, write: &Write, id: TokenId) -> Result<()> {
+        // Also revoke the login's other grants that the caller manages. The named record is last, so that a retry
+        // finds the rest.
+        let others: Vec<TokenId> = self.cluster.ledger().read(|state| {
+            let Some(named) = state.api_tokens.get(&id) else { return Vec::new() };
+            let records = records_of(state, id, named.secret_hash).into_iter();
+            records.filter(|it| it.id != id && may_see(state, &write.caller, it)).map(|it| it.id).collect()
+        });
+        let unkeyed = Write { idempotency: None, ..write.clone() };
+        for id in others {
+            self.write_access(&unkeyed, AccessCommand::RevokeToken { id }).await?;
+        }
         self.write_access(write, AccessCommand::RevokeToken { id }).await.map(drop)
     }
 }

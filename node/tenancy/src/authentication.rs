@@ -14,9 +14,11 @@ use fabric::token::{JoinToken, TokenError};
 use raft_store::state::{ApiTokenRecord, State};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::LoginGrant;
 use smartnode_cluster::{CACHE_AGE_MAX, REFRESH_TIMEOUT};
 
 use crate::handle::Tenancy;
+use crate::login_tokens::{records_of, select_record, user_id};
 
 /// Maximum staleness of the ledger replica. Beyond it, a node rejects all API tokens and logins, since it may have
 /// missed revocations.
@@ -45,9 +47,17 @@ fn invalid_token_error(text: &str) -> Failure {
     }
 }
 
-/// Authenticates a token against `state`. `from` is the client's address.
-fn authenticate_token(state: &State, token: &ApiToken, from: Option<IpAddr>, now_ms: u64) -> Result<Caller> {
-    let record = state.api_tokens.get(&token.id).filter(|record| token.matches_secret_hash(record.secret_hash));
+/// Authenticates a token against `state`. `from` is the client's address, and `tenant` selects a login's grant.
+fn authenticate_token(
+    state: &State,
+    token: &ApiToken,
+    tenant: Option<&Name>,
+    from: Option<IpAddr>,
+    now_ms: u64,
+) -> Result<Caller> {
+    let mut records = records_of(state, token.id, token.secret_hash());
+    records.retain(|record| record.id == token.id || user_id(record).is_some());
+    let record = select_record(state, &records, tenant);
     let found = record.and_then(|record| Some((record, state.role_of(record)?)));
     let (record, role) = found.ok_or_else(|| unauthenticated("unknown or revoked token", NEW_TOKEN_HINT))?;
     if record.expires_ms <= now_ms {
@@ -71,7 +81,7 @@ fn authenticate_token(state: &State, token: &ApiToken, from: Option<IpAddr>, now
 }
 
 /// Whether the caller's token still grants the same role.
-fn is_still_valid(state: &State, caller: &Caller, now_ms: u64) -> bool {
+pub(crate) fn is_still_valid(state: &State, caller: &Caller, now_ms: u64) -> bool {
     let Some(id) = caller.token else { return true };
     let record = state.api_tokens.get(&id).filter(|record| record.expires_ms > now_ms);
     record.and_then(|record| state.role_of(record)) == Some(caller.role)
@@ -119,7 +129,7 @@ impl Tenancy {
             && Duration::from_millis(self.requests.staleness_ms()) <= REPLICA_AGE_MAX
     }
 
-    async fn authenticate_api_token(&self, text: &str, from: Option<IpAddr>) -> Result<Caller> {
+    async fn authenticate_api_token(&self, text: &str, from: Option<IpAddr>, tenant: Option<&Name>) -> Result<Caller> {
         let token: ApiToken = text.parse().map_err(|_| invalid_token_error(text))?;
         if !token.matches_cluster(self.cluster.id()) {
             return Err(unauthenticated("the token belongs to a different cluster", "check the server address"));
@@ -135,7 +145,7 @@ impl Tenancy {
             return Err(Failure::new("no-leader", message).hint("try another node"));
         }
         let now_ms = self.cluster.ledger().now_ms();
-        self.cluster.ledger().read(|state| authenticate_token(state, &token, from, now_ms))
+        self.cluster.ledger().read(|state| authenticate_token(state, &token, tenant, from, now_ms))
     }
 
     /// Whether the caller's token still grants the same role, according to this node's replica.
@@ -156,10 +166,25 @@ impl AuthBackend for Tenancy {
     }
 
     async fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<Caller> {
+        self.authenticate_in(token, from, None).await
+    }
+
+    async fn authenticate_in(&self, token: &str, from: Option<IpAddr>, tenant: Option<&Name>) -> Result<Caller> {
         if self.admin_token.matches(&*self.cluster.seams().disk, token) {
             return Ok(Caller::new(format!("admin-token@{}", self.cluster.name()), self.root_caller().rights));
         }
-        self.authenticate_api_token(token, from).await
+        self.authenticate_api_token(token, from, tenant).await
+    }
+
+    fn sso_login(&self, caller: &Caller) -> Option<SsoLogin> {
+        self.cluster.ledger().read(|state| {
+            let record = state.api_tokens.get(&caller.token?)?;
+            let grant = |record: &ApiTokenRecord| {
+                Some(LoginGrant { role: record.role?.into(), tenant: record.tenant.as_ref().map(Name::to_string) })
+            };
+            let grants = records_of(state, record.id, record.secret_hash).into_iter().filter_map(grant).collect();
+            Some(SsoLogin { user_id: user_id(record)?.to_owned(), grants })
+        })
     }
 
     async fn is_valid(&self, caller: &Caller) -> bool {
@@ -236,11 +261,11 @@ mod tests {
     #[test]
     fn token_grants_its_role_until_it_expires() {
         let state = state_with_token(&token(), None, &[]);
-        let caller = authenticate_token(&state, &token(), None, DAY_MS + 1).unwrap();
+        let caller = authenticate_token(&state, &token(), None, None, DAY_MS + 1).unwrap();
         assert_eq!((caller.role, caller.rights), (AccessRole::Deployer, Rights::Tenant(name("acme"))));
         assert_eq!(caller.subject, "token acme/0101010101010101");
         let message = |state: &State, token: &ApiToken, now_ms| {
-            let failure = authenticate_token(state, token, None, now_ms).unwrap_err();
+            let failure = authenticate_token(state, token, None, None, now_ms).unwrap_err();
             assert_eq!(failure.class, Class::Unauthenticated);
             failure.refusal.message
         };
@@ -251,18 +276,33 @@ mod tests {
     }
 
     #[test]
+    fn login_uses_only_records_with_its_secret() {
+        let mut state = state_with_token(&token(), None, &[]);
+        let first = state.api_tokens[&token().id].clone();
+        for (index, tenant, secret_hash) in [(2, "b", first.secret_hash), (3, "c", fabric::ids::Digest([9; 32]))] {
+            let (id, created_by) = (crate::login_tokens::record_id(first.id, index), "sso anna (0a)".to_owned());
+            let record = ApiTokenRecord { id, tenant: Some(name(tenant)), secret_hash, created_by, ..first.clone() };
+            state.api_tokens.insert(id, record);
+        }
+        for (requested, expected) in [("acme", "acme"), ("b", "b"), ("c", "acme")] {
+            let caller = authenticate_token(&state, &token(), Some(&name(requested)), None, DAY_MS).unwrap();
+            assert_eq!(caller.rights, Rights::Tenant(name(expected)));
+        }
+    }
+
+    #[test]
     fn member_token_uses_the_current_member_role() {
         let mut state = state_with_token(&token(), Some("anna"), &[]);
-        let caller = authenticate_token(&state, &token(), None, DAY_MS).unwrap();
+        let caller = authenticate_token(&state, &token(), None, None, DAY_MS).unwrap();
         assert_eq!((caller.role, caller.subject.as_str()), (AccessRole::Admin, "member acme/anna"));
         state.members.clear();
-        assert!(authenticate_token(&state, &token(), None, DAY_MS).is_err());
+        assert!(authenticate_token(&state, &token(), None, None, DAY_MS).is_err());
     }
 
     #[test]
     fn session_ends_on_token_expiry_or_role_change() {
         let mut state = state_with_token(&token(), Some("anna"), &[]);
-        let caller = authenticate_token(&state, &token(), None, DAY_MS).unwrap();
+        let caller = authenticate_token(&state, &token(), None, None, DAY_MS).unwrap();
         assert!(is_still_valid(&state, &caller, 2 * DAY_MS - 1) && !is_still_valid(&state, &caller, 2 * DAY_MS));
         let (key, _) = state.members.get_min().cloned().unwrap();
         state.members[&key].role = AccessRole::Viewer;
@@ -281,7 +321,7 @@ mod tests {
             (None, false),
         ] {
             let from = from.map(|from| from.parse().unwrap());
-            assert_eq!(authenticate_token(&state, &token(), from, DAY_MS).is_ok(), is_accepted, "{from:?}");
+            assert_eq!(authenticate_token(&state, &token(), None, from, DAY_MS).is_ok(), is_accepted, "{from:?}");
         }
     }
 

@@ -12,9 +12,11 @@ mod grants;
 mod handle;
 mod http_client;
 mod local_token;
+mod login_tokens;
 mod logins;
 mod oidc;
 mod policy;
+mod purge;
 mod settings;
 mod tenants;
 

@@ -8,7 +8,9 @@ use fabric::compact::CompactSort;
 use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name, Role};
 use fabric::seams::random_bytes;
-use raft_store::command::{Grant, Policy, PolicyKey, PolicyKind, Provider};
+use fabric::token::api::ApiToken;
+use raft_store::codes;
+use raft_store::command::{AccessCommand, ApiTokenSpec, Grant, Policy, PolicyKey, PolicyKind, Provider};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::redact::HIDDEN;
@@ -19,35 +21,13 @@ use smartnode_secrets::encrypt_policy;
 
 use crate::grants::{CLIENT_SECRET_LABEL, LOGIN_LEVEL, matching_grants, registration, report_no_grant};
 use crate::handle::Tenancy;
+use crate::login_tokens::{CREATOR_PREFIX, login_grants, record_id, user_id};
 use crate::oidc::{self, LoginError, OidcUser, Registration};
 
 /// Maximum login tokens per user. At the limit, a new login revokes the oldest token.
 const TOKENS_MAX: usize = 10;
 const TOKEN_TTL_MS: u64 = 12 * 3_600_000;
 const GRANTS_MAX: usize = 1_000;
-
-/// Released text: `sso NAME (ID)`, which the ledger stores as the creator of a login token.
-struct LoginSubject {
-    id_suffix: String,
-}
-
-impl LoginSubject {
-    const PREFIX: &str = "sso ";
-
-    fn new(provider: &Provider, user: &OidcUser) -> Self {
-        let id = &blake3::hash(format!("{} {}", provider.issuer, user.subject).as_bytes()).to_hex()[..12];
-        LoginSubject { id_suffix: format!(" ({id})") }
-    }
-
-    fn format(&self, name: Option<&Name>) -> String {
-        format!("{}{}{}", Self::PREFIX, name.map_or("", Name::as_str), self.id_suffix)
-    }
-
-    /// Users can change their name at the provider, so only the ID identifies their tokens.
-    fn matches(&self, creator: &str) -> bool {
-        creator.starts_with(Self::PREFIX) && creator.ends_with(&self.id_suffix)
-    }
-}
 
 fn no_provider_error() -> Failure {
     Failure::new("not-found", "SSO is not configured for this cluster")
@@ -91,44 +71,70 @@ impl Tenancy {
         Ok((provider, client))
     }
 
-    /// Creates a token for the first matching grant. If a `tenant` is requested, prefers grants for that tenant, then
-    /// for its ancestors, then cluster-wide grants.
-    async fn issue_login_token(&self, provider: &Provider, user: &OidcUser, tenant: Option<String>) -> Result<String> {
-        let requested = tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?;
-        let own = matching_grants(provider, user).find(|grant| requested.is_none() || grant.tenant == requested);
-        let inherited = matching_grants(provider, user).find(|grant| {
-            requested
-                .iter()
-                .zip(&grant.tenant)
-                .any(|(requested, ancestor)| self.requests.is_within_tenant(requested, ancestor))
-        });
-        let cluster_wide = matching_grants(provider, user).find(|grant| grant.tenant.is_none());
-        let Grant { tenant, role, .. } = own.or(inherited).or(cluster_wide).cloned().ok_or_else(|| {
-            Failure::denied(format!("login refused: {}", report_no_grant(user, requested.as_ref()))).hint(
-                "ask an operator to check these claims from the identity provider against the access grants \
-                     listed by `smartnode sso show`",
-            )
-        })?;
-        let name = token_name(user);
-        let subject = LoginSubject::new(provider, user);
-        let caller = Caller::new(subject.format(name.as_ref()), Rights::Operator);
+    /// Revokes a user's oldest logins, so that one more fits the limit.
+    async fn revoke_oldest_logins(&self, write: &Write, user: &str) {
         let mut earlier: Vec<(u64, TokenId)> = self.cluster.ledger().read(|state| {
-            state
-                .api_tokens
-                .values()
-                .filter(|it| subject.matches(&it.created_by))
-                .map(|it| (it.revision, it.id))
-                .collect()
+            state.api_tokens.values().filter(|it| user_id(it) == Some(user)).map(|it| (it.revision, it.id)).collect()
         });
+        earlier.dedup_by_key(|(_, id)| record_id(*id, 0));
         earlier.compact_sort();
-        let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
         for (_, id) in earlier.into_iter().rev().skip(TOKENS_MAX - 1) {
             // Ignore errors: a concurrent login may already have revoked the token.
-            let _ = self.revoke_api_token(&write, id).await;
+            let _ = self.revoke_api_token(write, id).await;
         }
-        let (services, from, ttl_ms) = (Vec::new(), Vec::new(), TOKEN_TTL_MS);
-        let new = NewApiToken { tenant, member: None, role: Some(role), name, services, allowed_subnets: from, ttl_ms };
-        Ok(self.create_api_token(&write, new).await?.token)
+    }
+
+    /// Creates a token for all of the user's grants. A requested `tenant` must be among them.
+    async fn issue_login_token(&self, provider: &Provider, user: &OidcUser, tenant: Option<String>) -> Result<String> {
+        let requested = tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?;
+        let matching: Vec<&Grant> = matching_grants(provider, user).collect();
+        let mut grants = self.cluster.ledger().read(|state| login_grants(state, &matching, requested.as_ref()));
+        // An older node would revoke only one record of the login.
+        if self.cluster.ledger().read(|state| state.settings.feature_level < LOGIN_LEVEL) {
+            grants.truncate(1);
+        }
+        if grants.is_empty() {
+            return Err(Failure::denied(format!("login refused: {}", report_no_grant(user, requested.as_ref()))).hint(
+                "ask an operator to check these claims from the identity provider against the access grants \
+                     listed by `smartnode sso show`",
+            ));
+        }
+        let name = token_name(user);
+        let user_hash = blake3::hash(format!("{} {}", provider.issuer, user.subject).as_bytes()).to_hex();
+        let user_id = &user_hash[..12];
+        let creator = format!("{CREATOR_PREFIX}{} ({user_id})", name.as_ref().map_or("", Name::as_str));
+        let caller = Caller::new(creator, Rights::Operator);
+        let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
+        self.revoke_oldest_logins(&write, user_id).await;
+
+        let entropy = &*self.cluster.seams().entropy;
+        let first_id = record_id(TokenId(random_bytes(entropy)), 0);
+        let token = ApiToken::new(first_id, random_bytes(entropy), self.cluster.id());
+        let mut created = 0;
+        for (index, grant) in grants.iter().enumerate() {
+            let spec = ApiTokenSpec {
+                id: record_id(first_id, created),
+                secret_hash: token.secret_hash(),
+                tenant: grant.tenant.clone(),
+                member: None,
+                role: Some(grant.role),
+                name: name.clone(),
+                services: Vec::new(),
+                allowed_sources: Vec::new(),
+                ttl_ms: TOKEN_TTL_MS,
+                created_by: write.caller.subject.clone(),
+            };
+            // One tenant at its token limit must not lock the user out of the others.
+            let can_skip = created > 0 || (requested.is_none() && index + 1 < grants.len());
+            match self.write_access(&write, AccessCommand::CreateToken(spec)).await {
+                Ok(_) => created += 1,
+                Err(failure) if can_skip && [codes::QUOTA, codes::LIMIT].contains(&failure.refusal.code.as_str()) => {
+                    tracing::warn!(error = %failure.refusal.message, "failed to add a grant to an SSO login");
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(token.to_string())
     }
 }
 

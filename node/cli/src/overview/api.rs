@@ -17,14 +17,18 @@ use super::screen::{Change, Screen, TextView};
 use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::Session;
+use crate::tenant_scope::{collection_path, listed_tenants, qualified_name, split_name};
 
+/// Maximum tenants in a list. Each costs one request per refresh.
+const TENANTS_MAX: usize = 100;
 const LOG_LINES: usize = 1_000;
 /// Maximum number of alerts shown above a list.
 const ALERTS_MAX: usize = 4;
 const MACHINE_COLUMNS: &[&str] = &["name", "node", "cpu", "of", "memory", "of", "restarts", "state"];
 
-fn collection_path(session: &Session, kind: &str) -> String {
-    if kind == "node" { "/v1/nodes".to_owned() } else { session.tenant_path(&format!("{kind}s")) }
+fn resource_path(session: &Session, kind: &str, name: &str) -> String {
+    let (tenant, name) = split_name(session, name);
+    format!("{}/{}", collection_path(tenant, kind), encode_segment(name))
 }
 
 fn alert_line(alert: &Alert) -> String {
@@ -56,19 +60,35 @@ fn header_lines(status: &Status) -> Vec<String> {
     [format!("{first}; {counts}"), summary.clone()].into_iter().chain(alert_lines).collect()
 }
 
-async fn fetch_items<T: DeserializeOwned>(session: &mut Session, kind: &str) -> Result<Vec<T>> {
-    Ok(list_all(session, &collection_path(session, kind), &format!("limit={API_LIST_MAX}")).await?.items)
+async fn shown_tenants(session: &mut Session, screen: &mut Screen) -> Result<Vec<String>> {
+    let mut tenants = listed_tenants(session, screen.kind()).await?;
+    if tenants.len() > TENANTS_MAX {
+        screen
+            .header
+            .insert(1, format!("showing {TENANTS_MAX} of {} tenants; select one with --tenant", tenants.len()));
+        tenants.truncate(TENANTS_MAX);
+    }
+    Ok(tenants)
 }
 
 async fn load_rows<T: Row + DeserializeOwned>(session: &mut Session, screen: &mut Screen) -> Result<()> {
-    let (items, now_ms) = (fetch_items::<T>(session, screen.kind()).await?, output::now_ms());
-    (screen.columns, screen.rows) = (T::COLUMNS, items.iter().map(|item| (item.name(), item.cells(now_ms))).collect());
+    let (query, mut rows) = (format!("limit={API_LIST_MAX}"), Vec::new());
+    for tenant in shown_tenants(session, screen).await? {
+        for item in list_all::<T>(session, &collection_path(&tenant, screen.kind()), &query).await?.items {
+            let mut cells = item.cells(output::now_ms());
+            cells[0] = qualified_name(session, &tenant, &cells[0]);
+            rows.push((qualified_name(session, &tenant, &item.name()), cells));
+        }
+    }
+    (screen.columns, screen.rows) = (T::COLUMNS, rows);
     Ok(())
 }
 
 /// Lists the machines, unhealthy ones first.
 async fn load_machine_rows(session: &mut Session, screen: &mut Screen) -> Result<()> {
-    let (mut items, now_ms) = (fetch_items::<Machine>(session, "machine").await?, output::now_ms());
+    let tenants = shown_tenants(session, screen).await?;
+    let mut items = crate::top::list_machines(session, &tenants, &format!("limit={API_LIST_MAX}")).await?;
+    let now_ms = output::now_ms();
     items.compact_sort_by_key(|Machine { status, .. }| match status.state {
         MachineState::Running if status.health != Some(Health::Unhealthy) => 1,
         MachineState::Stopped | MachineState::Exited => 2,
@@ -101,18 +121,16 @@ pub(crate) async fn refresh(session: &mut Session, screen: &mut Screen) -> Resul
         Err(failure) if failure.class == Class::Denied => tenant_header(session).await,
         Err(failure) => return Err(failure.into()),
     };
-    let collection = collection_path(session, screen.kind());
     match (&screen.text_view, screen.kind()) {
         (Some(TextView::Help), _) => {}
         (Some(TextView::Description(name)), _) => {
-            let described = session.client.get_text(&format!("{collection}/{}", encode_segment(name))).await?;
+            let path = resource_path(session, screen.kind(), name);
+            let described = session.client.get_text(&path).await?;
             screen.lines = output::describe(&described)?;
         }
         (Some(TextView::Log(name)), _) => {
-            let log = session
-                .client
-                .get_text(&format!("{collection}/{}/logs?tail={LOG_LINES}", encode_segment(name)))
-                .await?;
+            let path = resource_path(session, screen.kind(), name);
+            let log = session.client.get_text(&format!("{path}/logs?tail={LOG_LINES}")).await?;
             let mut lines: Vec<LogLine> = log.lines().flat_map(serde_json::from_str).collect();
             lines.compact_sort_by_key(|line| line.at_ms);
             let text = |line: LogLine| line.machine.map_or(String::new(), |name| name + "  ") + &line.text;
@@ -129,7 +147,7 @@ pub(crate) async fn refresh(session: &mut Session, screen: &mut Screen) -> Resul
 }
 
 pub(crate) async fn apply_change(session: &mut Session, change: &Change) -> Result<()> {
-    let resource = format!("{}/{}", collection_path(session, change.kind), encode_segment(&change.name));
+    let resource = resource_path(session, change.kind, &change.name);
     let (method, path, body) = match change.verb {
         "delete" => (Method::DELETE, resource, json!({})),
         "scale" => (Method::PATCH, resource, json!({ "spec": { "replicas": change.replicas, "scaling": null } })),

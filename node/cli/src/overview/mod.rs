@@ -68,7 +68,8 @@ impl Drop for Terminal {
 /// Runs `exec -it` as a child process with the same node and credentials. Returns the first line of its stderr.
 async fn run_shell(session: &Session, machine: &str) -> Result<String> {
     let (global, mut command) = (&session.global, tokio::process::Command::new(std::env::current_exe()?));
-    command.args(["--admin", &session.client.address().to_string(), "--tenant", global.tenant()]);
+    let (tenant, machine) = crate::tenant_scope::split_name(session, machine);
+    command.args(["--admin", &session.client.address().to_string(), "--tenant", tenant]);
     let files = [("--data-dir", &global.place.data_dir), ("--config", &global.place.config)];
     for (flag, file) in files.into_iter().chain([("--token-file", &global.token_file), ("--ca", &global.ca)]) {
         command.args(file.iter().flat_map(|file| [flag.as_ref(), file.as_os_str()]));
@@ -123,7 +124,7 @@ async fn browse(session: &mut Session, screen: &mut Screen, interval: Duration) 
 pub(crate) async fn run(session: &mut Session, args: TopArgs) -> Result<()> {
     let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
     if !is_interactive || !args.has_no_options() || session.global.output != Output::Table || session.global.dry_run {
-        return top::run(session, args).await;
+        return top::print_usage(session, args).await;
     }
     let mut screen = Screen::default();
     session.client.timeout = REQUEST_TIMEOUT;

@@ -38,7 +38,10 @@ impl Change {
     /// The equivalent command line.
     pub(crate) fn command_line(&self) -> String {
         let number = self.replicas.map(|replicas| format!("={replicas}")).unwrap_or_default();
-        format!("smartnode {} {} {}{number}", self.kind, self.verb, self.name)
+        match self.name.split_once('/') {
+            Some((tenant, name)) => format!("smartnode {} {} {name}{number} --tenant {tenant}", self.kind, self.verb),
+            None => format!("smartnode {} {} {}{number}", self.kind, self.verb, self.name),
+        }
     }
 }
 
@@ -299,6 +302,8 @@ mod tests {
         screen.rows = rows(&["web"]);
         let Some(Effect::Change(change)) = type_keys(&mut screen, "s13\x7f\ry") else { panic!("no change") };
         assert_eq!(change.command_line(), "smartnode service scale web=1");
+        let change = Change { name: "acme/web".into(), ..change };
+        assert_eq!(change.command_line(), "smartnode service scale web=1 --tenant acme");
         assert_eq!(type_keys(&mut screen, ":q\r"), Some(Effect::Quit));
     }
 
