@@ -60,7 +60,7 @@ fn machines_and_copies_follow_their_constraints() {
     wait_on(&cluster, "away", "n3");
 
     cluster.run_ok("network create lan --attach eth0 --subnet 192.168.201.0/24");
-    cluster.run_ok("machine create hub --image base --network lan -- /bin/sleep 9999");
+    cluster.run_ok("machine create hub --image base --network lan:192.168.201.50 -- /bin/sleep 9999");
     wait_pending(&cluster, "hub", "the LAN subnet of network lan");
 }
 

@@ -55,3 +55,12 @@ fn growth_and_earlier_feature_levels_get_no_surge() {
         assert!(!add(&mut world, "a", 2));
     }
 }
+
+/// The state that must be within all limits: `after`, less an old member if a surge has just begun.
+pub(super) fn without_replaced(before: &State, after: &State) -> State {
+    let replaced = after.services.values().find_map(|service| {
+        let new = service.options.surge.filter(|new| !before.machines.contains_key(new))?;
+        service.members.keys().copied().find(|id| *id != new)
+    });
+    replaced.map_or_else(|| after.clone(), |old| after.without_machine(old))
+}
