@@ -17,7 +17,9 @@ pub const COMMAND_ARGS_MAX: usize = 256;
 /// Maximum total size of a machine's command.
 pub const COMMAND_BYTES_MAX: usize = 32 * 1024;
 /// Maximum environment variables per machine.
-pub const ENV_MAX: usize = 256;
+pub const ENV_MAX: usize = 4_096;
+/// Maximum environment variables per machine at feature level 4 or earlier.
+pub const ENV_MAX_LEVEL_4: usize = 256;
 /// Maximum total size of a machine's environment.
 pub const ENV_BYTES_MAX: usize = 32 * 1024;
 /// Maximum published ports per machine.
@@ -46,6 +48,8 @@ pub const API_TOKEN_TTL_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 pub const API_TOKEN_SCOPE_ITEMS_MAX: usize = 16;
 /// Maximum named images in the ledger.
 pub const IMAGES_MAX: usize = 10_000;
+/// Maximum layers per image that the ledger records. Higher layers count as unshared.
+pub const SHARED_LAYERS_MAX: usize = 64;
 /// Maximum paths per `image from-host`.
 pub const IMAGE_PATHS_MAX: usize = 256;
 /// Maximum number of networks.
@@ -125,6 +129,8 @@ pub const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 pub const LEASE_FREEZE_MARGIN: Duration = Duration::from_millis(1_500);
 /// The supervisor kills an exclusive machine that is not frozen this long before its lease expires.
 pub const LEASE_KILL_MARGIN: Duration = Duration::from_millis(500);
+/// The deadline of an exclusive machine that needs no lease: 136 years after boot.
+pub const LEASE_WAIVED_DEADLINE: Duration = Duration::from_secs(1 << 32);
 /// The leader refuses to reschedule a machine if the node that runs it has been in contact within this time.
 pub const OWNER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
 /// Default length of a planned absence.

@@ -16,10 +16,12 @@ mod access;
 mod alert;
 mod ca;
 mod deploy;
+mod image;
 mod ingress;
 mod origin;
 mod policy;
 mod response;
+mod role;
 mod secret;
 mod service;
 mod setting;
@@ -32,7 +34,7 @@ use std::fmt;
 use fabric::extension::Extensible;
 use fabric::human::count;
 use fabric::ids::{ClusterId, Digest, IdempotencyKey, MachineId, MoveId, NodeId, TokenId};
-use fabric::limits::PUBLISHED_PORTS_MAX_LEVEL_2;
+use fabric::limits::{ENV_MAX_LEVEL_4, PUBLISHED_PORTS_MAX_LEVEL_2};
 use fabric::model::firewall::FirewallRule;
 use fabric::model::{
     Capacity, Desired, Labels, MachineOptions, MachineSpec, Name, NodeRecord, Quota, Role, Subnet, Tombstone,
@@ -44,17 +46,19 @@ pub use access::*;
 pub use alert::*;
 pub use ca::{CA_ROTATION_LEVEL, CaCommand, CaCommandV1};
 pub use deploy::*;
+pub use image::*;
 pub use ingress::*;
 pub use origin::{OriginChange, OriginChangeV1, SetOrigin, SetOriginV1};
 pub use policy::*;
 pub use response::*;
+pub use role::{RoleCommand, RoleCommandV1, RoleStep, RoleStepV1};
 pub use secret::*;
 pub use service::*;
 pub use setting::*;
 pub use tenant_policy::*;
 pub use volume::{
-    MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, UNDELETE_LEVEL, Undelete, UndeleteV1,
-    VolumeCommand, VolumeCommandV1,
+    ConfigureVolume, ConfigureVolumeV1, MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, UNDELETE_LEVEL,
+    Undelete, UndeleteV1, VolumeCommand, VolumeCommandV1,
 };
 pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};
 
@@ -243,6 +247,8 @@ pub enum CommandV1 {
         /// Set when starting a machine that has exited, in case the ledger has not recorded the exit yet and the
         /// desired state is still running. Holds the machine's `restarts` counter for the exited run. If the counter is
         /// unchanged, a restart is requested.
+        ///
+        /// Set in a stop, it forces the stop: runs up to this one are killed without a grace period.
         exited_run: Option<u64>,
         expected_revision: Option<u64>,
     },
@@ -460,6 +466,14 @@ pub enum CommandV1 {
     TenantPolicy(Box<TenantPolicyCommand>),
     /// A request about policies or usage.
     Policy(Box<PolicyCommand>),
+    Image(Box<ImageCommand>),
+    /// The owner requests or returns the right to run an exclusive machine without a lease.
+    SetLeaseWaiver {
+        machine: MachineId,
+        epoch: u64,
+        /// The id of the waiver that the owner no longer uses. `None` requests a new one.
+        returned: Option<u64>,
+    },
 }
 fabric::declare_send_sync!(CommandV1);
 pub type Command = CommandV1;
@@ -498,6 +512,7 @@ impl CommandV1 {
             MoveAbort { .. } => "move-abort",
             PutImage { .. } | PutPulledImage { .. } => "put-image",
             DeleteImage { .. } => "delete-image",
+            Image(request) => request.verb(),
             SetFeatureLevel { .. } => "set-feature-level",
             AddCa { .. } => "add-ca",
             CreateNetwork { .. } => "create-network",
@@ -509,6 +524,8 @@ impl CommandV1 {
             ForgetLost { .. } => "forget-lost",
             UpdateMachine { .. } => "update-machine",
             MoveMeasured { .. } => "move-measured",
+            SetLeaseWaiver { returned: None, .. } => "waive-lease",
+            SetLeaseWaiver { .. } => "require-lease",
             Service { command: ask, .. } => ask.verb(),
             Volume(command) => command.verb(),
             Ingress { command: ask } => ask.verb(),
@@ -552,6 +569,7 @@ impl CommandV1 {
             | Ended { machine, .. }
             | Failed { machine, .. }
             | Release { machine, .. }
+            | SetLeaseWaiver { machine, .. }
             | Takeover { machine, .. }
             | MoveBegin { machine, .. }
             | MoveSwitch { machine, .. }
@@ -560,6 +578,7 @@ impl CommandV1 {
             | ForgetLost { machine, .. }
             | UpdateMachine { machine, .. }
             | MoveMeasured { machine, .. } => machine.to_string(),
+            Image(request) => format!("{}/{}", request.tenant, request.name),
             Volume(command) => command.audit_target(),
             Place { items } => count(items.len(), "machine"),
             SetFeatureLevel { level } => level.to_string(),
@@ -600,7 +619,15 @@ impl CommandV1 {
     /// The minimum cluster feature level for this command. Older binaries cannot decode it.
     pub fn needs_level(&self) -> u32 {
         match self {
+            CommandV1::SetDesired { desired: Desired::Stopped, exited_run: Some(_), .. } => {
+                crate::limits::SERVICE_LIFECYCLE_LEVEL
+            }
+            CommandV1::Image(_) => IMAGE_RETENTION_LEVEL,
+            CommandV1::Policy(request) if request.is_registry_login() => IMAGE_RETENTION_LEVEL,
+            CommandV1::CreateMachine { spec, .. } if spec.env.len() > ENV_MAX_LEVEL_4 => 5,
+            CommandV1::UpdateMachine { update, .. } if update.spec.env.len() > ENV_MAX_LEVEL_4 => 5,
             CommandV1::UseDisk { .. } | CommandV1::ForgetLost { .. } => 3,
+            CommandV1::SetLeaseWaiver { .. } => crate::limits::LEASE_WAIVER_LEVEL,
             CommandV1::UpdateMachine { update, .. } => update.spec.options.needs_level().max(3),
             CommandV1::MoveMeasured { .. } | CommandV1::PutPulledImage { .. } => 3,
             CommandV1::Service { command: ask, .. } => ask.needs_level(),

@@ -24,7 +24,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::limits::FEATURE_LEVEL;
 use crate::snapshot::{self, SnapshotEnd};
-use crate::state::{Settings, SettingsExtension, State, TimeCorrection};
+use crate::state::{RoleRecord, Settings, SettingsExtension, State, TimeCorrection};
 
 pub use ingress::{IngressRoute, IngressRouteV1, IngressView, LoginV1};
 pub use networks::{Neighbour, NeighbourV1, NetworkExtras, NetworkExtrasV1, NetworkView};
@@ -126,6 +126,8 @@ pub struct FeedView {
     pub bounds: BTreeMap<Name, TenantBounds>,
     /// Voters and standbys, without witnesses.
     pub members: Vec<LedgerMember>,
+    /// The role changes of all nodes.
+    pub roles: Vec<RoleRecord>,
     /// Witnesses that vote.
     pub witnesses: Vec<NodeId>,
     /// Corrections of cluster time, oldest first.
@@ -134,6 +136,9 @@ pub struct FeedView {
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TimeCorrectionsV1(Vec<TimeCorrection>);
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RoleRecordsV1(Vec<RoleRecord>);
 
 /// The first frame of a view: everything but machines, networks, ports and volumes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -167,6 +172,7 @@ records!(
     FeedViewHeadV1 = (161, 1),
     SavedViewV1 = (162, 1),
     WitnessesV1 = (593, 1),
+    RoleRecordsV1 = (670, 1),
     TimeCorrectionsV1 = (624, 1),
     PublishedPortsV1 = (164, 1),
     PublishedUdpPortsV1 = (167, 1),
@@ -195,6 +201,7 @@ impl FeedView {
             volumes: volumes_for_node(state, node, &machines),
             machines,
             members,
+            roles: state.settings.extension.roles.clone(),
             witnesses: Vec::new(),
             time_corrections: state.settings.extension.time_corrections.clone(),
         }
@@ -217,6 +224,9 @@ impl FeedView {
             out.extend_from_slice(&extension::encode(machine));
         }
         self.networks.iter().for_each(|network| network.encode(&mut out));
+        if !self.roles.is_empty() {
+            out.extend(wire::encode(&RoleRecordsV1(self.roles.clone())));
+        }
         if !self.witnesses.is_empty() {
             out.extend(wire::encode(&WitnessesV1(self.witnesses.clone())));
         }
@@ -250,7 +260,7 @@ impl FeedView {
         }
         let (mut machines, mut networks) = (Vec::<MachineRecord>::new(), Vec::<NetworkView>::new());
         let (mut published, mut volumes, mut bounds) = (Vec::new(), Vec::new(), Vec::<TenantBounds>::new());
-        let (mut witnesses, mut time_corrections) = (Vec::new(), Vec::new());
+        let (mut witnesses, mut time_corrections, mut roles) = (Vec::new(), Vec::new(), Vec::new());
         for frame in frames {
             let frame = frame?;
             let kind = wire::verify(frame)?.0.kind;
@@ -259,6 +269,7 @@ impl FeedView {
             }
             match kind {
                 TimeCorrectionsV1::TYPE => time_corrections = wire::decode::<TimeCorrectionsV1>(frame)?.0,
+                RoleRecordsV1::TYPE => roles = wire::decode::<RoleRecordsV1>(frame)?.0,
                 WitnessesV1::TYPE => witnesses = wire::decode::<WitnessesV1>(frame)?.0,
                 PublishedPortsV1::TYPE => published.extend(wire::decode::<PublishedPortsV1>(frame)?.0),
                 PublishedUdpPortsV1::TYPE => {
@@ -298,6 +309,7 @@ impl FeedView {
             volumes,
             bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).collect(),
             members: head.members,
+            roles,
             witnesses,
             time_corrections,
         })
@@ -313,6 +325,7 @@ impl FeedView {
             at_ms: self.at_ms,
             extension: SettingsExtension {
                 time_corrections: self.time_corrections.clone(),
+                roles: self.roles.clone(),
                 ..SettingsExtension::default()
             },
             ..Settings::default()

@@ -41,14 +41,20 @@ pub const FEATURE_LEVEL: u32 = 5;
 pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;
 /// The feature level from which service tokens have generations.
 pub const TOKEN_ROTATION_LEVEL: u32 = 5;
+/// The feature level from which services can be stopped and restarted, and stops can be forced.
+pub const SERVICE_LIFECYCLE_LEVEL: u32 = 5;
 /// The feature level from which a tenant that reuses a deleted tenant's name does not receive that tenant's cached
 /// responses or late events.
 pub const NAME_REUSE_LEVEL: u32 = 5;
 /// The feature level from which alert events carry the alert's key and recipient tenants, and any later change to a
 /// service clears its failed update.
 pub const ALERT_NOTICE_LEVEL: u32 = 5;
+/// From this feature level on, an exclusive machine that cannot fail over needs no lease.
+pub const LEASE_WAIVER_LEVEL: u32 = 5;
 /// The feature level from which a job's machine is stopped at its deadline instead of deleted.
 pub const JOB_STOP_LEVEL: u32 = 5;
+/// The feature level from which planned moves respect the disruption budgets of services.
+pub const EVICTION_LEVEL: u32 = 5;
 
 /// Derives the feature level from a version's major and minor numbers; `None` if the version is invalid.
 pub fn feature_level_of(version: &str) -> Option<u32> {

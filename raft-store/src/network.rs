@@ -32,7 +32,7 @@ use crate::codec::{
 };
 use crate::snapshot::CaKeys;
 use crate::state::State;
-use crate::store::{Raft, Shared, encode_state};
+use crate::store::{Raft, Shared, VoteFloorV1, encode_state};
 use crate::tuning::{APPEND_TIMEOUT, MEASURED_LATENCY_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOT_RETRY_DELAY};
 use crate::types::{Member, Snapshot, SnapshotData, TC, Vote, has_log_of_epoch};
 use crate::witness::{self, Keys};
@@ -304,6 +304,7 @@ pub(crate) struct Server {
     shared: Arc<Shared>,
     /// See `Store::vote_deferred_flag`.
     vote_deferred: Arc<AtomicBool>,
+    floor: VoteFloorV1,
     incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
 }
 
@@ -323,8 +324,16 @@ fn check_sender(peer: Peer, claimed_id: NodeId) -> Result<(), Refusal> {
 }
 
 impl Server {
-    pub(crate) fn new(raft: Raft, shared: Arc<Shared>, vote_deferred: Arc<AtomicBool>) -> Self {
-        Server { raft, shared, vote_deferred, incoming_snapshot: Mutex::default() }
+    pub(crate) fn new(raft: Raft, shared: Arc<Shared>, vote_deferred: Arc<AtomicBool>, floor: VoteFloorV1) -> Self {
+        Server { raft, shared, vote_deferred, floor, incoming_snapshot: Mutex::default() }
+    }
+
+    /// Rejects a leader that was replaced before this node erased its log.
+    fn check_leader_term(&self, term: u64) -> Result<(), Refusal> {
+        match term < self.floor.term {
+            true => Err(refusal("outdated", "the leader's term predates this node's demotion")),
+            false => Ok(()),
+        }
     }
 
     /// Like [`check_sender`], but also accepts a witness that is a member.
@@ -367,6 +376,7 @@ impl Server {
     pub(crate) async fn handle_append(&self, peer: Peer, body: &[u8]) -> Result<AppendResult, Refusal> {
         let mut request: AppendV1 = wire::decode(body).map_err(|error| refusal("invalid", error))?;
         self.check_member(peer, request.vote.node)?;
+        self.check_leader_term(request.vote.term)?;
         self.unseal(peer, &mut request)?;
         let committed = request.committed.filter(|id| id.term == request.vote.term).map(|id| id.index);
         let request = AppendEntriesRequest::try_from(request).map_err(|error| refusal("invalid", error))?;
@@ -382,6 +392,9 @@ impl Server {
         self.check_member(peer, request.vote.node)?;
         if !has_log_of_epoch(request.vote.term, request.last.map(|last| last.term)) {
             return Err(refusal("outdated", "the candidate's ledger predates the last quorum recovery"));
+        }
+        if request.last.map_or((0, 0), |last| (last.term, last.index)) < (self.floor.term, self.floor.index) {
+            return Err(refusal("outdated", "the candidate's ledger predates this node's demotion"));
         }
         let request = VoteRequest::from(request);
         let response = if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
@@ -407,6 +420,7 @@ impl Server {
     pub(crate) async fn handle_snapshot_part(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let part: SnapshotPartV1 = wire::decode(body).map_err(|error| refusal("invalid", error))?;
         check_sender(peer, part.vote.node)?;
+        self.check_leader_term(part.vote.term)?;
         let (next, complete) = self.receive_part(&part)?;
         let (vote, installed) = match complete {
             None => (part.vote, false),

@@ -92,6 +92,8 @@ pub enum TargetedFaultKind {
     Isolate,
     /// The daemon is killed. `true` if a script requested it.
     Kill(bool),
+    /// The host loses power and all unsynced writes.
+    PowerCut,
 }
 
 impl FaultTrigger {

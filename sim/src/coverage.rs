@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 111] = [
+pub const SITUATIONS: [&str; 118] = [
     "balanced",
     "ca-retired",
     "ca-rotated",
@@ -31,6 +31,7 @@ pub const SITUATIONS: [&str; 111] = [
     "database-repair-volume",
     "database-restore-volume",
     "database-rolled-back",
+    "demoted",
     "destination-ends-in-preflight",
     "destination-ends-in-start",
     "destination-ends-in-stop",
@@ -74,10 +75,12 @@ pub const SITUATIONS: [&str; 111] = [
     "pauses",
     "primaries-damaged",
     "primary-isolated",
+    "promoted",
     "quota-refused",
     "reinstalled",
     "removed",
     "repeated",
+    "replica-evicted",
     "reservation-given-back",
     "revoked-token-refused",
     "rot-refused",
@@ -100,6 +103,9 @@ pub const SITUATIONS: [&str; 111] = [
     "time-recovered",
     "told-again",
     "torn",
+    "unleased-isolated",
+    "unleased-rebooted",
+    "unleased-start",
     "updated",
     "usage-told",
     "used-token-refused",
@@ -125,6 +131,7 @@ pub const SITUATIONS: [&str; 111] = [
     "volume-source-killed-in-switch",
     "volume-source-killed-in-sync",
     "voter-replaced",
+    "waiver-returned",
     "worker",
 ];
 

@@ -279,7 +279,8 @@ impl Kernel {
     /// Time from `boottime` until the last lease of any machine expires.
     pub fn longest_lease(&self, boottime: Duration) -> Duration {
         let machines = self.machines();
-        let last = machines.values().filter(|machine| machine.up).filter_map(|machine| machine.deadline).max();
+        let deadlines = machines.values().filter(|machine| machine.up).filter_map(|machine| machine.deadline);
+        let last = deadlines.filter(|deadline| *deadline < fabric::limits::LEASE_WAIVED_DEADLINE).max();
         last.map_or(Duration::ZERO, |deadline| deadline.saturating_sub(boottime))
     }
 
@@ -495,6 +496,11 @@ impl FakeRuntime {
     /// The spec that a machine was started with, including later changes.
     pub fn spec(&self, id: MachineId) -> Option<MachineSpec> {
         self.with_machine(id, |machine| Ok(machine.launch.spec.clone())).ok()
+    }
+
+    /// Whether the machine's supervisor has a lease waiver.
+    pub fn is_unleased(&self, id: MachineId) -> bool {
+        self.kernel.machines().get(&id).is_some_and(|it| it.deadline == Some(fabric::limits::LEASE_WAIVED_DEADLINE))
     }
 
     /// Formats a machine's state for diagnostics.

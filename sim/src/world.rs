@@ -215,6 +215,7 @@ impl World {
         let enabled = match kind {
             TargetedFaultKind::Isolate => self.plan.isolate_until(id, until_us),
             TargetedFaultKind::Kill(scripted) => scripted || self.plan.has(Fault::Daemon),
+            TargetedFaultKind::PowerCut => self.plan.has(Fault::Crash),
         };
         if !enabled {
             return;
@@ -223,6 +224,9 @@ impl World {
         match kind {
             TargetedFaultKind::Isolate => self.env.net.isolate(id),
             TargetedFaultKind::Kill(_) => self.hosts[index].end_boot(now_us, BootEnd::Daemon, until_us, &self.env),
+            TargetedFaultKind::PowerCut => {
+                self.hosts[index].end_boot(now_us, BootEnd::PowerCut(WriteLoss::DropAll), until_us, &self.env);
+            }
         }
         self.increment(situation);
     }

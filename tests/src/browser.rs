@@ -3,7 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
@@ -15,6 +15,10 @@ use crate::{Cluster, poll};
 
 /// If this variable is set, [`Browser::screenshot`] writes to `docs/console/`.
 const SCREENSHOTS_VAR: &str = "SMARTNODE_WRITE_SCREENS";
+/// A directory for the screenshots of [`Browser::check_layouts`].
+const LAYOUTS_VAR: &str = "SMARTNODE_LAYOUT_SCREENS";
+/// A checkout whose console files the browser loads instead of the embedded ones, so that edits need no build.
+const CHECKOUT_VAR: &str = "SMARTNODE_CONSOLE_CHECKOUT";
 /// Chromium flags. The tests run as root, where Chromium's sandbox is unavailable. DNS resolves only `wiki.test` (to
 /// loopback), and background requests are disabled.
 const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --no-proxy-server \
@@ -29,6 +33,25 @@ pub struct Browser {
     session: Option<Value>,
     /// Exceptions, CSP violations, dialogs, failed loads, and requests to other hosts.
     errors: RefCell<Vec<String>>,
+}
+
+/// The checkout of the console under test.
+pub fn checkout() -> PathBuf {
+    std::env::var_os(CHECKOUT_VAR).map_or_else(|| crate::project::root().join(""), PathBuf::from)
+}
+
+/// The call that responds to an intercepted request with a file of the checkout.
+fn serve_from_checkout(event: &Value) -> Value {
+    let name = event["params"]["request"]["url"].as_str().and_then(|url| url.rsplit('/').next()).unwrap_or_default();
+    let (mut method, mut params) = ("Fetch.continueRequest", json!({ "requestId": event["params"]["requestId"] }));
+    if let Ok(bytes) = std::fs::read(checkout().join("node/console/page").join(name)) {
+        let content_type = if name.ends_with(".css") { "text/css" } else { "text/javascript" };
+        method = "Fetch.fulfillRequest";
+        params["responseCode"] = json!(200);
+        params["responseHeaders"] = json!([{ "name": "Content-Type", "value": content_type }]);
+        params["body"] = json!(base64::engine::general_purpose::STANDARD.encode(bytes));
+    }
+    json!({ "id": i32::MAX, "sessionId": event["sessionId"], "method": method, "params": params })
 }
 
 fn page_error(event: &Value) -> Option<String> {
@@ -80,6 +103,10 @@ impl Browser {
         for domain in ["Runtime", "Log", "Page", "Network"] {
             self.call(&format!("{domain}.enable"), json!({}));
         }
+        if std::env::var_os(CHECKOUT_VAR).is_some() {
+            let patterns = json!([{ "urlPattern": "*/console/*.js" }, { "urlPattern": "*/console/*.css" }]);
+            self.call("Fetch.enable", json!({ "patterns": patterns }));
+        }
         self.resize(1_280, 800);
         attached["sessionId"].clone()
     }
@@ -105,6 +132,10 @@ impl Browser {
             let mut message: Value = serde_json::from_slice(&bytes[..bytes.len() - 1]).unwrap_or_default();
             if message["id"] == id {
                 return message["result"].take();
+            }
+            if message["method"] == "Fetch.requestPaused" {
+                let response = format!("{}\0", serve_from_checkout(&message));
+                child.stdin.as_mut().expect("a pipe").write_all(response.as_bytes()).expect(NO_RESPONSE);
             }
             self.errors.borrow_mut().extend(page_error(&message));
         }
@@ -192,6 +223,25 @@ impl Browser {
     pub fn resize(&self, width: u32, height: u32) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", size);
+    }
+
+    /// Checks that the page fits the width of a phone and a desktop, and writes screenshots if enabled.
+    pub fn check_layouts(&self, name: &str) {
+        for (layout, scheme, width, height) in
+            [("phone", "light", 390, 1_600), ("dark", "dark", 1_280, 800), ("light", "light", 1_280, 800)]
+        {
+            let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
+            self.call("Emulation.setEmulatedMedia", json!({ "features": features }));
+            self.resize(width, height);
+            self.eval("new Promise(requestAnimationFrame).then(() => new Promise(requestAnimationFrame))");
+            if let Some(directory) = std::env::var_os(LAYOUTS_VAR) {
+                let capture = self.call("Page.captureScreenshot", json!({}));
+                let bytes = base64::engine::general_purpose::STANDARD.decode(capture["data"].as_str().expect("a PNG"));
+                let path = Path::new(&directory).join(format!("{name}-{layout}.png"));
+                std::fs::write(path, bytes.expect("base64")).expect("a file");
+            }
+            self.wait_until("((it) => it.scrollWidth <= it.clientWidth)(document.querySelector('main'))");
+        }
     }
 
     /// Writes a screenshot for docs/console.md, if enabled.

@@ -370,6 +370,12 @@ pub struct ImageSource {
     /// The digest that the reference resolved to, such as `sha256:...`. Used to detect that the tag has moved.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub named: String,
+    /// Whether the image came from a registry. An imported archive may have a reference too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pulled: bool,
+    /// The id and size in bytes of each layer, lowest first. Empty before feature level 5.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<(Digest, u64)>,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,

@@ -7,6 +7,7 @@ mod access;
 pub mod check;
 pub mod firewall;
 mod guest;
+mod image_usage;
 mod machine;
 mod names;
 mod network;
@@ -21,6 +22,7 @@ mod volume;
 
 pub use access::*;
 pub use guest::*;
+pub use image_usage::total_image_bytes;
 pub use machine::*;
 pub use names::{INTERNAL_DOMAIN, Name, NameError};
 pub use network::*;

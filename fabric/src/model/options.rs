@@ -3,6 +3,7 @@
 //! Fields with default values are omitted, and older versions preserve unknown fields (see [`crate::extension`]). The
 //! ledger accepts a field only when every node supports it (`FEATURE_LEVEL`).
 
+mod constraint;
 mod domain;
 mod health;
 mod history;
@@ -22,9 +23,10 @@ use crate::ids::Digest;
 use crate::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, ENV_MAX, OPTIONS_BYTES_MAX, PATH_BYTES_MAX};
 use crate::reason;
 
+pub use constraint::{Constraint, check_constraints};
 pub use domain::Domain;
 pub use health::*;
-pub use history::{AbandonedDisk, MachineHistory, PastMove};
+pub use history::{AbandonedDisk, LeaseWaiver, MachineHistory, PastMove};
 pub use image::ImageConfig;
 use inline_file::exceeds_level_3_limit;
 pub use inline_file::{InlineFile, check_files};
@@ -114,6 +116,12 @@ pub struct MachineOptions {
     pub workdir: String,
     #[serde(skip_serializing_if = "OnLoss::is_default")]
     pub on_loss: OnLoss,
+    /// Required of the node: see [`Constraint`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub constraints: Vec<String>,
+    /// Constraints that the node should meet if possible.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub preferences: Vec<String>,
     /// Maintained by the ledger, not set by users. It is stored with the options because they are the only extensible
     /// part of a machine record.
     #[serde(flatten)]
@@ -261,7 +269,9 @@ impl MachineOptions {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == level_2_only => 2,
             _ if !self.cpu_model.is_empty() || self.windows => 5,
+            _ if !self.constraints.is_empty() || !self.preferences.is_empty() => 5,
             _ if self.has_subpaths() => 5,
+            _ if self.unset_env.len() > crate::limits::ENV_MAX_LEVEL_4 => 5,
             _ if self.has_per_replica_volumes() || self.engine || self.is_vm() => 4,
             _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || exceeds_level_3_limit(&self.files) => 4,
             _ => 3,
@@ -275,6 +285,7 @@ impl MachineOptions {
             return Err(invalid("workdir", format!("{workdir:?}"), reason!(WorkdirSyntax)));
         }
         self.check_process()?;
+        check_constraints(&self.constraints, &self.preferences)?;
         self.check_environment()?;
         let bytes = self.unknown.iter().map(|(key, value)| key.len() + value.to_string().len()).sum();
         check_at_most("options", bytes, OPTIONS_BYTES_MAX, "bytes")

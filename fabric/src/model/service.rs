@@ -3,6 +3,7 @@
 //! A service's machines are exactly those listed in its [`ServiceRecord`]; a label does not make a machine part of a
 //! service.
 
+mod eviction;
 mod record;
 mod schedule;
 
@@ -14,11 +15,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::check::rule::invalid;
 use super::check::{self, Invalid};
-use super::{MachineOptions, MachineSpec, MachineSpecV1, Restart, Vni};
+use super::{MachineOptions, MachineSpec, MachineSpecV1, PortKind, Restart, Vni};
 use crate::extension::{Extensible, WithExtension};
 use crate::reason;
 use crate::records;
 
+pub use eviction::*;
 pub use record::*;
 pub use schedule::{Schedule, ScheduleError};
 
@@ -33,6 +35,11 @@ const SCHEDULE_BYTES_MAX: usize = 128;
 const RETRIES_MAX: u32 = 100;
 /// Upper limit for the durations in update and scaling policies: one day.
 const POLICY_MS_MAX: u64 = 24 * 3_600_000;
+/// Drain time for a machine without client connections. This is long enough for all nodes to reroute its ports and
+/// domains.
+const IDLE_DRAIN_MS: u64 = 2_000;
+/// Like [`IDLE_DRAIN_MS`], for a machine in a network, whose clients may cache DNS records for five seconds.
+const NETWORK_IDLE_DRAIN_MS: u64 = 6_000;
 /// Longest run of a job: a year.
 const RUN_MS_MAX: u64 = 366 * POLICY_MS_MAX;
 
@@ -175,6 +182,19 @@ pub struct ServiceOptions {
     /// not restore it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_generation: Option<u64>,
+    /// Whether a user has stopped the service. Set in the service record, never in a spec.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    /// The replacement that was admitted above the tenant's quota, until any member is deleted. Set in the service
+    /// record, never in a spec.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub surge: Option<crate::ids::MachineId>,
+    /// See [`ServiceSpecV1::max_unavailable`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_unavailable: Option<u32>,
+    /// Planned moves in progress. Set in the service record, never in a spec.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub evictions: Vec<ReplicaEviction>,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -224,6 +244,18 @@ pub enum ServiceChangeV1 {
     Run,
     /// Revoke the service's token and issue a new one.
     RotateToken,
+    /// Replace all machines in a rolling update.
+    Restart {
+        /// Whether the new machines get the current version of each secret.
+        update_secrets: bool,
+    },
+    /// Stop all machines and keep them.
+    Stop {
+        /// Whether to kill the machines without a grace period.
+        force: bool,
+    },
+    /// Start a stopped service.
+    Start,
 }
 pub type ServiceChange = ServiceChangeV1;
 
@@ -288,6 +320,11 @@ impl ServiceSpecV1 {
         self.update.order.unwrap_or(default_order)
     }
 
+    /// The disruption budget: how many replicas may be unavailable after a planned move has stopped one.
+    pub fn max_unavailable(&self) -> u32 {
+        self.options.max_unavailable.unwrap_or(1)
+    }
+
     /// Whether the service can have several machines at once.
     fn is_replicated(&self) -> bool {
         self.every_node || self.replicas > 1 || self.scaling.is_some()
@@ -343,6 +380,9 @@ impl ServiceSpecV1 {
             return Err(invalid("every_node", true, reason!(EveryNodePinned)));
         }
         self.update.check()?;
+        if self.max_unavailable() > REPLICAS_MAX {
+            return Err(invalid("max_unavailable", self.max_unavailable(), reason!(AtMost, REPLICAS_MAX)));
+        }
         if let Some([from, to]) = self.options.share.filter(|[from, to]| from > to || *to > 100) {
             return Err(invalid("share", format!("{from} to {to}"), reason!(ShareRange)));
         }
@@ -368,6 +408,16 @@ impl ServiceSpecV1 {
 }
 
 impl UpdatePolicyV1 {
+    /// How long a machine keeps running after its traffic is rerouted: the drain time, or less if no client is
+    /// connected.
+    pub fn drain_ms_for(&self, machine: &MachineSpec, in_use: Option<bool>) -> u64 {
+        // UDP clients do not show up as connections, so a machine with UDP ports always gets the full drain time.
+        if in_use != Some(false) || machine.ports().any(|(kind, _)| kind == PortKind::Udp) {
+            return self.drain_ms;
+        }
+        self.drain_ms.min(if machine.networks.is_empty() { IDLE_DRAIN_MS } else { NETWORK_IDLE_DRAIN_MS })
+    }
+
     fn check(&self) -> Result<(), Invalid> {
         if !(1..=REPLICAS_MAX).contains(&self.parallelism) {
             return Err(invalid("parallelism", self.parallelism, format!("1 to {REPLICAS_MAX}")));

@@ -160,9 +160,14 @@ impl DiskMonitor {
             let tenant = |id: &MachineId| state.machines.get(id).map(|record| record.tenant.clone());
             owned.extend(machines.iter().filter_map(|(id, bytes)| Some((tenant(id)?, Some(*id), *bytes))));
             let local = state.images.values().filter(|image| stored.contains(&image.digest));
-            let unique: BTreeMap<_, _> =
-                local.map(|image| ((&image.tenant, image.digest), image.size_bytes)).compact_collect();
-            owned.extend(unique.into_iter().map(|((tenant, _), bytes)| (tenant.clone(), None, bytes)));
+            let unique: BTreeMap<_, _> = local.map(|image| ((&image.tenant, image.digest), image)).compact_collect();
+            let unique: Vec<_> = unique.into_values().collect();
+            for images in unique.chunk_by(|one, other| one.tenant == other.tenant) {
+                // Stored layers are shared, but each image that a machine uses is unpacked in full.
+                let unpacked = images.iter().filter(|it| state.is_image_of_machine(it)).map(|it| it.size_bytes).sum();
+                let stored = fabric::model::total_image_bytes(&mut images.iter().copied());
+                owned.push((images[0].tenant.clone(), None, stored.max(unpacked)));
+            }
         });
         let mut tenants: BTreeMap<Name, TenantDiskUsage> = BTreeMap::new();
         for (tenant, machine, bytes) in owned {

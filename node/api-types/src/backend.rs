@@ -32,7 +32,7 @@ use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 
 use super::types::{
     BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, LeaveCluster, MachineChange, MoveMachine,
-    PutCertificate, Recovery, ServiceView, Volume, VolumeBackups, VolumeChange,
+    PutCertificate, Recovery, RestoreBackup, ServiceView, Volume, VolumeBackup, VolumeBackups, VolumeChange,
 };
 
 pub use access::*;
@@ -70,6 +70,8 @@ pub trait MachineBackend: Send + Sync {
         name: &Name,
         change: MachineChange,
     ) -> Result<MachineView>;
+    /// Stops a machine without a grace period, even if it is already shutting down.
+    async fn force_stop(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
     async fn restart(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
     /// Describes which nodes failed to open the machine's published ports, and why. Returns `None` if all are open.
     /// Waits for nodes that are still opening them.
@@ -135,6 +137,8 @@ pub trait ServiceBackend: Send + Sync {
 /// Join tokens and nodes.
 #[async_trait]
 pub trait ClusterBackend: Send + Sync {
+    /// Starts to promote or demote a node. Does nothing if the node already has the role.
+    async fn set_role(&self, write: &Write, node: &str, role: fabric::model::Role) -> Result<One<NodeView>>;
     /// Creates a join token.
     async fn create_token(&self, write: &Write, token: NewToken) -> Result<IssuedJoinToken>;
     /// Lists the join tokens that are still valid.
@@ -204,6 +208,12 @@ pub trait BackupBackend: Send + Sync {
         name: &Name,
         params: BackUpVolume,
     ) -> Result<OperationView>;
+    /// Lists the backups in the target of a volume's schedule.
+    async fn list_backups(&self, read: &Read, volume: (&Name, &Name), query: &Query) -> Result<Page<VolumeBackup>>;
+    /// Backs a volume up with the settings of its schedule.
+    async fn create_backup(&self, write: &Write, volume: (&Name, &Name)) -> Result<OperationView>;
+    /// Restores a backup from the target of a volume's schedule.
+    async fn restore_backup(&self, write: &Write, of: (&Name, &Name), params: RestoreBackup) -> Result<OperationView>;
     /// Creates a volume from backup data that the client uploads.
     async fn import_volume(
         &self,
@@ -224,6 +234,16 @@ pub trait AuthBackend: Send + Sync {
     /// Resolves a bearer token to its caller. Fails with `unauthenticated` for an unknown token. `client_ip` is `None`
     /// for the Unix socket.
     async fn authenticate(&self, token: &str, client_ip: Option<IpAddr>) -> Result<Caller>;
+    /// Like [`AuthBackend::authenticate`]. If the token has several grants, uses the one for `tenant`.
+    async fn authenticate_in(&self, token: &str, client_ip: Option<IpAddr>, tenant: Option<&Name>) -> Result<Caller> {
+        let _ = tenant;
+        self.authenticate(token, client_ip).await
+    }
+    /// The SSO login that issued the caller's token.
+    fn sso_login(&self, caller: &Caller) -> Option<SsoLogin> {
+        let _ = caller;
+        None
+    }
     /// Whether a caller who authenticated with an API token still has the same rights.
     async fn is_valid(&self, caller: &Caller) -> bool {
         let _ = caller;
@@ -260,6 +280,8 @@ pub trait TenantBackend: Send + Sync {
     /// Lists tenants, sorted by name.
     async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>>;
     async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>>;
+    /// Starts to delete a tenant with its subtenants and resources. The returned operation's notes list them.
+    async fn purge_tenant(&self, write: &Write, name: &Name) -> Result<OperationView>;
     /// Deletes an empty tenant.
     async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()>;
 }
@@ -274,7 +296,7 @@ pub trait MigrationBackend: Send + Sync {
     /// it leaves even if machines or last volume copies cannot move; they are lost.
     async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView>;
     /// Cordons the node and moves all its machines away. Uncordoning the node stops the drain.
-    async fn drain(&self, write: &Write, node: &str) -> Result<OperationView>;
+    async fn drain(&self, write: &Write, node: &str, options: crate::types::DrainNode) -> Result<OperationView>;
     /// Moves machines from heavily loaded nodes to lightly loaded ones.
     async fn balance(&self, write: &Write) -> Result<OperationView>;
     /// Moves a machine. A dry run returns the plan.

@@ -42,6 +42,8 @@ pub use self::trust::fetch_pinned_ca;
 pub use body::Body;
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Selects a grant of an SSO login, for requests whose URL names no tenant.
+pub const TENANT_HEADER: HeaderName = HeaderName::from_static("smartnode-tenant");
 
 /// Whether this is a service token, the only kind that contains dots. Such tokens may be sent without TLS, because
 /// services connect to their network's gateway on the same host.
@@ -61,6 +63,8 @@ pub struct Client {
     pub timeout: Duration,
     /// The idempotency key for writes. With `None`, each write gets a random one.
     pub idempotency_key: Option<String>,
+    /// Sent as [`TENANT_HEADER`].
+    pub tenant: Option<String>,
 }
 
 /// A request that can be sent again.
@@ -82,8 +86,8 @@ pub struct ResponseStream {
 impl Client {
     /// Creates a client without connecting.
     pub fn new(address: Address, token: Option<String>) -> Self {
-        let addresses = vec![address];
-        Client { addresses, token, tls: None, connection: None, timeout: CLIENT_TIMEOUT, idempotency_key: None }
+        let (addresses, timeout) = (vec![address], CLIENT_TIMEOUT);
+        Client { addresses, token, tls: None, connection: None, timeout, idempotency_key: None, tenant: None }
     }
 
     /// Adds other addresses of the same cluster to fail over to.
@@ -130,14 +134,14 @@ impl Client {
 
     fn without_fallbacks(&self) -> Self {
         let client = Client::new(self.address().clone(), self.token.clone());
-        Client { timeout: self.timeout, tls: self.tls.clone(), ..client }
+        Client { timeout: self.timeout, tls: self.tls.clone(), tenant: self.tenant.clone(), ..client }
     }
 
     pub fn address(&self) -> &Address {
         &self.addresses[0]
     }
 
-    /// Whether the node's certificate is verified against the cluster CA. Browsers cannot connect directly in that
+    /// Whether the node's certificate is verified against the cluster CA. Browsers cannot verify the node in that
     /// case, because they do not support the CA's key type.
     pub fn uses_cluster_ca(&self) -> bool {
         matches!(self.tls, Some(Tls::Cluster(_)))
@@ -344,6 +348,9 @@ impl Client {
         let mut request = Request::builder().method(parts.method).uri(uri).header(HOST, host);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        if let Some(Ok(tenant)) = self.tenant.as_deref().map(HeaderValue::from_str) {
+            request = request.header(TENANT_HEADER, tenant);
         }
         for (name, value) in parts.headers {
             request = request.header(name, value);

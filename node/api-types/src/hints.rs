@@ -21,6 +21,7 @@ const PERMISSIONS: &str = "\
     backup=backup cluster,budget=update budget,ca retire=rotate ca,doctor=see cluster,domain add=add owned-domain,\
     domain remove=remove owned-domain,down=delete project,events=see event,exec=exec machine,\
     image from-host=create image,leave=stop node,logs=logs machine,node add=create join-token,\
+    node demote=promote node,\
     node uncordon=cordon node,node upgrade=drain node,price set=update price,projects=see project,ps=list machine,\
     recover=recover cluster,run=create machine,service scale=update service,snapshot list=see volume,\
     snapshot=create volume,sso set=update sso,status=see cluster,stop=stop node,token create --api=create token,\

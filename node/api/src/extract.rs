@@ -273,7 +273,8 @@ pub(crate) struct WaitParams {
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
 pub(crate) struct DeployTimeoutParams {
-    /// Maximum wait for each service in milliseconds, up to one day. Default: 60000.
+    /// Maximum wait for each service in milliseconds, up to one day. Default: 60000, plus the time that a deployed
+    /// project's health checks and stop timeouts allow.
     timeout_ms: Option<u64>,
 }
 

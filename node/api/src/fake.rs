@@ -43,7 +43,8 @@ use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
 use crate::types::{
     BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, DomainMachine, LeaveCluster, MachineChange,
-    MachineMove, MoveMachine, PutCertificate, Recovery, Secret, Volume, VolumeBackups, VolumeChange,
+    MachineMove, MoveMachine, PutCertificate, Recovery, RestoreBackup, Secret, Volume, VolumeBackup, VolumeBackups,
+    VolumeChange,
 };
 
 pub const OPERATOR_TOKEN: &str = "operator-token";
@@ -297,6 +298,8 @@ fn sample_volume(tenant: &Name, volume: &Name) -> Volume {
         snapshot_of: None,
         snapshot_group: vec![],
         backup_group: false,
+        constraints: Vec::new(),
+        preferences: Vec::new(),
         backups: None,
         machines: vec![],
         created_ms: 1,
@@ -459,6 +462,10 @@ impl MachineBackend for Fake {
     ) -> Result<MachineView> {
         self.write_machine(write, machine, |record| record.spec = change.spec)
     }
+    async fn force_stop(&self, write: &Write, tenant: &Name, machine: &Name) -> Result<MachineView> {
+        self.set_desired(write, tenant, machine, Desired::Stopped).await
+    }
+
     async fn restart(&self, write: &Write, _: &Name, machine: &Name) -> Result<MachineView> {
         self.write_machine(write, machine, |record| record.restarts += 1)
     }
@@ -604,6 +611,15 @@ impl EventBackend for Fake {
 impl BackupBackend for Fake {
     async fn back_up_volume(&self, _: &Write, _: &Name, volume: &Name, _: BackUpVolume) -> Result<OperationView> {
         Ok(Self::operation_view("backup", volume.as_str()))
+    }
+    async fn list_backups(&self, _: &Read, volume: (&Name, &Name), _: &Query) -> Result<Page<VolumeBackup>> {
+        Err(Failure::not_found("volume", volume.1))
+    }
+    async fn create_backup(&self, _: &Write, volume: (&Name, &Name)) -> Result<OperationView> {
+        Ok(Self::operation_view("backup", volume.1.as_str()))
+    }
+    async fn restore_backup(&self, _: &Write, volume: (&Name, &Name), _: RestoreBackup) -> Result<OperationView> {
+        Ok(Self::operation_view("restore-backup", volume.1.as_str()))
     }
     async fn import_volume(
         &self,

@@ -262,7 +262,8 @@ impl Gate {
         let caller = match &credential {
             Credential::Root => self.backends.auth.root_caller(),
             Credential::Token(token) => {
-                let result = self.backends.auth.authenticate(token, transport.client_ip()).await;
+                let tenant = crate::request_tenant::request_tenant(request.uri(), request.headers());
+                let result = self.backends.auth.authenticate_in(token, transport.client_ip(), tenant.as_ref()).await;
                 result.map_err(|failure| {
                     if session.is_some() { failure } else { self.record_auth_failure(transport, failure) }
                 })?

@@ -22,6 +22,7 @@ mod openapi;
 #[cfg(test)]
 mod openapi_generator;
 mod port;
+mod request_tenant;
 mod respond;
 mod rights;
 mod router;

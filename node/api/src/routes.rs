@@ -4,9 +4,9 @@ use axum::Router;
 use axum::routing::MethodRouter;
 
 use super::handlers::{
-    ApiState, access, apps, backup, ca, chunks, cluster, connectivity, disks, history, images, ingress, kv, logins,
-    logs, machines, networks, nodes, projects, retained, secrets, service, sessions, sinks, streams, tenant_policy,
-    tenants, terminals, usage, volumes,
+    ApiState, access, apps, backup, ca, chunks, cluster, connectivity, disks, history, images, ingress, kv, lifecycle,
+    logins, logs, machines, networks, nodes, projects, retained, secrets, service, sessions, sinks, streams,
+    tenant_policy, tenants, terminals, usage, volume_backups, volumes,
 };
 
 macro_rules! routes {
@@ -65,6 +65,7 @@ routes! {
     "/v1/nodes/{node}/cordon" => post(nodes::cordon);
     "/v1/nodes/{node}/drain" => post(nodes::drain);
     "/v1/nodes/{node}/history" => get(history::for_node);
+    "/v1/nodes/{node}/role" => put(nodes::set_role);
     "/v1/nodes/{node}/tenant" => put(tenant_policy::dedicate);
     "/v1/nodes/{node}/uncordon" => post(nodes::uncordon);
     "/v1/relocate" => post(nodes::relocate);
@@ -143,6 +144,14 @@ routes! {
     "/v1/tenants/{tenant}/projects/{name}/down" => post(projects::down);
     "/v1/tenants/{tenant}/projects/{name}/logs" => get(projects::logs);
     "/v1/tenants/{tenant}/projects/{name}/rollback" => post(projects::roll_back);
+    "/v1/tenants/{tenant}/projects/{name}/versions/{version}" => get(projects::version_file);
+    "/v1/tenants/{tenant}/projects/{name}/restart" => post(lifecycle::restart_project);
+    "/v1/tenants/{tenant}/projects/{name}/start" => post(lifecycle::start_project);
+    "/v1/tenants/{tenant}/projects/{name}/stop" => post(lifecycle::stop_project);
+    "/v1/tenants/{tenant}/prune-images" => post(images::prune);
+    "/v1/tenants/{tenant}/purge" => post(tenants::purge);
+    "/v1/tenants/{tenant}/registries" => get(images::list_logins);
+    "/v1/tenants/{tenant}/registries/{registry}" => put(images::set_login), delete(images::delete_login);
     "/v1/tenants/{tenant}/secrets" => get(secrets::list);
     "/v1/tenants/{tenant}/secrets/{name}" => get(secrets::inspect), put(secrets::set), delete(secrets::delete);
     "/v1/tenants/{tenant}/services" => get(service::list), post(service::create);
@@ -153,9 +162,15 @@ routes! {
     "/v1/tenants/{tenant}/services/{name}/rotate-token" => post(service::rotate_token);
     "/v1/tenants/{tenant}/services/{name}/rollback" => post(service::roll_back);
     "/v1/tenants/{tenant}/services/{name}/run" => post(service::run);
+    "/v1/tenants/{tenant}/services/{name}/restart" => post(lifecycle::restart_service);
+    "/v1/tenants/{tenant}/services/{name}/start" => post(lifecycle::start_service);
+    "/v1/tenants/{tenant}/services/{name}/stop" => post(lifecycle::stop_service);
     "/v1/tenants/{tenant}/volumes" => get(volumes::list), post(volumes::create);
     "/v1/tenants/{tenant}/volumes/{name}" => get(volumes::inspect), patch(volumes::update), delete(volumes::delete);
     "/v1/tenants/{tenant}/volumes/{name}/backup" => post(volumes::back_up);
+    "/v1/tenants/{tenant}/volumes/{name}/backups" =>
+        get(volume_backups::list_backups), post(volume_backups::create_backup);
+    "/v1/tenants/{tenant}/volumes/{name}/backups/restore" => post(volume_backups::restore_backup);
     "/v1/tenants/{tenant}/volumes/{name}/content" => post(volumes::import);
     "/v1/tenants/{tenant}/volumes/{name}/move" => post(retained::move_volume);
     "/v1/tenants/{tenant}/volumes/{name}/repair" => post(volumes::repair);

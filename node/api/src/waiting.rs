@@ -109,7 +109,9 @@ pub(crate) fn machine_wait_reason(
             }
             None => Some(describe("waiting to start")),
             Some(node) if current.unreachable.contains(node) => {
-                Some(format!("machine {name} is on {node}, which is not responding"))
+                let is_waived = view.record.spec.options.history.lease_waiver.is_some();
+                let until = if is_waived { "; it may still run until that node responds or is removed" } else { "" };
+                Some(format!("machine {name} is on {node}, which is not responding{until}"))
             }
             Some(node) => Some(describe_without_status(awaited, name, node)),
         });

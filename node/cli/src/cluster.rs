@@ -282,7 +282,7 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     let operation: Operation = session.write(Method::POST, "/v1/self/leave", &body).await?;
     if session.global.dry_run {
         if !is_last && !args.force && status.role == Role::Voter {
-            crate::dry_run::check_drain(session, &node.item.id).await?;
+            crate::dry_run::check_drain(session, &node.item.id, Default::default()).await?;
         }
         return session.report_done(if is_last {
             "the cluster would be destroyed"

@@ -17,7 +17,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use smartnode_api_types::client::{Address, Client};
 use smartnode_api_types::types::Status;
 use smartnode_backup::Backup;
-use smartnode_settings::config::{LOG_FILE, LogFormat, NodeArgs, NodeOptions, StartMode, text};
+use smartnode_settings::config::{LOG_FILE, LogFormat, NodeArgs, NodeOptions, RESTARTED_ENV, StartMode, text};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tracing_subscriber::EnvFilter;
@@ -120,7 +120,7 @@ impl JoinArgs {
     /// read from standard input. Fails if the token is empty.
     pub fn into_launch(self, timeout: Duration) -> Result<DaemonLaunch> {
         let token = match self.token.trim() {
-            "-" => read_join_token()?,
+            "-" if !is_restarted() => read_join_token()?,
             typed => text::clean_pasted(typed),
         };
         if token.is_empty() {
@@ -151,7 +151,11 @@ pub(crate) fn run(
     init_logging(options.log_format, file);
     raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(worker_threads()).enable_all().build()?;
-    runtime.block_on(daemon(options, run.mode))
+    runtime.block_on(daemon(options, if is_restarted() { StartMode::Start { peers: Vec::new() } } else { run.mode }))
+}
+
+fn is_restarted() -> bool {
+    std::env::var_os(RESTARTED_ENV).is_some()
 }
 
 /// Raises the open-file limit to the hard limit. Shells set a low one, and each connection to a machine uses several

@@ -61,7 +61,11 @@ pub(crate) async fn execute(
     body: &impl Serialize,
     status_command: &str,
 ) -> Result<Operation, OperationError> {
-    let path = format!("{path}?timeout_ms={}", session.global.timeout.as_millis());
+    let path = match session.global.default_timeout == Some(session.global.timeout) {
+        // The cluster's default also allows for health checks.
+        true => path.to_owned(),
+        false => format!("{path}?timeout_ms={}", session.global.timeout.as_millis()),
+    };
     let saved_timeout = std::mem::replace(&mut session.client.timeout, API_BULK_TIMEOUT);
     let started = session.client.send::<_, Operation>(method, &path, body).await;
     session.client.timeout = saved_timeout;

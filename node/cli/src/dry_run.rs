@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{MachineSpec, Operation};
+use smartnode_api_types::types::{DrainNode, MachineSpec, Operation};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::files::{AtomicFile, file_error};
@@ -54,9 +54,9 @@ pub(crate) fn check_moves(plan: &Operation) -> Result<()> {
 }
 
 /// Fails if a drain of the node would fail.
-pub(crate) async fn check_drain(session: &Session, node: &str) -> Result<()> {
+pub(crate) async fn check_drain(session: &Session, node: &str, options: DrainNode) -> Result<()> {
     let path = format!("/v1/nodes/{}/drain?dry_run=true", encode_segment(node));
-    check_moves(&session.client.duplicate().send(Method::POST, &path, &json!({})).await?)
+    check_moves(&session.client.duplicate().send(Method::POST, &path, &json!(options)).await?)
 }
 
 /// Fails if a file exists already or cannot be created.

@@ -52,12 +52,15 @@ pub struct Global {
     /// CA certificate for HTTPS; "system" uses the host's trust store [default: ca.pem in the data directory]
     #[arg(long, global = true, env = "SMARTNODE_CA", value_name = "PATH", value_parser = text::path_parser())]
     pub ca: Option<PathBuf>,
-    /// Tenant to act on [default: the tenant named "default"; for events, all tenants]
+    /// Tenant to act on [default: the token's tenant, or "default"; for events and top, all tenants]
     #[arg(long, global = true, env = "SMARTNODE_TENANT", value_name = "NAME")]
     pub tenant: Option<String>,
     /// Whether `--tenant` came from the command line, rather than from the environment or a context.
     #[arg(skip)]
     pub tenant_is_typed: bool,
+    /// The token's own tenant, looked up if none is selected.
+    #[arg(skip)]
+    pub default_tenant: Option<String>,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value = "table", value_name = "FORMAT")]
     pub output: Output,
@@ -99,9 +102,9 @@ impl Global {
         }
     }
 
-    /// The selected tenant, or `default`.
+    /// The selected tenant, else the token's tenant, else `default`.
     pub fn tenant(&self) -> &str {
-        self.tenant.as_deref().unwrap_or("default")
+        self.tenant.as_deref().or(self.default_tenant.as_deref()).unwrap_or("default")
     }
 }
 

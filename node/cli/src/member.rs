@@ -93,7 +93,12 @@ pub(crate) async fn whoami(session: &mut Session) -> Result<()> {
 pub(crate) fn describe_caller(me: &WhoAmI) -> String {
     let role = me.role.map_or_else(|| "root on a worker".to_owned(), |role| AccessRole::from(role).to_string());
     let scope = me.tenant.as_ref().map_or_else(String::new, |tenant| format!(" in tenant {tenant}"));
-    format!("{}: {role}{scope}", me.subject)
+    let mut text = format!("{}: {role}{scope}", me.subject);
+    for grant in me.grants.iter().filter(|grant| grant.tenant != me.tenant) {
+        let scope = grant.tenant.as_ref().map_or_else(String::new, |tenant| format!(" with --tenant {tenant}"));
+        text += &format!(", {}{scope}", AccessRole::from(grant.role));
+    }
+    text
 }
 
 /// Runs `can-i`. The exit code is 0 only if the action is allowed.

@@ -161,7 +161,7 @@ fn print_line(format: Output, timestamps: bool, (machine, line): &MachineLine) -
     match format {
         Output::Json => output::try_print(&format!("{}\n", record())),
         Output::Yaml => output::try_print(&output::yaml_document(&record())),
-        _ if line.stream == "stderr" => output::write_log(std::io::stderr(), &text),
+        // As in `docker compose logs`, both streams go to stdout, so that a pipe receives every line.
         _ => output::try_print_coloured(&text),
     }
 }

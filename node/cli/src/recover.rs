@@ -76,6 +76,7 @@ fn plan_text(plan: &Recovery, now_ms: u64) -> String {
     ];
     for (label, names, explanation) in [
         ("lost volumes", &plan.lost_volumes, "none of the remaining nodes has a copy"),
+        ("not fenced", &plan.unleased_machines, "may still be running without a lease; power off the host first"),
         ("from a copy", &plan.reverted_volumes, "writes since the last sync are lost"),
         (
             "cannot start",

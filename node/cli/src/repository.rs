@@ -5,6 +5,7 @@
 
 mod first_backup;
 mod group;
+pub(crate) mod scheduled;
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -85,7 +86,8 @@ pub(crate) fn parse_interval(text: &str) -> Result<BackupInterval, units::ParseV
 pub struct BackupArgs {
     /// Name of the volume.
     name: String,
-    /// Backup repository: s3://BUCKET/PREFIX, or a directory on the volume's node, such as a shared mount
+    /// Backup repository: s3://BUCKET/PREFIX, or a directory on the volume's node, such as a shared mount [default: the
+    /// target and settings of the volume's schedule]
     #[arg(long, value_name = "DIR|URL")]
     to: Option<String>,
     /// Schedule backups at this interval; "never" removes the schedule
@@ -173,21 +175,25 @@ pub(crate) fn repository_error(error: impl Into<RepoError>) -> CliError {
     Refusal::from(error.into()).into()
 }
 
+/// Reads a key file. A file that other users can read is refused, as ssh does with keys.
+fn read_key_file(path: &Path) -> Result<String, CliError> {
+    let (meta, text) = std::fs::metadata(path)
+        .and_then(|meta| Ok((meta, text::read(path, KEY_FILE_BYTES_MAX)?)))
+        .map_err(|error| file_error("read key file", path, &error))?;
+    if meta.is_file() && meta.mode() & 0o077 != 0 {
+        let message = format!("key file {} is accessible to other users", path.display());
+        return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
+    }
+    Ok(text)
+}
+
 impl RepositoryAccessArgs {
-    /// Reads the secret key. A file that other users can read is refused, as ssh does with keys.
     pub(crate) fn read_key(&self) -> Result<BackupKey, CliError> {
         let path = self.key.as_deref().ok_or_else(|| {
             CliError::new(Exit::Usage, "a backup encryption key is required")
                 .hint("pass --key PATH; create a key with: smartnode volume backups key PATH")
         })?;
-        let (meta, text) = std::fs::metadata(path)
-            .and_then(|meta| Ok((meta, text::read(path, KEY_FILE_BYTES_MAX)?)))
-            .map_err(|error| file_error("read key file", path, &error))?;
-        if meta.is_file() && meta.mode() & 0o077 != 0 {
-            let message = format!("key file {} is accessible to other users", path.display());
-            return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
-        }
-        text.parse::<BackupKey>().map_err(|error| CliError::from_error(Exit::Usage, &error))
+        read_key_file(path)?.parse::<BackupKey>().map_err(|error| CliError::from_error(Exit::Usage, &error))
     }
 
     /// Builds the storage configuration for an S3 URL or a directory. For S3, includes the user's AWS credentials.
@@ -244,6 +250,9 @@ pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(
         let disable =
             ScheduleBackups { place: None, every_ms: DAY_MS, keep: DEFAULT_KEEP, before, after, group: false };
         return set_schedule(session, &path, disable).await;
+    }
+    if to.is_none() && every.is_none() && keep.is_none() && before.is_empty() && after.is_empty() && !group {
+        return scheduled::create(session, &name).await;
     }
     let to = to.ok_or_else(|| {
         CliError::new(Exit::Usage, "no backup target specified").hint("pass --to s3://BUCKET/PREFIX or --to DIRECTORY")

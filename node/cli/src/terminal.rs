@@ -31,9 +31,9 @@ pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4 * EXEC_HEAR
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct ExecArgs {
-    /// Name of the machine.
+    /// Name of the machine, or of a service to use one of its ready machines
     pub name: String,
     /// No effect: standard input is always forwarded
     #[arg(short, long)]

@@ -42,6 +42,8 @@ const COMMAND_LINES: &[&str] = &[
     "token revoke 0123456789abcdef",
     "node list",
     "node inspect n1",
+    "node promote n1 --wait",
+    "node demote n1 --yes",
     "node cordon n1",
     "node uncordon n1",
     "node drain n1 --wait",

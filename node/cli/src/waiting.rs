@@ -121,6 +121,9 @@ async fn wait_quietly(session: &mut Session, name: &str, wanted: &str) -> Result
 
 /// Reports the problem of a running machine, if it has one.
 pub(crate) fn warn_if_unhealthy(session: &Session, machine: &Machine) {
+    if let Some(warning) = machine.status.ulimit_warning(&machine.name).filter(|_| machine.status.pid.is_some()) {
+        session.info(&warning);
+    }
     if let Some(reason) = machine.status.reason.as_ref().filter(|_| machine.status.state == MachineState::Running) {
         session.info(&format!("warning: {} is running but reports a problem: {reason}", machine.name));
     }

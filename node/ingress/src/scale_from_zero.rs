@@ -29,9 +29,9 @@ pub struct WakeRequestV1 {
 
 records!(WakeRequestV1 = (398, 1));
 
-/// The first machine for a service, with its number and template. `None` if the service is already scaled above zero.
+/// The first machine for a service, with its number and template. `None` if the service is stopped or has replicas.
 fn first_machine(state: &State, service: &ServiceRecord) -> Option<(MachineRecord, u32, u64)> {
-    if service.replicas() > 0 {
+    if service.replicas() > 0 || service.options.stopped {
         return None;
     }
     let taken = state.taken_replica_numbers(service);

@@ -100,6 +100,24 @@ impl Replica {
         Ok(())
     }
 
+    /// Sends all entries to the live replicas, before this one is erased.
+    ///
+    /// # Errors
+    /// Fails if no replica is alive, or if one of them does not respond.
+    pub async fn hand_over(&self) -> Result<(), Refusal> {
+        if !self.is_created() {
+            return Ok(());
+        }
+        let peers = self.live_peers();
+        if peers.is_empty() {
+            return Err(Refusal::new(NOT_READY, "no other key-value replica is reachable"));
+        }
+        for peer in peers {
+            self.sync_with(peer).await?;
+        }
+        Ok(())
+    }
+
     fn mark_complete(&self, now_ms: u64) -> Result<(), Refusal> {
         let saved_ms = self.with_storage(Storage::last_synced_ms)?;
         if saved_ms == 0 || now_ms.abs_diff(saved_ms) >= CHECKPOINT_INTERVAL.as_millis() as u64 {

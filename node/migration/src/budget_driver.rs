@@ -84,7 +84,15 @@ async fn advance_on_voter(migrator: &Migrator, request: &EvictionRequestV1) -> R
     for AffectedService { service, machines, free_number } in &services {
         let (group, statuses, destination, free_number) = (&group[..], &statuses, &destination, *free_number);
         let facts = Facts { request, service, machines, group, statuses, destination, free_number, now_ms };
-        decisions.push((decide(&facts), facts));
+        let mut decision = decide(&facts);
+        // At a full quota, a tenant's replacements take turns.
+        let adds = decision.steps.iter().any(|step| matches!(step, raft_store::command::ServiceStep::Add { .. }));
+        let was_refused = matches!(decision.status, Failed(_)) && service.wait_reason.is_some();
+        if (adds || was_refused) && cluster.ledger().read(|state| state.has_surge(&service.tenant)) {
+            let cause = format!("the quota of tenant {} allows one replacement at a time", service.tenant);
+            decision = facts.release(EvictionStatusV1::Pending(cause));
+        }
+        decisions.push((decision, facts));
     }
     let status = verdict.or_else(|| decisions.iter().map(|(it, _)| &it.status).min().cloned()).unwrap_or(Proceed);
     for (decision, facts) in decisions {

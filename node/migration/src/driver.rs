@@ -331,6 +331,9 @@ async fn move_from_here(
             );
             return Err(Refusal::new(codes::MOVING, message).hint("try again"));
         }
+        for marker in &group.markers {
+            migrator.agent.lease().drop_waiver(marker.machine).await?;
+        }
         let params = TransferParams { to, max_outage, begin_index: applied.index };
         let mut stopped = payload::send_all(migrator, &group, params, progress).await?;
         let exited = record_exits(migrator, &group).await?;

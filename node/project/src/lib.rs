@@ -10,5 +10,9 @@ mod source;
 pub use layout::{Claims, Layout, ORIGIN_LEVEL, is_folder, mount_source, nest_folders, relative_path};
 pub use source::source_of;
 
+/// The entry of a source's `files` that holds the compose file as written. Version 0.4 ignores unreferenced files, but
+/// would reject a new field.
+pub const ORIGINAL_PATH: &str = "/.smartnode/compose.yaml";
+
 /// The label that all machines of a project have.
 pub const PROJECT_LABEL: &str = "project";

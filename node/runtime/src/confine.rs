@@ -268,11 +268,25 @@ fn rlimit_by_name(name: &str) -> Option<Resource> {
     })
 }
 
+/// The requested limits that exceed this process's own, each as `NAME=LIMIT` with the limit that applies instead.
+pub(crate) fn capped_ulimits(requested: &[String]) -> Vec<String> {
+    let capped = |spec: &String| {
+        let limit = Ulimit::parse(spec)?;
+        let (_, max) = getrlimit(rlimit_by_name(limit.resource)?).ok()?;
+        (limit.hard > max).then(|| format!("{}={max}", limit.resource))
+    };
+    requested.iter().filter_map(capped).collect()
+}
+
+/// The kernel's default limit for locked memory. The daemon has no limit, so that machines can request more.
+const LOCKED_BYTES_DEFAULT: u64 = 8 << 20;
+
 /// Sets the requested resource limits, and stricter defaults for some others. No limit exceeds this process's own.
 fn limit_resources(requested: &[String], is_restricted: bool) -> io::Result<()> {
     let defaults = [
         Ulimit { resource: "nofile", soft: OPEN_FILES_MAX, hard: OPEN_FILES_MAX },
         Ulimit { resource: "core", soft: 0, hard: 0 },
+        Ulimit { resource: "memlock", soft: LOCKED_BYTES_DEFAULT, hard: LOCKED_BYTES_DEFAULT },
     ];
     let requested: Vec<Ulimit> = requested.iter().filter_map(|spec| Ulimit::parse(spec)).collect();
     let is_requested = |limit: &Ulimit| requested.iter().any(|spec| spec.resource == limit.resource);

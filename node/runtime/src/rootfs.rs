@@ -6,6 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 mod cgroupfs;
+pub(crate) mod devices;
 mod external;
 mod injected;
 mod nested;
@@ -20,17 +21,17 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 
-use fabric::model::{Device, EngineImage, Init, MachineOptions, VolumeMount};
+use fabric::model::{EngineImage, Init, MachineOptions, VolumeMount};
 use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sys::stat::{Mode, SFlag, mknod};
+use nix::sys::stat::Mode;
 use nix::unistd::{chdir, chown, fchdir, pivot_root};
 
 use self::system_mounts::SystemMounts;
 use super::SecretFiles;
-use super::record::{DEVICES, ENGINE, LOWER, LaunchRecord, MERGED, SOCKETS, UPPER, WORK};
+use super::record::{ENGINE, LOWER, LaunchRecord, MERGED, SOCKETS, UPPER, WORK};
 use super::sys::{self, attr};
 
 /// Terminal of the machine's main process.
@@ -123,35 +124,6 @@ pub(crate) fn pin_root(options: &MachineOptions) -> Option<OwnedFd> {
     root?.ok()
 }
 
-/// Creates nodes for the host devices that the machine may use, as `./devices/<index>`.
-///
-/// No user of the machine owns these nodes, so even its root has only the requested permissions and cannot change them.
-pub(crate) fn create_devices(specs: &[String]) -> io::Result<()> {
-    if specs.is_empty() {
-        return Ok(());
-    }
-    match fs::create_dir(DEVICES) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return io_context(DEVICES, Err(error)),
-        _ => {}
-    }
-    let options = [(c"mode", c"755"), (c"size", c"65536")];
-    let tmpfs = sys::new_mount(c"tmpfs", &options, attr::NOSUID | attr::NOEXEC)?;
-    io_context("failed to mount devices", sys::attach_mount(&tmpfs, c"devices"))?;
-    for (number, device) in specs.iter().filter_map(|spec| Device::parse(spec)).enumerate() {
-        let meta = io_context(&device.host_path, fs::metadata(&device.host_path))?;
-        let kind = match meta.file_type() {
-            kind if kind.is_char_device() => SFlag::S_IFCHR,
-            kind if kind.is_block_device() => SFlag::S_IFBLK,
-            _ => return Err(io::Error::other(format!("{} is not a device on this host", device.host_path))),
-        };
-        let node = format!("{DEVICES}/{number}");
-        nix_context(&device.host_path, mknod(node.as_str(), kind, Mode::empty(), meta.rdev()))?;
-        let mode = u32::from(device.readable) * 0o444 + u32::from(device.writable) * 0o222;
-        io_context(&device.host_path, fs::set_permissions(&node, fs::Permissions::from_mode(mode)))?;
-    }
-    Ok(())
-}
-
 /// Detached mounts that a machine's PID 1 opens before `pivot_root` makes their host paths unreachable.
 #[derive(Debug)]
 pub(crate) struct RootMounts {
@@ -180,12 +152,7 @@ impl RootMounts {
 /// Mounts from the supervisor's namespace are locked, so only a clone can become the root. Must run before the process
 /// changes its user, because only the host's root may traverse the path.
 pub(crate) fn open_root(options: &MachineOptions) -> io::Result<RootMounts> {
-    let devices = options.devices.iter().filter_map(|spec| Device::parse(spec)).enumerate();
-    let devices = devices.map(|(number, device)| -> io::Result<(String, OwnedFd)> {
-        let node = CString::new(format!("{DEVICES}/{number}"))?;
-        Ok((device.machine_path, io_context(device.host_path, sys::clone_mount(&node, false))?))
-    });
-    let (devices, volumes) = (devices.collect::<io::Result<_>>()?, volumes::clone_mounts(options)?);
+    let (devices, volumes) = (devices::clone_mounts(&options.devices)?, volumes::clone_mounts(options)?);
     let sockets = match options.kv.as_str() {
         "" => None,
         _ => Some(io_context(SOCKETS, sys::clone_mount(&CString::new(SOCKETS)?, false))?),

@@ -14,6 +14,8 @@ pub fn candidate(number: u8) -> Candidate {
         id: NodeId([number; 32]),
         name: format!("n{number}").parse().unwrap(),
         zone: String::new(),
+        mismatch: None,
+        missed_preferences: 0,
         capacity,
         free: capacity,
         alive: true,

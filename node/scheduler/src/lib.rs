@@ -12,8 +12,10 @@ mod scheduler;
 pub use failover::driver::reschedulers;
 pub use failover::rescheduler_of;
 pub use placement::balance::{
-    ImbalanceTimer, LOAD_PERCENT, MachineLoad, PlannedMove, combine_loads, node_loads, plan_balance,
+    BalanceGoal, ImbalanceTimer, LOAD_PERCENT, MachineLoad, PendingMachine, PlannedMove, combine_loads, node_loads,
+    pending_machine, plan_balance,
 };
+pub use placement::constraints::{NodeComparison, compare_nodes};
 pub use placement::inventory::{image_fit, inventory};
 pub use placement::preflight::{PreflightCheck, preflight_checks, preflight_failure};
 pub use placement::{

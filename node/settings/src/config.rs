@@ -34,6 +34,8 @@ pub const ADMIN_SOCKET: &str = "/run/smartnode/admin.sock";
 pub const CA_FILE: &str = "ca.pem";
 /// Locked by the daemon that uses the data directory.
 pub const LOCK_FILE: &str = "lock";
+/// Set by a daemon that restarts itself. The node then resumes as a member, whichever command first started it.
+pub const RESTARTED_ENV: &str = "SMARTNODE_RESTARTED";
 /// The admin socket's name in a non-default data directory.
 pub const SOCKET_FILE: &str = "admin.sock";
 /// A detached daemon's log, in its data directory.

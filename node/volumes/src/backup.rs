@@ -4,11 +4,12 @@
 //! copies. Most data is uploaded before the capture, while the volume is still changing. The capture then spools little
 //! to the local disk, and a slow target does not delay the volume's copies.
 //!
-//! Nodes can write backups but cannot read them: blocks are encrypted to a key that only the operator has.
+//! Nodes can write backups but cannot read them: blocks are encrypted to a key that no node stores.
 
 pub(crate) mod hooks;
 pub(crate) mod remote;
 pub(crate) mod secrets;
+pub(crate) mod staging;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::targets::{StoredBackup, merge_warnings};
 use smartnode_cluster::{Cluster, Progress, Starting};
 use smartnode_storage::repository::{
-    Backup, BackupEnv, BackupGroup, BackupWriter, LockHolder, ObjectStore, RepoError, Repository, S3Credentials,
-    StoreConfig, VolumeCheckpoint, WriteKey, pre_copy, read_checkpoint,
+    Backup, BackupEnv, BackupGroup, BackupKey, BackupWriter, LockHolder, ObjectStore, RepoError, Repository,
+    S3Credentials, StoreConfig, VolumeCheckpoint, WriteKey, pre_copy, read_checkpoint,
 };
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::stream::StreamError;
@@ -66,6 +67,8 @@ pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting
     router.on(secrets::FETCH_SECRETS, move |peer, body| secrets::serve(handle.clone(), peer, body));
     let handle = starting.clone();
     streams.on(remote::BACKUP, move |request| remote::serve(handle.clone(), request));
+    let handle = starting.clone();
+    streams.on(staging::STAGE_BACKUP, move |request| staging::serve(handle.clone(), request));
 }
 
 /// Parses the key for writing to a backup target.
@@ -398,9 +401,14 @@ async fn run_scheduled(manager: &VolumeManager, id: VolumeId) -> Result<(), Refu
 pub fn build_backup_plan(
     cluster: &Cluster,
     owner_id: &str,
-    config: secrets::ScheduleSecrets,
+    mut config: secrets::ScheduleSecrets,
     (every_ms, keep): (u64, u32),
 ) -> Result<Box<BackupPlan>, Refusal> {
+    if config.target.recipient.is_empty() {
+        let key = config.target.write_key.parse::<BackupKey>();
+        let key = key.map_err(|error| Refusal::new("invalid", error.to_string()))?;
+        (config.target.recipient, config.target.write_key) = key.write_key().parts();
+    }
     // Keys that cannot be used are refused now, and not when the first backup is due.
     parse_write_key(&config.target)?;
     let to = config.target.to.clone();

@@ -33,6 +33,8 @@ pub enum PolicyKindV1 {
     Routes,
     /// A LAN attachment. The name is the network's.
     Lan,
+    /// A registry login. The name is the registry's host and port.
+    RegistryLogin,
 }
 pub type PolicyKind = PolicyKindV1;
 
@@ -183,6 +185,14 @@ pub enum PolicyV1 {
     Lan {
         interface: String,
     },
+    /// A tenant's credentials for an image registry.
+    RegistryLogin {
+        user: String,
+        /// The password, encrypted with a key derived from the CA key.
+        sealed: Vec<u8>,
+        /// Whether the credentials may be sent without TLS.
+        plain_http: bool,
+    },
 }
 pub type Policy = PolicyV1;
 
@@ -200,6 +210,7 @@ impl PolicyV1 {
             Policy::Floating(_) => PolicyKind::Floating,
             Policy::Routes(_) => PolicyKind::Routes,
             Policy::Lan { .. } => PolicyKind::Lan,
+            Policy::RegistryLogin { .. } => PolicyKind::RegistryLogin,
         }
     }
 }
@@ -287,6 +298,8 @@ impl PolicyCommandV1 {
             (PolicyCommand::Delete(_), Some(PolicyKind::Budget)) => "delete-budget",
             (PolicyCommand::Delete(_), Some(PolicyKind::Provider)) => "delete-sso",
             (PolicyCommand::Delete(_), Some(PolicyKind::IngressLogin)) => "drop-login",
+            (PolicyCommand::Delete(_), Some(PolicyKind::RegistryLogin)) => "delete-registry-login",
+            (_, Some(PolicyKind::RegistryLogin)) => "put-registry-login",
             (_, Some(PolicyKind::Sink)) => "put-sink",
             (_, Some(PolicyKind::Mute)) => "mute-alarm",
             (_, Some(PolicyKind::Prices)) => "set-prices",
@@ -313,6 +326,10 @@ impl PolicyCommandV1 {
             | PolicyCommand::SetGateway { .. }
             | PolicyCommand::Report(_) => None,
         }
+    }
+
+    pub(super) fn is_registry_login(&self) -> bool {
+        self.key().is_some_and(|key| key.kind == PolicyKind::RegistryLogin)
     }
 
     pub fn audit_target(&self) -> String {

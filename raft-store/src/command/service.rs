@@ -1,7 +1,7 @@
 //! Service commands, sent by tenants and by service controllers.
 
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{ServiceChange, ServiceSpecUpdate};
+use fabric::model::{ReplicaEviction, ServiceChange, ServiceSpecUpdate};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// One reconcile step towards a service's desired state.
@@ -56,6 +56,10 @@ pub enum ServiceStepV1 {
     },
     /// Stops a machine without deleting it, so that its log stays readable.
     Stop { machine: MachineId },
+    /// Starts or renews a planned move's claim on the disruption budget.
+    Evict(Box<ReplicaEviction>),
+    /// Releases that claim.
+    EndEviction { machine: MachineId },
 }
 pub type ServiceStep = ServiceStepV1;
 
@@ -96,6 +100,9 @@ impl ServiceCommandV1 {
             ServiceCommandV1::Change { change: ServiceChange::Resume, .. } => "resume-service",
             ServiceCommandV1::Change { change: ServiceChange::Run, .. } => "run-job",
             ServiceCommandV1::Change { change: ServiceChange::RotateToken, .. } => "rotate-service-token",
+            ServiceCommandV1::Change { change: ServiceChange::Restart { .. }, .. } => "restart-service",
+            ServiceCommandV1::Change { change: ServiceChange::Stop { .. }, .. } => "stop-service",
+            ServiceCommandV1::Change { change: ServiceChange::Start, .. } => "start-service",
             ServiceCommandV1::Delete { .. } => "delete-service",
             ServiceCommandV1::Reconcile(_) => "tend-service",
         }
@@ -103,12 +110,24 @@ impl ServiceCommandV1 {
 
     /// See [`super::CommandV1::needs_level`].
     pub fn needs_level(&self) -> u32 {
+        let is_eviction = |step: &ServiceStep| matches!(step, ServiceStep::Evict(_) | ServiceStep::EndEviction { .. });
         match self {
+            ServiceCommandV1::Reconcile(plan) if plan.steps.iter().any(is_eviction) => crate::limits::EVICTION_LEVEL,
+            ServiceCommandV1::Create(update) | ServiceCommandV1::Change { change: ServiceChange::Spec(update), .. }
+                if update.spec.machine.env.len() > fabric::limits::ENV_MAX_LEVEL_4 =>
+            {
+                5
+            }
             ServiceCommandV1::Create(request)
             | ServiceCommandV1::Change { change: ServiceChange::Spec(request), .. } => {
-                request.spec.machine.options.needs_level().max(3)
+                let level = request.spec.options.max_unavailable.map_or(3, |_| crate::limits::EVICTION_LEVEL);
+                request.spec.machine.options.needs_level().max(level)
             }
             ServiceCommandV1::Change { change: ServiceChange::RotateToken, .. } => crate::limits::TOKEN_ROTATION_LEVEL,
+            ServiceCommandV1::Change {
+                change: ServiceChange::Restart { .. } | ServiceChange::Stop { .. } | ServiceChange::Start,
+                ..
+            } => crate::limits::SERVICE_LIFECYCLE_LEVEL,
             ServiceCommandV1::Reconcile(plan) if plan.steps.iter().any(|it| matches!(it, ServiceStep::Stop { .. })) => {
                 crate::limits::JOB_STOP_LEVEL
             }

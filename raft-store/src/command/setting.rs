@@ -6,6 +6,7 @@ use fabric::model::{BackupPlan, Limit, Name};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::ca::{CA_ROTATION_LEVEL, CaCommand};
+use super::role::{ROLE_CHANGE_LEVEL, RoleCommand};
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum SettingCommandV1 {
@@ -46,6 +47,8 @@ pub enum SettingCommandV1 {
     },
     /// A step of a CA rotation.
     Ca(Box<CaCommand>),
+    /// A step of a promotion or demotion.
+    Role(Box<RoleCommand>),
 }
 pub type SettingCommand = SettingCommandV1;
 
@@ -63,6 +66,7 @@ impl SettingCommandV1 {
             SettingCommandV1::BackedUp { created_ms: None, .. } => "miss-backup",
             SettingCommandV1::CorrectTime { .. } => "correct-time",
             SettingCommandV1::Ca(command) => command.verb(),
+            SettingCommandV1::Role(command) => command.verb(),
         }
     }
 
@@ -74,6 +78,7 @@ impl SettingCommandV1 {
             SettingCommandV1::BackUp { .. } | SettingCommandV1::BackedUp { .. } => "the cluster".to_owned(),
             SettingCommandV1::CorrectTime { .. } => "the cluster".to_owned(),
             SettingCommandV1::Ca(command) => command.audit_target(),
+            SettingCommandV1::Role(command) => command.node.to_string(),
         }
     }
 
@@ -83,6 +88,7 @@ impl SettingCommandV1 {
             SettingCommandV1::BackUp { .. } | SettingCommandV1::BackedUp { .. } => 4,
             SettingCommandV1::CorrectTime { .. } => crate::time::TIME_LEVEL,
             SettingCommandV1::Ca(_) => CA_ROTATION_LEVEL,
+            SettingCommandV1::Role(_) => ROLE_CHANGE_LEVEL,
             _ => 3,
         }
     }

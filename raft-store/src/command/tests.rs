@@ -119,11 +119,14 @@ fn level_5_samples() -> impl Iterator<Item = Command> {
             expected_revision,
         },
         VolumeCommand::PassRetention { volume },
+        crate::state::tests::constraints::configure_volume("sub", "data", Some(volume), "zone==a"),
         VolumeCommand::Undelete(Box::new(Undelete {
             content: retained_content(),
             snapshot_of: Some(volume),
             backup: None,
             backup_group: true,
+            constraints: vec!["zone==a".into()],
+            preferences: vec![],
             snapshot_group: vec![volume],
             created_ms: 9,
         })),
@@ -144,10 +147,18 @@ fn level_5_samples() -> impl Iterator<Item = Command> {
         CaCommand::Confirm { revision: 7, nodes: vec![node_id(2)] },
         CaCommand::Retire { ca: Digest([1; 32]), force: true },
     ];
+    let roles = [RoleStep::Promote, RoleStep::Demote, RoleStep::StepDown, RoleStep::Finish]
+        .map(|step| Command::from(RoleCommand { node: node_id(2), step, expected_revision }));
     let correction = Command::Setting(Box::new(SettingCommand::CorrectTime { time_ms: 9 }));
-    let token = change_service("web", ServiceChange::RotateToken);
+    let services = [
+        ServiceChange::RotateToken,
+        ServiceChange::Restart { update_secrets: true },
+        ServiceChange::Stop { force: true },
+        ServiceChange::Start,
+    ]
+    .map(|change| change_service("web", change));
     let volumes = volumes.into_iter().map(|command| Command::Volume(Box::new(command)));
-    volumes.chain([token]).chain([dedicated, correction]).chain(rotation.map(Command::from))
+    volumes.chain(services).chain([dedicated, correction]).chain(rotation.map(Command::from)).chain(roles)
 }
 
 fn service_samples() -> Vec<Command> {
@@ -296,6 +307,27 @@ fn encode_envelope(command: Command) -> Vec<u8> {
 }
 
 #[test]
+fn image_commands_keep_their_encoding() {
+    use crate::state::tests::images::{image_command, register_image};
+    let key = PolicyKey::new(PolicyKind::RegistryLogin, Some(&name("default")), "ghcr.io");
+    let policy = Policy::RegistryLogin { user: "me".into(), sealed: vec![1], plain_http: true };
+    let commands = [
+        register_image("a", 1),
+        image_command("a", ImageAction::Index(ImageContent::default())),
+        image_command("a", ImageAction::Prune { checked_at: 7 }),
+        Command::Policy(Box::new(PolicyCommand::Put { key, policy })),
+    ];
+    let digests = commands.map(|command| Digest::of(&encode_envelope(command)).short());
+    assert_eq!(digests.join(" "), "3dc88da1fd 4f853f873b 0b8e429d39 129a9e852b");
+}
+
+#[test]
+fn lease_waiver_command_keeps_its_encoding() {
+    let command = Command::SetLeaseWaiver { machine: MachineId([1; 16]), epoch: 2, returned: Some(7) };
+    assert_eq!(Digest::of(&encode_envelope(command)).short(), "ca0d15f836");
+}
+
+#[test]
 fn every_command_round_trips() {
     for command in samples() {
         let frame = encode_envelope(command.clone());
@@ -315,6 +347,14 @@ fn machine_options_are_encoded_after_the_envelope() {
     let command = update(1, MachineSpec { options, ..spec(1 << 30) }, 7);
     let envelope = Envelope { actor: Actor::system(node_id(1)), idempotency: None, at_ms: 5, command };
     assert_eq!(extension::decode(&extension::encode(&envelope)), Ok(envelope));
+}
+
+#[test]
+fn evictions_require_level_5() {
+    for step in [ServiceStep::Evict(Box::default()), ServiceStep::EndEviction { machine: machine_id(1) }] {
+        let plan = ServiceSteps { expected_step_count: 0, steps: vec![step] };
+        assert_eq!(service_command("web", ServiceCommand::Reconcile(plan)).needs_level(), 5);
+    }
 }
 
 #[test]
@@ -439,17 +479,25 @@ report-usage 404f0ac76c
 report-volume-damage 0024a7cdca
 repair-volume 66edbf755f
 forget-volume 18affea8e6
-restore-kept-volume e23bc6be6c
+create-volume 5af336e4c4
+restore-kept-volume ad4bb67a90
 create-snapshot 42ce5bf56b
 restore-volume f23e3a75fe
 set-volume-origin 6c431ee2bb
 set-volume-origin e3c8390cf5
 rotate-service-token a57c179123
+restart-service 7a4bb43638
+stop-service 1f2ac9311c
+start-service 0c42ae5e7a
 require-dedicated-nodes 8e69dcc29c
 correct-time d18aa88730
 rotate-ca a91e07bf06
 install-ca b181ba2bd6
 retire-ca 03e3222a2b
+promote-node b0d6ec8b68
+demote-node cb590b9bfc
+step-down 093f113b78
+finish-role-change 3729984bd2
 note-policies 645b2d141f
 ";
 

@@ -154,8 +154,26 @@ pub enum VolumeCommandV1 {
         to: Option<NodeId>,
         expected_revision: Option<u64>,
     },
+    /// Like `Create` or `Change`, and also sets the constraints of the volume's copies.
+    Configure(Box<ConfigureVolumeV1>),
 }
 pub type VolumeCommand = VolumeCommandV1;
+
+/// Fields of [`VolumeCommandV1::Configure`]. `None` keeps a field's current or default value.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ConfigureVolumeV1 {
+    /// Creates an empty volume with this id.
+    pub new_id: Option<VolumeId>,
+    pub tenant: Name,
+    pub name: Name,
+    pub size_bytes: Option<u64>,
+    pub copies: Option<u32>,
+    pub sync_interval_ms: Option<u64>,
+    pub constraints: Option<Vec<String>>,
+    pub preferences: Option<Vec<String>>,
+    pub expected_revision: Option<u64>,
+}
+pub type ConfigureVolume = ConfigureVolumeV1;
 
 /// Fields of [`VolumeCommandV1::RestoreRetained`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -191,6 +209,10 @@ pub struct UndeleteV1 {
     pub backup: Option<Box<BackupPlan>>,
     /// The schedule covers the placement group.
     pub backup_group: bool,
+    /// Required constraints of the copies.
+    pub constraints: Vec<String>,
+    /// Preferred constraints of the copies.
+    pub preferences: Vec<String>,
     /// If the deleted volume was part of a group snapshot, all snapshots in that group.
     pub snapshot_group: Vec<VolumeId>,
     /// The original creation time, Unix milliseconds.
@@ -217,7 +239,8 @@ impl VolumeCommandV1 {
         match self {
             Create { snapshot: true, .. } => "create-snapshot",
             Create { .. } | Mount(_) => "create-volume",
-            Change { .. } => "update-volume",
+            Configure(request) if request.new_id.is_some() => "create-volume",
+            Change { .. } | Configure(_) => "update-volume",
             Restore { .. } => "restore-volume",
             Delete { .. } => "delete-volume",
             ReportCopies { .. } => "settle-volume",
@@ -253,6 +276,7 @@ impl VolumeCommandV1 {
             | Repair { tenant, name, .. }
             | Import { tenant, name, .. }
             | Schedule { tenant, name, .. } => Some((tenant, name)),
+            Configure(request) => Some((&request.tenant, &request.name)),
             SetOrigin(request) => Some((&request.tenant, &request.name)),
             Group(request) => Some((&request.tenant, &request.name)),
             CreateTenantWithVolumeQuota { name, .. } => Some((name, name)),
@@ -287,7 +311,7 @@ impl VolumeCommandV1 {
             VolumeCommandV1::SetPrimary { .. } | VolumeCommandV1::RestoreRetained(_) | VolumeCommandV1::Mount(_) => 4,
             VolumeCommandV1::Undelete(_) | VolumeCommandV1::PassRetention { .. } => UNDELETE_LEVEL,
             VolumeCommandV1::SetOrigin(_) => 5,
-            VolumeCommandV1::Group(_) => 5,
+            VolumeCommandV1::Group(_) | VolumeCommandV1::Configure(_) => 5,
             VolumeCommandV1::Damaged { .. } | VolumeCommandV1::Repair { .. } => fabric::model::VOLUME_DAMAGE_LEVEL,
             _ => 3,
         }

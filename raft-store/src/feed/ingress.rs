@@ -130,7 +130,9 @@ impl IngressView {
             let machine = state.machines.get(id).filter(|machine| machine.desired == Desired::Running);
             member.drain_start_ms.is_none() && machine.is_some()
         };
-        let has_no_machine = |service: &&ServiceRecord| !service.members.iter().any(is_active_member);
+        // Requests do not wait for a stopped service.
+        let has_no_machine =
+            |service: &&ServiceRecord| !service.options.stopped && !service.members.iter().any(is_active_member);
         let asleep = state
             .scale_to_zero_services()
             .filter(has_no_machine)

@@ -238,6 +238,9 @@ impl Inner {
             // count as contact, a takeover without a target node and the owner's confirmation could alternate forever.
             self.shared.leases().record_contact(self.clock.boottime(), envelope.actor.node);
         }
+        if let Some(node) = envelope.command.node_of_role_step(crate::command::RoleStep::StepDown) {
+            return self.ensure_not_member(node);
+        }
         if let Command::RemoveNode { node, .. } = envelope.command {
             // Skip the voter check for an unauthorized removal, so that it cannot trigger a voter replacement. The
             // state machine rejects it later.

@@ -7,6 +7,7 @@
 //! No lock is held across an await. Data is persisted before any response that depends on it is sent.
 
 mod compaction;
+mod demotion;
 mod error;
 mod feed_sync;
 mod freshness;
@@ -37,11 +38,13 @@ use tokio::sync::{Notify, Semaphore, broadcast, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+pub use demotion::erase_replica;
 pub use error::{LedgerError, StartError};
 
-/// The ledger's files in the data directory: the database, the journal, a marker that identifies the database, and a
-/// spare's view.
-pub const FILES: [&str; 4] = [crate::store::FILE, crate::store::JOURNAL, crate::store::MARKER_FILE, crate::feed::FILE];
+/// The ledger's files in the data directory: the database, the journal, a marker that identifies the database, a
+/// spare's view, and a demoted node's vote floor.
+pub const FILES: [&str; 5] =
+    [crate::store::FILE, crate::store::JOURNAL, crate::store::MARKER_FILE, crate::feed::FILE, crate::store::FLOOR_FILE];
 /// The subset of [`FILES`] that holds secrets.
 pub const SECRET_FILES: [&str; 3] = [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE];
 
@@ -68,7 +71,7 @@ pub struct LedgerConfig {
     pub node: NodeId,
     /// Listen address, recorded in the member list.
     pub address: String,
-    /// The role that this node joined with. A worker never gets the whole state, only the records that concern it.
+    /// This node's role. A worker never gets the whole state, only the records that concern it.
     pub role: Role,
     /// Set if this node had a ledger in an earlier run. A missing database is then an error.
     pub must_exist: bool,
@@ -200,7 +203,7 @@ impl Registration {
         Box::pin(async move {
             let store = Store::open(&*seams.disk, &*seams.entropy, config.must_exist)?;
             let machine = StateMachine::load(store.clone(), seams.clock.clone(), config.max_feature_level)?;
-            let shared = machine.shared.clone();
+            let (shared, floor) = (machine.shared.clone(), crate::store::VoteFloorV1::load(&*seams.disk)?);
             if config.role != Role::Voter {
                 shared.mark_worker();
             }
@@ -223,7 +226,7 @@ impl Registration {
             let (forward, queue) = mpsc::channel(FORWARD_QUEUE_MAX);
             let inner = Arc::new(Inner {
                 me: config.node,
-                server: Server::new(raft.clone(), shared.clone(), store.vote_deferred_flag()),
+                server: Server::new(raft.clone(), shared.clone(), store.vote_deferred_flag(), floor),
                 raft,
                 pace,
                 sync_count: store.syncs_counter(),

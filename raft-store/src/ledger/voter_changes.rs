@@ -200,7 +200,10 @@ impl Inner {
         let supports_level = |node: NodeId| self.gossip.feature_level(node).is_none_or(|max_level| max_level >= level);
         let is_eligible =
             |record: &&NodeRecord| !machine.state.tombstones.contains_key(&record.id) && supports_level(record.id);
-        let nodes = machine.state.nodes.values().filter(is_eligible);
+        // A node in a role change is a candidate only while it still votes, so that it is replaced before it is dropped.
+        let is_changing = |node: NodeId| machine.state.pending_role(node).is_some();
+        let votes = |node: NodeId| metrics.membership_config.membership().voter_ids().any(|member| member.0 == node);
+        let nodes = machine.state.nodes.values().filter(is_eligible).filter(|it| !is_changing(it.id) || votes(it.id));
         nodes
             .map(|record| Candidate {
                 id: record.id,
@@ -209,7 +212,7 @@ impl Inner {
                 alive: record.id == self.me || alive.contains(&record.id),
                 silent_for: silent_for(record.id),
                 caught_up: caught_up(record.id),
-                leaving: self.is_leaving(record.id),
+                leaving: self.is_leaving(record.id) || is_changing(record.id),
                 admitted_ms: record.admitted_ms,
             })
             .collect()

@@ -205,6 +205,7 @@ impl State {
             | Ended { machine, .. }
             | Failed { machine, .. }
             | Release { machine, .. }
+            | SetLeaseWaiver { machine, .. }
             | Takeover { machine, .. }
             | MoveBegin { machine, .. }
             | MoveSwitch { machine, .. }
@@ -228,16 +229,15 @@ impl State {
                 let (tenant, target) = request.subject();
                 (tenant.cloned(), target.to_owned())
             }
-            Secret(request) => match request.qualified_name() {
-                Some((tenant, name)) => (Some(tenant.clone()), name.to_string()),
-                None => (None, request.audit_target()),
-            },
+            Secret(request) => (request.qualified_name().map(|(tenant, _)| tenant.clone()), request.audit_target()),
             Setting(request) => match &**request {
                 SettingCommand::Quota { tenant, .. } => (Some(tenant.clone()), tenant.to_string()),
+                SettingCommand::Role(command) => (None, self.node_subject(command.node)),
                 SettingCommand::Rebalance { machines, .. } => self.batch_subject(machines.iter().copied()),
                 _ => (None, request.audit_target()),
             },
             Alert(request) => (alerts::sole_tenant(request).cloned(), request.audit_target()),
+            Image(request) => (Some(request.tenant.clone()), request.name.to_string()),
             Access(request) => self.access_subject(request),
             Policy(request) => (request.key().and_then(|key| key.tenant.clone()), request.audit_target()),
             Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.audit_target()),

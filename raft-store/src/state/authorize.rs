@@ -58,9 +58,11 @@ impl State {
             | Ended { machine, .. }
             | Failed { machine, .. }
             | Release { machine, .. }
+            | SetLeaseWaiver { machine, .. }
             | Forget { machine, .. }
             | MoveBegin { machine, .. }
             | MoveSwitch { machine, .. } => self.owns(node, *machine),
+            Setting(_) if command.node_of_role_step(crate::command::RoleStep::Finish) == Some(node) => true,
             // Both the source and the destination may abort a move.
             MoveAbort { machine, .. } => self.index.has_claim(node, *machine),
             MoveMeasured { machine, epoch, .. } => self.has_moved_away(node, *machine, *epoch),
@@ -121,6 +123,7 @@ impl State {
             | CreateNetwork { tenant, .. }
             | DeleteNetwork { tenant, .. }
             | SetNetworkFirewall { tenant, .. } => self.is_within(tenant, actor),
+            Image(request) => self.is_within(&request.tenant, actor),
             // Only controllers may send reconcile steps.
             Service { tenant, command: request, .. } => {
                 !matches!(**request, ServiceCommand::Reconcile(_)) && self.is_within(tenant, actor)

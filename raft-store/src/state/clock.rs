@@ -134,6 +134,10 @@ impl Rewind {
             .values_mut()
             .filter_map(|member| member.drain_start_ms.as_mut())
             .for_each(|ms| self.clamp_to_now(ms));
+        for eviction in &mut service.options.evictions {
+            self.clamp_to_now(&mut eviction.since_ms);
+            self.clamp_to_now(&mut eviction.renewed_ms);
+        }
         for run in &mut service.runs {
             run.ended_ms.iter_mut().chain([&mut run.due_ms, &mut run.started_ms]).for_each(|ms| self.clamp_to_now(ms));
             self.shift_deadline(&mut run.not_before_ms);

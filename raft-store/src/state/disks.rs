@@ -71,6 +71,9 @@ impl State {
 
     /// Audit details for a takeover that abandoned a disk, phrased to follow the machine's name.
     pub(super) fn takeover_details(&self, command: &Command) -> Option<String> {
+        if let Command::ForgetLost { machine, .. } = command {
+            return self.machines.contains_key(machine).then(|| self.reason_text(reason!(AwaitsStop)));
+        }
         let Command::Takeover { machine, epoch, .. } = command else { return None };
         let record = self.machines.get(machine)?;
         let abandoned = record.spec.options.history.left_disk.as_ref().filter(|abandoned| abandoned.epoch == *epoch)?;
@@ -125,6 +128,10 @@ impl State {
         check_deleted(machine)?;
         self.owned_placement(from, id, epoch)?;
         self.check_takeover(machine, from, checked_in_term)?;
+        if let Err(refusal) = self.check_no_waiver(machine) {
+            self.set_wait_reason(id, &refusal.reason());
+            return Ok(self.owner_outcome(id));
+        }
         self.delete_machine(id);
         Ok(Outcome::Removed)
     }

@@ -33,6 +33,11 @@ pub fn sink_label(key: &PolicyKey) -> String {
     format!("sink {}/{}", key.tenant.as_ref().map_or("", |tenant| tenant.as_str()), key.name)
 }
 
+/// The associated data of a registry password.
+pub fn registry_label(key: &PolicyKey) -> String {
+    format!("registry {}/{}", key.tenant.as_ref().map_or("", |tenant| tenant.as_str()), key.name)
+}
+
 /// Derives the key for a context; `None` if this replica lacks the CA key.
 pub fn derive_key(ca: &CaRecord, context: &str, key_material: &[u8]) -> Option<[u8; 32]> {
     Some(blake3::derive_key(context, &[ca.key_pkcs8.as_deref()?, key_material].concat()))
@@ -75,6 +80,7 @@ impl KeyScope {
 
 fn encrypted_policy_field<'a>(key: &PolicyKey, policy: &'a mut Policy) -> Option<(KeyScope, &'a mut Vec<u8>)> {
     let (label, sealed) = match policy {
+        Policy::RegistryLogin { sealed, .. } => (registry_label(key), sealed),
         Policy::Sink(sink) => (sink_label(key), &mut sink.sealed),
         Policy::Provider(provider) if !provider.sealed.is_empty() => (PROVIDER_LABEL.to_owned(), &mut provider.sealed),
         _ => return None,

@@ -255,7 +255,7 @@ impl State {
                 let is_stale =
                     user.desired == Desired::Deleted && owner_node(user) != volume.primary.map(|primary| primary.node);
                 let stays = !ids.contains(&user.id) && !leaving.contains(&user.id);
-                stays && user.placement.is_some() && !is_stale && writes_volume(user, volume)
+                stays && user.placement.is_some() && !is_stale && self.may_write(user, volume)
             };
             let is_held = self.users_of(volume).iter().any(pins_volume);
             volumes.push(NeededVolume { volume, has_other_writer: is_held });

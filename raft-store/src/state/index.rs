@@ -276,6 +276,9 @@ impl State {
             let after = machine.placement;
             self.index.add_placement(machine);
             self.bump_placement_revisions(before, after);
+            if before.map(|placement| placement.node) != after.map(|placement| placement.node) {
+                self.end_lease_waiver(id);
+            }
         }
     }
 

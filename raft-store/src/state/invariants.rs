@@ -185,6 +185,10 @@ impl State {
                 return Err(Invariant::Services
                     .violated(format!("service {name} has a duplicate template {}", service.template)));
             }
+            let mut members = service.members.keys().filter_map(|id| self.machines.get(id));
+            if service.options.stopped && members.any(|machine| machine.desired == fabric::model::Desired::Running) {
+                return Err(Invariant::Services.violated(format!("stopped service {name} has a running machine")));
+            }
             for machine in service.members.keys() {
                 if self.machines.get(machine).is_none_or(|record| record.tenant != *tenant) {
                     return Err(

@@ -28,7 +28,8 @@ impl State {
         let machine = self.live_machine(id, Some(revision))?.clone();
         // Keep the history, which users cannot change. Only clear `failed_on`, so that the machine can retry nodes
         // where it failed to start, as after a restart.
-        let history = MachineHistory { failed_on: Vec::new(), ..machine.spec.options.history.clone() };
+        let lease_waiver = self.waiver_after_update(&machine, &update.spec)?;
+        let history = MachineHistory { failed_on: Vec::new(), lease_waiver, ..machine.spec.options.history.clone() };
         let options = MachineOptions { history, ..update.spec.options.clone() };
         let spec = with_required_lease(MachineSpec { options, ..update.spec.clone() });
         check::spec(&spec)?;
@@ -38,6 +39,7 @@ impl State {
         }
         self.check_quota(&machine.tenant, &spec.resources, Some(&machine.spec.resources))?;
         self.check_ports(id, &machine.tenant, &spec)?;
+        self.check_new_constraints(&machine, &spec)?;
         self.check_growth(&machine, &spec.resources)?;
         self.check_volume_changes(&machine, &spec)?;
         let image = match spec.image == machine.spec.image && !update.pull {

@@ -20,6 +20,7 @@ mod certificates;
 mod clock;
 mod cluster;
 mod connectivity;
+mod constraints;
 mod dedication;
 mod deployments;
 mod disks;
@@ -31,6 +32,7 @@ mod groups;
 mod images;
 mod index;
 mod invariants;
+mod lease_waivers;
 mod machine_updates;
 mod machines;
 mod metering;
@@ -43,6 +45,7 @@ mod policies;
 mod reasons;
 mod records;
 mod resources;
+mod roles;
 mod rotation;
 mod secrets;
 mod service_tokens;
@@ -77,6 +80,7 @@ pub use access::*;
 pub use alerts::*;
 pub use certificates::*;
 pub use connectivity::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};
+pub use constraints::Mismatch;
 pub use deployments::*;
 pub use disks::DISK_AWAY;
 pub use domain_logins::INHERITED_LOGIN_LEVEL;
@@ -266,6 +270,7 @@ impl State {
             Failed { machine, epoch, reason, back_off_ms, keep_on_node: stays } => {
                 self.machine_failed((actor.node, *stays), *machine, *epoch, reason, *back_off_ms)
             }
+            SetLeaseWaiver { machine, epoch, returned: id } => self.set_lease_waiver(actor.node, *machine, *epoch, *id),
             Release { machine, epoch } => self.release_machine(actor.node, *machine, *epoch),
             Takeover { machine, epoch, from, candidates, leader_term, reason } => {
                 self.takeover(*machine, *epoch, *from, (candidates, reason), *leader_term == entry.term)
@@ -284,8 +289,9 @@ impl State {
             Service { tenant, name, command: request } => self.apply_service(tenant, name, request),
             Volume(command) => self.apply_volume(actor.node, command),
             Ingress { command: request } => self.apply_ingress(actor.node, request),
+            Image(request) => self.apply_image(request),
             Secret(request) => self.apply_secret(request),
-            Setting(request) => self.apply_setting(request),
+            Setting(request) => self.apply_setting(entry.term, request),
             Alert(request) => self.apply_alerts(request),
             Access(request) => self.apply_access(request),
             Deploy(deploy) => self.apply_deploy(actor, deploy),

@@ -49,7 +49,14 @@ impl State {
             settings.locked_zones.insert(new.id);
         }
         if patch.labels != LabelPatch::default() {
-            settings.locked_labels.insert(new.id);
+            let mut unapproved: Vec<String> = match settings.locked_labels.insert(new.id) {
+                true => new.labels.keys().cloned().collect(),
+                false => settings.unapproved_labels.remove(&new.id).unwrap_or_default(),
+            };
+            unapproved.retain(|key| new.labels.contains_key(key) && !patch.labels.set.contains_key(key));
+            if !unapproved.is_empty() {
+                settings.unapproved_labels.insert(new.id, unapproved);
+            }
         }
         Ok(())
     }
@@ -71,6 +78,7 @@ impl State {
 
     pub(super) fn remove_node_locks(&mut self, node: NodeId) {
         let settings = &mut self.settings.extension;
+        settings.unapproved_labels.remove(&node);
         for nodes in [&mut settings.self_cordoned, &mut settings.locked_zones, &mut settings.locked_labels] {
             nodes.remove(&node);
         }

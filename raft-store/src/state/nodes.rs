@@ -224,6 +224,7 @@ impl State {
         self.index.node_names.remove(&name);
         self.nodes.remove(&id);
         self.settings.extension.witnesses.remove(&id);
+        self.settings.extension.roles.retain(|record| record.node != id);
         self.remove_node_locks(id);
         if claims.owned.is_empty() {
             // Only remove the absence record if the node owns no machines. Machines may keep running until the absence
@@ -240,7 +241,8 @@ impl State {
 
     /// Fails with `last-voter` if no other node could hold the ledger.
     pub fn check_not_last_voter(&self, id: NodeId) -> Result<(), Refusal> {
-        let mut voters = self.nodes.values().filter(|node| node.role == Role::Voter);
+        let counts = |node: NodeId| node == id || self.pending_role(node).is_none();
+        let mut voters = self.nodes.values().filter(|node| node.role == Role::Voter && counts(node.id));
         match (voters.next(), voters.next()) {
             (Some(last), None) if last.id == id => Err(Refusal::new(codes::LAST_VOTER, reason!(LastVoter, last.name))
                 .field("node", id)

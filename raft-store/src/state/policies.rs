@@ -80,6 +80,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::Provider => (reason!(SsoProviderNoun), 1),
         PolicyKind::IngressLogin => (reason!(DomainLoginNoun), 1_000),
         PolicyKind::Client => ("VPN client".into(), 250),
+        PolicyKind::RegistryLogin => ("registry login".into(), 32),
         PolicyKind::Floating => ("floating address".into(), 64),
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),

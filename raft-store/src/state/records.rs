@@ -44,6 +44,9 @@ pub struct SettingsExtension {
     /// Nodes whose labels an operator has set.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub locked_labels: BTreeSet<NodeId>,
+    /// Keys of the locked labels that a node declared itself, and that no operator has set since.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unapproved_labels: BTreeMap<NodeId, Vec<String>>,
     /// Tenants whose machines are never scheduled on shared nodes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub require_dedicated: BTreeSet<Name>,
@@ -53,6 +56,25 @@ pub struct SettingsExtension {
     /// The last change of the CAs; `None` before the first rotation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_rotation: Option<CaRotation>,
+    /// One record for each node that has ever been promoted or demoted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub roles: Vec<RoleRecord>,
+}
+
+/// A node's current role change and its last demotion.
+#[derive(
+    Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize,
+)]
+pub struct RoleRecord {
+    pub node: NodeId,
+    /// The new role, until the node has restarted in it.
+    pub pending: Option<Role>,
+    /// Raft term of the entry with which the node last stepped down, or 0.
+    pub step_down_term: u64,
+    /// Index of that entry, or 0.
+    pub step_down_index: u64,
+    /// Certificates for earlier revisions of the node give only worker rights.
+    pub revoked_before: u64,
 }
 
 /// A change of the trusted CAs: the start of a rotation, or the retirement of the old CA.

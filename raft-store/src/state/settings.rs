@@ -21,13 +21,14 @@ fn in_cooldown(at_ms: u64, now_ms: u64) -> bool {
 }
 
 impl State {
-    pub(super) fn apply_setting(&mut self, ask: &SettingCommand) -> Result<Outcome, Refusal> {
+    pub(super) fn apply_setting(&mut self, term: u64, ask: &SettingCommand) -> Result<Outcome, Refusal> {
         match ask {
             SettingCommand::Quota { tenant, limits, expected_revision } => {
                 self.update_quota(tenant, limits, *expected_revision)
             }
             SettingCommand::CorrectTime { time_ms } => Ok(self.correct_time(*time_ms)),
             SettingCommand::Ca(command) => self.change_ca(command),
+            SettingCommand::Role(command) => self.change_role(command, term),
             SettingCommand::Balance { after_ms } => self.set_balancing(*after_ms),
             SettingCommand::Rebalance { machines, .. } => self.record_rebalance(machines),
             SettingCommand::BackUp { plan } => {

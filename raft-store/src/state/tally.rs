@@ -95,7 +95,7 @@ fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         machines.0: |it| &it.tenant, machine_tally(it);
         services: |it| &it.tenant, record_tally(record_bytes(it), &[(Resource::Services, 1)]);
         networks: |it| &it.tenant, record_tally(fabric::wire::encoded_len(it), &[(Resource::Networks, 1)]);
-        images: |it| &it.tenant, record_tally(record_bytes(it), &[(Resource::Images, 1), (Resource::ImageBytes, it.size_bytes.min(1 << 48))]);
+        images: |it| &it.tenant, record_tally(record_bytes(it), &[(Resource::Images, 1)]);
         volumes: |it| &it.tenant, record_tally(record_bytes(it), &[(Resource::VolumeCount, (!it.deleted).into()), (Resource::VolumeRecords, 1)]);
         volume_origins: |it| &it.tenant, record_tally(it.size_bytes(), &[]);
         secrets: |it| &it.tenant, record_tally(fabric::wire::encoded_len(&**it), &[
@@ -116,6 +116,14 @@ fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         api_tokens: |it| &it.tenant, record_tally(0, &[(Resource::ApiTokens, 1)]);
         alerts: |it| &it.key.tenant, Tally::one(Resource::Alerts);
         tenants: |it| &it.parent, record_tally(0, &[(Resource::Tenants, 1)]);
+    }
+    // Images share layers, so their size is counted per tenant and not per record.
+    let images = changed_records(&before.images, &after.images);
+    let mut tenants: Vec<&Name> = images.filter_map(|(old, new)| Some(&old.or(new)?.tenant)).collect();
+    tenants.dedup();
+    for tenant in tenants {
+        let bytes = [before, after].map(|state| fabric::model::total_image_bytes(&mut state.images_of(tenant)));
+        push_change(&mut diff, bytes.map(|bytes| Some((tenant, Tally::one(Resource::ImageBytes).times(bytes)))));
     }
     let (old, new) = (&before.metering.lines, &after.metering.lines);
     for difference in (!old.ptr_eq(new)).then(|| old.diff(new)).into_iter().flatten() {
@@ -143,12 +151,13 @@ fn may_grow_usage(command: &Command) -> bool {
         | CreateNetwork { .. }
         | SetNetworkFirewall { .. }
         | CreateTenant { .. } => true,
-        // A tenant at its limits must still be able to revoke a leaked token.
-        Service { .. } if command.verb() == "rotate-service-token" => false,
+        // A tenant at its limits must still be able to revoke a leaked token. Stopped machines already count as usage.
+        Service { .. } if matches!(command.verb(), "rotate-service-token" | "stop-service" | "start-service") => false,
         Service { command: request, .. } => {
             matches!(**request, ServiceCommand::Create(_) | ServiceCommand::Change { .. })
         }
         Volume(volume) => volume.qualified_name().is_some() && command.verb() != "delete-volume",
+        Image(request) => matches!(request.action, crate::command::ImageAction::Register { .. }),
         Secret(_) => command.verb() == "set-secret",
         Ingress { .. } => matches!(command.verb(), "put-certificate" | "order-certificate"),
         Access(request) => matches!(**request, AccessCommand::PutMember { .. } | AccessCommand::CreateToken(_)),

@@ -28,6 +28,7 @@ mod records;
 mod result_cache;
 mod snapshots;
 mod state_machine;
+mod vote_floor;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -60,6 +61,7 @@ pub use result_cache::Versioned;
 pub(crate) use snapshots::encode_state;
 pub(crate) use state_machine::AppliedEntry;
 pub(crate) use state_machine::{Raft, Shared, StateMachine};
+pub(crate) use vote_floor::{FLOOR_FILE, VoteFloorV1};
 
 /// The open database, its journal, and their in-memory cache. Clones share all of them.
 #[derive(Clone)]

@@ -101,6 +101,7 @@ fn written_record(state: &State, command: &Command, revision: u64) -> Option<Any
         CreateNetwork { tenant, name, .. } | SetNetworkFirewall { tenant, name, .. } => {
             copy(state.network_by_name(tenant, name), revision)
         }
+        Image(request) => copy(state.images.get(&(request.tenant.clone(), request.name.clone())), revision),
         PutImage { tenant, name, .. } | PutPulledImage { tenant, name, .. } => {
             copy(state.images.get(&(tenant.clone(), name.clone())), revision)
         }

@@ -157,6 +157,7 @@ impl Settings {
             SoftwareKind::Node => {
                 let upgrades = seed.is_multiple_of(UPGRADE_SEED_PERIOD).then_some(seed / UPGRADE_SEED_PERIOD);
                 let nodes = Nodes::new(calm_us, budget, upgrades).with_rotations(seed);
+                let nodes = if self.faults.has(Fault::Island) { nodes.with_stationary(seed) } else { nodes };
                 // The database workload damages volumes, so it runs only if the disk corruption fault is enabled.
                 Arc::new(if self.faults.has(Fault::Rot) { nodes.with_database(seed) } else { nodes })
             }

@@ -1,5 +1,5 @@
 //! Invariant I4: the CPU and memory guaranteed to a node's machines never exceed its declared capacity, and no tenant
-//! exceeds its quota.
+//! exceeds its quota, except by a replacement that its service has recorded.
 //!
 //! Usage is recomputed from the machine records, not taken from the ledger's totals. A machine counts against its owner
 //! node, and against both nodes while a move is in progress or can be rolled back. It also counts against its tenant
@@ -65,7 +65,8 @@ fn over_capacity(state: &State) -> Option<String> {
 
 fn over_quota(state: &State) -> Option<String> {
     let mut used: BTreeMap<&Name, ResourceTotals> = BTreeMap::new();
-    for machine in state.machines.values() {
+    let is_surge = |id| state.service_of(id).is_some_and(|service| service.options.surge == Some(id));
+    for machine in state.machines.values().filter(|machine| !is_surge(machine.id)) {
         // `take` bounds the walk up the tenant tree, in case it has a cycle.
         let parent_of = |name: &&Name| state.tenants.get(*name)?.parent.as_ref();
         for name in std::iter::successors(Some(&machine.tenant), parent_of).take(state.tenants.len()) {

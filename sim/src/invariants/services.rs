@@ -4,7 +4,7 @@
 //! Source: docs/services.md. `machines_once` checks that these machines run. The maximum machine count is not checked
 //! here, because the ledger enforces it whenever a machine is created.
 
-use fabric::model::{Desired, Name, RolloutState, ServiceRecord};
+use fabric::model::{Desired, EVICTION_TTL_MS, Name, RolloutState, ServiceRecord};
 use raft_store::state::State;
 
 /// A service must match its spec this long after its last machine was placed.
@@ -15,7 +15,8 @@ pub fn check(state: &State, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
     state
         .services
         .values()
-        .filter(|service| must_run(&service.tenant))
+        // The ledger's own invariants cover stopped services.
+        .filter(|service| must_run(&service.tenant) && !service.options.stopped)
         .filter_map(|service| check_service(state, service))
         .collect()
 }
@@ -29,7 +30,10 @@ fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
     let placement_times =
         members.iter().filter_map(|(_, machine)| machine.placement.map(|placement| placement.since_ms));
     let changed_ms = placement_times.chain([service.rollout.since_ms]).max().unwrap_or(0);
-    if changed_ms + SETTLED_AFTER_MS > state.now_ms() {
+    // An eviction pauses the service's changes until it ends or expires.
+    let mut evictions = service.options.evictions.iter();
+    let is_evicting = evictions.any(|it| it.renewed_ms + EVICTION_TTL_MS + SETTLED_AFTER_MS > state.now_ms());
+    if is_evicting || changed_ms + SETTLED_AFTER_MS > state.now_ms() {
         return None;
     }
     let (name, wanted, state) = (&service.name, service.replicas() as usize, service.rollout.state);

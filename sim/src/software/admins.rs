@@ -17,11 +17,12 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use smartnode_api::Backends;
 use smartnode_api_types::backend::{NewToken, OperationState, Write};
-use smartnode_api_types::types::LeaveCluster;
+use smartnode_api_types::types::{DrainNode, LeaveCluster};
 use smartnode_daemon::Node;
 use tokio::time::{sleep, timeout};
 
 use crate::actor::{Boot, HostId};
+use crate::invariants::disruption_budget;
 use crate::software::budget::Budget;
 use crate::software::roster::Roster;
 
@@ -29,6 +30,8 @@ use crate::software::roster::Roster;
 const PAUSE_MS: std::ops::Range<u64> = 300..1_200;
 /// Probability per iteration of draining a node.
 const DRAIN_CHANCE: f64 = 0.02;
+const CONCURRENT_DRAIN_CHANCE: f64 = 0.3;
+const FORCE_CHANCE: f64 = 0.3;
 const TOKEN_REUSE_CHANCE: f64 = 0.05;
 /// Downtime that a stopping daemon announces. Must be shorter than the fault-free phase, because each new leader waits
 /// the full time again.
@@ -37,6 +40,8 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Probability that a reinstalled host rejoins as a worker, given at least `VOTERS_MIN` other voters.
 const WORKER_CHANCE: f64 = 0.3;
 const VOTERS_MIN: usize = 3;
+/// Downtime of a daemon that restarts in a new role.
+const RESTART_US: u64 = 200_000;
 /// Probability of removing a cordon before the fault-free phase.
 const UNCORDON_CHANCE: f64 = 0.2;
 /// Automatic balancing is enabled if the boot's seed is a multiple of this number.
@@ -56,8 +61,26 @@ impl Admins {
         Admins { roster, budget }
     }
 
-    /// Runs on one node until its daemon exits. Steps that let other hosts rejoin continue in the fault-free phase.
+    /// Runs on one node until its daemon exits.
     pub async fn run(&self, boot: &Boot, node: &Node) {
+        tokio::join!(self.administer(boot, node), self.check_budgets(boot, node));
+    }
+
+    async fn check_budgets(&self, boot: &Boot, node: &Node) {
+        let ledger = node.cluster().ledger();
+        let mut changes = ledger.changed();
+        while changes.changed().await.is_ok() {
+            if ledger.read(|state| state.services.values().any(|service| !service.options.evictions.is_empty())) {
+                self.roster.record_coverage("replica-evicted");
+            }
+            if let Some(violation) = ledger.read(|state| disruption_budget::check(state, &super::service::tenant())) {
+                return boot.recorder.violation(&violation);
+            }
+        }
+    }
+
+    /// Steps that let other hosts rejoin continue in the fault-free phase.
+    async fn administer(&self, boot: &Boot, node: &Node) {
         let backends = &*node.backends();
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 2);
         loop {
@@ -76,7 +99,9 @@ impl Admins {
             }
             self.toggle_balancing(boot, node, is_fault_free).await;
             if !is_fault_free && rng.random_bool(DRAIN_CHANCE) && self.budget.try_spend() {
-                self.drain(boot, backends, node, &mut rng).await;
+                for _ in 0..=u8::from(rng.random_bool(CONCURRENT_DRAIN_CHANCE)) {
+                    self.drain(boot, backends, node, &mut rng).await;
+                }
             }
             if !is_fault_free && rng.random_bool(TOKEN_REUSE_CHANCE) && self.budget.try_spend() {
                 self.reuse_token(boot, node).await;
@@ -146,7 +171,8 @@ impl Admins {
         let target =
             node.cluster().ledger().read(|state| state.nodes.values().map(|node| node.name.clone()).choose(rng));
         let Some(name) = target else { return };
-        let started = backends.migration.drain(&root_write(backends), name.as_str()).await;
+        let options = DrainNode { force: rng.random_bool(FORCE_CHANCE), ..DrainNode::default() };
+        let started = backends.migration.drain(&root_write(backends), name.as_str(), options).await;
         boot.recorder.event(format_args!("admin drain {name}: {:?}", started.map(drop).map_err(|f| f.refusal.code)));
     }
 
@@ -198,11 +224,12 @@ impl Admins {
         }
     }
 
-    /// Waits for a stop request and announces the downtime, as the daemon does. Returns the downtime in microseconds.
+    /// Waits for a stop request or a role change, and announces the downtime. Returns the downtime in microseconds.
     pub async fn wait_for_stop(&self, boot: &Boot, node: &Node) -> u64 {
+        let mut role_changed = node.change_role();
         loop {
-            sleep(Duration::from_millis(200)).await;
-            let Some(down_us) = self.roster.requested_stop(boot.host) else { continue };
+            let restart = timeout(Duration::from_millis(200), &mut role_changed).await.ok().map(|()| RESTART_US);
+            let Some(down_us) = restart.or_else(|| self.roster.requested_stop(boot.host)) else { continue };
             let announced = timeout(ANNOUNCE_TIMEOUT, node.agent().lease().begin_absence(ANNOUNCED_DOWNTIME)).await;
             boot.recorder
                 .event(format_args!("daemon stop requested; downtime announced: {}", matches!(announced, Ok(Ok(())))));

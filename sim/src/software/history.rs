@@ -105,6 +105,7 @@ pub async fn is_up_to_date(ledger: &Ledger) -> bool {
 /// detail.
 fn check_state(state: &State) -> Option<String> {
     capacity::check(state)
+        .or_else(|| crate::invariants::constraints::check(state))
         .or_else(|| addresses::check(state))
         .or_else(|| state.check_invariants().err().map(|violation| violation.to_string()))
 }

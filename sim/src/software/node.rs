@@ -44,8 +44,8 @@ use crate::disk::HostDisk;
 use crate::invariants::converged::{self, View};
 use crate::invariants::migrated_disks::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
-use crate::invariants::trusted_cas;
 use crate::invariants::{deployments, last_copies, volumes};
+use crate::invariants::{roles, trusted_cas};
 use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
@@ -60,9 +60,11 @@ use crate::software::greedy_tenant::{self, GreedyTenant};
 use crate::software::history::{History, WRITES_IN_CALM_US, is_full_replica};
 use crate::software::operators::Operators;
 use crate::software::projects;
+use crate::software::role_changes;
 use crate::software::roster::Roster;
 use crate::software::rotations::Rotations;
 use crate::software::sinks::FakeSink;
+use crate::software::stationary::{self, Stationary};
 use crate::switches::{FakeSwitches, OverlayNet};
 use crate::trace_events::NodeStarted;
 use crate::volumes::{FakeVolumes, VolumeStore};
@@ -113,6 +115,17 @@ impl Images for FakeImages {
     async fn pack_own_binary(&self, _: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
         Ok(PackedImage { digest: Digest::of(b"monitor"), size_bytes: 1, manifest: Default::default(), skipped: 0 })
     }
+    async fn pull(
+        &self,
+        _: &fabric::model::Name,
+        request: smartnode_storage::images::service::PullRequest,
+        _: smartnode_storage::images::service::ProgressFn,
+    ) -> Result<ImageDetails, Refusal> {
+        Ok(projects::pulled_image(request.reference.to_string()))
+    }
+    async fn layer_sizes(&self, _: Digest) -> Result<Vec<u64>, Refusal> {
+        Ok(vec![1, 1])
+    }
     async fn inspect(&self, digest: Digest) -> Result<ImageDetails, Refusal> {
         Ok(ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None })
     }
@@ -142,6 +155,7 @@ pub struct Nodes {
     overlay_net: OverlayNet,
     volume_store: VolumeStore,
     database: Option<Database>,
+    stationary: Option<Stationary>,
     rotations: Option<Rotations>,
     clocks: ClockObserver,
     calm_us: u64,
@@ -177,6 +191,7 @@ impl Nodes {
             overlay_net,
             volume_store,
             database: None,
+            stationary: None,
             rotations: None,
             clocks: ClockObserver::default(),
             calm_us,
@@ -184,12 +199,17 @@ impl Nodes {
         }
     }
 
+    /// Adds the workload of machines without leases if `seed` is odd.
+    pub fn with_stationary(self, seed: u64) -> Self {
+        Nodes { stationary: (seed % 2 == 1).then(|| Stationary::new(seed, self.budget.clone())), ..self }
+    }
+
     /// Adds the database workload, with its random choices derived from `seed`.
     pub fn with_database(self, seed: u64) -> Self {
         Nodes { database: Some(Database::new(seed, self.volume_store.clone(), self.budget.clone())), ..self }
     }
 
-    /// Adds the CA rotation workload if `seed` is even.
+    /// Adds the CA rotation and role change workloads if `seed` is even.
     pub fn with_rotations(self, seed: u64) -> Self {
         Nodes { rotations: seed.is_multiple_of(2).then(Rotations::default), ..self }
     }
@@ -289,7 +309,12 @@ impl Nodes {
                 .into_iter()
                 .any(|node| is_on(node) || state.free_capacity(node).cpu_millis > 0)
         });
-        self.operators.final_violations(up, ledger, &|tenant| must_run || !database::owns(tenant))
+        let is_alive = |node| up.iter().any(|host| self.roster.node(*host) == Some(node));
+        let is_blocked = ledger.read(|state| stationary::is_blocked(state, &is_alive));
+        self.operators.final_violations(up, ledger, &|tenant| match stationary::owns(tenant) {
+            true => !is_blocked,
+            false => must_run || !database::owns(tenant),
+        })
     }
 
     /// Bootstraps or joins a cluster, retrying until this host is a member.
@@ -417,6 +442,11 @@ impl Nodes {
     /// Runs all workloads on a node until its daemon exits.
     async fn run_workloads(&self, boot: &Boot, node: &Node) -> anyhow::Result<ExitAction> {
         let ledger = node.cluster().ledger();
+        let stationary = async {
+            if let Some(stationary) = &self.stationary {
+                stationary.run(boot, ledger, &self.roster).await;
+            }
+        };
         let database = async {
             if let Some(database) = &self.database {
                 database.run(boot, ledger, &self.roster).await;
@@ -424,7 +454,12 @@ impl Nodes {
         };
         let rotations = async {
             if let Some(rotations) = &self.rotations {
-                rotations.run(boot, node, &self.budget, &self.roster).await;
+                let (budget, roster) = (&self.budget, &self.roster);
+                tokio::join!(
+                    rotations.run(boot, node, budget, roster),
+                    role_changes::run(boot, node, budget, roster),
+                    super::constraints::run(boot, ledger, budget, roster)
+                );
             }
         };
         let work = async {
@@ -439,6 +474,7 @@ impl Nodes {
                 self.confirm_disk(boot),
                 self.clocks.watch(boot, ledger, &self.roster),
                 database,
+                stationary,
                 rotations,
             );
             std::future::pending::<()>().await;
@@ -562,9 +598,11 @@ impl Software for Nodes {
             violations.extend(self.operators.check_final(&ledger));
             for cluster in self.running().values() {
                 let trust = cluster.trust().read().unwrap_or_else(PoisonError::into_inner);
+                violations.extend(ledger.read(|state| roles::check_converged(state, cluster.me(), cluster.role())));
                 violations.extend(ledger.read(|state| trusted_cas::check_converged(state, cluster.me(), &trust)));
             }
             violations.extend(ledger.read(deployments::check));
+            violations.extend(ledger.read(crate::invariants::needed_images::check));
             violations.extend(ledger.read(greedy_tenant::check));
             violations.extend(ledger.read(|state| self.sink.final_violations(state)));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
@@ -630,6 +668,7 @@ impl Software for Nodes {
         takeovers: &[Takeover],
     ) -> Option<String> {
         let violation = self.operators.check_step(running, destroyed, (takeovers, &self.history.drain_disk_events()));
+        let violation = violation.or_else(|| self.stationary.as_ref()?.check(running, &self.roster));
         violation.or_else(|| self.database.as_ref()?.write(running, &self.roster))
     }
 

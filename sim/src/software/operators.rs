@@ -37,13 +37,13 @@ use crate::invariants::migrated_disks::{DestroyedCopy, DiskEvent, MoveChecker};
 use crate::invariants::own_disk::OwnDisks;
 use crate::invariants::takeovers::Takeover;
 use crate::invariants::writers::Writers;
-use crate::invariants::{applied_spec, capacity, machines_once, services};
+use crate::invariants::{applied_spec, capacity, lease_waivers, machines_once, services};
 use crate::kernel::{FakeRuntime, RunningMachine};
 use crate::scenario::MoveKill;
 use crate::software::budget::Budget;
 use crate::software::handles::NodeHandles;
 use crate::software::history::{is_full_replica, is_up_to_date};
-use crate::software::{database, external_volumes, guests, move_kills, service, sharing};
+use crate::software::{database, external_volumes, guests, move_kills, service, sharing, stationary};
 use crate::trace_events::MachineCreated;
 
 /// Maximum machines in the cluster at once.
@@ -223,7 +223,10 @@ impl OperatorsState {
 
 /// Whether operators may change a machine. Machines of other workloads are only moved.
 fn is_operator_owned(record: &MachineRecord) -> bool {
-    !service::owns(record) && !database::owns(&record.tenant)
+    !service::owns(record)
+        && !database::owns(&record.tenant)
+        && !stationary::owns(&record.tenant)
+        && !super::constraints::owns(&record.tenant)
 }
 
 fn has_volume(record: &MachineRecord) -> bool {
@@ -234,7 +237,8 @@ fn has_volume(record: &MachineRecord) -> bool {
 fn next_move(ledger: &Ledger, needs_volume: bool, rng: &mut StdRng) -> Option<(MachineRecord, NodeId)> {
     let (movable, nodes) = ledger.read(|state| {
         let placed = state.machines.values().filter(|record| record.placement.is_some());
-        let movable = placed.filter(|record| record.desired != Desired::Deleted);
+        // Only planned moves take these replicas, so that I17 applies to all of their moves.
+        let movable = placed.filter(|record| record.desired != Desired::Deleted && !service::owns(record));
         let movable: Vec<_> = movable.filter(|record| !needs_volume || has_volume(record)).cloned().collect();
         (movable, state.nodes.keys().copied().collect::<Vec<_>>())
     });
@@ -283,7 +287,9 @@ fn next_volume_request(ledger: &Ledger) -> Option<Request> {
     if let Some(command) = ledger.read(external_volumes::create_command) {
         return Some(Request::Ledger(command));
     }
-    let is_unreplicated = |it: &VolumeRecord| it.desired_copies == 0 && !it.deleted && it.options.outside.is_none();
+    let is_unreplicated = |it: &VolumeRecord| {
+        it.desired_copies == 0 && !it.deleted && it.options.outside.is_none() && !stationary::owns(&it.tenant)
+    };
     let volume = ledger
         .read(|state| state.volumes.values().find(|it| is_unreplicated(it) && it.snapshot_of.is_none()).cloned())?;
     let change = VolumeCommand::Change {
@@ -719,14 +725,15 @@ impl Operators {
         let alive = inner.daemons.iter().filter(|(host, _)| up.contains(host)).map(|(_, daemon)| daemon.cluster.me());
         let alive: BTreeSet<NodeId> = alive.collect();
         let (expected, max_epoch, undeleted) = ledger.read(|state| {
-            let undeleted = state.machines.values().filter(|record| record.desired == Desired::Deleted);
+            let machines = || state.machines.values().filter(|it| !lease_waivers::is_stranded(state, it, &alive));
+            let undeleted = machines().filter(|record| record.desired == Desired::Deleted);
             let undeleted: Vec<_> =
                 undeleted.map(|record| format!("I9: deleted machine {:?} still exists", record.id)).collect();
             // A machine whose node is lost with its disk waits until an operator abandons the disk.
             let stuck = |record: &MachineRecord| {
                 waits_for_disk(record) && record.placement.is_some_and(|placement| !alive.contains(&placement.node))
             };
-            let running = state.machines.values().filter(|record| record.desired == Desired::Running);
+            let running = machines().filter(|record| record.desired == Desired::Running);
             let running = running.filter(|record| must_run(&record.tenant));
             let running = running.filter(|record| !stuck(record) && !sharing::lacks_volumes(state, record, &alive));
             let running =

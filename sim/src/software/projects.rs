@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
+use fabric::ids::Digest;
 use raft_store::command::Actor;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use smartnode_api_types::backend::Write;
-use smartnode_api_types::types::{DownProject, ProjectChange, ProjectSource, PutProject};
+use smartnode_api_types::types::{DownProject, ProjectChange, ProjectSource, PullImage, PutProject};
 use smartnode_daemon::Node;
+use smartnode_storage::images::image::{OriginV1, SourceLayerV1};
+use smartnode_storage::images::service::ImageDetails;
 use tokio::time::sleep;
 
 use crate::actor::Boot;
@@ -25,11 +28,20 @@ const DOWN_CHANCE: f64 = 0.1;
 /// Timeout for each wait in a deployment, which must finish within the fault-free phase.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The simulated registry's image for a reference. All images share their first layer.
+pub fn pulled_image(reference: String) -> ImageDetails {
+    let layers = ["base", &reference].map(|id| SourceLayerV1 { digest: id.to_owned(), size: 1, cached: None }).into();
+    let digest = Digest::of(reference.as_bytes());
+    let origin = Some(OriginV1 { reference, layers, ..OriginV1::default() });
+    ImageDetails { digest, size_bytes: 2, entries: 1, config: Default::default(), origin }
+}
+
 /// A project with two services, where `web` depends on `db`. Both get `number` as an environment variable.
 fn project_version(number: u32) -> ProjectChange {
     let resources = json!({ "reservations": { "cpus": "0.001", "memory": "4m" } });
     let deploy = json!({ "resources": resources, "update_config": { "monitor": "500ms" } });
-    let db = json!({ "image": service::TENANT, "environment": { VERSION_VAR: number }, "deploy": deploy });
+    let image = format!("registry.test/shop:{number}");
+    let db = json!({ "image": image, "environment": { VERSION_VAR: number }, "deploy": deploy });
     let mut web = db.clone();
     web["depends_on"] = json!(["db"]);
     let source = ProjectSource { compose: json!({ "services": { "db": db, "web": web } }), ..Default::default() };
@@ -60,5 +72,13 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget) {
             backends.deployment.change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
         let outcome = result.map_or_else(|failure| failure.refusal.code.clone(), |_| "started".to_owned());
         boot.recorder.event(format_args!("client update of project {PROJECT}: {outcome}"));
+        // Pull an image that nothing uses, then prune while the deployment runs.
+        let unused = PullImage { reference: Some("registry.test/unused".to_owned()), ..PullImage::default() };
+        let name = format!("unused-{}", rng.random::<u32>()).parse().expect("a valid name");
+        let _ = backends.image.pull_image(&write, &service::tenant(), &name, unused).await;
+        sleep(Duration::from_millis(rng.random_range(0..1_000))).await;
+        if let Ok(pruned) = backends.image.prune_images(&write, &service::tenant(), false).await {
+            boot.recorder.event(format_args!("client pruned {} images", pruned.images.len()));
+        }
     }
 }

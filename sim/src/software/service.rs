@@ -24,6 +24,10 @@ const REPLICAS_MAX: u32 = 3;
 /// Probability that a spec change only scales the service.
 const SCALE_CHANCE: f64 = 0.4;
 const ROLLBACK_CHANCE: f64 = 0.2;
+/// Probability of a restart or stop.
+const LIFECYCLE_CHANCE: f64 = 0.2;
+/// Probability that a stopped service is started instead of changed.
+const START_CHANCE: f64 = 0.8;
 /// Probability of a request for a VPN client or floating address, which compete with machines for addresses.
 const POLICY_CHANCE: f64 = 0.2;
 
@@ -80,10 +84,23 @@ pub fn next_command(ledger: &Ledger, rng: &mut StdRng) -> Command {
     }
     let request = |spec| Box::new(ServiceSpecUpdate { spec, pull: false });
     let action = match spec {
-        None => ServiceCommand::Create(request(initial_spec(tenant.clone()))),
+        None => {
+            let mut spec = initial_spec(tenant.clone());
+            spec.options.max_unavailable = Some(rng.random_range(0..=2));
+            ServiceCommand::Create(request(spec))
+        }
         Some(spec) => {
             let roll_back = rng.random_bool(ROLLBACK_CHANCE);
-            let change = if roll_back {
+            let is_stopped = ledger.read(|state| state.service(&tenant, &service).is_some_and(|it| it.options.stopped));
+            let change = if is_stopped && rng.random_bool(START_CHANCE) {
+                ServiceChange::Start
+            } else if spec.update.parallelism > 1 && rng.random_bool(LIFECYCLE_CHANCE) {
+                // With a parallelism of 1, a restart might not finish within the fault-free phase.
+                match rng.random() {
+                    true => ServiceChange::Restart { update_secrets: true },
+                    false => ServiceChange::Stop { force: rng.random() },
+                }
+            } else if roll_back {
                 ServiceChange::RollBack(None)
             } else {
                 ServiceChange::Spec(request(random_change(spec, rng)))

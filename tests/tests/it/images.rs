@@ -12,8 +12,8 @@ use smartnode_tests::registry::Registry;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
 /// The password that the registry accepts. `HTPASSWD` contains its hash.
-const PASSWORD: &str = "right-one";
-const HTPASSWD: &str = "me:$2b$04$j1VdyyCdcZs4ir3ZgJZNfuw7aS/wpkQnaZ3940w5W0bY263fDFcsu\n";
+pub(crate) const PASSWORD: &str = "right-one";
+pub(crate) const HTPASSWD: &str = "me:$2b$04$j1VdyyCdcZs4ir3ZgJZNfuw7aS/wpkQnaZ3940w5W0bY263fDFcsu\n";
 
 /// A CLI command with an isolated Docker configuration.
 fn user_command(cluster: &Cluster, at: usize, args: &[&str]) -> Command {

@@ -45,7 +45,7 @@ fn invalid_specs() -> Vec<(Value, &'static str)> {
         (json!({"command": vec!["x"; 257]}), "257 items"),
         (json!({"command": ["x".repeat(40_000)]}), "40000 bytes"),
         (json!({"env": {"A=B": "c"}}), "A=B"),
-        (json!({"env": many(257)}), "257 variables"),
+        (json!({"env": many(4097)}), "4097 variables"),
         (json!({"publish": [{"host_port": 0, "machine_port": 1}]}), "0:1"),
         (json!({"publish": [{"host_port": 70_000, "machine_port": 1}]}), "70000"),
         (json!({"publish": [{"host_port": 80, "machine_port": 1, "proto": "udp"}]}), "proto"),

@@ -190,6 +190,10 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
         as_root(&cluster, &format!("--tenant {tenant} volume create data --size 16MiB --copies 0")).ok();
         as_root(&cluster, &format!("--tenant {tenant} machine create db {flags} -- /bin/sleep 3600")).ok();
         as_root(&cluster, &format!("--tenant {tenant} exec db -- /bin/sh -c echo>/secret;echo>/data/secret")).ok();
+        // A machine that runs without a lease cannot be deleted while its node is down.
+        as_root(&cluster, &format!("--tenant {tenant} machine stop db --force --wait")).ok();
+        let inspect = || as_root(&cluster, &format!("--tenant {tenant} machine inspect db -o json")).ok().json();
+        poll::until("the waiver is returned", || inspect()["lease_waived"].is_null().then_some(()));
     }
     // Take the node down, so that it quarantines the data only after the tenant name has been reused.
     cluster.kill_host(2);

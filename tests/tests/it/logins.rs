@@ -14,9 +14,9 @@ use crate::sso::{ECHO_SERVER, id_token, jwks};
 const HOST: &str = "wiki.example.org";
 
 /// The claims that the mock provider returns for the next login. Null simulates an outage.
-type NextClaims = Arc<Mutex<Value>>;
+pub(crate) type NextClaims = Arc<Mutex<Value>>;
 
-fn mock_provider(next: &NextClaims, request: &WebRequest) -> (u16, String) {
+pub(crate) fn mock_provider(next: &NextClaims, request: &WebRequest) -> (u16, String) {
     let (claims, issuer) = (next.lock().unwrap().clone(), format!("http://{}", request.headers["host"]));
     let response = match request.path.as_str() {
         _ if claims.is_null() => return (502, "<html>down</html>".into()),

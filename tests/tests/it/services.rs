@@ -22,7 +22,7 @@ fn ready_nodes(service: &Value) -> Vec<&str> {
 }
 
 /// Sends one request to a published port.
-fn probe(address: SocketAddr) -> io::Result<()> {
+pub(crate) fn probe(address: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?;
     stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
     stream.write_all(REQUEST)?;

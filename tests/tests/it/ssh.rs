@@ -10,13 +10,13 @@ use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 /// A host with OpenSSH but without smartnode. It has its own processes, `/run`, `/var/lib` and `/usr/local/bin`.
-struct SshHost {
+pub(crate) struct SshHost {
     process: Child,
     bin_dir: PathBuf,
 }
 
 impl SshHost {
-    fn start(cluster: &Cluster, at: usize) -> Self {
+    pub(crate) fn start(cluster: &Cluster, at: usize) -> Self {
         let (host, bin_dir) = (cluster.lab.host(at), cluster.path(&format!("bin{at}")));
         std::fs::create_dir(&bin_dir).expect("a directory");
         let (key, data, bin) = (cluster.path("key").display().to_string(), host.data_dir.display(), bin_dir.display());
@@ -35,7 +35,7 @@ impl SshHost {
     }
 
     /// Replaces apt-get with a script that logs its calls and exits with `code`.
-    fn fake_apt_get(&self, code: u8) {
+    pub(crate) fn fake_apt_get(&self, code: u8) {
         let script =
             format!("#!/bin/sh\necho \"$*\" >> /usr/local/bin/calls\necho 'E: the mirror says {code}'\nexit {code}\n");
         std::fs::write(self.bin_dir.join("apt-get"), script).expect("a file");
@@ -54,7 +54,7 @@ impl Drop for SshHost {
     }
 }
 
-fn cli_ssh(cluster: &Cluster, line: &str, rest: &str) -> CommandOutput {
+pub(crate) fn cli_ssh(cluster: &Cluster, line: &str, rest: &str) -> CommandOutput {
     let (key, known_hosts) = (cluster.path("key"), cluster.path("known"));
     let options = format!(
         "IdentityFile={} UserKnownHostsFile={} StrictHostKeyChecking=accept-new BatchMode=yes",

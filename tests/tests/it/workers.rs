@@ -137,6 +137,8 @@ fn exclusive_machine_on_worker_is_not_frozen_by_write_load() {
     cluster.create_machine(0, "other", &["--node", "n1"], IDLE);
     let created = cluster.create_machine(0, "m", &["--exclusive", "--node", "n2"], HEARTBEAT);
     let id = created["id"].as_str().expect("an id");
+    cluster.cli(0, &["machine", "update", "m", "--node", "none"]).ok();
+    cluster.wait_machine(0, "m", "needs a lease", |machine| machine["lease_waived"].is_null());
     let socket = cluster.lab.host(0).admin_socket();
     let mut written = 0;
     let before = cluster.heartbeats(1, id).len();

@@ -197,6 +197,9 @@ pub struct StatusDetails {
     /// Whether log lines were recently rotated out before they could be retained.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_lost_logs: bool,
+    /// The requested ulimits that exceed the node's own, each as `NAME=LIMIT` with the limit in force.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub capped_ulimits: Vec<String>,
 }
 
 #[cfg(test)]

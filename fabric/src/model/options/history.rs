@@ -1,6 +1,7 @@
 //! A machine's history in the ledger: its last abandoned disk, its moves, and the nodes where it failed to start.
 
 use crate::ids::NodeId;
+use crate::model::Name;
 
 /// Number of moves that are kept for each machine; older ones are dropped.
 const MOVES_MAX: usize = 5;
@@ -38,6 +39,16 @@ pub struct PastMove {
     pub sync_ms: u64,
 }
 
+/// Allows an exclusive machine to run on its node without a lease, and prevents it from starting elsewhere.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct LeaseWaiver {
+    /// Ledger index of the waiver's last change.
+    pub id: u64,
+    /// Volumes that are no longer in the spec, but that the running process may still write to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub detached: Vec<Name>,
+}
+
 /// A machine's history, which requests cannot set. The ledger preserves it across spec changes and omits it when
 /// another machine is created from the spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -52,9 +63,19 @@ pub struct MachineHistory {
     /// Nodes where the machine has failed to start since its last run, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failed_on: Vec<NodeId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lease_waiver: Option<LeaseWaiver>,
+    /// The machine's `restarts` counter at its last forced stop. Runs up to that one get no grace period.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub killed_run: Option<u64>,
 }
 
 impl MachineHistory {
+    /// See [`LeaseWaiver::detached`].
+    pub fn detached_volumes(&self) -> &[Name] {
+        self.lease_waiver.as_ref().map(|waiver| waiver.detached.as_slice()).unwrap_or_default()
+    }
+
     /// Whether the machine abandoned the disk that it had in `epoch`.
     pub fn abandoned_disk_in(&self, epoch: u64) -> bool {
         self.left_disk.as_ref().is_some_and(|disk| disk.epoch == epoch)

@@ -35,7 +35,7 @@ pub type Template = TemplateV1;
 pub struct ServiceMemberV1 {
     /// Appended to the service name to form the machine name.
     pub number: u32,
-    /// Number of the template that the machine was created from. Reset to 0 when the service's token is rotated, which
+    /// Number of the template that the machine was created from. Reset to 0 by a restart or token rotation, which
     /// forces a replacement.
     pub template: u64,
     /// The assigned node, for `every_node` services.

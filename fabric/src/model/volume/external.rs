@@ -47,6 +47,12 @@ pub struct VolumeOptions {
     /// Whether this volume's backup schedule covers all volumes of its placement group.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub backup_group: bool,
+    /// Required of the nodes that store copies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub constraints: Vec<String>,
+    /// Constraints that those nodes should meet if possible.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub preferences: Vec<String>,
     /// The last damage report, which may belong to an earlier epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<super::damage::VolumeDamage>,

@@ -5,7 +5,13 @@ use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name, Subnet};
 
 use super::{One, Page, Query, Read, Result, Write};
-use crate::types::{ApiToken, TenantMember};
+use crate::types::{ApiToken, LoginGrant, TenantMember};
+
+#[derive(Debug)]
+pub struct SsoLogin {
+    pub user_id: String,
+    pub grants: Vec<LoginGrant>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewApiToken {

@@ -7,7 +7,7 @@ use fabric::ids::Digest;
 use fabric::model::Name;
 
 use super::{Archive, One, OperationView, Page, Query, Read, Result, Write};
-use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange};
+use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange, ProjectVersionFile};
 
 /// The result of a change to a project or app.
 #[derive(Debug, Clone)]
@@ -24,6 +24,7 @@ pub trait DeploymentBackend: Send + Sync {
     /// Lists a tenant's projects, sorted by name.
     async fn list_projects(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Project>>;
     async fn project(&self, read: &Read, tenant: &Name, name: &str) -> Result<One<Project>>;
+    async fn project_version(&self, read: &Read, key: (&Name, &str), number: u64) -> Result<ProjectVersionFile>;
     /// Plans or starts a project change.
     async fn change_project(
         &self,

@@ -9,7 +9,9 @@ use futures_util::stream::BoxStream;
 use tokio::io::AsyncRead;
 
 use super::{One, OperationView, Page, Query, Read, Result, Write};
-use crate::types::{Image, InspectedImage, PullImage, RegistryLogin};
+use crate::types::{
+    Image, InspectedImage, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, StoredRegistryLogin,
+};
 
 /// An image, and the nodes that have it.
 #[derive(Debug, Clone)]
@@ -80,6 +82,23 @@ pub trait ImageBackend: Send + Sync {
         tenant: &Name,
         name: &Name,
     ) -> Result<BoxStream<'static, io::Result<Bytes>>>;
+    /// Deletes unused pulled images, and with `all` the other unused ones too.
+    async fn prune_images(&self, write: &Write, tenant: &Name, all: bool) -> Result<PrunedImages>;
+    /// Lists a tenant's stored logins, sorted by registry.
+    async fn list_registry_logins(
+        &self,
+        read: &Read,
+        tenant: &Name,
+        query: &Query,
+    ) -> Result<Page<StoredRegistryLogin>>;
+    /// Stores a login, or deletes it if `login` is `None`.
+    async fn set_registry_login(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        registry: &str,
+        login: Option<SetRegistryLogin>,
+    ) -> Result<()>;
     /// Deletes an image that no machine uses.
     async fn delete_image(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
 }

@@ -197,6 +197,10 @@ pub struct NodeView {
     pub dedicated_to: Option<Name>,
     /// Set if this is a tenant's last dedicated node.
     pub removal_warning: Option<String>,
+    /// A promotion or demotion is in progress.
+    pub changing_role: bool,
+    /// The declared zone and labels that no operator has approved.
+    pub unapproved: Vec<String>,
 }
 
 /// A machine: record, owner, observed status.

@@ -221,6 +221,24 @@ pub struct WhoAmI {
     /// The presented token, if it is an API token of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<ApiToken>,
+    /// Identifies the user of an SSO login.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_id: Option<String>,
+    /// All grants of an SSO login. A request uses the grant for the tenant in its path, its `tenant` parameter or its
+    /// `Smartnode-Tenant` header.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<LoginGrant>,
+}
+
+/// A role that an SSO login holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LoginGrant {
+    /// The role.
+    pub role: AccessRole,
+    /// The tenant to which the role applies, including subtenants. Absent for cluster-wide roles.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 /// The result of a permission check.

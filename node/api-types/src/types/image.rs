@@ -66,6 +66,53 @@ impl fmt::Debug for RegistryLogin {
     }
 }
 
+/// A request to store a tenant's login for a registry.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetRegistryLogin {
+    /// User name, up to 256 bytes.
+    pub user: String,
+    /// Password or access token, up to 12 KiB. It is stored encrypted and never returned.
+    pub password: String,
+    /// Also send the login without TLS, for image names that start with `http://`.
+    #[serde(default)]
+    pub plain_http: bool,
+}
+
+/// A registry login that is stored in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StoredRegistryLogin {
+    /// The registry's host and port, such as `ghcr.io`.
+    pub registry: String,
+    /// User name.
+    pub user: String,
+    /// Whether the login may be sent without TLS.
+    pub plain_http: bool,
+}
+
+/// A request to delete unused images.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct PruneImages {
+    /// Also delete imported and built images, which may have no other copy.
+    pub all: bool,
+}
+
+/// The result of deleting unused images.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PrunedImages {
+    /// Names of the deleted images.
+    pub images: Vec<String>,
+    /// The decrease of the tenant's `image_bytes`. Excludes layers that other images share.
+    pub freed_bytes: u64,
+    /// Whether unused images may remain. Repeat the request to delete them.
+    pub more: bool,
+}
+
 /// A request to pull an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -185,6 +185,12 @@ pub struct MachineSpec {
     /// Behaviour when the machine's node fails.
     #[serde(default, skip_serializing_if = "OnLoss::is_default")]
     pub on_loss: OnLoss,
+    /// Required of the node, such as `zone==home` or `labels.disk!=hdd`. At most 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub constraints: Vec<String>,
+    /// Constraints that the node should meet if possible. At most 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preferences: Vec<String>,
     /// Overrides the image's entry point. An empty list clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
@@ -353,7 +359,7 @@ macro_rules! options {
 options! {
     api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
-    hostname unset_env engine kind uefi host_cpu cpu_model windows no_virtio ssh_keys cloud_init
+    hostname unset_env engine kind uefi host_cpu cpu_model windows no_virtio ssh_keys cloud_init constraints preferences
 }
 
 impl MachineSpec {
@@ -500,6 +506,22 @@ pub struct MachineStatus {
     /// Recent runs, newest last. Omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past_runs: Vec<PastRun>,
+    /// The requested ulimits that exceed the node's own, each as `NAME=LIMIT` with the limit in force.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub capped_ulimits: Vec<String>,
+}
+
+impl MachineStatus {
+    /// A warning if the machine has lower ulimits than it requested.
+    pub fn ulimit_warning(&self, machine: &str) -> Option<String> {
+        (!self.capped_ulimits.is_empty()).then(|| {
+            format!(
+                "warning: {machine} has lower ulimits than requested ({}); an operator can raise the node's limits \
+                 with `systemctl edit smartnode`",
+                self.capped_ulimits.join(", ")
+            )
+        })
+    }
 }
 
 /// A machine.
@@ -535,6 +557,9 @@ pub struct Machine {
     /// Recent moves, newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<PastMove>,
+    /// The machine is exclusive, but runs without a lease. It cannot fail over while this is set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lease_waived: bool,
     /// Why the machine is not scheduled or did not start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
@@ -644,6 +669,7 @@ fn status_from_model(status: Option<model::MachineStatus>, placed: bool) -> Mach
             memory_bytes: status.memory_bytes,
             memory_floor: status.memory_floor,
             ready: status.details.ready,
+            capped_ulimits: status.details.capped_ulimits,
             health: status.details.health.map(Into::into),
             past_runs: status.details.past_runs.into_iter().map(Into::into).collect(),
         },
@@ -661,6 +687,7 @@ fn status_from_model(status: Option<model::MachineStatus>, placed: bool) -> Mach
             ready: None,
             health: None,
             past_runs: vec![],
+            capped_ulimits: vec![],
         },
     }
 }
@@ -683,6 +710,7 @@ impl From<MachineView> for Machine {
         // Report an abandoned disk only once the machine has advanced to a later epoch.
         let left = record.spec.options.history.left_disk.clone().filter(|left| left.epoch < record.epoch);
         let left_disk = left.map(Into::into);
+        let lease_waived = record.spec.options.history.lease_waiver.is_some();
         let moves = record.spec.options.history.moves.iter().cloned().map(Into::into).collect();
         let attached = record.interfaces.iter().zip(&record.spec.networks);
         let interfaces = attached.map(|(interface, attachment)| Interface {
@@ -702,6 +730,7 @@ impl From<MachineView> for Machine {
             placement,
             left_disk,
             moves,
+            lease_waived,
             status: status_from_model(view.status, placed),
             waiting: record.wait_reason.as_deref().map(fabric::reason::render),
             created_ms: record.created_ms,

@@ -10,6 +10,38 @@ use crate::failure::Failure;
 /// Upper bound for `max_outage_ms`.
 pub const MAX_OUTAGE_MS: u64 = 3_600_000;
 
+/// Upper bound for `job_timeout_ms`: one week.
+pub const JOB_TIMEOUT_MS_MAX: u64 = 7 * 24 * 3_600_000;
+
+/// Options of a drain.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct DrainNode {
+    /// Also move replicas whose disruption budget cannot be met, including a service's last ready replica.
+    pub force: bool,
+    /// Leave pinned machines and their volumes on the node, instead of failing.
+    pub keep_pinned: bool,
+    /// Overrides the disruption budget of every service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_unavailable: Option<u32>,
+    /// How long running jobs may take to finish before they are restarted on another node. Defaults to one hour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_timeout_ms: Option<u64>,
+}
+
+impl DrainNode {
+    pub fn check(&self) -> Result<(), Failure> {
+        if let Some(count) = self.max_unavailable.filter(|count| *count > model::REPLICAS_MAX) {
+            return Err(Failure::invalid("max_unavailable", count, "0 to 1000"));
+        }
+        match self.job_timeout_ms {
+            Some(ms) if ms > JOB_TIMEOUT_MS_MAX => Err(Failure::invalid("job_timeout_ms", ms, "at most 7 days")),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// A request to move a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -22,6 +54,10 @@ pub struct MoveMachine {
     /// for at most five minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_outage_ms: Option<u64>,
+    /// Respect the service's disruption budget, as a drain does. The machine may be replaced instead of moved. Only for
+    /// operators.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub graceful: bool,
 }
 
 impl MoveMachine {
@@ -61,6 +97,9 @@ pub struct MachineMove {
     /// Destination node. Absent if no node fits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
+    /// The new replica on the destination, if the machine was replaced instead of moved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<String>,
     /// Expected transfer size: disk, volumes, and the image if the destination lacks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer_bytes: Option<u64>,
@@ -123,7 +162,7 @@ mod tests {
 
     #[test]
     fn max_outage_must_be_in_range() {
-        let limit = |max_outage_ms| MoveMachine { to: None, max_outage_ms }.max_outage();
+        let limit = |max_outage_ms| MoveMachine { max_outage_ms, ..MoveMachine::default() }.max_outage();
         assert_eq!(limit(None), Ok(None));
         assert_eq!(limit(Some(500)), Ok(Some(Duration::from_millis(500))));
         for wrong in [0, MAX_OUTAGE_MS + 1] {

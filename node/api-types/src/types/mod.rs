@@ -36,6 +36,7 @@ mod token;
 mod update;
 mod usage;
 mod volume;
+mod volume_backup;
 
 pub use access::*;
 pub use app::*;
@@ -69,6 +70,7 @@ pub use token::*;
 pub use update::*;
 pub use usage::*;
 pub use volume::*;
+pub use volume_backup::*;
 
 use serde::{Deserialize, Serialize};
 

@@ -170,6 +170,12 @@ pub struct Node {
     /// The effect of removing the node, if it is a tenant's last dedicated node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal_warning: Option<String>,
+    /// A promotion or demotion is in progress.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub changing_role: bool,
+    /// `zone` and `labels.KEY` for each value that no operator has approved. Workers do not report this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unapproved: Vec<String>,
     /// Latest gossiped state. Absent if none was received.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<NodeGossip>,
@@ -177,6 +183,15 @@ pub struct Node {
     pub admitted_ms: u64,
     /// Revision, as in the ETag.
     pub revision: u64,
+}
+
+/// Promotes or demotes a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetNodeRole {
+    /// `voter` or `worker`.
+    pub role: Role,
 }
 
 /// An operator's changes to a node.
@@ -191,6 +206,9 @@ pub struct UpdateNode {
     pub labels: BTreeMap<String, String>,
     /// Keys of the labels to remove.
     pub remove_labels: Vec<String>,
+    /// Approve and lock the zone and all labels, so that required constraints can match them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub approve: bool,
 }
 
 impl From<Role> for model::Role {
@@ -280,6 +298,8 @@ impl From<NodeView> for Node {
             last_copies: view.last_copies,
             dedicated_to: view.dedicated_to.map(String::from),
             removal_warning: view.removal_warning,
+            changing_role: view.changing_role,
+            unapproved: view.unapproved,
             gossip: view.state.map(|state| NodeGossip {
                 version: state.version,
                 memory_available_bytes: state.memory_available_bytes,

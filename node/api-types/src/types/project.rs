@@ -104,6 +104,9 @@ pub struct UpOptions {
     /// In a dry run, assume that the client builds the missing images of services with a `build` section.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub assume_built: bool,
+    /// Set by the server if the request has no timeout. Waits then allow for health checks and stop timeouts.
+    #[serde(skip)]
+    pub has_default_timeout: bool,
 }
 
 /// The desired state of a project.
@@ -113,6 +116,9 @@ pub struct UpOptions {
 pub struct PutProject {
     /// Source files.
     pub source: ProjectSource,
+    /// A deployed version that supplies the mounted files, folders, secrets and built images that the request lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<u64>,
     /// Cluster image names by service, overriding what the file builds or pulls.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<String, String>,
@@ -155,6 +161,39 @@ pub enum ProjectChange {
     Up(Box<PutProject>),
     RollBack(RollBackProject),
     Down(DownProject),
+    Lifecycle {
+        action: LifecycleAction,
+        /// Whether each service's own time limits extend the timeout.
+        extends_waits: bool,
+    },
+}
+
+/// An action on the machines of a service or project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LifecycleAction {
+    Start,
+    Stop,
+    Restart,
+}
+
+impl LifecycleAction {
+    /// The last segment of the action's path, and the kind of its operation.
+    pub fn verb(self) -> &'static str {
+        match self {
+            LifecycleAction::Start => "start",
+            LifecycleAction::Stop => "stop",
+            LifecycleAction::Restart => "restart",
+        }
+    }
+
+    pub fn participle(self) -> &'static str {
+        match self {
+            LifecycleAction::Start => "started",
+            LifecycleAction::Stop => "stopped",
+            LifecycleAction::Restart => "restarted",
+        }
+    }
 }
 
 /// The planned action for one resource.
@@ -253,6 +292,9 @@ pub struct ProjectService {
     pub ready: u32,
     /// Desired machine count.
     pub wanted: u32,
+    /// Whether the service is stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
 }
 
 /// A version of a project.
@@ -267,6 +309,19 @@ pub struct ProjectVersion {
     pub created_ms: u64,
     /// Whether this version was deployed successfully.
     pub worked: bool,
+}
+
+/// The compose file of a project version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ProjectVersionFile {
+    /// The resolved compose file.
+    pub compose: Value,
+    /// The file as written. Absent if it depends on other files or on profiles, or exceeds 64 KiB with its variables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// The variables that `text` uses, except those that supply secrets.
+    pub variables: BTreeMap<String, String>,
 }
 
 /// A project.

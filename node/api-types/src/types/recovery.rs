@@ -39,6 +39,9 @@ pub struct Recovery {
     /// Machines that cannot start because their volume, disk or pinned node is gone.
     #[serde(default)]
     pub blocked_machines: Vec<String>,
+    /// Exclusive machines on the removed nodes that need no lease. They are still running if their host is up.
+    #[serde(default)]
+    pub unleased_machines: Vec<String>,
     /// Names of other nodes that have a copy of the ledger. They rejoin automatically.
     pub survivors: Vec<String>,
 }

@@ -187,6 +187,7 @@ impl ServiceSpec {
                 share: self.share.map(|Share { from, to }| [from, to]),
                 metric: metric.map(Metric::into_model).transpose()?,
                 ignores_health: self.update.ignore_health,
+                max_unavailable: self.update.max_unavailable,
                 compose_sum: self.compose_sum,
                 ..Default::default()
             },
@@ -202,7 +203,11 @@ impl ServiceSpec {
             machine: spec_from_model(spec.machine, pinned),
             replicas: spec.replicas,
             every_node: spec.every_node,
-            update: UpdatePolicy { ignore_health: spec.options.ignores_health, ..spec.update.into() },
+            update: UpdatePolicy {
+                ignore_health: spec.options.ignores_health,
+                max_unavailable: spec.options.max_unavailable,
+                ..spec.update.into()
+            },
             scaling: spec.scaling.map(|scaling| Scaling { metric, ..scaling.into() }),
             job: spec.job.map(Into::into),
             share: spec.options.share.map(|[from, to]| Share { from, to }),
@@ -463,6 +468,9 @@ pub struct Service {
     pub rollout: Rollout,
     /// Desired machine count.
     pub wanted: u32,
+    /// Whether the service is stopped. `wanted` is then 0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
     /// Number of ready machines, excluding draining ones.
     pub ready: u32,
     /// Machines, sorted by name.
@@ -546,6 +554,7 @@ impl From<ServiceView> for Service {
             image_reference,
             template: record.template,
             rollout: record.rollout.into(),
+            stopped: record.options.stopped,
             wanted,
             ready: machines.iter().filter(is_serving).count() as u32,
             machines,

@@ -11,9 +11,10 @@ use super::{Machine, MachineSpec};
 use crate::json::deserialize_value;
 
 /// Spec fields that can change while the machine runs. All others need a restart.
-const LIVE_FIELDS: [&str; 12] = [
+const LIVE_FIELDS: [&str; 14] = [
     "burst_cpu_millis",
     "burst_memory_bytes",
+    "constraints",
     "cpu_millis",
     "domains",
     "firewall",
@@ -22,6 +23,7 @@ const LIVE_FIELDS: [&str; 12] = [
     "node",
     "on_loss",
     "pids_max",
+    "preferences",
     "publish",
     "restart",
 ];
@@ -213,8 +215,8 @@ mod tests {
         let spec = MachineSpec { burst_memory_bytes: Some(1), node: Some("n1".into()), ..spec() };
         let (firewall, domains) = (vec!["deny in any".into()], vec!["a.example".into()]);
         let all = serde_json::to_value(MachineSpec { firewall, domains, ..spec }).unwrap();
-        // `on_loss` is missing only because fields with their default value are not serialized.
+        // These are missing only because fields with their default value are not serialized.
         let missing: Vec<_> = LIVE_FIELDS.iter().filter(|name| all.get(name).is_none()).collect();
-        assert_eq!(missing, [&"on_loss"]);
+        assert_eq!(missing, [&"constraints", &"on_loss", &"preferences"]);
     }
 }

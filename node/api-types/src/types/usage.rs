@@ -23,6 +23,9 @@ pub struct Prices {
 pub struct UsageLine {
     /// The billed tenant, shown as `acme (deleted)` if it no longer exists.
     pub tenant: String,
+    /// The compose project that the resource belongs to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     /// `machine`, `service`, `volume` or `domain`.
     pub kind: String,
     /// Resource name.

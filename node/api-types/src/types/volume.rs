@@ -38,6 +38,12 @@ pub struct CreateVolume {
     /// Sync interval of the copies, in milliseconds.
     #[serde(default = "every_ms")]
     pub every_ms: u64,
+    /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub constraints: Vec<String>,
+    /// Constraints that those nodes should meet if possible. At most 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preferences: Vec<String>,
     /// The source volume of a snapshot or clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub of: Option<String>,
@@ -63,6 +69,12 @@ pub struct CreateVolume {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
+    /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub constraints: Option<Vec<String>>,
+    /// Constraints that those nodes should meet if possible. At most 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferences: Option<Vec<String>>,
     /// The new size. Volumes can only grow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
@@ -136,7 +148,8 @@ pub struct BackupTarget {
     /// The public key to encrypt backups for: `age1...`.
     pub recipient: String,
     /// The key for writing backups, as 64 hexadecimal digits. It is derived from the secret decryption key, which
-    /// cannot be recovered from it.
+    /// cannot be recovered from it. A schedule with an empty `recipient` also accepts the secret key here: the node
+    /// derives both values and discards it.
     pub write_key: String,
 }
 
@@ -251,6 +264,8 @@ impl CreateVolume {
             size_bytes,
             copies: 0,
             every_ms,
+            constraints: Vec::new(),
+            preferences: Vec::new(),
             of: None,
             snapshot: false,
             group: false,
@@ -292,6 +307,12 @@ impl CreateVolume {
         let new = CreateVolume { size_bytes: model::round_volume_size(self.size_bytes), ..self };
         model::check_volume(new.size_bytes, new.copies, new.every_ms)?;
         new.check_external()?;
+        model::check_constraints(&new.constraints, &new.preferences)?;
+        if let Some(first) = new.constraints.first().or(new.preferences.first())
+            && (new.is_external() || new.of.is_some())
+        {
+            return Err(Failure::invalid("constraints", first, "none for a clone, snapshot, host path or NFS volume"));
+        }
         let source = new.of.as_deref().map(|source| parse_name("of", source)).transpose()?;
         if new.group && !new.snapshot {
             return Err(Failure::malformed("group", "true", "`group` can be set only when creating a snapshot"));
@@ -381,6 +402,12 @@ pub struct Volume {
     pub copies_wanted: u32,
     /// Sync interval of the copies, in milliseconds.
     pub every_ms: u64,
+    /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub constraints: Vec<String>,
+    /// Constraints that those nodes should meet if possible. At most 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preferences: Vec<String>,
     /// Existing copies.
     pub copies: Vec<VolumeCopy>,
     /// For a snapshot, the name of the source volume, or its id if it was deleted.

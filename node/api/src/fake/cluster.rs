@@ -24,6 +24,9 @@ impl AuthBackend for Fake {
 
 #[async_trait]
 impl ClusterBackend for Fake {
+    async fn set_role(&self, write: &Write, node: &str, _: Role) -> Result<One<NodeView>> {
+        self.node(&Read { caller: write.caller.clone(), linearizable: false }, node).await
+    }
     fn node_name(&self, node: NodeId) -> Option<Name> {
         (node == NodeId([0x11; 32])).then(|| name("n1"))
     }
@@ -67,6 +70,8 @@ impl ClusterBackend for Fake {
             last_copies: vec![],
             dedicated_to: None,
             removal_warning: None,
+            changing_role: false,
+            unapproved: Vec::new(),
         }))
     }
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
@@ -91,6 +96,9 @@ impl TenantBackend for Fake {
     }
     async fn tenant(&self, _: &Read, tenant: &Name) -> Result<One<TenantRecord>> {
         Err(Failure::not_found("tenant", tenant))
+    }
+    async fn purge_tenant(&self, _: &Write, tenant: &Name) -> Result<OperationView> {
+        Ok(Self::operation_view("delete-tenant", tenant.as_str()))
     }
     async fn delete_tenant(&self, _: &Write, tenant: &Name) -> Result<()> {
         Err(Failure::new(codes::IN_USE, format!("tenant {tenant} has machines")))

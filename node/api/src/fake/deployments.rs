@@ -9,7 +9,7 @@ use fabric::model::Name;
 use super::Fake;
 use crate::backend::*;
 use crate::failure::Failure;
-use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange};
+use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange, ProjectVersionFile};
 
 fn empty_page<T>() -> Result<Page<T>> {
     Ok(Page { items: Vec::new(), has_more: false, staleness_ms: 0, unreachable: Vec::new(), partial: false })
@@ -31,6 +31,10 @@ impl DeploymentBackend for Fake {
     }
 
     async fn project(&self, _: &Read, _: &Name, name: &str) -> Result<One<Project>> {
+        Err(Failure::not_found("project", name))
+    }
+
+    async fn project_version(&self, _: &Read, (_, name): (&Name, &str), _: u64) -> Result<ProjectVersionFile> {
         Err(Failure::not_found("project", name))
     }
 

@@ -3,7 +3,9 @@
 use axum::body::Bytes;
 
 use super::*;
-use crate::types::{Image, ImageConfig, InspectedImage, PullImage, RegistryLogin};
+use crate::types::{
+    Image, ImageConfig, InspectedImage, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, StoredRegistryLogin,
+};
 
 /// The digest to which the fake registry currently resolves every reference.
 pub const LATEST_DIGEST: &str = "sha256:2";
@@ -105,6 +107,15 @@ impl ImageBackend for Fake {
         let is_complete = image.as_str() == "http";
         let end = if is_complete { Ok(Bytes::from("end")) } else { Err(std::io::Error::other("disk unavailable")) };
         Ok(stream::iter([Ok(Bytes::from("an archive's ")), end]).boxed())
+    }
+    async fn prune_images(&self, _: &Write, _: &Name, _: bool) -> Result<PrunedImages> {
+        Ok(PrunedImages::default())
+    }
+    async fn list_registry_logins(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<StoredRegistryLogin>> {
+        Ok(paginate(std::iter::empty(), query))
+    }
+    async fn set_registry_login(&self, _: &Write, _: &Name, _: &str, _: Option<SetRegistryLogin>) -> Result<()> {
+        Ok(())
     }
     async fn delete_image(&self, _: &Write, _: &Name, image: &Name) -> Result<()> {
         Err(Failure::new(codes::IN_USE, format!("image {image} is used by machine web")))

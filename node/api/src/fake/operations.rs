@@ -26,7 +26,7 @@ impl MigrationBackend for Fake {
     async fn leave(&self, _: &Write, _: LeaveCluster) -> Result<OperationView> {
         Ok(Self::operation_view("leave", "n1"))
     }
-    async fn drain(&self, _: &Write, node: &str) -> Result<OperationView> {
+    async fn drain(&self, _: &Write, node: &str, _: crate::types::DrainNode) -> Result<OperationView> {
         Ok(OperationView { tenant: None, ..Self::operation_view("drain", node) })
     }
     async fn balance(&self, _: &Write) -> Result<OperationView> {

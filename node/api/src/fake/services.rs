@@ -71,7 +71,9 @@ impl ServiceBackend for Fake {
         }
         match change {
             ServiceChange::Spec(update) => record.spec = update.spec,
-            ServiceChange::Resume => record.rollout.state = RolloutState::Running,
+            ServiceChange::Resume | ServiceChange::Restart { .. } => record.rollout.state = RolloutState::Running,
+            ServiceChange::Stop { .. } => record.options.stopped = true,
+            ServiceChange::Start => record.options.stopped = false,
             ServiceChange::RollBack(_) => {
                 return Err(Refusal::new(codes::NOT_FOUND, "the service has no previous version").into());
             }

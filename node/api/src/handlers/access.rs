@@ -145,7 +145,9 @@ pub(crate) async fn who_am_i(State(shared): State<ApiState>, read: Read) -> ApiR
         _ => None,
     };
     let role = (!matches!(read.caller.rights, Rights::Node(_))).then(|| read.caller.role.into());
-    Ok(Json(WhoAmI { subject: read.caller.subject, role, tenant, token }))
+    let login = shared.backends.auth.sso_login(&read.caller);
+    let (user_id, grants) = login.map(|login| (Some(login.user_id), login.grants)).unwrap_or_default();
+    Ok(Json(WhoAmI { subject: read.caller.subject, role, tenant, token, user_id, grants }))
 }
 
 /// Check whether the caller may perform an action, without performing it.

@@ -31,7 +31,8 @@ use crate::rights;
 #[cfg(test)]
 use crate::schema;
 use crate::types::{
-    CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PrefetchImage, PullImage, parse_name,
+    CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PrefetchImage, PruneImages, PrunedImages,
+    PullImage, SetRegistryLogin, StoredRegistryLogin, parse_name,
 };
 
 const ARCHIVE_BYTES_MAX: u64 = 256 << 30;
@@ -128,10 +129,70 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Delete the images that no machine, running deployment or rollback version uses.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/prune-images", tag = "images",
+    request_body = schema::PruneImages,
+    params(WriteParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::PrunedImages))))]
+pub(crate) async fn prune(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(request): JsonBody<PruneImages>,
+) -> ApiResult<Json<PrunedImages>> {
+    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
+    Ok(Json(shared.backends.image.prune_images(&write, &tenant, request.all).await?))
+}
+
+/// List a tenant's registry logins, sorted by registry. Passwords are not included.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/registries", tag = "images",
+    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    responses((status = 200, body = schema::List<schema::StoredRegistryLogin>))))]
+pub(crate) async fn list_logins(
+    State(shared): State<ApiState>,
+    read: Read,
+    query: Query,
+    PathParams(tenant): PathParams<String>,
+) -> ApiResult<Json<List<StoredRegistryLogin>>> {
+    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
+    let page = shared.backends.image.list_registry_logins(&read, &tenant, &query).await?;
+    Ok(Json(List::from_page(page, |login| login.registry.clone())))
+}
+
+/// Store a registry login. The tenant's pulls use it unless they include credentials.
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/registries/{registry}", tag = "images",
+    request_body = schema::SetRegistryLogin,
+    params(WriteParams, ("tenant" = String, Path), ("registry" = String, Path)),
+    responses((status = 204, description = "Stored"))))]
+pub(crate) async fn set_login(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(login): JsonBody<SetRegistryLogin>,
+) -> ApiResult<StatusCode> {
+    let tenant = shared.authorize_tenant(&write.caller, &path.0)?;
+    shared.backends.image.set_registry_login(&write, &tenant, &path.1, Some(login)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Delete a stored registry login.
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/registries/{registry}", tag = "images",
+    params(WriteParams, ("tenant" = String, Path), ("registry" = String, Path)),
+    responses((status = 204, description = "Deleted"))))]
+pub(crate) async fn delete_login(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> ApiResult<StatusCode> {
+    let tenant = shared.authorize_tenant(&write.caller, &path.0)?;
+    shared.backends.image.set_registry_login(&write, &tenant, &path.1, None).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
 /// Pull an image from its registry and store it under this name.
 ///
 /// Only the responding node contacts the registry. Other nodes fetch the image from that node. An unchanged image is
-/// not pulled again. Credentials are used for this pull only and are not stored.
+/// not pulled again. Credentials are used for this pull only. Without any, the tenant's stored login is used.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/pull", tag = "images",
     request_body = schema::PullImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),

@@ -166,13 +166,19 @@ pub(crate) async fn start(
 
 /// Stop a machine and keep its disk.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path),
+        ("force" = Option<bool>, Query, description = "Kill or power off the machine, even during a shutdown")),
     responses((status = 200, body = schema::Machine))))]
 pub(crate) async fn stop(
     State(shared): State<ApiState>,
     write: Write,
+    params: Params,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Machine>> {
+    if params.flag("force", false)? {
+        let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
+        return Ok(machine_response(shared.backends.machine.force_stop(&write, &tenant, &name).await?));
+    }
     Ok(machine_response(set_desired(shared, write, path, model::Desired::Stopped).await?))
 }
 

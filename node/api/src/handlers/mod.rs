@@ -12,6 +12,7 @@ pub(crate) mod history;
 pub(crate) mod images;
 pub(crate) mod ingress;
 pub(crate) mod kv;
+pub(crate) mod lifecycle;
 pub(crate) mod logins;
 pub(crate) mod logs;
 pub(crate) mod machines;
@@ -29,6 +30,7 @@ pub(crate) mod tenants;
 pub(crate) mod terminals;
 mod update;
 pub(crate) mod usage;
+pub(crate) mod volume_backups;
 pub(crate) mod volumes;
 
 use fabric::ids::NodeId;

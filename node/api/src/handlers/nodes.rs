@@ -15,7 +15,7 @@ use crate::respond::{Accepted, ApiResult, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;
-use crate::types::{BalanceNodes, ItemResponse, List, Node, UpdateNode};
+use crate::types::{BalanceNodes, DrainNode, ItemResponse, List, Node, SetNodeRole, UpdateNode};
 
 /// List the cluster's nodes, sorted by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
@@ -105,17 +105,22 @@ pub(crate) async fn uncordon(
 /// Cordon a node and move all its machines and unused volumes to other nodes.
 ///
 /// Several machines move at a time. Uncordoning the node stops the drain. `moves` has an entry for each machine; in a
-/// dry run, it shows the planned destination.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", params(WriteParams,
+/// dry run, it shows the planned destination. While a disruption budget or a job delays the drain, `phase` is
+/// `waiting: ` followed by the cause.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes",
+    request_body = Option<schema::DrainNode>, params(WriteParams,
     ("node" = String, Path)),
     responses((status = 202, body = schema::Operation))))]
 pub(crate) async fn drain(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(node): PathParams<String>,
+    JsonBody(options): JsonBody<Option<DrainNode>>,
 ) -> ApiResult<Accepted> {
     rights::check_node_write(&*shared.backends.cluster, &write.caller, &node).await?;
-    Ok(Accepted(shared.backends.migration.drain(&write, &node).await?.into()))
+    let options = options.unwrap_or_default();
+    options.check()?;
+    Ok(Accepted(shared.backends.migration.drain(&write, &node, options).await?.into()))
 }
 
 /// Balance load by moving machines from heavily to lightly loaded nodes, several at a time.
@@ -168,4 +173,20 @@ pub(crate) async fn remove(
     rights::require_operator(&write.caller)?;
     shared.backends.cluster.remove_node(&write, &node, params.flag("force", false)?).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Promote a worker or demote a voter. `changing_role` is set until the node's daemon has restarted; its machines keep
+/// running. Rotate the CA after a demotion. Operators only.
+#[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/role", tag = "nodes", request_body = schema::SetNodeRole,
+    params(WriteParams, ("node" = String, Path)),
+    responses((status = 200, body = schema::ItemResponse<schema::Node>))))]
+pub(crate) async fn set_role(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(node): PathParams<String>,
+    JsonBody(request): JsonBody<SetNodeRole>,
+) -> ApiResult<WithEtag<ItemResponse<Node>>> {
+    rights::require_operator(&write.caller)?;
+    let one = shared.backends.cluster.set_role(&write, &node, request.role.into()).await?;
+    Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
 }

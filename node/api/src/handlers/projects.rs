@@ -44,13 +44,34 @@ pub(crate) async fn inspect(
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
 }
 
-async fn change_project(
+/// Get the compose file and the variables of a project version.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}/versions/{version}", tag = "projects",
+    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path), ("version" = u64, Path)),
+    responses((status = 200, body = schema::ProjectVersionFile))))]
+pub(crate) async fn version_file(
+    State(shared): State<ApiState>,
+    read: Read,
+    PathParams((tenant, name, version)): PathParams<(String, String, String)>,
+) -> ApiResult<Json<ProjectVersionFile>> {
+    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
+    let number = version.parse().map_err(|_| crate::failure::Failure::invalid("version", &version, "a number"))?;
+    Ok(Json(shared.backends.deployment.project_version(&read, (&tenant, &name), number).await?))
+}
+
+pub(super) async fn change_project(
     shared: ApiState,
     write: Write,
     params: Params,
     path: ResourcePath,
-    change: ProjectChange,
+    mut change: ProjectChange,
 ) -> Result<DeployOutcome> {
+    let has_default_timeout = params.get::<u64>("timeout_ms", "milliseconds")?.is_none();
+    match &mut change {
+        ProjectChange::Up(request) => request.options.has_default_timeout = has_default_timeout,
+        ProjectChange::Lifecycle { extends_waits, .. } => *extends_waits = has_default_timeout,
+        ProjectChange::RollBack(request) => request.options.has_default_timeout = has_default_timeout,
+        _ => {}
+    }
     let tenant = shared.authorize_tenant(&write.caller, &path.0)?;
     shared.backends.deployment.change_project(&write, (&tenant, &path.1), change, params.deploy_timeout()?).await
 }

@@ -58,6 +58,8 @@ pub(crate) async fn create(
 }
 
 /// Get a service. With `wait=ready`, wait until all its machines match the spec or its job has run.
+///
+/// With `wait=stopped`, wait until all its machines have stopped.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = schema::ItemResponse<schema::Service>),
@@ -71,17 +73,21 @@ pub(crate) async fn inspect(
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
     let backends = &shared.backends;
-    let wait: Option<String> = params.get("wait", "ready")?;
-    if let Some(other) = wait.as_ref().filter(|wait| *wait != "ready") {
-        return Err(Failure::invalid("wait", other, "ready").into());
+    let wait: Option<String> = params.get("wait", "ready or stopped")?;
+    if let Some(other) = wait.as_ref().filter(|wait| *wait != "ready" && *wait != "stopped") {
+        return Err(Failure::invalid("wait", other, "ready or stopped").into());
     }
     let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
         let one = backends.service.service(&read, &tenant, &name).await?;
         let revision = one.item.record.revision;
         let response = ItemResponse::<Service>::from_one(one);
-        let pending = if wait.is_some() { pending_reason(&response.item)? } else { None };
-        if wait.is_some() && pending.is_none() {
+        let pending = match wait.as_deref() {
+            Some("stopped") => pending_stop(&response.item)?,
+            Some(_) => pending_reason(&response.item)?,
+            None => None,
+        };
+        if wait.as_deref() == Some("ready") && pending.is_none() {
             check_service_ports(backends, &read, &tenant, &response.item).await?;
         }
         match pending {
@@ -89,6 +95,19 @@ pub(crate) async fn inspect(
             Some(reason) => waiter.wait(&reason).await?,
         }
     }
+}
+
+/// Why a service has not finished stopping, or `None` if it has.
+fn pending_stop(Service { name, machines, stopped, .. }: &Service) -> Result<Option<String>> {
+    use MachineState::{Exited, Failed, Pending, Stopped, Unknown};
+    if !stopped {
+        return Err(Failure::new("conflict", format!("service {name} is not being stopped"))
+            .hint(format!("smartnode service stop {name}")));
+    }
+    let down = machines.iter().filter(|it| matches!(it.state, Exited | Failed | Pending | Stopped)).count();
+    let unknown = machines.iter().find(|it| it.state == Unknown).map(|it| format!("; no status from {}", it.name));
+    let total = machines.len();
+    Ok((down < total).then(|| format!("{name}: {down}/{total} stopped{}", unknown.unwrap_or_default())))
 }
 
 /// Why a service has not reached its desired state yet, or `None` if it has.
@@ -99,6 +118,10 @@ pub(crate) fn pending_reason(service: &Service) -> Result<Option<String>> {
     let Service { name, rollout, ready, wanted, waiting, .. } = service;
     let hint = format!("smartnode service inspect {name}");
     let conflict = |message: String| Err(Failure::new("conflict", message).hint(hint.clone()));
+    if service.stopped {
+        return Err(Failure::new("conflict", format!("service {name} is stopped"))
+            .hint(format!("smartnode service start {name}")));
+    }
     if service.spec.job.is_some() {
         return match service.runs.last() {
             Some(run) if run.ended_ms.is_none() => Ok(Some(format!("run {} of {name} is in progress", run.number))),
@@ -172,7 +195,7 @@ async fn try_update(
     Ok(WithEtag::ok(after.record.revision, UpdatedService { service: after.into(), changes }))
 }
 
-async fn change_service(
+pub(super) async fn change_service(
     shared: ApiState,
     write: Write,
     path: ResourcePath,

@@ -10,7 +10,7 @@ use crate::backend::{Query, Read, TenantPolicyChange, Write};
 use crate::extract::{JsonBody, PathParams, invalid_json};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{ApiResult, WithEtag};
+use crate::respond::{Accepted, ApiResult, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;
@@ -107,6 +107,20 @@ pub(crate) async fn update(
         change => shared.backends.tenant_policy.change_tenant_policy(&write, (&tenant, None), limits, change).await?,
     };
     Ok(WithEtag::ok(record.revision, tenant_view(&shared, record)))
+}
+
+/// Delete a tenant with its subtenants and all their resources. The response's `notes` list them, also in a dry run.
+/// Repeat the request to resume an interrupted deletion.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/purge", tag = "tenants", params(WriteParams,
+    ("tenant" = String, Path)),
+    responses((status = 202, body = schema::Operation))))]
+pub(crate) async fn purge(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(tenant): PathParams<String>,
+) -> ApiResult<Accepted> {
+    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
+    Ok(Accepted(shared.backends.tenant.purge_tenant(&write, &tenant).await?.into()))
 }
 
 /// Delete an empty tenant.

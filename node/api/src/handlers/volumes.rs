@@ -1,7 +1,7 @@
 //! Endpoints for volumes, snapshots, clones and backups.
 //!
-//! Only operators may back up or import volumes. A backup can write to any directory or server that the node can reach,
-//! and an import makes the node mount an uploaded file system.
+//! Only operators may choose a backup target or import volumes. A target can be any directory or server that the node
+//! can reach, and an import makes the node mount an uploaded file system.
 
 use axum::Json;
 use axum::body::Body;

@@ -179,6 +179,21 @@ pub(crate) fn check_identities(nodes: &[Node], events: &[Event], now_ms: u64) ->
     findings
 }
 
+/// The measured MTUs of the direct paths from `node` that are narrower than Ethernet. Unlike the kernel's values, they
+/// do not depend on ICMP.
+pub(crate) fn reduced_mtus(networks: &[Network], node: &str) -> Vec<(String, u32)> {
+    /// IPv4, UDP and QUIC headers around a datagram.
+    const OVERHEAD_BYTES: u32 = 66;
+    /// Discovery ends slightly above this size on an Ethernet path.
+    const FULL_DATAGRAM_BYTES: u32 = 1_400;
+    /// A connection that falls back to its minimum packet size proves nothing below this MTU.
+    const FALLBACK_MTU: u32 = 1_280;
+    let own = networks.iter().flat_map(|network| &network.nodes).filter(|it| it.node == node);
+    let direct = own.flat_map(|it| &it.paths).filter(|path| path.via.is_none());
+    let reduced = direct.filter(|path| (1..FULL_DATAGRAM_BYTES).contains(&path.mtu));
+    reduced.map(|path| (path.to.clone(), (path.mtu + OVERHEAD_BYTES).max(FALLBACK_MTU))).collect()
+}
+
 /// Network problems: machines without internet access, and nodes that reach each other only through a relay.
 pub(crate) fn check_networks(networks: &[Network]) -> Vec<Finding> {
     let mut findings: Vec<Finding> = vec![];

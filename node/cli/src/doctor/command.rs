@@ -144,7 +144,9 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
     findings.push(host::check_clock(clock_is_synced(), info.clock_ahead_ms));
     findings.extend(facts::certificate_expiry(data_dir).map(|ends| host::check_certificate(ends, KernelClock.wall())));
     findings.extend(host::check_ports([(listen, "udp"), (admin, "tcp")], &facts::port_owners(listen, admin), is_up));
-    findings.extend(host::check_mtu(&facts::path_mtus(&peers)));
+    let mut path_mtus = facts::path_mtus(&peers);
+    path_mtus.extend(cluster::reduced_mtus(&info.networks, own_name));
+    findings.extend(host::check_mtu(&path_mtus));
     let has_live_peer = others().any(|node| node.liveness == Liveness::Alive);
     findings.extend(host::check_firewalls(&facts::firewall_rules(), listen, has_live_peer));
     findings

@@ -85,8 +85,8 @@ pub struct MachineFlags {
     /// Set a label (repeatable)
     #[arg(short, long = "label", value_name = "K=V", value_parser = units::parse_key_value)]
     pub labels: Vec<(String, String)>,
-    /// Never run on two nodes at once: the machine is frozen while its node cannot reach a quorum. If the host is a VM
-    /// that resumes from a pause, an overlap of about a second is possible
+    /// Never run on two nodes at once: if the machine could fail over, it is frozen while its node cannot reach a
+    /// quorum. If the host is a VM that resumes from a pause, an overlap of about a second is possible
     #[arg(long)]
     pub exclusive: bool,
     /// Restart policy: always, on-failure or never
@@ -95,6 +95,8 @@ pub struct MachineFlags {
     /// Action when the node fails: "restart" on another node with a new disk, or "wait" for the node to return
     #[arg(long, value_name = "POLICY", default_value = "restart", value_parser = parse_on_loss)]
     pub on_loss: OnLoss,
+    #[command(flatten)]
+    pub placement: crate::constraint_flags::ConstraintFlags,
     #[command(flatten)]
     pub disk: DiskFlags,
     #[command(flatten)]
@@ -162,6 +164,8 @@ pub(crate) async fn build_spec(
         firewall: args.firewall,
         workdir: args.workdir.unwrap_or_default(),
         on_loss: args.on_loss,
+        constraints: args.placement.required().unwrap_or_default(),
+        preferences: args.placement.preferred().unwrap_or_default(),
         secrets,
         ..defaults
     };

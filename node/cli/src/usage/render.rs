@@ -168,6 +168,7 @@ mod tests {
     #[test]
     fn csv_escapes_formulas_and_period_crosses_the_year() {
         let line = UsageLine {
+            project: None,
             tenant: "@acme".into(),
             name: "=HYPERLINK(\"x\",1)".into(),
             cost_micros: 1_500,

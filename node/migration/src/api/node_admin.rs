@@ -3,6 +3,7 @@
 
 use async_trait::async_trait;
 use fabric::ids::NodeId;
+use fabric::model::NodeRecord;
 use raft_store::codes;
 use raft_store::command::{Command, LabelPatch, NodePatch};
 use raft_store::state::NODE_LOCKS_LEVEL;
@@ -14,6 +15,21 @@ use smartnode_volumes::Selection;
 
 use crate::migrator::Migrator;
 use crate::{drain, eviction};
+
+/// Approves a node's zone and labels by setting them to their current values.
+fn with_current_values(mut update: UpdateNode, node: NodeRecord) -> UpdateNode {
+    update.zone.get_or_insert(node.zone);
+    for (key, value) in node.labels {
+        if !update.remove_labels.contains(&key) {
+            update.labels.entry(key).or_insert(value);
+        }
+    }
+    if update.labels.is_empty() && update.remove_labels.is_empty() {
+        // An empty patch would not lock the labels. No label has an empty key.
+        update.remove_labels.push(String::new());
+    }
+    update
+}
 
 #[async_trait]
 impl NodeAdminBackend for Migrator {
@@ -28,7 +44,8 @@ impl NodeAdminBackend for Migrator {
             )
             .hint("upgrade them first: `smartnode node list` shows versions"));
         }
-        let node = find_node(&self.cluster, node)?.id;
+        let current = find_node(&self.cluster, node)?;
+        let (node, update) = (current.id, if update.approve { with_current_values(update, current) } else { update });
         let labels = LabelPatch { set: update.labels, remove: update.remove_labels };
         let patch = Box::new(NodePatch { zone: update.zone.clone(), labels: labels.clone(), ..NodePatch::default() });
         let outcome = self

@@ -452,8 +452,19 @@ impl Shared {
             cpu_micros: usage.cpu_micros,
             memory_bytes: usage.memory_bytes,
             memory_floor: self.host.memory_floor().to_owned(),
-            details: StatusDetails { ready: line.ready, health: line.health, ..StatusDetails::default() },
+            details: StatusDetails {
+                ready: line.ready,
+                health: line.health,
+                capped_ulimits: self.capped_ulimits(id),
+                ..StatusDetails::default()
+            },
         })
+    }
+
+    fn capped_ulimits(&self, id: MachineId) -> Vec<String> {
+        let entries = self.entries();
+        let launch = entries.get(&id).and_then(|entry| entry.launch.as_ref());
+        launch.map_or_else(Vec::new, |launch| crate::confine::capped_ulimits(&launch.spec.options.ulimits))
     }
 
     /// How a machine's recent runs exited.

@@ -132,7 +132,7 @@ impl InitProcess {
         let image = CString::new(launch.rootfs.as_bytes())?;
         let disk = rootfs::volumes::mount_disk(&launch.spec.options, base)?;
         rootfs::mount_overlay(&image, launch.spec.options.engine_image.as_ref(), &namespaces.user, base, disk)?;
-        rootfs::create_devices(&launch.spec.options.devices)?;
+        rootfs::devices::create(&launch.spec.options.devices)?;
         rootfs::volumes::mount(&launch.spec.options, &namespaces.user)?;
         *persistent = Some(namespaces);
         Ok(())

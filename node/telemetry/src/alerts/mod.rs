@@ -15,6 +15,7 @@
 mod certificates;
 mod cluster;
 pub(crate) mod collector;
+mod constraints;
 mod dedication;
 pub(crate) mod identity;
 pub(crate) mod local;
@@ -172,6 +173,9 @@ pub(crate) fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> Alert
     alerts.extend(volumes::alerts(state, observed, now_ms));
     alerts.extend(dedication::alerts(state));
     alerts.extend(placement::alerts(state, observed, now_ms));
+    if observed.quorum.is_some() {
+        alerts.extend(constraints::alerts(state));
+    }
     alerts.extend(certificates::alerts(state, now_ms));
     alerts.extend(tenants::alerts(state));
     alerts.extend(policies::alerts(state, now_ms));

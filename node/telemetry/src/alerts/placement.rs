@@ -113,7 +113,9 @@ fn spread_alert(state: &State, observed: &Observed, service: &ServiceRecord, now
             && (is_open || view.since_ms.saturating_add(NODE_STABLE_MS) <= now_ms)
             && free.cpu_millis >= spec.resources.cpu_millis
             && free.memory_bytes >= spec.resources.memory_bytes
-            && state.check_eligibility(*node, &service.tenant, Purpose::Placement { now_ms }).is_ok()
+            && state.is_service_node(service, *node, Purpose::Placement { now_ms })
+            && state.missed_preferences(*node, &spec.options.preferences)
+                <= state.missed_preferences(crowded, &spec.options.preferences)
     });
     has_alternative.then_some(alert)
 }

@@ -67,6 +67,8 @@ pub(super) fn describe(actor: &str, command: &str, target: &str) -> String {
     let actor = if actor == raft_store::command::Actor::SYSTEM_SUBJECT { "the cluster" } else { actor };
     match (command, target.strip_prefix(ACKNOWLEDGED_PREFIX), PHRASES.iter().find(|(name, _)| *name == command)) {
         ("init-cluster", ..) => format!("cluster created on {target}"),
+        ("step-down", ..) => format!("{target} stepped down as a voter"),
+        ("finish-role-change", ..) => format!("{target} restarted in its new role"),
         ("install-ca", ..) => format!("{target} installed the CA change"),
         ("mute-alarm", Some(key), _) => format!("{actor} acknowledged alert {key}"),
         (.., Some((_, phrase))) => format!("{actor} {}", phrase.replace("{}", target)),

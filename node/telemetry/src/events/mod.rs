@@ -161,6 +161,8 @@ fn describe_entry<'a>(
         "failed" => ("machine-failed", format!("{subject} failed on {node}")),
         "release" => ("machine-released", format!("{subject} stopped on {node} so that it can be rescheduled")),
         "forget-machine" => ("machine-deleted", format!("{subject} deleted from {node}")),
+        "forget-lost" if !details.is_empty() => ("machine-waiting", format!("{subject} {details}")),
+        "waive-lease" | "require-lease" => return None,
         "forget-lost" => {
             ("machine-deleted", format!("{subject} deleted; its disk will be quarantined when its node returns"))
         }

@@ -129,6 +129,7 @@ impl<'a> Bill<'a> {
             let counted = Meter::ALL.into_iter().filter(|meter| amounts[*meter as usize] > 0);
             counted.map(|meter| UsageLine {
                 tenant: key.tenant.clone(),
+                project: None,
                 kind: key.kind.as_str().to_owned(),
                 name: key.name.clone(),
                 meter: meter.as_str().to_owned(),
@@ -138,7 +139,8 @@ impl<'a> Bill<'a> {
                 cost_micros: meter.cost_micros(amounts[meter as usize], self.prices[meter as usize]),
             })
         });
-        let lines: Vec<UsageLine> = lines.collect();
+        let mut lines: Vec<UsageLine> = lines.collect();
+        super::projects::assign(self.state, &mut lines);
         let is_wanted = |saved: &PolicyStatus| {
             tenant.is_none_or(|root| saved.key.tenant.as_ref().is_some_and(|owner| self.state.is_within(owner, root)))
         };

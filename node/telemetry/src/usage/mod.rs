@@ -7,6 +7,7 @@
 
 mod bill;
 pub(crate) mod metering;
+mod projects;
 
 use std::sync::Arc;
 use std::time::Duration;

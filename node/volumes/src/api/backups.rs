@@ -9,7 +9,7 @@ use raft_store::codes;
 use raft_store::command::{Command, GroupAction, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{BackUpVolume, CreateVolume, ScheduleBackups, Volume};
+use smartnode_api_types::types::{BackUpVolume, CreateVolume, RestoreBackup, ScheduleBackups, Volume, VolumeBackup};
 use smartnode_cluster::IdempotentRequest;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
@@ -75,7 +75,7 @@ impl VolumeManager {
     }
 
     /// Receives uploaded data over the volume sync protocol, as a single checkpoint.
-    async fn receive_content(&self, id: VolumeId, content: Archive) -> std::result::Result<(), Refusal> {
+    pub(crate) async fn receive_content(&self, id: VolumeId, content: Archive) -> std::result::Result<(), Refusal> {
         let volumes = &self.store;
         let from = Pipe { reader: content, writer: Box::new(tokio::io::sink()) };
         let mut claim = self.agent.incoming_bytes().claim();
@@ -116,6 +116,11 @@ impl BackupBackend for VolumeManager {
         let text =
             [if params.group { "group backup" } else { "backup" }, tenant.as_str(), name.as_str(), &params.place.to];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &text));
+        if matches!(write.caller.rights, Rights::Tenant(_))
+            && self.requests.operations().find_by_request(request)?.is_none()
+        {
+            self.check_no_transfer(tenant)?;
+        }
         let manager = self.shared();
         self.requests.spawn_operation(
             (write, request),
@@ -125,6 +130,22 @@ impl BackupBackend for VolumeManager {
                 progress.finish(result);
             },
         )
+    }
+
+    async fn list_backups(&self, read: &Read, volume: (&Name, &Name), query: &Query) -> Result<Page<VolumeBackup>> {
+        self.requests.prepare_read(read).await?;
+        let all = self.scheduled_backups(volume.0, volume.1).await?;
+        Ok(self.requests.paginate(query, all.into_iter().map(|backup| (backup.id.clone(), backup))))
+    }
+
+    async fn create_backup(&self, write: &Write, (tenant, name): (&Name, &Name)) -> Result<OperationView> {
+        self.cluster.ledger().linearizable().await?;
+        let (_, request) = self.scheduled_request(tenant, name).await?;
+        self.back_up_volume(write, tenant, name, request).await
+    }
+
+    async fn restore_backup(&self, write: &Write, of: (&Name, &Name), params: RestoreBackup) -> Result<OperationView> {
+        self.start_restore(write, of, params).await
     }
 
     /// Creates a volume on this node from data that the client uploads.

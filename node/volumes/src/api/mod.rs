@@ -5,5 +5,6 @@ mod deletion_forecast;
 mod group_snapshots;
 mod repair;
 mod retained;
+mod scheduled_backups;
 mod snapshot_restore;
 mod volumes;

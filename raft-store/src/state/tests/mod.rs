@@ -8,6 +8,7 @@ mod authorize;
 mod certificates;
 mod cluster;
 mod connectivity;
+pub(crate) mod constraints;
 mod damage;
 mod deployments;
 mod disks;
@@ -15,7 +16,9 @@ mod eligibility;
 mod external;
 mod group_snapshots;
 mod groups;
+pub(crate) mod images;
 mod isolation;
+mod lease_waivers;
 mod limits;
 mod machine_updates;
 mod machines;
@@ -30,11 +33,14 @@ mod primaries;
 mod random;
 mod reasons;
 mod restores;
+mod roles;
 mod rotation;
 mod secrets;
+mod service_lifecycle;
 mod services;
 mod settings;
 mod sinks;
+mod surge;
 mod tenant_policy;
 mod tenants;
 mod volumes;
@@ -142,7 +148,8 @@ impl World {
         let before = self.state.clone();
         let result = self.state.apply(entry, &envelope);
         self.state.check_invariants().unwrap();
-        limits::assert_within_limits(&before, &self.state);
+        let settled = surge::without_replaced(&before, &self.state);
+        limits::assert_within_limits(&before, &settled);
         if let Some(CommandResponse::Refused(stored)) =
             self.state.idempotency_order.back().filter(|it| it.index == self.index).map(|it| &it.response)
         {
@@ -153,7 +160,7 @@ impl World {
             );
         }
         for tenant in self.state.tenants.values() {
-            let [old_usage, new_usage] = [&before, &self.state].map(|state| state.usage(&tenant.name));
+            let [old_usage, new_usage] = [&before, &settled].map(|state| state.usage(&tenant.name));
             let excess = super::tenants::find_exceeded_limit(&tenant.quota, &old_usage, &new_usage);
             assert!(excess.is_none(), "I4: tenant {} gets more than its quota allows: {new_usage:?}", tenant.name);
         }

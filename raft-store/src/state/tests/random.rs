@@ -434,6 +434,7 @@ fn machine_command() -> impl Strategy<Value = Command> {
             keep_on_node,
         }),
         1 => (any_machine(), epoch()).prop_map(|(machine, epoch)| Release { machine, epoch }),
+        2 => (any_machine(), epoch()).prop_map(|(machine, epoch)| SetLeaseWaiver { machine, epoch, returned: None }),
         4 => (small_id(), epoch(), small_id(), candidates(), 1u64..3)
             .prop_map(|(n, epoch, from, candidates, term)| takeover(n, epoch, from, &candidates, term)),
         4 => (small_id(), epoch(), 0u8..2, small_id()).prop_map(|(n, epoch, id, to)| move_begin(n, epoch, id, to)),
@@ -484,7 +485,13 @@ fn any_service_command() -> impl Strategy<Value = Command> {
         }),
         1 => proptest::option::of(0u64..4).prop_map(|to| change_service("web", ServiceChange::RollBack(to))),
         1 => Just(change_service("web", ServiceChange::Resume)),
-        1 => Just(change_service("web", ServiceChange::RotateToken)),
+        2 => proptest::sample::select(vec![
+            ServiceChange::RotateToken,
+            ServiceChange::Restart { update_secrets: true },
+            ServiceChange::Stop { force: true },
+            ServiceChange::Start,
+        ])
+        .prop_map(|change| change_service("web", change)),
         6 => proptest::collection::vec(step, 1..4).prop_map(|steps| reconcile("web", 0, steps)),
     ]
 }
@@ -497,6 +504,7 @@ fn make_plausible(state: &State, mut command: Command, actor: &mut Actor) -> Com
         | Ended { machine, epoch, .. }
         | Failed { machine, epoch, .. }
         | Release { machine, epoch }
+        | SetLeaseWaiver { machine, epoch, .. }
         | Forget { machine, epoch }
         | MoveBegin { machine, from_epoch: epoch, .. }
         | MoveSwitch { machine, from_epoch: epoch, .. }

@@ -81,6 +81,8 @@ fn undelete(copies: u32) -> Command {
         content: restore_request(copies),
         snapshot_of: None,
         backup_group: false,
+        constraints: vec![],
+        preferences: vec![],
         snapshot_group: Vec::new(),
         backup: Some(Box::new(backup_plan("s3://b"))),
         created_ms: 7,

@@ -5,6 +5,8 @@ mod console;
 mod databases;
 mod guests;
 mod layouts;
+mod pipeline;
+mod planned_moves;
 mod programs;
 mod provider;
 mod proxy;

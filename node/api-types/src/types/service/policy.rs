@@ -50,6 +50,10 @@ pub struct UpdatePolicy {
     /// Let a running new machine replace an old one even if its health check fails.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_health: bool,
+    /// How many replicas may be unavailable during drains, balancing, power-offs and node upgrades. Defaults to 1. With
+    /// 0, a replacement always starts first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_unavailable: Option<u32>,
 }
 
 impl Default for UpdatePolicy {
@@ -60,9 +64,8 @@ impl Default for UpdatePolicy {
 
 impl From<UpdatePolicy> for model::UpdatePolicy {
     fn from(policy: UpdatePolicy) -> Self {
-        // The model stores `ignore_health` in the service options.
-        let UpdatePolicy { parallelism, order, on_failure, monitor_ms, ready_within_ms, drain_ms, ignore_health: _ } =
-            policy;
+        // The model stores `ignore_health` and `max_unavailable` in the service options.
+        let UpdatePolicy { parallelism, order, on_failure, monitor_ms, ready_within_ms, drain_ms, .. } = policy;
         let order = order.map(|order| match order {
             UpdateOrder::StartFirst => model::UpdateOrder::StartFirst,
             UpdateOrder::StopFirst => model::UpdateOrder::StopFirst,
@@ -88,7 +91,16 @@ impl From<model::UpdatePolicy> for UpdatePolicy {
             model::OnFailure::Pause => OnFailure::Pause,
             model::OnFailure::Continue => OnFailure::Continue,
         };
-        let ignore_health = false;
-        UpdatePolicy { parallelism, order, on_failure, monitor_ms, ready_within_ms, drain_ms, ignore_health }
+        let (ignore_health, max_unavailable) = (false, None);
+        UpdatePolicy {
+            parallelism,
+            order,
+            on_failure,
+            monitor_ms,
+            ready_within_ms,
+            drain_ms,
+            ignore_health,
+            max_unavailable,
+        }
     }
 }

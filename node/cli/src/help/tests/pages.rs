@@ -65,9 +65,10 @@ fn every_top_level_command_is_in_one_group() {
 fn every_command_has_one_short_summary_and_an_example() {
     let (deferred, built) = (Cli::command(), built_parser());
     let mut errors = Vec::new();
-    for ((path, listed), (_, command)) in
-        visible_commands("smartnode", &deferred).into_iter().zip(visible_commands("smartnode", &built))
-    {
+    let listings = visible_commands("smartnode", &deferred);
+    for (path, command) in visible_commands("smartnode", &built) {
+        // Optional subcommands are added together with their parent's arguments.
+        let listed = listings.iter().find(|(other, _)| *other == path).map_or(&command, |(_, listed)| listed);
         if (listed.get_about(), listed.get_long_about()) != (command.get_about(), command.get_long_about()) {
             errors.push(format!("{path}: the doc comment of an argument struct replaces the summary; remove it"));
         }

@@ -155,8 +155,16 @@ fn volume_cases() -> Vec<GrowthCase> {
         expected_revision,
     };
     let (content, snapshot_group) = (retained(new()), vec![]);
-    let undelete =
-        Undelete { content, snapshot_of: None, backup: None, backup_group: false, snapshot_group, created_ms: 0 };
+    let undelete = Undelete {
+        content,
+        snapshot_of: None,
+        backup: None,
+        backup_group: false,
+        constraints: vec![],
+        preferences: vec![],
+        snapshot_group,
+        created_ms: 0,
+    };
     let group =
         |name, action| volume_command(VolumeCommand::Group(Box::new(GroupCommand { tenant: tenant(), name, action })));
     let change = |size_bytes, copies| {
@@ -187,6 +195,7 @@ fn volume_cases() -> Vec<GrowthCase> {
             VOLUME_RESOURCES,
             group(new(), GroupAction::Snapshot { sources, copies, sync_interval_ms }),
         ),
+        case("constrained volume", VOLUME_RESOURCES, constrained_volume(id)),
         case("restore of a backup", VOLUME_RESOURCES, volume_command(import)),
         case(
             "restore of retained data",
@@ -209,6 +218,10 @@ fn volume_cases() -> Vec<GrowthCase> {
     ]
 }
 
+fn constrained_volume(id: VolumeId) -> Command {
+    volume_command(crate::state::tests::constraints::configure_volume("default", "new", Some(id), "zone==a"))
+}
+
 fn other_cases() -> Vec<GrowthCase> {
     let (sub, parent, quota) = (|| name("sub"), || Some(name("default")), Quota::default());
     let limited =
@@ -225,6 +238,7 @@ fn other_cases() -> Vec<GrowthCase> {
         case("tenant create", "Tenants LedgerBytes", Command::CreateTenant { name: sub(), parent: parent(), quota }),
         case("tenant with a volume quota", "Tenants LedgerBytes", volume_command(limited)),
         case("tenant with limits", "Tenants LedgerBytes", tenant_policy(with_policy)),
+        case("layered image", "Images ImageBytes LedgerBytes", crate::state::tests::images::register_image("new", 2)),
         case("image import", "Images ImageBytes LedgerBytes", put_image("default", "new", 2)),
         case("image pull", "Images ImageBytes LedgerBytes", put_pulled_image("default", "new", 2, "example.org/a:1")),
         case("network create", "Networks LedgerBytes", new_network("new", &["10.9.0.0/24"])),
