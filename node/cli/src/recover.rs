@@ -116,5 +116,7 @@ mod tests {
         assert!(lines[0].contains("entry 40, last changed 3m ago; 2 of these entries"), "{text}");
         assert!(lines[1].contains("stored only on n3, n4") && lines[1].ends_with("for 1m 30s"), "{text}");
         assert_eq!(lines[3], "will rejoin  n2");
+        let text = plan_text(&Recovery { unleased_machines: vec!["shop/db".into()], ..plan }, 181_000);
+        assert!(text.contains("not fenced   shop/db (may still be running"), "{text}");
     }
 }

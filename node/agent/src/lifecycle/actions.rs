@@ -7,7 +7,7 @@ use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{Desired, MachineRecord};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
-use raft_store::command::{Actor, Command};
+use raft_store::command::{Actor, Command, Outcome};
 use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY};
 use smartnode_runtime::RuntimeError;
 
@@ -217,7 +217,13 @@ async fn update_waiver(
     let (machine, epoch) = (record.id, record.epoch);
     match step {
         WaiverStep::Request => {
-            submit(&agent.cluster, lock, Command::SetLeaseWaiver { machine, epoch, returned: None }).await?;
+            let applied = agent.cluster.propose(Command::SetLeaseWaiver { machine, epoch, returned: None }).await?;
+            lock.require_index(applied.index);
+            // The grant does not protect volumes that an earlier update detached. After such an update, `record` must
+            // not start without a lease, so the next pass repeats the request.
+            if !matches!(applied.outcome, Outcome::Done { revision } if revision == record.revision) {
+                return Ok(());
+            }
             let saved = agent.lease.waivers.add(record);
             saved.map_err(|error| Refusal::internal(format!("failed to save a lease waiver: {error}")))?;
         }

@@ -363,6 +363,17 @@ mod tests {
     }
 
     #[test]
+    fn only_narrow_direct_paths_have_a_reduced_mtu() {
+        let paths = [(1_414, None), (0, None), (1_300, Some("n3")), (1_334, None), (1_162, None)]
+            .map(|(mtu, via)| json!({ "to": "n2", "way": "direct", "via": via, "mtu": mtu, "packets": 1, "lost": 0 }));
+        let fields = json!({ "tenant": "default", "name": "lan", "vni": 1, "subnets": [], "firewall": [], "members": [],
+            "nodes": [{ "node": "n1", "drops": {}, "paths": paths }], "created_ms": 0, "revision": 1 });
+        let networks: [Network; 1] = [serde_json::from_value(fields).unwrap()];
+        assert_eq!(reduced_mtus(&networks, "n1"), [("n2".to_owned(), 1_400), ("n2".to_owned(), 1_280)]);
+        assert!(reduced_mtus(&networks, "n2").is_empty());
+    }
+
+    #[test]
     fn network_findings_are_deduplicated() {
         let network = |name: &str| -> Network {
             let path =
