@@ -131,6 +131,10 @@ impl ContainerRuntime {
         let record = self.write_launch(&dir, launch)?;
         let written = std::fs::write(dir.join(START_FILE), fabric::extension::encode(&record));
         written.map_err(io_error(format!("prepare {}", dir.display())))?;
+        // The supervisor thaws the guest before it responds. With the old deadline, it could be fenced meanwhile.
+        if let Some(deadline) = launch.lease_deadline {
+            self.shared.set_deadline(id, |held| held.max(deadline));
+        }
         let volumes = self.call(id, Request::Reload, "live migration", CONTROL_TIMEOUT).await?;
         self.shared.apply_reload(record);
         let volumes = volumes
