@@ -280,7 +280,9 @@ async fn drop_unsendable(manager: &VolumeManager, all: &[VolumeRecord], plan: &m
     };
     for volume in all {
         let mut problem = "not ready yet".to_owned();
-        if let Some(index) = plan.members.iter().position(|member| member.volume == volume.id) {
+        if manager.cluster.ledger().read(|state| sets::is_left_behind(state, volume)) {
+            problem = "resuming from a copy, like the other volumes of its machine".to_owned();
+        } else if let Some(index) = plan.members.iter().position(|member| member.volume == volume.id) {
             let Some(errors) = damage::sync_block_reason(manager, volume.id).await else { continue };
             plan.volumes.remove(index);
             report(&plan.members.remove(index), &Refusal::new(ERRORS, errors.clone()));

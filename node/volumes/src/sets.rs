@@ -40,10 +40,22 @@ pub(crate) fn members_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<
 /// The members of a volume's set whose primary is `node`; empty if the volume is not among them. A group with more than
 /// [`SET_VOLUMES_MAX`] volumes has several sets.
 pub(crate) fn members_on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
-    let mut members = state.with_former_peers(id, |volume| members_of(state, volume));
+    let mut members = all_members(state, id);
     members.retain(|member| !member.deleted && member.primary.is_some_and(|primary| primary.node == node));
     let set = members.chunks(SET_VOLUMES_MAX).find(|set| set.iter().any(|member| member.id == id));
     set.unwrap_or_default().to_vec()
+}
+
+/// Whether a volume is waiting to resume from a copy, and another member of its set has already left the node. A sync
+/// would advance its copies beyond that member.
+pub(crate) fn is_left_behind(state: &State, volume: &VolumeRecord) -> bool {
+    let Some(own) = volume.primary.filter(|primary| primary.lost && !volume.copies.is_empty()) else { return false };
+    let members = all_members(state, volume.id);
+    members.iter().any(|member| member.primary.is_some_and(|primary| primary.node != own.node))
+}
+
+fn all_members(state: &State, id: VolumeId) -> Vec<&VolumeRecord> {
+    state.with_former_peers(id, |volume| members_of(state, volume))
 }
 
 /// The nodes on which the local ledger replica lists a copy of a volume.
@@ -158,4 +170,33 @@ pub(crate) fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
 pub(crate) fn new_stamp(manager: &VolumeManager, epoch: u64) -> Stamp {
     let nonce = u64::from_le_bytes(random_bytes(&*manager.cluster.seams().entropy));
     Stamp { epoch, at_ms: manager.cluster.ledger().stamp_ms(), nonce }
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{EpochOrigin, VolumePrimary};
+
+    use super::*;
+
+    #[test]
+    fn lost_volume_is_left_behind_once_its_peer_has_failed_over() {
+        let volume = |id: u8, node: u8, lost| {
+            let key = (VolumeId([id; 16]), "default".parse().unwrap(), format!("v{id}").parse().unwrap());
+            let mut volume = VolumeRecord::new(key, 1 << 30, (1, 1_000), 0);
+            let (node, origin) = (NodeId([node; 32]), EpochOrigin::Empty);
+            volume.primary =
+                Some(VolumePrimary { node, epoch: 1, origin, previous_node: None, settled: true, lost, since_ms: 0 });
+            volume.copies = vec![fabric::model::VolumeCopy { node: NodeId([2; 32]), epoch: 1 }];
+            volume.options.written_with = vec![VolumeId([3 - id; 16])];
+            volume
+        };
+        let is_held = |(lost, peer_node)| {
+            let mut state = State::default();
+            for member in [volume(1, 1, lost), volume(2, peer_node, false)] {
+                state.volumes.insert(member.id, member);
+            }
+            is_left_behind(&state, &volume(1, 1, lost))
+        };
+        assert_eq!([(true, 2), (true, 1), (false, 2)].map(is_held), [true, false, false]);
+    }
 }
