@@ -10,6 +10,7 @@ mod prune;
 mod pull;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use clap::Subcommand;
 use fabric::human;
@@ -22,6 +23,7 @@ use smartnode_api_types::types::{
     StoredRegistryLogin,
 };
 use smartnode_settings::error::Result;
+use smartnode_settings::units;
 use smartnode_storage::registry::Reference;
 
 pub(crate) use self::archive::import;
@@ -117,6 +119,9 @@ pub enum ImageCommand {
         /// Also delete imported and built images, which may have no other copy
         #[arg(short, long)]
         all: bool,
+        /// Keep images younger than this, which may be about to be deployed [default: 1h]
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+        min_age: Option<Duration>,
     },
     /// List the registry logins stored in the cluster
     Logins,
@@ -211,7 +216,7 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
             session.report_done(&format!("image {name} deleted"))
         }
         ImageCommand::Login(args) => login::login(session, args).await,
-        ImageCommand::Prune { all } => prune::run(session, all).await,
+        ImageCommand::Prune { all, min_age } => prune::run(session, all, min_age).await,
         ImageCommand::Logins => {
             let path = session.tenant_path("registries");
             let logins = list_all::<StoredRegistryLogin>(session, &path, &list_query(&ListArgs::default())).await?;

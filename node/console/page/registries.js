@@ -2,7 +2,7 @@
 import { T, cli, items, one } from './state.js';
 import { h, acts, missing, opens, section, table } from './parts.js';
 import { sentences, simple, warning } from './form.js';
-import { bytes, many } from './words.js';
+import { bytes, duration, many } from './words.js';
 
 /** @returns {unknown} */
 export function registrySection() {
@@ -14,11 +14,12 @@ export function registrySection() {
     logins?.length > 0 && table('Registry logins', ['Registry', 'Username', ''], logins, row));
 }
 
-/** @type {(verb: string, pruned: {images: string[], freed_bytes: number, more?: boolean}) => unknown} */
-const pruneSummary = (verb, { images, freed_bytes: freed, more }) => [
+/** @type {(verb: string, pruned: {images: string[], freed_bytes: number, recent: number, more?: boolean}) => unknown} */
+const pruneSummary = (verb, { images, freed_bytes: freed, recent, more }) => [
   sentences(images.length
     ? `${verb} ${many(images.length, 'image')} (${bytes(freed)}): ${images.join(', ')}`
-    : 'No unused images'),
+    : 'No images to delete'),
+  recent > 0 && sentences(`Skipped ${many(recent, 'image')} below the minimum age`),
   more && warning('More unused images remain. Prune again to delete them'),
 ];
 
@@ -29,9 +30,12 @@ export const forms = {
     up: ['images'],
     button: 'Delete unused images',
     intro: 'Images that a machine, a rollback or a deployment needs are kept.',
-    fields: [{ id: 'all', label: 'Include imported and built images', check: true, help: 'They may be the only copy' }],
-    request: ({ all }) => ['POST', T('prune-images'), { all: !!all }],
-    line: ({ all }) => cli('image', 'prune', !!all && '--all'),
+    fields: [
+      { id: 'all', label: 'Include imported and built images', check: true, help: 'They may be the only copy' },
+      { id: 'age', label: 'Minimum age', help: 'Newer images may be about to be deployed. Default: 1h' },
+    ],
+    request: ({ all, age }) => ['POST', T('prune-images'), { all: !!all, min_age_ms: age ? duration(age) : null }],
+    line: ({ all, age }) => cli('image', 'prune', !!all && '--all', !!age && ['--min-age', age]),
     says: (pruned) => pruneSummary('Delete', pruned),
     result: (pruned) => h('ul.checks', pruneSummary('Deleted', pruned)),
   }),

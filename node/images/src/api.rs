@@ -22,7 +22,8 @@ use raft_store::ledger::LedgerError;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    self, InspectedImage, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, SourceLayer, StoredRegistryLogin,
+    self, InspectedImage, PruneImages, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, SourceLayer,
+    StoredRegistryLogin,
 };
 use smartnode_cluster::{IdempotentRequest, Progress, find_node};
 use smartnode_storage::images::service::{
@@ -514,8 +515,8 @@ impl ImageBackend for ImageService {
         Ok(distribution::open_archive(self, record.digest).await?)
     }
 
-    async fn prune_images(&self, write: &Write, tenant: &Name, all: bool) -> Result<PrunedImages> {
-        self.prune(write, tenant, all).await
+    async fn prune_images(&self, write: &Write, tenant: &Name, request: PruneImages) -> Result<PrunedImages> {
+        self.prune(write, tenant, request).await
     }
 
     async fn list_registry_logins(

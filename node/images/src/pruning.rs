@@ -14,7 +14,7 @@ use raft_store::ledger::LedgerError;
 use raft_store::state::{EntryContext, State};
 use smartnode_api_types::backend::Write;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::PrunedImages;
+use smartnode_api_types::types::{PruneImages, PrunedImages};
 use smartnode_cluster::sleep_or_shutdown;
 use tokio::time::Instant;
 
@@ -24,6 +24,8 @@ use crate::service::ImageService;
 const PASS_INTERVAL: Duration = Duration::from_secs(10);
 /// A prune request returns after this time, well before the client's timeout, and reports that images remain.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
+/// Clients build, import or pull images before they submit the deployment that needs them.
+const DEFAULT_MIN_AGE_MS: u64 = 3_600_000;
 /// Attempts to free space for one image while deployments change which images are needed.
 const ATTEMPTS_MAX: usize = 4;
 
@@ -73,7 +75,12 @@ impl ImageService {
     }
 
     /// Removes a tenant's unused pulled images, and with `all` the other unused ones too.
-    pub(crate) async fn prune(&self, write: &Write, tenant: &Name, all: bool) -> Result<PrunedImages, Failure> {
+    pub(crate) async fn prune(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        PruneImages { all, min_age_ms }: PruneImages,
+    ) -> Result<PrunedImages, Failure> {
         let (actor, deadline) = (self.requests.actor(&write.caller)?, Instant::now() + REQUEST_TIME_MAX);
         self.requests.throttle_write(&write.caller).await?;
         self.cluster.ledger().linearizable().await?;
@@ -83,6 +90,9 @@ impl ImageService {
         let (mut removed, mut more) = (BTreeSet::<Name>::new(), false);
         let (_, mut unused) = self.split_by_use(&state, tenant);
         unused.retain(|image| all || image.source.pulled);
+        let (unused_count, now_ms) = (unused.len(), self.cluster.now_ms());
+        unused.retain(|image| now_ms.saturating_sub(image.created_ms) >= min_age_ms.unwrap_or(DEFAULT_MIN_AGE_MS));
+        let recent = (unused_count - unused.len()) as u64;
         for image in unused {
             let is_late = !removed.is_empty() && Instant::now() >= deadline;
             if !write.dry_run && (is_late || !self.remove_unused(actor.clone(), &state, image).await?) {
@@ -93,7 +103,7 @@ impl ImageService {
         }
         let left = total_image_bytes(&mut state.images_of(tenant).filter(|image| !removed.contains(&image.name)));
         let freed_bytes = total_image_bytes(&mut state.images_of(tenant)).saturating_sub(left);
-        Ok(PrunedImages { images: removed.iter().map(Name::to_string).collect(), freed_bytes, more })
+        Ok(PrunedImages { images: removed.iter().map(Name::to_string).collect(), freed_bytes, recent, more })
     }
 
     /// The oldest unused images whose removal lets `command` pass the limits. Empty if it passes already, or never.

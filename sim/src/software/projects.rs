@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use smartnode_api_types::backend::Write;
-use smartnode_api_types::types::{DownProject, ProjectChange, ProjectSource, PullImage, PutProject};
+use smartnode_api_types::types::{DownProject, ProjectChange, ProjectSource, PruneImages, PullImage, PutProject};
 use smartnode_daemon::Node;
 use smartnode_storage::images::image::{OriginV1, SourceLayerV1};
 use smartnode_storage::images::service::ImageDetails;
@@ -19,6 +19,7 @@ use crate::actor::Boot;
 use crate::invariants::deployments::{PROJECT, VERSION_VAR};
 use crate::software::budget::Budget;
 use crate::software::history::is_full_replica;
+use crate::software::roster::Roster;
 use crate::software::service;
 
 /// Delay between a client's requests. Some deployments finish, and some are superseded by the next.
@@ -49,7 +50,7 @@ fn project_version(number: u32) -> ProjectChange {
 }
 
 /// Runs on one node until the fault-free phase.
-pub async fn run(boot: &Boot, node: &Node, budget: &Budget) {
+pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
     let (backends, ledger) = (node.backends(), node.cluster().ledger());
     let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(17));
     loop {
@@ -77,8 +78,12 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget) {
         let name = format!("unused-{}", rng.random::<u32>()).parse().expect("a valid name");
         let _ = backends.image.pull_image(&write, &service::tenant(), &name, unused).await;
         sleep(Duration::from_millis(rng.random_range(0..1_000))).await;
-        if let Ok(pruned) = backends.image.prune_images(&write, &service::tenant(), false).await {
+        let request = PruneImages { all: false, min_age_ms: Some(0) };
+        if let Ok(pruned) = backends.image.prune_images(&write, &service::tenant(), request).await {
             boot.recorder.event(format_args!("client pruned {} images", pruned.images.len()));
+            if !pruned.images.is_empty() {
+                roster.record_coverage("image-pruned");
+            }
         }
     }
 }

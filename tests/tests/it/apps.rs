@@ -144,6 +144,7 @@ fn app_deploys_and_rolls_back() {
     cluster.cli(0, &deploy).expect(1, &["main.js:", "SyntaxError"]);
     assert!(responds("Goodbye, all!\n").is_some(), "the previous version keeps running");
 
+    assert_eq!(cluster.run_ok("image prune --all --min-age 0s --yes").stdout, "");
     cluster.cli(0, &["app", "rollback", "shop"]).ok();
     poll::until("the previous version responds", || responds("Hello, all!\n"));
 

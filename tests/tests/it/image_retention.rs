@@ -3,11 +3,12 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use smartnode_tests::machines::IMAGE;
 use smartnode_tests::registry::Registry;
-use smartnode_tests::{Cluster, CommandOutput};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 use crate::images::{HTPASSWD, PASSWORD};
 
@@ -83,9 +84,11 @@ fn pulls_at_the_limit_and_prune_remove_only_unneeded_images() {
     }
     assert_eq!(tags(cluster), [1, 2, 3, 6, 7, 8, 9, 10, 11, 12, 13]);
 
-    run(cluster, "image prune --dry-run").expect(0, &["2 unused images would be deleted, freeing 512 KiB"]);
-    run(cluster, "image prune --yes").expect(0, &["deleted 2 unused images"]);
-    assert_eq!(run(cluster, "image prune --all --yes").stdout, format!("{IMAGE}\n"));
+    run(cluster, "image prune --all --yes").expect(0, &["no images to delete", "kept 3 recent images"]);
+    run(cluster, "image prune --min-age 0s --dry-run")
+        .expect(0, &["2 unused images would be deleted, freeing 512 KiB"]);
+    run(cluster, "image prune --min-age 0s --yes").expect(0, &["deleted 2 unused images"]);
+    assert_eq!(run(cluster, "image prune --min-age 0s --all --yes").stdout, format!("{IMAGE}\n"));
     assert_eq!(tags(cluster), [1, 2, 3, 8, 9, 10, 11, 12, 13]);
 
     drop(registry);
@@ -96,7 +99,9 @@ fn pulls_at_the_limit_and_prune_remove_only_unneeded_images() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn stored_registry_login_serves_only_its_tenant() {
-    let cluster = &Cluster::new(1, "stored");
+    let mut cluster = Cluster::with_hosts(2, "stored");
+    cluster.form_with_workers();
+    let cluster = &cluster;
     push_tag(cluster, &start_registry(cluster), 1);
     let (users, password) = (cluster.path("htpasswd"), cluster.path("password"));
     fs::write(&users, HTPASSWD).unwrap();
@@ -113,34 +118,62 @@ fn stored_registry_login_serves_only_its_tenant() {
     let listed = run(cluster, "image logins -o json").json();
     assert_eq!(listed["items"], json!([{ "registry": "127.0.0.1:5001", "user": "me", "plain_http": true }]));
     run(cluster, "ca rotate --yes --wait");
-    run(cluster, &format!("up -f {}", write_project(cluster, json!({ "web": { "image": image, "scale": 0 } }))));
+    let on_worker = json!({ "placement": { "constraints": ["node.hostname==n2"] } });
+    let services = json!({ "web": { "image": image, "command": ["/bin/sleep", "999"], "deploy": on_worker } });
+    run(cluster, &format!("up -f {} --wait", write_project(cluster, services)));
+    cluster.cli(1, &["image", "pull", image]).expect(4, &["worker"]);
 
-    let data = cluster.lab.host(0).data_dir.display().to_string();
-    assert_eq!(cluster.run_on(0, "grep", &["-rlsF", "-D", "skip", PASSWORD, &data]).stdout, "");
+    for at in 0..2 {
+        let data = cluster.lab.host(at).data_dir.display().to_string();
+        assert_eq!(cluster.run_on(at, "grep", &["-rlsF", "-D", "skip", PASSWORD, &data]).stdout, "");
+    }
     run(cluster, "tenant create other");
     cluster.cli(0, &["image", "pull", image, "--tenant", "other"]).expect(4, &["requires a login"]);
     run(cluster, "image logout 127.0.0.1:5001 --cluster");
     cluster.cli(0, &["image", "pull", image]).expect(4, &["requires a login"]);
 }
 
+/// An `up --build` whose builder runs `script` and then returns the test image.
+fn up_with_builder(cluster: &Cluster, services: Value, script: &str) -> Command {
+    cluster.pack_image(0);
+    let (archive, builder) = (path(cluster, "base.tar"), path(cluster, "buildah"));
+    cluster.cli(0, &["image", "export", IMAGE, &archive]).ok();
+    fs::write(&builder, format!("#!/bin/sh\n{script}\n[ $1 = build ] || /bin/cat {archive}\n")).unwrap();
+    fs::set_permissions(&builder, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut up = cluster.client(0, &["up", "-f", &write_project(cluster, services), "--build", "--wait"]);
+    up.env("PATH", format!("{}:{}", path(cluster, ""), std::env::var("PATH").unwrap()));
+    up
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn up_survives_a_prune_between_its_builds() {
+    let cluster = &Cluster::new(1, "between");
+    let service = json!({ "build": { "dockerfile_inline": "FROM scratch" }, "scale": 0 });
+    let (gate, reached) = (cluster.path("gate"), cluster.path("reached"));
+    fs::write(&gate, "").unwrap();
+    let script = format!("case $* in *shop-b*) : > {reached:?}; while [ -e {gate:?} ]; do sleep 0.1; done; esac");
+    let mut up = up_with_builder(cluster, json!({ "a": service, "b": service }), &script);
+    let up = up.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    poll::until("the second build starts", || reached.exists().then_some(()));
+    assert_eq!(run(cluster, "image prune --all --yes").stdout, "");
+    assert!(run(cluster, "image prune --all --yes --min-age 0s").stdout.contains("shop-a"));
+    fs::remove_file(gate).unwrap();
+    CommandOutput::from_output(&up.wait_with_output().unwrap()).expect(0, &["image shop-a was deleted"]);
+    assert_eq!(run(cluster, "image prune --all --yes --min-age 0s").stdout, "");
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn up_builds_a_shared_image_once_and_passes_many_variables() {
     let cluster = &Cluster::new(1, "built");
-    cluster.pack_image(0);
-    let (archive, builder) = (path(cluster, "base.tar"), path(cluster, "buildah"));
-    cluster.cli(0, &["image", "export", IMAGE, &archive]).ok();
-    fs::write(&builder, format!("#!/bin/sh\n[ $1 = build ] || /bin/cat {archive}\n")).unwrap();
-    fs::set_permissions(&builder, fs::Permissions::from_mode(0o755)).unwrap();
     let variables: Vec<String> = (0..4_096).map(|n| format!("V{n}=1")).collect();
     let (image, build) = ("127.0.0.1:1/app:dev", json!({ "dockerfile_inline": "FROM scratch" }));
     let services = json!({
         "web": { "image": image, "build": build, "scale": 0 },
         "worker": { "image": image, "command": ["/bin/sleep", "999"], "environment": variables },
     });
-    let mut up = cluster.client(0, &["up", "-f", &write_project(cluster, services), "--build", "--wait"]);
-    up.env("PATH", format!("{}:{}", path(cluster, ""), std::env::var("PATH").unwrap()));
-    let output = CommandOutput::from_output(&up.output().unwrap()).ok();
+    let output = CommandOutput::from_output(&up_with_builder(cluster, services, "").output().unwrap()).ok();
     assert_eq!(output.stderr.matches("building shop-web").count(), 1, "{}", output.stderr);
     assert!(cluster.exec(0, "shop-worker-1", &["/usr/bin/env"]).ok().stdout.contains("V4095=1"));
 }

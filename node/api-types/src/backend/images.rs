@@ -10,7 +10,7 @@ use tokio::io::AsyncRead;
 
 use super::{One, OperationView, Page, Query, Read, Result, Write};
 use crate::types::{
-    Image, InspectedImage, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, StoredRegistryLogin,
+    Image, InspectedImage, PruneImages, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, StoredRegistryLogin,
 };
 
 /// An image, and the nodes that have it.
@@ -82,8 +82,8 @@ pub trait ImageBackend: Send + Sync {
         tenant: &Name,
         name: &Name,
     ) -> Result<BoxStream<'static, io::Result<Bytes>>>;
-    /// Deletes unused pulled images, and with `all` the other unused ones too.
-    async fn prune_images(&self, write: &Write, tenant: &Name, all: bool) -> Result<PrunedImages>;
+    /// Deletes unused images.
+    async fn prune_images(&self, write: &Write, tenant: &Name, request: PruneImages) -> Result<PrunedImages>;
     /// Lists a tenant's stored logins, sorted by registry.
     async fn list_registry_logins(
         &self,

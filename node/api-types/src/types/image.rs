@@ -99,6 +99,8 @@ pub struct StoredRegistryLogin {
 pub struct PruneImages {
     /// Also delete imported and built images, which may have no other copy.
     pub all: bool,
+    /// Keep images younger than this, since a client may be about to deploy them. Default: one hour.
+    pub min_age_ms: Option<u64>,
 }
 
 /// The result of deleting unused images.
@@ -109,6 +111,8 @@ pub struct PrunedImages {
     pub images: Vec<String>,
     /// The decrease of the tenant's `image_bytes`. Excludes layers that other images share.
     pub freed_bytes: u64,
+    /// Number of unused images that were kept because of `min_age_ms`.
+    pub recent: u64,
     /// Whether unused images may remain. Repeat the request to delete them.
     pub more: bool,
 }

@@ -4,7 +4,8 @@ use axum::body::Bytes;
 
 use super::*;
 use crate::types::{
-    Image, ImageConfig, InspectedImage, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, StoredRegistryLogin,
+    Image, ImageConfig, InspectedImage, PruneImages, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin,
+    StoredRegistryLogin,
 };
 
 /// The digest to which the fake registry currently resolves every reference.
@@ -108,7 +109,7 @@ impl ImageBackend for Fake {
         let end = if is_complete { Ok(Bytes::from("end")) } else { Err(std::io::Error::other("disk unavailable")) };
         Ok(stream::iter([Ok(Bytes::from("an archive's ")), end]).boxed())
     }
-    async fn prune_images(&self, _: &Write, _: &Name, _: bool) -> Result<PrunedImages> {
+    async fn prune_images(&self, _: &Write, _: &Name, _: PruneImages) -> Result<PrunedImages> {
         Ok(PrunedImages::default())
     }
     async fn list_registry_logins(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<StoredRegistryLogin>> {

@@ -141,7 +141,7 @@ pub(crate) async fn prune(
     JsonBody(request): JsonBody<PruneImages>,
 ) -> ApiResult<Json<PrunedImages>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    Ok(Json(shared.backends.image.prune_images(&write, &tenant, request.all).await?))
+    Ok(Json(shared.backends.image.prune_images(&write, &tenant, request).await?))
 }
 
 /// List a tenant's registry logins, sorted by registry. Passwords are not included.

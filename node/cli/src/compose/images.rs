@@ -45,6 +45,24 @@ pub(crate) async fn ensure_built_images(
     Ok(images)
 }
 
+/// Repeats [`ensure_built_images`] if one of its `images` has been deleted since. The cluster learns that they are needed
+/// only when the deployment is submitted, which slow builds and uploads can delay beyond the minimum age for pruning.
+pub(crate) async fn restore_deleted_images(
+    session: &mut Session,
+    (project, plan): (&Project, &Plan),
+    options: (Option<PullPolicy>, bool),
+    images: &mut BTreeMap<String, String>,
+) -> Result<()> {
+    for name in images.clone().values() {
+        if find(session, name).await?.is_none() {
+            session.info(&format!("image {name} was deleted before it could be deployed; retrying"));
+            *images = ensure_built_images(session, project, plan, options).await?;
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// The user's registry logins for the images that the cluster pulls.
 pub(crate) fn registry_logins(session: &Session, plan: &Plan) -> BTreeMap<String, RegistryLogin> {
     let pulled = plan.services.iter().filter(|service| plan.builds.iter().all(|build| build.service != service.key));

@@ -16,7 +16,7 @@ use smartnode_project::nest_folders;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::folder_sync::{FolderUploads, SyncMode, check_nested};
-use super::images::{ensure_built_images, registry_logins};
+use super::images::{ensure_built_images, registry_logins, restore_deleted_images};
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source, locate_failure, print_diagnostics, project_path, usage_error};
 use crate::deployment::{self, OperationError};
@@ -92,6 +92,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         return dry_run(session, (&project, &plan), &path, request, &args).await;
     }
     request.images = ensure_built_images(session, &project, &plan, (args.pull, args.build)).await?;
+    restore_deleted_images(session, (&project, &plan), (args.pull, args.build), &mut request.images).await?;
     let mut uploads = FolderUploads::default();
     if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
         let planned = deployment::fetch_plan(session, Method::PUT, &path, &request)
@@ -100,6 +101,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         check_nested(&plan, &planned.folders)?;
         uploads = FolderUploads::upload(session, &planned.folders, &project.folder, args.sync).await?;
         request.source.folders.append(&mut uploads.folders);
+        restore_deleted_images(session, (&project, &plan), (args.pull, args.build), &mut request.images).await?;
     }
     request.logins = registry_logins(session, &plan);
     let accept = |request: &mut PutProject| request.options.accept_loss = true;

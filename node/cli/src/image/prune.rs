@@ -1,5 +1,7 @@
 //! `image prune`.
 
+use std::time::Duration;
+
 use fabric::human;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::types::{PruneImages, PrunedImages};
@@ -8,8 +10,9 @@ use smartnode_settings::error::Result;
 use crate::output;
 use crate::session::Session;
 
-pub(super) async fn run(session: &mut Session, all: bool) -> Result<()> {
-    let (path, request) = (session.tenant_path("prune-images"), PruneImages { all });
+pub(super) async fn run(session: &mut Session, all: bool, min_age: Option<Duration>) -> Result<()> {
+    let min_age_ms = min_age.map(|age| age.as_millis() as u64);
+    let (path, request) = (session.tenant_path("prune-images"), PruneImages { all, min_age_ms });
     let preview = format!("{path}?dry_run=true");
     let mut pruned: PrunedImages = session.client.send(Method::POST, &preview, &request).await?;
     if !session.global.dry_run && !pruned.images.is_empty() {
@@ -20,6 +23,7 @@ pub(super) async fn run(session: &mut Session, all: bool) -> Result<()> {
         while pruned.more {
             let batch: PrunedImages = session.client.send(Method::POST, &path, &request).await?;
             pruned.images.extend(batch.images);
+            pruned.recent = batch.recent;
             (pruned.freed_bytes, pruned.more) = (pruned.freed_bytes + batch.freed_bytes, batch.more);
         }
     }
@@ -27,10 +31,15 @@ pub(super) async fn run(session: &mut Session, all: bool) -> Result<()> {
     output::print_object(session.global.output, &pruned, &names.join("\n"), || output::join_lines(names))?;
     let (count, size) = (human::count(names.len(), "unused image"), human::bytes(pruned.freed_bytes));
     session.info(&match (names.is_empty(), session.global.dry_run) {
+        (true, _) if pruned.recent > 0 => "no images to delete".to_owned(),
         (true, _) if all => "no unused images".to_owned(),
         (true, _) => "no unused pulled images; --all includes imported and built ones".to_owned(),
         (false, true) => format!("{count} would be deleted, freeing {size}"),
         (false, false) => format!("deleted {count}, freeing {size}"),
     });
+    if pruned.recent > 0 {
+        let count = human::count(pruned.recent as usize, "recent image");
+        session.info(&format!("kept {count} that may be about to be deployed; --min-age 0s includes recent images"));
+    }
     Ok(())
 }
