@@ -106,3 +106,23 @@ fn a_forced_stop_ends_a_shutdown_and_volumes_can_be_added() {
     assert!(cli("exec slow cat /proc/mounts").stdout.contains(" /data ext4"));
     cli("stop slow --force --wait --timeout 2m");
 }
+
+#[test]
+#[ignore = "needs root, namespaces and QEMU"]
+fn a_virtual_machine_that_ignores_the_power_button_stops_when_forced() {
+    let cluster = Cluster::new(1, "hardstop");
+    let cli = |line| cli_in(&cluster, "", line).ok();
+    // A boot sector that disables interrupts and halts.
+    let mut disk = vec![0_u8; 1 << 20];
+    disk[..4].copy_from_slice(&[0xfa, 0xf4, 0xeb, 0xfd]);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    fs::write(cluster.path("disk.raw"), disk).expect("a disk image");
+    cli("image import disk.raw --name disk");
+    cli("machine create vm --kind vm --image disk --network none --memory 128m --stop-timeout 10m --wait");
+    cli_in(&cluster, "", "stop vm --wait --timeout 2s").expect(6, &[]);
+    cli("stop vm --force --wait --timeout 2m");
+    // The forced stop does not apply to the next run.
+    cli("start vm --wait");
+    cli_in(&cluster, "", "stop vm --wait --timeout 2s").expect(6, &[]);
+    cli("stop vm --force --wait --timeout 2m");
+}

@@ -545,7 +545,7 @@ impl From<ServiceView> for Service {
             }
         };
         let pinned = name_of(record.spec.machine.pinned);
-        let is_serving = |machine: &&ServiceMachine| machine.ready && !machine.leaving;
+        let is_serving = |machine: &&ServiceMachine| machine.ready && !machine.leaving && !record.options.stopped;
         Service {
             tenant: record.tenant.to_string(),
             name: record.name.to_string(),
