@@ -1,5 +1,7 @@
 //! Deployments as a CI pipeline makes them: hundreds of new tags, and services that take minutes to become healthy.
 
+use std::time::Duration;
+
 use serde_json::json;
 use smartnode_tests::machines::IMAGE;
 use smartnode_tests::{Cluster, CommandOutput, poll};
@@ -8,10 +10,16 @@ use crate::image_retention::{LAYER_BYTES, push_tag, run, start_registry, tags, w
 
 /// The current image, five rollback versions and five unused images.
 const RETAINED: usize = 11;
+const GC_TIMEOUT: Duration = Duration::from_secs(180);
 
-fn image_store_bytes(cluster: &Cluster, at: usize) -> u64 {
-    let store = cluster.lab.host(at).data_dir.join("images").display().to_string();
-    cluster.run_on(at, "du", &["-sB1", &store]).stdout.split('\t').next().unwrap().parse().unwrap()
+/// The size of the larger of the two nodes' image stores. `options` are for `du`.
+fn store_bytes(cluster: &Cluster, options: &[&str]) -> u64 {
+    let bytes_on = |at: usize| -> u64 {
+        let store = cluster.lab.host(at).data_dir.join("images").display().to_string();
+        let arguments = [options, &["-sB1", store.as_str()]].concat();
+        cluster.run_on(at, "du", &arguments).stdout.split('\t').next().unwrap().parse().unwrap()
+    };
+    bytes_on(0).max(bytes_on(1))
 }
 
 #[test]
@@ -25,15 +33,18 @@ fn three_hundred_deployments_use_a_fixed_amount_of_disk() {
     let image_bytes = run(cluster, &format!("image inspect {first} -o json")).json()["size_bytes"].as_u64().unwrap();
     // Every retained image may still be unpacked. The rest allows for the base image and for directories.
     let limit = (RETAINED as u64 + 6) * (image_bytes + LAYER_BYTES);
-    let largest = || image_store_bytes(cluster, 0).max(image_store_bytes(cluster, 1));
+    // That limit could hide leaked layers, which are small, so the store is also measured without unpacked files.
+    let (total, packed) = (|| store_bytes(cluster, &[]), || store_bytes(cluster, &["--exclude=rootfs"]));
+    let packed_limit = packed() + 3 * RETAINED as u64 * LAYER_BYTES;
     for tag in 1..=300 {
         run(cluster, &format!("service update web --image {} --wait", push_tag(cluster, &registry, tag)));
         if tag % 150 == 0 {
-            let before = largest();
-            poll::until("old images are gone", || {
-                (tags(cluster).len() == RETAINED && largest() <= limit).then_some(())
-            });
-            eprintln!("after {tag} deployments: {before} bytes, then {} of at most {limit}", largest());
+            let usage = || format!("{} of {limit} bytes, {} of {packed_limit} packed", total(), packed());
+            eprintln!("after {tag} deployments: {}", usage());
+            let is_collected = || tags(cluster).len() == RETAINED && total() <= limit && packed() <= packed_limit;
+            let failure = || format!("tags {:?} use {}", tags(cluster), usage());
+            poll::until_every(Duration::from_secs(1), GC_TIMEOUT, || is_collected().then_some(()), failure);
+            eprintln!("after garbage collection: {}", usage());
         }
     }
     drop(registry);
