@@ -108,11 +108,7 @@ pub(crate) fn machine_wait_reason(
                     .hint(format!("smartnode machine update {name} -- COMMAND [ARG...]")));
             }
             None => Some(describe("waiting to start")),
-            Some(node) if current.unreachable.contains(node) => {
-                let is_waived = view.record.spec.options.history.lease_waiver.is_some();
-                let until = if is_waived { "; it may still run until that node responds or is removed" } else { "" };
-                Some(format!("machine {name} is on {node}, which is not responding{until}"))
-            }
+            Some(node) if current.unreachable.contains(node) => Some(describe_unreachable(view, node)),
             Some(node) => Some(describe_without_status(awaited, name, node)),
         });
     };
@@ -151,6 +147,12 @@ pub(crate) fn machine_wait_reason(
         AwaitedState::Ready if status.state == MachineState::Running => Ok(Some(describe("not ready yet"))),
         _ => Ok(Some(describe(&format!("{:?}", status.state).to_lowercase()))),
     }
+}
+
+fn describe_unreachable(view: &MachineView, node: &Name) -> String {
+    let is_waived = view.record.spec.options.history.lease_waiver.is_some();
+    let until = if is_waived { "; it may still run until that node responds or is removed" } else { "" };
+    format!("machine {} is on {node}, which is not responding{until}", view.record.name)
 }
 
 fn exit_error(name: &Name, reason: Option<&str>, exit_code: Option<i32>) -> Failure {

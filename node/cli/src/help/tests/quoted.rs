@@ -126,7 +126,7 @@ fn mentions(line: &str) -> impl Iterator<Item = (&str, &str)> {
 /// The command at the start of `text`, up to the end of its clause or string literal.
 fn clause(text: &str) -> String {
     let text = mask(&mask(text, "${", '}'), "{", '}');
-    let ends = ["\"", "`", "')", "',", "';", "' ", ", ", ": ", ". ", "  ", " or ", " and ", " on ", " to "];
+    let ends = ["\"", "”", "`", "')", "',", "';", "' ", ", ", ": ", ". ", "  ", " or ", " and ", " on ", " to "];
     let end = ends.iter().filter_map(|end| text.find(end)).min().unwrap_or(text.len());
     text[..end].trim_end_matches(['.', ',', ':']).to_owned()
 }

@@ -154,17 +154,6 @@ fn volume_cases() -> Vec<GrowthCase> {
         sync_interval_ms,
         expected_revision,
     };
-    let (content, snapshot_group) = (retained(new()), vec![]);
-    let undelete = Undelete {
-        content,
-        snapshot_of: None,
-        backup: None,
-        backup_group: false,
-        constraints: vec![],
-        preferences: vec![],
-        snapshot_group,
-        created_ms: 0,
-    };
     let group =
         |name, action| volume_command(VolumeCommand::Group(Box::new(GroupCommand { tenant: tenant(), name, action })));
     let change = |size_bytes, copies| {
@@ -208,7 +197,7 @@ fn volume_cases() -> Vec<GrowthCase> {
             volume_command(VolumeCommand::RestoreRetained(Box::new(retained(old())))),
         )
         .with_setup(set_desired(1, Desired::Stopped)),
-        case("undelete", VOLUME_RESOURCES, volume_command(VolumeCommand::Undelete(Box::new(undelete)))),
+        case("undelete", VOLUME_RESOURCES, undelete_command(retained(new()))),
         case("host path", "VolumeCount VolumeRecords LedgerBytes", volume_command(mount)),
         case("resize", "VolumeBytes", change(Some(size_bytes), None)),
         case("more copies", "VolumeBytes", change(None, Some(1))),
@@ -216,6 +205,19 @@ fn volume_cases() -> Vec<GrowthCase> {
         case("group backup schedule", "LedgerBytes", group(old(), GroupAction::Schedule { plan, expected_revision })),
         case("volume origin", "LedgerBytes", set_origin("old", origin)),
     ]
+}
+
+fn undelete_command(content: RestoreRetained) -> Command {
+    volume_command(VolumeCommand::Undelete(Box::new(Undelete {
+        content,
+        snapshot_of: None,
+        backup: None,
+        backup_group: false,
+        constraints: vec![],
+        preferences: vec![],
+        snapshot_group: vec![],
+        created_ms: 0,
+    })))
 }
 
 fn constrained_volume(id: VolumeId) -> Command {
