@@ -67,7 +67,7 @@ function scheduleForm(name) {
     intro: current && 'Replaces the whole schedule, including its credentials and commands.',
     fields: [
       { id: 'to', label: 'Target', needed: true, start: current?.to, help: 's3://BUCKET/PREFIX or a shared directory' },
-      { ...KEY_FIELD, help: 'From age-keygen or “smartnode volume backups key”. Keep it: no node stores it' },
+      { ...KEY_FIELD, help: 'No node stores it. To create one, run: smartnode volume backups key FILE' },
       { id: 'every', label: 'Interval', needed: true, start: interval },
       { id: 'keep', label: 'Backups to keep', needed: true, start: String(current?.keep ?? 7) },
       { id: 'group', label: 'Whole placement group', check: true, start: volume.backup_group },
@@ -110,9 +110,9 @@ function restoreForm(name, id) {
     request: (values) => ['POST', backupsPath(name, '/restore'),
       { backup: id, key: secretKey(values.key), to: values.to ? named(values.to) : undefined }],
     line: (values) => cli('volume', 'restore-backup', name, id, '--key', 'FILE', !!values.to && ['--to', values.to]),
-    says: (_, values) => (values.to
-      ? sentences(`Create volume ${values.to}`)
-      : warning('The current data is replaced, and retained for seven days')),
+    says: ({ notes: volumes = [] }, values) => (values.to
+      ? sentences(...volumes.map((volume) => `Create volume ${volume}`))
+      : warning(`The current data of ${volumes.join(', ')} is replaced, and retained for seven days`)),
   };
 }
 

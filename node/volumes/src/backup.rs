@@ -363,16 +363,43 @@ pub(crate) async fn run(manager: &VolumeManager) {
     }
 }
 
+/// The backup request that a volume's schedule makes. Fails if there is no schedule.
+pub(crate) async fn scheduled_request(cluster: &Cluster, volume: &VolumeRecord) -> Result<BackUpVolume, Refusal> {
+    let secrets::ScheduleSecrets { target, hooks, .. } = secrets::load_for_volume(cluster, volume).await?;
+    let (keep, group) = (volume.backup.as_ref().map(|plan| plan.keep), volume.options.backup_group);
+    Ok(BackUpVolume { place: target, keep, before: hooks.before, after: hooks.after, group })
+}
+
+/// Runs a client's backup. One with the settings of the schedule counts as the schedule's latest backup.
+async fn create_on_request(
+    manager: &VolumeManager,
+    id: VolumeId,
+    request: &BackUpVolume,
+    progress: &Progress,
+) -> Result<StoredBackup, Refusal> {
+    let stored = create(manager, id, (request, true), progress).await?;
+    let cluster = &manager.cluster;
+    let found = cluster.ledger().read(|state| state.volumes.get(&id).cloned());
+    if let Some(volume) = found
+        && let Some(primary) = volume.primary
+        && scheduled_request(cluster, &volume).await.is_ok_and(|scheduled| scheduled == *request)
+    {
+        let (created_ms, problem) = (Some(stored.created_ms), stored.warning.as_ref().map(|it| it.message.clone()));
+        let entry = VolumeCommand::BackedUp { volume: id, epoch: primary.epoch, created_ms, problem };
+        if let Err(reason) = cluster.propose(Command::Volume(Box::new(entry))).await {
+            tracing::info!(volume = %volume.name, %reason, "failed to record a backup in the ledger");
+        }
+    }
+    Ok(stored)
+}
+
 /// Runs a due backup and records the result in the ledger.
 async fn run_scheduled(manager: &VolumeManager, id: VolumeId) -> Result<(), Refusal> {
     let volume = manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
     let parts = volume.as_ref().and_then(|volume| Some((volume, volume.primary?, volume.backup.as_deref()?)));
     let Some((volume, primary, plan)) = parts else { return Ok(()) };
     let backup = async {
-        let secrets::ScheduleSecrets { target, hooks: Hooks { before, after }, .. } =
-            secrets::load_for_volume(&manager.cluster, volume).await?;
-        let request =
-            BackUpVolume { place: target, keep: Some(plan.keep), before, after, group: volume.options.backup_group };
+        let request = scheduled_request(&manager.cluster, volume).await?;
         let progress =
             manager.requests.operations().begin("backup", Some(volume.tenant.clone()), volume.name.as_str())?;
         let result = create(manager, id, (&request, plan.last_ms.is_none()), &progress).await;

@@ -83,6 +83,7 @@ mod sso;
 mod strangers;
 mod streams;
 mod surface;
+mod tenant_backups;
 mod tenant_resources;
 mod tenant_scopes;
 mod terminals;

@@ -49,8 +49,9 @@ async fn run_operation(session: &mut Session, path: &str, body: serde_json::Valu
     if session.global.dry_run {
         return Ok(());
     }
-    session.follow_or_cancel(operation).await?;
-    session.report_done(done)
+    // The notes of a restore name every volume of the group.
+    let notes = session.follow_or_cancel(operation).await?.notes.join("\n");
+    session.report_done(if notes.is_empty() { done } else { &notes })
 }
 
 pub(crate) async fn list(session: &mut Session, name: &str) -> Result<()> {

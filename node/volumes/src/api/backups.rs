@@ -140,7 +140,11 @@ impl BackupBackend for VolumeManager {
 
     async fn create_backup(&self, write: &Write, (tenant, name): (&Name, &Name)) -> Result<OperationView> {
         self.cluster.ledger().linearizable().await?;
-        let (_, request) = self.scheduled_request(tenant, name).await?;
+        let (volume, request) = self.scheduled_request(tenant, name).await?;
+        // Only an operator may replace a missing repository: the target may be a disk that is not mounted.
+        if matches!(write.caller.rights, Rights::Tenant(_)) {
+            self.open_repository(&volume, &request.place).await?;
+        }
         self.back_up_volume(write, tenant, name, request).await
     }
 

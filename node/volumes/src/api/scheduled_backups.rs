@@ -8,14 +8,14 @@ use fabric::model::{Name, VolumeRecord};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use raft_store::codes;
-use raft_store::command::{Command, RestoreRetained, VolumeCommand};
+use raft_store::command::{Command, ConfigureVolume, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget, RestoreBackup, VolumeBackup, parse_name};
 use smartnode_cluster::{IdempotentRequest, Progress};
 use smartnode_storage::repository::{Backup, BackupEnv, BackupKey, Repository};
 
-use crate::backup::{self, secrets, staging};
+use crate::backup::{self, staging};
 use crate::manager::VolumeManager;
 use crate::volume_move;
 
@@ -35,8 +35,11 @@ impl RestoreStep {
     }
 }
 
-async fn backups_in(repository: &Repository) -> Result<Vec<Backup>> {
-    Ok(repository.list_backups().await.map_err(Refusal::from)?.0)
+/// Tenants may share a target and its key, so only the backups of `tenant` are returned.
+async fn backups_in(repository: &Repository, tenant: &Name) -> Result<Vec<Backup>> {
+    let (mut backups, _) = repository.list_backups().await.map_err(Refusal::from)?;
+    backups.retain(|backup| backup.tenant == tenant.as_str());
+    Ok(backups)
 }
 
 impl VolumeManager {
@@ -47,13 +50,12 @@ impl VolumeManager {
     /// Returns a volume, and the backup request that its schedule makes.
     pub(super) async fn scheduled_request(&self, tenant: &Name, name: &Name) -> Result<(VolumeRecord, BackUpVolume)> {
         let volume = self.volume_named(tenant, name).ok_or_else(|| Failure::not_found("volume", name))?;
-        let Some(keep) = volume.backup.as_ref().map(|plan| plan.keep) else {
+        if volume.backup.is_none() {
             let hint = format!("an operator can set one: smartnode volume backup {name} --to TARGET --every 1d");
             return Err(Failure::new("conflict", format!("volume {name} has no backup schedule")).hint(hint));
-        };
-        let secrets::ScheduleSecrets { target, hooks, .. } = secrets::load_for_volume(&self.cluster, &volume).await?;
-        let (keep, group) = (Some(keep), volume.options.backup_group);
-        Ok((volume, BackUpVolume { place: target, keep, before: hooks.before, after: hooks.after, group }))
+        }
+        let request = backup::scheduled_request(&self.cluster, &volume).await?;
+        Ok((volume, request))
     }
 
     /// Limits a tenant to one backup or restore per API node, since each occupies a node's disk and link.
@@ -72,24 +74,34 @@ impl VolumeManager {
         }
     }
 
-    async fn open_repository(&self, id: VolumeId, target: &BackupTarget) -> Result<Option<Repository>> {
+    /// Returns `None` before the first backup, and fails if the repository has disappeared since.
+    pub(super) async fn open_repository(
+        &self,
+        volume: &VolumeRecord,
+        target: &BackupTarget,
+    ) -> Result<Option<Repository>> {
         let seams = self.cluster.seams();
         let store = backup::open_backup_target(target, seams.clock.clone()).map_err(Refusal::from)?;
         let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
         let key = backup::parse_write_key(target)?;
-        Ok(Repository::open(&store, &id.to_string(), &key, &env).await.map_err(Refusal::from)?)
+        let repository = Repository::open(&store, &volume.id.to_string(), &key, &env).await.map_err(Refusal::from)?;
+        if repository.is_none() && volume.backup.as_ref().is_some_and(|plan| plan.last_ms.is_some()) {
+            return Err(Failure::new("conflict", format!("the backups of volume {} are missing", volume.name))
+                .hint("ask an operator to check that the backup target is available on all voters"));
+        }
+        Ok(repository)
     }
 
     pub(super) async fn scheduled_backups(&self, tenant: &Name, name: &Name) -> Result<Vec<VolumeBackup>> {
         let (volume, request) = self.scheduled_request(tenant, name).await?;
-        let Some(repository) = self.open_repository(volume.id, &request.place).await? else { return Ok(vec![]) };
+        let Some(repository) = self.open_repository(&volume, &request.place).await? else { return Ok(vec![]) };
         let view = |backup: Backup| VolumeBackup {
             id: backup.id,
             created_ms: backup.made_ms,
             size_bytes: backup.size_bytes,
             volumes: backup.group.map_or(1, |group| group.folders.len() as u32),
         };
-        Ok(backups_in(&repository).await?.into_iter().map(view).collect())
+        Ok(backups_in(&repository, tenant).await?.into_iter().map(view).collect())
     }
 
     /// Finds the backup of each volume to restore, and chooses its name and node.
@@ -103,18 +115,21 @@ impl VolumeManager {
             Failure::new(codes::NOT_FOUND, "the backup does not exist or is incomplete")
                 .hint(format!("smartnode volume list-backups {}", volume.name))
         };
-        let own = self.open_repository(volume.id, target).await?.ok_or_else(not_found)?;
-        let chosen = backups_in(&own).await?.into_iter().find(|it| it.id == params.backup).ok_or_else(not_found)?;
+        let own = self.open_repository(volume, target).await?.ok_or_else(not_found)?;
+        let backups = backups_in(&own, &volume.tenant).await?;
+        let chosen = backups.into_iter().find(|it| it.id == params.backup).ok_or_else(not_found)?;
         let is_lost = self.cluster.ledger().read(|state| state.is_lost(volume));
         let node = volume.primary.filter(|_| !is_lost).map_or(self.cluster.me(), |primary| primary.node);
         self.cluster.ledger().read(|state| state.check_volume_node(&volume.tenant, node))?;
         let mut steps = Vec::new();
         for folder in chosen.group.as_ref().map_or_else(|| vec![own.folder.clone()], |group| group.folders.clone()) {
             let repository = own.sibling(&folder);
-            let is_member = |it: &Backup| it.group == chosen.group && it.tenant == volume.tenant.as_str();
+            let is_member = |it: &Backup| it.group == chosen.group;
             let backup = match folder == own.folder {
                 true => chosen.clone(),
-                false => backups_in(&repository).await?.into_iter().find(is_member).ok_or_else(not_found)?,
+                false => {
+                    backups_in(&repository, &volume.tenant).await?.into_iter().find(is_member).ok_or_else(not_found)?
+                }
             };
             let name = match &params.to {
                 None => parse_name("volume", &backup.volume)?,
@@ -171,7 +186,8 @@ impl VolumeManager {
         self.check_no_transfer(tenant)?;
         let manager = self.shared();
         let commit = Write { idempotency: None, if_revision: None, ..write.clone() };
-        self.requests.spawn_operation(
+        let names = steps.iter().map(|step| step.request.name.to_string()).collect();
+        let view = self.requests.spawn_operation(
             (write, request),
             ("restore-backup", Some(tenant), name.as_str()),
             move |progress| async move {
@@ -182,7 +198,9 @@ impl VolumeManager {
                 }
                 progress.finish(result.map_err(|failure| *failure.refusal));
             },
-        )
+        )?;
+        // A dry run names the volumes, since a group backup also replaces others than the requested one.
+        Ok(if write.dry_run { OperationView { notes: names, ..view } } else { view })
     }
 
     fn check_steps(&self, write: &Write, steps: &[RestoreStep]) -> Result<()> {
@@ -190,6 +208,28 @@ impl VolumeManager {
             self.requests.dry_run_command(self.requests.actor(&write.caller)?, step.command())?;
         }
         Ok(())
+    }
+
+    /// Gives a new volume the constraints of the one that was backed up. The new volume has no copies yet.
+    async fn inherit_constraints(&self, write: &Write, step: &RestoreStep) -> Result<()> {
+        let RestoreRetained { tenant, name, .. } = &step.request;
+        let source = self.volume_named(tenant, &parse_name("volume", &step.backup.volume)?);
+        let Some(VolumeRecord { options, .. }) = source.filter(|source| source.name != *name) else { return Ok(()) };
+        if options.constraints.is_empty() && options.preferences.is_empty() {
+            return Ok(());
+        }
+        let command = VolumeCommand::Configure(Box::new(ConfigureVolume {
+            new_id: None,
+            tenant: tenant.clone(),
+            name: name.clone(),
+            size_bytes: None,
+            copies: None,
+            sync_interval_ms: None,
+            constraints: Some(options.constraints.clone()),
+            preferences: Some(options.preferences.clone()),
+            expected_revision: None,
+        }));
+        self.requests.write(write, Command::Volume(Box::new(command))).await.map(drop)
     }
 
     /// Transfers all volumes before it replaces any. Leaves in `pending` the steps that the ledger has not applied.
@@ -214,6 +254,7 @@ impl VolumeManager {
                 }
                 return Err(failure);
             }
+            self.inherit_constraints(write, &step).await?;
             let RestoreRetained { tenant, name, node, .. } = &step.request;
             let volume = self.volume_named(tenant, name).ok_or_else(|| Failure::not_found("volume", name))?;
             volume_move::wait_settled(&self.cluster, &volume).await?;

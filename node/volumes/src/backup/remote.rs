@@ -15,7 +15,7 @@ use smartnode_cluster::{
 };
 use tokio::io::AsyncWriteExt;
 
-use super::create;
+use super::create_on_request;
 use crate::manager::VolumeManager;
 
 /// Requests a backup from a volume's primary and streams its progress.
@@ -65,7 +65,7 @@ pub(crate) async fn run_on_primary(
 ) -> Result<(), Refusal> {
     let primary = volume.primary.map(|primary| primary.node).unwrap_or_default();
     if primary == manager.cluster.me() {
-        return to_result(create(manager, volume.id, (params, true), progress).await);
+        return to_result(create_on_request(manager, volume.id, params, progress).await);
     }
     let json = serde_json::to_vec(params).map_err(|error| Refusal::internal(error.to_string()))?;
     let header = wire::encode(&BackupRequestV1 { volume: volume.id, json });
@@ -114,7 +114,7 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
     };
     let mut steps = manager.requests.operations().watch();
     let result = {
-        let (backup, abandoned) = (create(&manager, volume, (&params, true), &progress), stream.writer.abandoned());
+        let (backup, abandoned) = (create_on_request(&manager, volume, &params, &progress), stream.writer.abandoned());
         tokio::pin!(backup, abandoned);
         loop {
             tokio::select! {
