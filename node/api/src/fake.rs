@@ -504,7 +504,8 @@ impl IngressBackend for Fake {
     async fn list_domains(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<Domain>> {
         let (path, machine, domain) = (String::new(), "web".to_owned(), "shop.example.org".to_owned());
         let machines = vec![DomainMachine { path, machine, node: Some("n1".into()), port: None, ready: true }];
-        let domain = Domain { login: false, domain, machines, certificate: None, requests_per_second: Some(1.5) };
+        let url = format!("http://{domain}");
+        let domain = Domain { login: false, domain, url, machines, certificate: None, requests_per_second: Some(1.5) };
         Ok(paginate(std::iter::once((domain.domain.clone(), domain)), query))
     }
     async fn list_certificates(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<Certificate>> {

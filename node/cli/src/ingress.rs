@@ -181,8 +181,14 @@ mod tests {
         let certificate =
             Certificate { domain: domain.clone(), given: false, until_ms: Some(3 * hour), error: None, revision: 1 };
         let machines = vec![machine("", "web", true), machine("", "web-2", false), machine("/api", "api", true)];
-        let mut row =
-            Domain { login: false, domain, machines, certificate: Some(certificate), requests_per_second: Some(12.34) };
+        let mut row = Domain {
+            login: false,
+            domain,
+            url: String::new(),
+            machines,
+            certificate: Some(certificate),
+            requests_per_second: Some(12.34),
+        };
         let cells = ["shop.example.org", "web, web-2, /api api", "2/3", "ACME, 1h 0m left", "12.3"];
         assert_eq!(row.cells(2 * hour), cells);
         assert_eq!(row.cells(3 * hour)[3], "ACME, expired");

@@ -3,7 +3,7 @@ import { S, change, href, items, showsAllTenants, unreached } from './state.js';
 import { h, action, acts, age, find, matches, missing, note, onNode, page } from './parts.js';
 import { state, stateOf, table, worstFirst } from './parts.js';
 import { appState } from './apps.js';
-import { domainLink } from './links.js';
+import { externalLink } from './links.js';
 import { projectState } from './projects.js';
 import { serviceState } from './services.js';
 import { volumeState } from './volumes.js';
@@ -97,7 +97,7 @@ export function allTenantsTable(kind, title, query = '') {
     }
   }
   const row = ({ tenant, item, health }) => [
-    hasDetails ? linkInto([kind, item.name], tenant, item.name) : item.name ?? domainLink(item.domain),
+    hasDetails ? linkInto([kind, item.name], tenant, item.name) : item.name ?? externalLink(item.url, item.domain),
     linkInto([kind], tenant),
     state(...health),
     ...cells(item),

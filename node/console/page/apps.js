@@ -5,7 +5,7 @@ import { plan, simple } from './form.js';
 import { log } from './log.js';
 import { plots } from './plots.js';
 import { whole } from './words.js';
-import { externalLink } from './links.js';
+import { appLink } from './links.js';
 
 export const appState = ({ ready, wanted }) => (wanted ? [ready < wanted ? 'warn' : 'ok', `${ready}/${wanted} ready`] : ['off', 'scaled to zero']);
 // Percent of the requests by version, the app's own first.
@@ -20,7 +20,7 @@ function figures(a) {
   return h('div.split', h('div', section('Versions', null, table('Versions', ['Version', 'Created', 'State', 'Traffic', ''], numbers, version)),
     a.instances.length > 0 && section('Instances', null, table('Instances', ['Machine', 'State', seesCluster() && 'Node', '~Reason'], a.instances,
       (i) => [to('machines', i.name), i.ready ? state('ok', 'ready') : state('busy', 'not ready'), onNode(i.node), i.reason])), plots(one('services', a.name))),
-  h('div', section('Details', null, facts([['URL', externalLink(a.url)], ['Port', a.port], ['Schedules', a.schedules?.join('; ')], ['Variables', a.variables.join(', ')], ['Secrets', a.secrets.join(', ')]]),
+  h('div', section('Details', null, facts([['URL', appLink(a)], ['Port', a.port], ['Schedules', a.schedules?.join('; ')], ['Variables', a.variables.join(', ')], ['Secrets', a.secrets.join(', ')]]),
     command(cli('app', 'inspect', a.name)))));
 }
 
@@ -35,7 +35,7 @@ function app(name, tab = '') {
 
 export const apps = (name, tab) => (name ? app(name, tab) : listing('Apps', { path: T('apps'), list: items(T('apps')), line: cli('app', 'list'), heads: ['App', 'State', 'Traffic', 'URL'],
   none: ['No apps yet', 'An app is JavaScript code that handles HTTP requests. Deploy one from its directory.', cli('app', 'deploy')],
-  row: (a) => [to('apps', a.name), state(...appState(a)), shares(a).map(([n, part]) => `${part} % version ${n}`).join(', '), externalLink(a.url) || (a.port && `port ${a.port}`)] }));
+  row: (a) => [to('apps', a.name), state(...appState(a)), shares(a).map(([n, part]) => `${part} % version ${n}`).join(', '), appLink(a) || (a.port && `port ${a.port}`)] }));
 
 const planned = { says: plan, revision: (dry) => dry.revision };
 

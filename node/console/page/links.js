@@ -14,6 +14,10 @@ export function externalLink(url, label = url) {
 /** @param {string} route `HOST[/PATH][=PORT]`, where the port is the machine's. */
 export function domainLink(route) {
   const [address] = route.split('=');
-  const domain = items(T('domains'))?.find((it) => it.domain === address.split('/')[0]);
-  return externalLink(`${domain?.certificate?.until_ms ? 'https' : 'http'}://${address}`, address);
+  const [host] = address.split('/');
+  const origin = items(T('domains'))?.find((it) => it.domain === host)?.url || `http://${host}`;
+  return externalLink(origin + address.slice(host.length), address);
 }
+
+/** @type {(app: {url?: string}) => unknown} */
+export const appLink = (app) => app.url && domainLink(app.url.replace(/^https?:\/\//, ''));

@@ -31,12 +31,24 @@ fn certificate_view(record: &CertificateRecord) -> Certificate {
     }
 }
 
+/// If ingress nodes use different ports, the default port is preferred.
+fn domain_url(state: &State, host: &str, has_certificate: bool) -> String {
+    let (scheme, index, default) = if has_certificate { ("https", 1, 443) } else { ("http", 0, 80) };
+    let ports = state.settings.extension.ingress_ports.iter();
+    let ports = ports.filter(|(node, _)| state.nodes.contains_key(*node)).filter_map(|(_, ports)| ports.get(index));
+    match ports.copied().min_by_key(|port| *port != default) {
+        Some(port) if port != default => format!("{scheme}://{host}:{port}"),
+        _ => format!("{scheme}://{host}"),
+    }
+}
+
 /// A tenant's domains, with the machines that serve them.
 fn tenant_domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bool) -> BTreeMap<String, Domain> {
     let mut domains: BTreeMap<String, Domain> = BTreeMap::new();
     let new_domain = |host: &str| Domain {
         certificate: state.certificate_for(tenant, host).map(|record| certificate_view(record)),
         domain: host.to_owned(),
+        url: domain_url(state, host, state.certificate_for(tenant, host).is_some_and(|it| it.certificate.is_some())),
         machines: Vec::new(),
         login: state.domain_login(tenant, host).is_some(),
         requests_per_second: None,

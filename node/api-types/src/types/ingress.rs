@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 pub struct Domain {
     /// Domain name, without a path.
     pub domain: String,
+    /// The address for browsers, with the ingress port unless it is the default.
+    #[serde(default)]
+    pub url: String,
     /// The target machines, sorted by path and name.
     pub machines: Vec<DomainMachine>,
     /// The certificate. Without one, the ingress serves an untrusted certificate.
