@@ -172,6 +172,19 @@ impl Browser {
         self.call("Page.navigate", json!({ "url": url.trim() }));
     }
 
+    /// Opens a page that has a self-signed certificate, and clicks through the browser's warning.
+    pub fn open_after_warning(&self, url: &str) {
+        const ERROR: &str = "ERR_CERT_AUTHORITY_INVALID";
+        self.open(url);
+        poll::until("the certificate warning", || self.text().contains(ERROR).then_some(()));
+        // The link works only after the warning page has run its scripts.
+        poll::until("the page behind the warning", || {
+            self.eval("document.querySelector('#proceed-link').click()");
+            (self.eval("location.protocol") == "https:").then_some(())
+        });
+        self.errors.borrow_mut().retain(|error| !error.contains(ERROR));
+    }
+
     /// Goes to a page of the console, such as `machines/web`, and waits until it is drawn.
     pub fn navigate(&self, path: &str) {
         let script = format!(

@@ -98,5 +98,6 @@ export const editPreview = (name, edited, values) => edited.number && [
   diffView('Variables', edited.variables, values.variables),
   edited.newer && h('div', { role: 'alert' },
     h('h3', `Version ${edited.newer} was deployed while you were editing`),
+    h('p.soft', `Copy any changes that you need, then select “Overwrite version ${edited.newer}”.`),
     versionDiff(name, edited.number, edited.newer)),
 ];

@@ -173,7 +173,8 @@ impl Fixture {
             (json!({ "groups": "devs", "aud": ["lab", "other"] }), "\"azp\" is missing"),
             (json!({ "groups": "devs", "iat": null }), "\"iat\" is missing"),
             (json!({ "groups": "devs", "nbf": 1u64 << 39 }), "\"nbf\""),
-            (json!({ "groups": ["ops", "devs"] }), "deployer"),
+            // A login covers all grants, so the highest role applies.
+            (json!({ "groups": ["ops", "devs"] }), "operator"),
             (json!({ "groups": ["ops"] }), "operator"),
             (json!({ "groups": { "devs": {} } }), "deployer"),
             (json!({}), "claim \"groups\" is missing"),

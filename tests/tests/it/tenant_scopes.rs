@@ -47,10 +47,7 @@ fn check_contexts(cluster: &Cluster, login: &str) {
 fn check_switcher(cluster: &Cluster) {
     let token = std::fs::read_to_string(cluster.path("home/smartnode/contexts/anna/token")).unwrap();
     let browser = Browser::start(cluster, 0);
-    browser.open(&format!("{URL}/#/networks"));
-    browser.wait_text("ERR_CERT_AUTHORITY_INVALID");
-    browser.click("Advanced");
-    browser.eval("setTimeout(() => document.querySelector('#proceed-link').click())");
+    browser.open_after_warning(&format!("{URL}/#/networks"));
     browser.fill("Token", token.trim());
     browser.click("Log in");
     browser.wait_text("net-a");
@@ -59,13 +56,18 @@ fn check_switcher(cluster: &Cluster) {
     browser.wait_text("net-b");
     browser.wait_no_text("deployer");
     browser.check_layouts("tenant-switcher");
+
+    cluster.run_ok("domain add wiki.test --tenant b");
+    cluster.run_ok("machine create wiki --tenant b --image base --domain wiki.test=80 -- /bin/sleep 600");
+    browser.click("Domains");
+    browser.wait_until("document.querySelector('a.external').href == 'http://wiki.test:8080/'");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn one_login_covers_all_grants_and_keeps_other_contexts() {
     let mut cluster = Cluster::with_hosts(1, "grants");
-    cluster.lab.start_daemon(0, &["init", "--admin-listen", "0.0.0.0:7421"]).expect("a daemon");
+    cluster.lab.start_daemon(0, &["init", "--admin-listen", "0.0.0.0:7421", "--ingress=8080,8443"]).expect("a daemon");
     cluster.wait_ready(0);
     let tenants = ["a", "b"].map(|name| Tenant::create(&cluster, name, ""));
     for tenant in &tenants {
