@@ -72,7 +72,7 @@ export function banner() {
   return h('section.box.banner', { key: 'banner' }, mark('unknown'), h('div',
     h('h2', { role: 'alert' }, S.lost ? `${node} is not responding` : out.size ? `${node} cannot reach ${out.size} of ${all.length} nodes` : `${node} cannot reach the cluster`),
     h('p.soft', S.lost ? 'Reconnecting… Machines keep running if only the daemon is down. You can also open the console on another voter.'
-      : `The console is read-only: ${refusal('auditor')}. Exclusive machines on this side of the partition are frozen until quorum is restored. Other machines keep running.`),
+      : `The console is read-only: ${refusal('auditor')}. Exclusive machines on this side that could start elsewhere are frozen until quorum is restored. Other machines keep running.`),
     h('dl', [['Last updated', age(asked - (staleness() ?? 0), ' ago')], ...!S.lost && all.length ? [['Reachable', names(all.filter((n) => !out.has(n.name)))], ['Unreachable', names(all.filter((n) => out.has(n.name)))]] : [],
       ...others.length ? [['Other voters', others.map((n) => `${n.name} at ${host(n)}`).join(', ')]] : []].map(([k, v]) => h('div', h('dt.note', k), h('dd', v)))),
     others.length > 0 && [h('p.note', 'To open the console on another voter, run this there:'), command(bare('ui'))]));
