@@ -43,6 +43,10 @@ pub(crate) struct BudgetArgs {
 }
 
 impl BudgetArgs {
+    pub(crate) fn is_set(&self) -> bool {
+        self.force || self.max_unavailable.is_some() || self.job_timeout.is_some()
+    }
+
     pub(crate) fn options(&self, keep_pinned: bool) -> DrainNode {
         let job_timeout_ms = self.job_timeout.map(|timeout| timeout.as_millis() as u64);
         DrainNode { force: self.force, keep_pinned, max_unavailable: self.max_unavailable, job_timeout_ms }

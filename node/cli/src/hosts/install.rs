@@ -55,16 +55,17 @@ impl InstallArgs {
         Ssh { host, options: self.ssh_options.clone(), is_local: false, connect_hint: None }
     }
 
+    pub(crate) fn is_package(&self) -> bool {
+        self.program.as_deref().and_then(Path::extension).is_some_and(|it| it == "deb")
+    }
+
     /// Installs the binary and returns its version. If it cannot be read or does not run on the host, the old one stays
     /// in place.
     pub(crate) fn install(&self, ssh: &Ssh) -> Result<String> {
         // This path still refers to the running binary after its file has been replaced.
         let file = self.program.as_deref().unwrap_or(Path::new("/proc/self/exe"));
-        let script = if file.extension().is_some_and(|it| it == "deb") {
-            format!("{APT_FUNCTION}\n{INSTALL_PACKAGE}")
-        } else {
-            INSTALL_BINARY.into()
-        };
+        let script =
+            if self.is_package() { format!("{APT_FUNCTION}\n{INSTALL_PACKAGE}") } else { INSTALL_BINARY.into() };
         let output = ssh.run("install smartnode", &script, Input::File(file))?;
         Ok(output.lines().last().and_then(|line| line.split(' ').nth(1)).unwrap_or_default().to_owned())
     }

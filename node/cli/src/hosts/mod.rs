@@ -2,6 +2,7 @@
 
 mod add;
 mod install;
+mod replicas;
 mod ssh;
 mod upgrade;
 

@@ -9,13 +9,14 @@ use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
-use smartnode_api_types::types::{DrainNode, ItemResponse, Liveness, Node, Operation, RaftRole, Status};
+use smartnode_api_types::types::{DrainNode, ItemResponse, Liveness, Node, Operation, RaftRole, Role, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
 use super::add::SSH_LABEL;
 use super::install::{APT_FUNCTION, InstallArgs};
+use super::replicas;
 use super::ssh::{Input, Ssh, parse_destination};
 use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
@@ -26,17 +27,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the cluster to be healthy before upgrading the first node.
 const PRECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Restarts the daemon unless it already runs the installed binary. Machines keep running.
-const RESTART: &str = r#"for process in /proc/[0-9]*; do
+/// Ends the script if the daemon already runs the installed binary.
+const EXIT_IF_CURRENT: &str = r#"for process in /proc/[0-9]*; do
   [ "$process/exe" -ef "$(command -v smartnode)" ] || continue
   case "$(tr '\0' ' ' < "$process/cmdline" | cut -d ' ' -f 2)" in init | join | start) exit 0 ;; esac
-done
-if systemctl is-active --quiet smartnode 2>/dev/null; then
+done"#;
+/// Restarts the daemon. Machines keep running.
+const RESTART: &str = "if systemctl is-active --quiet smartnode 2>/dev/null; then
   systemctl restart smartnode
 else
   smartnode stop
   smartnode start --detach
-fi"#;
+fi";
 const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 const CHECK_UNIT_ENABLED: &str = "if ! systemctl is-enabled --quiet smartnode; then
   echo 'smartnode is not enabled at boot; run smartnode unit install, then the command that it prints'
@@ -50,9 +52,12 @@ pub struct UpgradeArgs {
     /// [default: all nodes]
     #[arg(value_name = "NODE[=USER@HOST]")]
     nodes: Vec<String>,
-    /// Drain each node before restarting its daemon, so that its services stay reachable
+    /// Drain each node before restarting its daemon, instead of moving only service replicas
     #[arg(long)]
     drain: bool,
+    /// Move nothing; requests to a node's machines can fail while its daemon restarts
+    #[arg(long, conflicts_with_all = ["drain", "packages", "reboot"])]
+    in_place: bool,
     /// Also upgrade each host's Debian packages, after draining it
     #[arg(long)]
     packages: bool,
@@ -66,6 +71,12 @@ pub struct UpgradeArgs {
     budget: BudgetArgs,
     #[command(flatten)]
     installer: InstallArgs,
+}
+
+impl UpgradeArgs {
+    fn drains(&self, node: &Node, should_reboot: bool) -> bool {
+        (self.drain || self.packages || should_reboot) && node.role != Role::Witness
+    }
 }
 
 pub(crate) fn is_older(version: &str, than: &str) -> bool {
@@ -151,21 +162,16 @@ async fn wait_healthy(session: &mut Session, expected: Option<(&Node, &str)>, ti
 async fn drain(session: &mut Session, node: &Node, options: DrainNode) -> Result<Vec<String>> {
     let path = format!("/v1/nodes/{}/drain", encode_segment(&node.id));
     let operation: Operation = session.client.send(Method::POST, &path, &json!(options)).await?;
-    extend_timeout(session, options.job_timeout_ms);
     let Operation { moves, notes, .. } = session.follow_operation(operation).await?;
     notes.iter().for_each(|note| session.info(note));
     let moved = moves.into_iter().filter(|it| it.to.is_some());
     Ok(moved.map(|it| format!("{}/{}", it.tenant, it.replaced_by.unwrap_or(it.machine))).collect())
 }
 
-/// Moves a node's machines back and restores its cordon state. A machine that cannot move keeps running where it is.
-async fn undrain(session: &mut Session, node: &Node, machines: &[String]) -> Result<()> {
-    session
-        .client
-        .send_only(Method::POST, &format!("/v1/nodes/{}/uncordon", encode_segment(&node.id)), &json!({}))
-        .await?;
+/// Moves machines back to their node. A machine that cannot move keeps running where it is.
+async fn move_back(session: &mut Session, node: &Node, machines: &[String]) {
     for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
-        let path = format!("/v1/tenants/{}/machines/{}/move", encode_segment(tenant), encode_segment(name));
+        let path = replicas::move_path(tenant, name);
         let body = json!({ "to": node.name, "graceful": true });
         let started = match session.client.send(Method::POST, &path, &body).await {
             // Version 0.4 has no graceful moves.
@@ -180,6 +186,15 @@ async fn undrain(session: &mut Session, node: &Node, machines: &[String]) -> Res
         };
         moved.unwrap_or_else(|error| session.info(&format!("failed to move machine {tenant}/{name} back: {error}")));
     }
+}
+
+/// Moves a node's machines back and restores its cordon state.
+async fn undrain(session: &mut Session, node: &Node, machines: &[String]) -> Result<()> {
+    session
+        .client
+        .send_only(Method::POST, &format!("/v1/nodes/{}/uncordon", encode_segment(&node.id)), &json!({}))
+        .await?;
+    move_back(session, node, machines).await;
     if node.cordoned {
         session
             .client
@@ -202,30 +217,42 @@ async fn reboot(ssh: &Ssh, timeout: Duration) -> Result<()> {
     Ok(())
 }
 
+fn needs_restart(ssh: &Ssh) -> Result<bool> {
+    let output = ssh.run("check the running binary", &format!("{EXIT_IF_CURRENT}\necho outdated"), Input::Text(""))?;
+    Ok(output.lines().any(|line| line == "outdated"))
+}
+
 async fn upgrade_one(
     session: &mut Session,
     args: &UpgradeArgs,
     (node, ssh): &(Node, Ssh),
     should_reboot: bool,
 ) -> Result<()> {
-    let version = args.installer.install(ssh)?;
+    // A bad binary should fail before any machine has moved. A package must wait, because it restarts the daemon.
+    let installed = (!args.installer.is_package()).then(|| args.installer.install(ssh)).transpose()?;
     if args.packages {
         // Update the package lists before draining, so that a held apt lock or a broken mirror fails before any machine
         // has moved.
         ssh.run("update the package lists", &format!("{APT_FUNCTION}\napt update"), Input::Text(""))?;
     }
-    let needs_drain =
-        (args.drain || args.packages || should_reboot) && node.role != smartnode_api_types::types::Role::Witness;
-    let machines = if needs_drain { drain(session, node, args.budget.options(true)).await? } else { Vec::new() };
+    let needs_drain = args.drains(node, should_reboot);
+    let machines = if needs_drain {
+        drain(session, node, args.budget.options(true)).await?
+    } else if !args.in_place && (installed.is_none() || needs_restart(ssh)?) {
+        replicas::move_away(session, node).await?
+    } else {
+        Vec::new()
+    };
+    let version = installed.map_or_else(|| args.installer.install(ssh), Ok)?;
     if args.packages {
         ssh.run("upgrade packages", &format!("{APT_FUNCTION}\napt dist-upgrade"), Input::Text(""))?;
     }
     match should_reboot {
         true => reboot(ssh, args.node_timeout).await?,
-        false => drop(ssh.run("restart the daemon", RESTART, Input::Text(""))?),
+        false => drop(ssh.run("restart the daemon", &format!("{EXIT_IF_CURRENT}\n{RESTART}"), Input::Text(""))?),
     }
     wait_healthy(session, Some((node, &version)), args.node_timeout).await?;
-    if needs_drain && !node.draining {
+    if (needs_drain || !machines.is_empty()) && !node.draining {
         undrain(session, node, &machines).await?;
         wait_healthy(session, None, args.node_timeout).await?;
     }
@@ -233,10 +260,23 @@ async fn upgrade_one(
     Ok(())
 }
 
-pub(crate) async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
+pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Result<()> {
+    let has_drains = args.drain || args.packages || args.reboot;
+    if args.budget.is_set() && !has_drains {
+        return Err(CliError::new(Exit::Usage, "--force, --max-unavailable and --job-timeout apply only to drains")
+            .hint("add --drain"));
+    }
+    extend_timeout(session, args.budget.options(true).job_timeout_ms);
     let status: Status = session.client.get("/v1/status").await?;
     let all = list_all::<Node>(session, "/v1/nodes", &list_query(&ListArgs::default())).await?.items;
     let hosts = plan_upgrade(all, &args, &status, session.is_local())?;
+    if let Some(cause) = replicas::unsupported_reason(&status).filter(|_| !args.in_place) {
+        args.in_place = true;
+        if !has_drains {
+            session
+                .info(&format!("warning: no replicas are moved, because {cause}; requests can fail during restarts"));
+        }
+    }
     // Rebooting the local host would kill this command.
     let is_local = session.is_local();
     let should_reboot = |node: &Node| args.reboot && !(is_local && node.name == status.node);
@@ -253,8 +293,12 @@ pub(crate) async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<
         .map_err(|error| error.hint("nothing was changed; check: smartnode status"))?;
     let names = |hosts: &[(Node, Ssh)]| hosts.iter().map(|(node, _)| node.name.as_str()).collect::<Vec<_>>().join(" ");
     if session.global.dry_run {
-        for (node, _) in hosts.iter().filter(|(node, _)| args.drain || args.packages || should_reboot(node)) {
-            crate::dry_run::check_drain(session, &node.id, args.budget.options(true)).await?;
+        for (node, _) in &hosts {
+            if args.drains(node, should_reboot(node)) {
+                crate::dry_run::check_drain(session, &node.id, args.budget.options(true)).await?;
+            } else if !args.in_place {
+                replicas::move_away(session, node).await?;
+            }
         }
         session
             .info(&format!("dry run: all hosts are reachable and would be upgraded in this order: {}", names(&hosts)));
@@ -264,8 +308,10 @@ pub(crate) async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<
         session.info(&format!("upgrading {} at {}", node.name, ssh.host));
         let (name, rest) = (&node.name, names(&hosts[index..]));
         let mut hint = format!("the upgrade stopped at {name}; later nodes are unchanged. Remaining nodes: {rest}");
-        if (args.drain || args.packages || args.reboot) && !node.cordoned {
+        if has_drains && !node.cordoned {
             hint += &format!(". If the node is drained, first run: smartnode node uncordon {name}");
+        } else if !has_drains && !args.in_place {
+            hint += ". If a replica cannot move, add --in-place";
         }
         upgrade_one(session, &args, host, should_reboot(node)).await.map_err(|error| error.hint(hint))?;
         if args.reboot && !should_reboot(node) {

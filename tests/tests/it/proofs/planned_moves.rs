@@ -1,5 +1,6 @@
 //! Under constant requests, three nodes are drained, balanced and upgraded. A fourth node receives the requests.
 
+use smartnode_tests::machines::pid;
 use smartnode_tests::routers::shell;
 use smartnode_tests::{Cluster, smartnode};
 
@@ -47,10 +48,20 @@ fn maintenance_loses_no_request_and_the_job_runs_once() {
     });
     under_load(&cluster, || {
         run_on(2, &format!("node upgrade n2 --packages --node-timeout 1m --binary {new}"));
-        for node in ["n3", "n4"] {
-            cli_ssh(&cluster, &format!("node upgrade {node} --drain"), &format!("--binary {new}")).ok();
-        }
+        cli_ssh(&cluster, "node upgrade n4 --drain", &format!("--binary {new}")).ok();
     });
+    cluster.run_ok("volume create data --size 32m");
+    create_service(&cluster, "db -v data:/data", 0);
+    let database = || pid(&cluster.inspect(0, "db-1").expect("the database exists"));
+    let before = database();
+    shell(&format!("echo >> {new}"));
+    under_load(&cluster, || {
+        let upgrade = |node| cli_ssh(&cluster, &format!("node upgrade {node}"), &format!("--binary {new}")).ok().stderr;
+        let output = ["n2", "n3", "n4"].map(upgrade).concat();
+        assert!(output.contains("warning: default/db-1 is unreachable") && !output.contains("failed"), "{output}");
+        assert!(!upgrade("n2 n3 n4").contains("move"), "current nodes keep their replicas");
+    });
+    assert_eq!(database(), before);
     assert_job_ran_once(&cluster);
     assert!(!cluster.run_ok("node list").stdout.contains("draining"));
 }
