@@ -3,6 +3,7 @@
 //! Nodes only write backups. The client reads and decrypts them, so the secret key never reaches a node.
 #![expect(clippy::disallowed_methods, reason = "reads and makes key files of the user, which no seam covers")]
 
+mod copies;
 mod first_backup;
 mod group;
 pub(crate) mod scheduled;
@@ -131,12 +132,11 @@ pub struct RestoreArgs {
     /// Restore the newest backup older than this time (2026-01-31T12:00:00Z) or age (2d)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<TimeArg>,
-    /// Number of copies to keep on other nodes
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    copies: u32,
     /// Restore all volumes of a group backup; with a new NAME, the others become NAME-VOLUME
     #[arg(long)]
     group: bool,
+    #[command(flatten)]
+    copies: copies::CopyArgs,
 }
 
 /// Parses `--at`: a timestamp or an age.
@@ -613,21 +613,21 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
         session.info(&format!("warning: restoring data of tenant {} into tenant {tenant}", chosen.backup.tenant));
     }
     if group {
-        return group::restore(session, &key, &chosen, &name, copies).await;
+        return group::restore(session, &key, &chosen, &name, &copies).await;
     }
     if let Some(count @ 2..) = chosen.backup.group.as_ref().map(|group| group.folders.len()) {
         session.info(&format!(
             "warning: restoring 1 of {count} volumes of a group backup; add --group to restore all of them"
         ));
     }
-    let Some(volume) = restore_volume(session, &key, &chosen, &name, copies).await? else { return Ok(()) };
+    let Some(volume) = restore_volume(session, &key, &chosen, &name, &copies).await? else { return Ok(()) };
     let volume = wait_for_volume(session, volume, &copies_complete).await?;
     output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }
 
-fn content_path(session: &Session, backup: &Backup, name: &str, copies: u32) -> String {
+fn content_path(session: &Session, backup: &Backup, name: &str, copies: &copies::CopyArgs) -> String {
     let path = session.tenant_path(&format!("volumes/{}/content", encode_segment(name)));
-    format!("{path}?size_bytes={}&copies={copies}", backup.size_bytes)
+    format!("{path}?size_bytes={}&copies={}", backup.size_bytes, copies.initial_count())
 }
 
 /// Creates the volume `name` from a backup. Returns none in a dry run.
@@ -636,7 +636,7 @@ async fn restore_volume(
     key: &Arc<BackupKey>,
     stored: &StoredBackup,
     name: &str,
-    copies: u32,
+    copies: &copies::CopyArgs,
 ) -> Result<Option<Volume>, CliError> {
     let StoredBackup { repository, backup } = stored;
     let age = human::age(output::now_ms(), backup.made_ms);
@@ -664,7 +664,7 @@ async fn restore_volume(
         }
         (_, uploaded) => uploaded?,
     };
-    Ok(Some(volume))
+    copies.apply(session, volume).await.map(Some)
 }
 
 #[cfg(test)]

@@ -40,7 +40,14 @@ fn check_group_backups(cluster: &Cluster, other_node: usize) {
     cluster.run_ok(&format!("{backup} --group --every 1d --keep 2"));
     let volume = |name: &str| cluster.get(0, &format!("/v1/tenants/default/volumes/{name}"));
     poll::until("the scheduled backup is done", || volume("data")?["backups"]["last_ms"].as_u64());
-    restore("newer --volume data --group").ok();
+    restore("newer --volume data --group --constraint zone==home").ok();
+    let backups = cluster.run_ok("volume list-backups data -o json").json();
+    let group_backup = backups["items"].as_array().unwrap().iter().max_by_key(|it| it["created_ms"].as_u64()).unwrap();
+    cluster.run_ok("volume copies data 0 --prefer zone==home");
+    let id = group_backup["id"].as_str().unwrap();
+    cluster.run_ok(&format!("volume restore-backup data {id} --key {key} --to heir --wait"));
+    assert_eq!(volume("newer-wal").unwrap()["constraints"][0], "zone==home");
+    assert_eq!(volume("heir").unwrap()["preferences"][0], "zone==home");
     cluster.run_ok("volume create taken-wal");
     restore("taken --volume data --group").expect_failure("taken-wal");
     assert_eq!(cluster.cli(0, &words("volume inspect taken")).code, 3);

@@ -50,7 +50,7 @@ pub(super) async fn restore(
     key: &Arc<BackupKey>,
     latest: &StoredBackup,
     name: &str,
-    copies: u32,
+    copies: &super::copies::CopyArgs,
 ) -> Result<(), CliError> {
     let members = newest_complete_group(session, latest).await?;
     let target_name = |member: &StoredBackup| match &member.backup.volume {
