@@ -28,7 +28,7 @@ pub(crate) async fn set_role(session: &mut Session, node: &str, role: Role) -> R
     }
     let noun = if role == Role::Voter { "voter" } else { "worker" };
     let mut current = session.write(Method::PUT, &format!("{path}/role"), &json!({ "role": noun })).await?;
-    if is_demotion {
+    if is_demotion && !session.global.dry_run {
         session.info(&format!(
             "hint: the disks and backups of {name} may still contain the CA key; replace it from a voter: \
              smartnode ca rotate"

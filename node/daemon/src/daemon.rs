@@ -77,6 +77,7 @@ fn with_disk_full_hint(error: CliError, data_dir: &Path) -> CliError {
 }
 
 async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError> {
+    restart::reap_inherited_children().await;
     let seams = real::seams(&options.data_dir).map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
     let lock = retry_while_busy(|| lock_data_dir(&options.data_dir)).await?;
     check_not_removed(&seams, &options)?;
@@ -286,7 +287,12 @@ async fn prepare_for(
             migrator.lock_all_machines();
             announce_absence(agent, reboot_absence, REBOOT_ANNOUNCE_TIMEOUT).await;
         }
-        Shutdown::PowerOff => migrator.hand_over(undrain_task, extend_stop_timeout).await,
+        Shutdown::PowerOff => {
+            migrator.hand_over(undrain_task, extend_stop_timeout).await;
+            if migrator.has_only_pinned_machines() {
+                announce_absence(agent, reboot_absence, REBOOT_ANNOUNCE_TIMEOUT).await;
+            }
+        }
     }
 }
 

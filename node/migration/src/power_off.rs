@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::destination::find_destination;
+use crate::drain::is_pinned;
 use crate::eviction::{Eviction, PlacementLock, migration_groups, move_one};
 use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
@@ -76,6 +77,14 @@ impl Migrator {
         for machine in local_machines(&self.cluster) {
             self.agent.locks().lock_for_move(machine.id).into_iter().for_each(MachineGuard::leak);
         }
+    }
+
+    /// Whether pinned machines remain after a handover, and no machine whose failover an absence would delay.
+    pub fn has_only_pinned_machines(&self) -> bool {
+        self.cluster.ledger().read(|state| {
+            let remaining = || state.machines_on(self.cluster.me()).filter(|it| it.desired == Desired::Running);
+            remaining().next().is_some() && remaining().all(|machine| is_pinned(state, machine))
+        })
     }
 
     /// Hands over as many machines as possible, and stops all others. `extend_stop_timeout` requests more time from

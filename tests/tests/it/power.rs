@@ -9,6 +9,8 @@ use nix::sys::signal::Signal;
 use smartnode_tests::machines::{COUNTER, IDLE, owner, pid};
 use smartnode_tests::{Cluster, poll};
 
+use crate::drains::{create_service, pack_image, under_load};
+
 fn write_script(path: &Path, text: &str) {
     fs::write(path, format!("#!/bin/sh\n{text}\n")).unwrap();
     fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
@@ -70,6 +72,7 @@ fn reboot_keeps_machines_and_power_off_migrates_them() {
     assert!(cluster.supervisor_hosts(pinned["id"].as_str().unwrap()).is_empty());
     assert_eq!(owner(&cluster.inspect(other, "bound").unwrap()), Some(origin));
     assert_eq!(node(&cluster).unwrap()["draining"], true, "nothing new is placed there");
+    poll::until("the pinned machine's node is absent", || node(&cluster)?["absent_until_ms"].as_u64());
 
     cluster.start(origin);
     cluster.wait_ready(origin);
@@ -77,6 +80,24 @@ fn reboot_keeps_machines_and_power_off_migrates_them() {
     poll::until("the node accepts new machines", || (node(&cluster)?["draining"] == false).then_some(()));
     let refused = cluster.cli(other, &["machine", "move", "bound", "--wait"]);
     refused.expect(5, &["pinned to", "smartnode stop --absence 10m"]);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn power_off_loses_no_request() {
+    let mut cluster = Cluster::with_hosts(2, "poweroff");
+    let jobs = fake_systemd(&mut cluster, 1);
+    cluster.form();
+    pack_image(&cluster);
+    cluster.run_ok("node cordon n1");
+    create_service(&cluster, "web --replicas 2 --publish 8080:80", 1);
+    create_service(&cluster, "solo --publish 8081:80", 1);
+    cluster.run_ok("node uncordon n1");
+    shut_down(&mut cluster, 1, &jobs, "poweroff.target");
+    under_load(&cluster, || {
+        poll::until("n2 has no machines", || (!cluster.run_ok("machine list").stdout.contains(" n2 ")).then_some(()));
+    });
+    assert_eq!(cluster.wait_exit(1), 0);
 }
 
 #[test]

@@ -47,6 +47,7 @@ fn voter_and_worker_swap_roles_while_machines_run() {
     cluster.run_ok("ca rotate");
     cluster.start(1);
     assert_eq!(cluster.run_ok("node promote n2 --wait").stdout, "n2 is a voter\n");
+    assert_eq!(cluster.run_ok("node demote n1 --dry-run").stdout, "n1 would be a worker\n");
     cluster.run_ok("node demote n1 --yes --wait").expect(0, &["smartnode ca rotate"]);
     assert!(has_ca_key(&cluster, 1) && !has_ca_key(&cluster, 0));
     for file in ["kv.redb", "audit/newer.jsonl"] {
