@@ -10,7 +10,7 @@ use std::time::Duration;
 use fabric::extension::{self, Extensible};
 use fabric::ids::{IdempotencyKey, MachineId, MoveId, NodeId};
 use fabric::model::{Desired, MachineRecord, Placement};
-use fabric::rpc::Refusal;
+use fabric::rpc::{CallError, Refusal};
 use fabric::seams::random_bytes;
 use fabric::transport::{Class, StreamRequest};
 use fabric::{records, wire};
@@ -195,8 +195,14 @@ async fn forward_to_owner(
     header: MoveRequestV1,
     progress: &Progress,
 ) -> Result<Result<(), Refusal>, Refusal> {
-    let mut stream =
-        cluster.open_stream(owner, Class::Bulk, MOVE_STREAM, extension::encode(&header), OPEN_TIMEOUT).await?;
+    let header = extension::encode(&header);
+    let open = || cluster.transport().open_stream(owner, Class::Bulk, MOVE_STREAM, header.clone(), OPEN_TIMEOUT);
+    let opened = match open().await {
+        // The owner may just have dropped the idle connection. If the first request did arrive, it refuses the second.
+        Err(lost @ CallError::ConnectionLost { .. }) => open().await.map_err(|_| lost),
+        opened => opened,
+    };
+    let mut stream = opened.map_err(|error| cluster.to_refusal(error))?;
     loop {
         let update = match read_frame(&mut stream).await {
             Ok(Some(frame)) => {
