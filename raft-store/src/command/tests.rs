@@ -350,11 +350,26 @@ fn machine_options_are_encoded_after_the_envelope() {
 }
 
 #[test]
-fn evictions_require_level_5() {
-    for step in [ServiceStep::Evict(Box::default()), ServiceStep::EndEviction { machine: machine_id(1) }] {
-        let plan = ServiceSteps { expected_step_count: 0, steps: vec![step] };
-        assert_eq!(service_command("web", ServiceCommand::Reconcile(plan)).needs_level(), 5);
-    }
+fn evictions_require_level_5_and_keep_their_encoding() {
+    let eviction = fabric::model::ReplicaEviction {
+        machine: machine_id(1),
+        operation: fabric::ids::OperationId([2; 16]),
+        from: node_id(3),
+        replacement: Some(4),
+        is_withdrawn: true,
+        was_ready: true,
+        is_forced: false,
+        since_ms: 5,
+        renewed_ms: 6,
+    };
+    let steps = [ServiceStep::Evict(Box::new(eviction)), ServiceStep::EndEviction { machine: machine_id(1) }];
+    let digests = steps.map(|step| {
+        let plan = ServiceSteps { expected_step_count: 7, steps: vec![step] };
+        let command = service_command("web", ServiceCommand::Reconcile(plan));
+        assert_eq!(command.needs_level(), 5);
+        Digest::of(&encode_envelope(command)).short()
+    });
+    assert_eq!(digests.join(" "), "d8dbfa7461 374d9b1522");
 }
 
 #[test]

@@ -62,6 +62,8 @@ fn machines_and_copies_follow_their_constraints() {
     cluster.run_ok("network create lan --attach eth0 --subnet 192.168.201.0/24");
     cluster.run_ok("machine create hub --image base --network lan:192.168.201.50 -- /bin/sleep 9999");
     wait_pending(&cluster, "hub", "the LAN subnet of network lan");
+    cluster.run_on(1, "ip", &["address", "add", "192.168.201.2/24", "dev", "eth0"]).ok();
+    wait_on(&cluster, "hub", "n2");
 }
 
 #[test]
