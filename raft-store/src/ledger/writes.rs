@@ -181,12 +181,15 @@ impl Inner {
         }
     }
 
-    /// Waits until this node knows a leader other than `leader`.
+    /// Waits until this node knows a leader that has replaced `leader`.
     async fn wait_for_successor(&self, leader: NodeId) {
         let mut metrics = self.raft.server_metrics();
+        // A node that has left the Raft group never learns of later elections, so its last leader is no successor.
+        let is_spare = self.raft_role() == super::LedgerRole::Spare;
+        let outdated = metrics.borrow_watched().current_leader.filter(|_| is_spare);
         loop {
             let now = metrics.borrow_watched().current_leader;
-            if now.is_some_and(|now| now.0 != leader) {
+            if now != outdated && now.is_some_and(|now| now.0 != leader) {
                 return;
             }
             if metrics.changed().await.is_err() {

@@ -11,6 +11,30 @@ const VOTE: fabric::rpc::Kind = 101;
 const PRE_VOTE: fabric::rpc::Kind = 102;
 
 #[test]
+fn former_member_writes_after_a_leader_change() {
+    run(async {
+        let mut cluster = Cluster::bootstrap(4).await;
+        cluster.wait_for_voters(3).await;
+        let leader = cluster.leader().await;
+        let has_role = |at: usize, role| cluster.ledger(at).status().role == role;
+        let is_raised = || cluster.read(leader, |state| state.settings.feature_level == FEATURE_LEVEL);
+        let follower = || (0..4).find(|at| is_raised() && *at != leader && has_role(*at, LedgerRole::Voter));
+        let former = eventually("a follower votes", follower).await;
+        let demote = RoleCommand { node: cluster.hosts[former].id, step: RoleStep::Demote, expected_revision: None };
+        cluster.write(leader, demote.into()).await.unwrap();
+        let is_replaced = || {
+            let expected = |at| if at == former { LedgerRole::Spare } else { LedgerRole::Voter };
+            (0..4).all(|at| at == leader || has_role(at, expected(at)))
+        };
+        eventually("the node is replaced", || is_replaced().then_some(())).await;
+        cluster.write(leader, create_tenant(1)).await.unwrap();
+        cluster.kill(leader).await;
+        cluster.leader().await;
+        cluster.write(former, create_tenant(2)).await.unwrap();
+    });
+}
+
+#[test]
 fn demoted_node_does_not_elect_a_voter_that_missed_the_demotion() {
     run(async {
         let mut cluster = Cluster::bootstrap(3).await;
