@@ -190,6 +190,9 @@ async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node:
         match move_volume(manager, &volume, to).await {
             Ok(()) => return Ok(to),
             Err(refusal) => {
+                if let Some(to) = settled_elsewhere(cluster, &volume, node).await {
+                    return Ok(to);
+                }
                 let message = format!("{}: {}", cluster.node_name(to), refusal.message);
                 tracing::info!(volume = %volume.name, reason = message, "failed to move a volume off its node");
                 failed.get_or_insert(Refusal { message, ..refusal });
@@ -197,6 +200,13 @@ async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node:
         }
     }
     Err(failed.unwrap_or_else(|| Refusal::new(codes::NO_NODE, "no other node can store the volume")))
+}
+
+/// The volume's new primary, if a concurrent drain has moved it off `node`.
+async fn settled_elsewhere(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> Option<NodeId> {
+    cluster.ledger().linearizable().await.ok()?;
+    let primary = cluster.ledger().read(|state| state.volumes.get(&volume.id)?.primary)?;
+    (primary.node != node && primary.settled && !primary.lost).then_some(primary.node)
 }
 
 async fn evacuate_all(
