@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 118] = [
+pub const SITUATIONS: [&str; 121] = [
     "balanced",
     "ca-retired",
     "ca-rotated",
@@ -50,6 +50,7 @@ pub const SITUATIONS: [&str; 118] = [
     "guests-arrived",
     "guests-returned",
     "hangs",
+    "image-pruned",
     "islands",
     "jumps",
     "lapses",
@@ -77,6 +78,7 @@ pub const SITUATIONS: [&str; 118] = [
     "primary-isolated",
     "promoted",
     "quota-refused",
+    "quota-surge",
     "reinstalled",
     "removed",
     "repeated",
@@ -95,6 +97,7 @@ pub const SITUATIONS: [&str; 118] = [
     "source-ends-in-switch",
     "source-ends-in-sync",
     "stale-view",
+    "stationary-restore-volume",
     "stopped",
     "stops",
     "taken-over",

@@ -1,24 +1,24 @@
 //! Invariant I17: unless forced, planned moves stop no more replicas of a service than its disruption budget allows,
 //! and never all of them.
 //!
-//! Source: docs/planned-moves.md. Simulated operators never move the checked tenant's replicas by hand, so a move
-//! without an eviction counts as well.
+//! Source: docs/planned-moves.md. A manual move ignores the budget.
 
 use fabric::ids::MachineId;
 use fabric::model::{Desired, Name, ServiceRecord};
 use raft_store::state::State;
 
+/// Checks all services. Nobody moves the replicas of `tenant` by hand, so their moves count even without an eviction.
 pub fn check(state: &State, tenant: &Name) -> Option<String> {
-    state.services_of(tenant).find_map(|service| check_service(state, service))
+    state.services.values().find_map(|service| check_service(state, service, service.tenant == *tenant))
 }
 
-fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
+fn check_service(state: &State, service: &ServiceRecord, counts_all_moves: bool) -> Option<String> {
     let is_disrupted = |id: &&MachineId| {
         let Some(machine) = state.machines.get(*id).filter(|it| it.desired == Desired::Running) else { return false };
         match service.options.evictions.iter().find(|eviction| eviction.machine == machine.id) {
             Some(eviction) if eviction.is_forced || !eviction.was_ready => false,
             Some(eviction) if eviction.uses_budget() => true,
-            _ => machine.placement.is_some_and(|placement| placement.active_move.is_some()),
+            _ => counts_all_moves && machine.placement.is_some_and(|placement| placement.active_move.is_some()),
         }
     };
     let active = service.members.iter().filter(|(_, member)| member.drain_start_ms.is_none());
@@ -47,7 +47,7 @@ mod tests {
             let evict = |id: &MachineId| ReplicaEviction { machine: *id, was_ready: true, ..Default::default() };
             service.options.evictions = state.machines.keys().take(evicted).map(evict).collect();
             service.spec.options.max_unavailable = Some(budget);
-            check_service(&state, &service).is_some()
+            check_service(&state, &service, false).is_some()
         };
         assert_eq!([(1, 1), (0, 1), (2, 1), (2, 2)].map(is_reported), [false, true, false, true]);
     }

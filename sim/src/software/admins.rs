@@ -44,6 +44,8 @@ const VOTERS_MIN: usize = 3;
 const RESTART_US: u64 = 200_000;
 /// Probability of removing a cordon before the fault-free phase.
 const UNCORDON_CHANCE: f64 = 0.2;
+/// Drains and leaves can wait for minutes, so they are cancelled this long into the fault-free phase.
+const DRAIN_GRACE_US: u64 = 4_000_000;
 /// Automatic balancing is enabled if the boot's seed is a multiple of this number.
 const BALANCE_ONE_IN: u64 = 3;
 const BALANCE_AFTER_MS: u64 = 2_000;
@@ -96,6 +98,9 @@ impl Admins {
                 let result =
                     backends.cluster.cordon(&root_write(backends), node.cluster().name().as_str(), false).await;
                 boot.recorder.event(format_args!("admin uncordon: {:?}", result.map(drop).map_err(|f| f.refusal.code)));
+            }
+            if boot.recorder.world_us() >= boot.calm_us + DRAIN_GRACE_US {
+                uncordon_all(boot, backends, node).await;
             }
             self.toggle_balancing(boot, node, is_fault_free).await;
             if !is_fault_free && rng.random_bool(DRAIN_CHANCE) && self.budget.try_spend() {
@@ -249,10 +254,24 @@ impl Admins {
             sleep(Duration::from_millis(100)).await;
             let current = node.requests().operations().list().into_iter().find(|other| other.id == view.id);
             if let Some(failed) = current.filter(|view| view.state == OperationState::Failed) {
-                boot.recorder.event(format_args!("failed to leave: {:?}", failed.error.map(|refusal| refusal.code)));
+                boot.recorder.event(format_args!("failed to leave: {:?}", failed.error));
                 return self.roster.cancel_leave(boot.host);
             }
         }
+    }
+}
+
+/// On the leader, cancels all drains and removes all cordons. A worker cannot remove an operator's cordon itself.
+async fn uncordon_all(boot: &Boot, backends: &Backends, node: &Node) {
+    let ledger = node.cluster().ledger();
+    if ledger.status().leader != Some(ledger.node()) {
+        return;
+    }
+    let names: Vec<_> =
+        ledger.read(|state| state.nodes.values().filter(|it| it.cordoned).map(|it| it.name.clone()).collect());
+    for name in names {
+        let result = backends.cluster.cordon(&root_write(backends), name.as_str(), false).await;
+        boot.recorder.event(format_args!("admin uncordon {name}: {:?}", result.map(drop).map_err(|f| f.refusal.code)));
     }
 }
 

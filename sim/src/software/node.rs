@@ -466,7 +466,7 @@ impl Nodes {
             tokio::join!(
                 self.history.run(boot, ledger),
                 self.operators.run(boot, node),
-                projects::run(boot, node, &self.budget),
+                projects::run(boot, node, &self.budget, &self.roster),
                 self.greedy.run(boot, node, (&self.budget, &self.roster)),
                 self.sink.run(boot, node),
                 self.admins.run(boot, node),
