@@ -18,6 +18,8 @@ fn check_service(state: &State, service: &ServiceRecord, counts_all_moves: bool)
         match service.options.evictions.iter().find(|eviction| eviction.machine == machine.id) {
             Some(eviction) if eviction.is_forced || !eviction.was_ready => false,
             Some(eviction) if eviction.uses_budget() => true,
+            // A stopped replica moves without an eviction, and may have been started since.
+            None if machine.restarts > 0 => false,
             _ => counts_all_moves && machine.placement.is_some_and(|placement| placement.active_move.is_some()),
         }
     };
