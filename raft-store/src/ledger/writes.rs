@@ -126,6 +126,10 @@ impl Inner {
             };
             match attempt {
                 Ok(applied) => return Ok(applied),
+                // Rights are checked before the idempotency key, and may have been lost since the earlier attempt.
+                Err(AttemptError::Refused(refusal)) if maybe_applied && refusal.code == codes::DENIED => {
+                    return Err(self.deadline_error(maybe_applied));
+                }
                 Err(AttemptError::Refused(refusal)) => return Err(refusal.into()),
                 Err(AttemptError::NotLeader(hint)) => {
                     // Reset the backoff when there is a new leader to try. Otherwise keep backing off until the
