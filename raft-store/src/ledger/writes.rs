@@ -188,7 +188,7 @@ impl Inner {
     /// Waits until this node knows a leader that has replaced `leader`.
     async fn wait_for_successor(&self, leader: NodeId) {
         let mut metrics = self.raft.server_metrics();
-        // A node that has left the Raft group never learns of later elections, so its last leader is no successor.
+        // A node that has left the Raft group never learns of later elections, so ignore its last leader.
         let is_spare = self.raft_role() == super::LedgerRole::Spare;
         let outdated = metrics.borrow_watched().current_leader.filter(|_| is_spare);
         loop {

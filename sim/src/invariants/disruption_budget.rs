@@ -7,7 +7,7 @@ use fabric::ids::MachineId;
 use fabric::model::{Desired, Name, ServiceRecord};
 use raft_store::state::State;
 
-/// Checks all services. Nobody moves the replicas of `tenant` by hand, so their moves count even without an eviction.
+/// Checks all services. Replicas of `tenant` are never moved by hand, so their moves count even without an eviction.
 pub fn check(state: &State, tenant: &Name) -> Option<String> {
     state.services.values().find_map(|service| check_service(state, service, service.tenant == *tenant))
 }

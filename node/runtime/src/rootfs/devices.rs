@@ -33,7 +33,7 @@ struct DeviceNode {
     number: u64,
 }
 
-/// The devices at or below `root`. Links below it are skipped, since they may lead to devices that were not granted.
+/// The devices at or below `root`. Links below it are skipped, since they may name devices that were not granted.
 fn find_devices(root: &str) -> io::Result<Vec<DeviceNode>> {
     let (mut found, mut pending, mut entries) = (Vec::new(), vec![(String::new(), fs::metadata(root)?)], 0);
     while let Some((suffix, meta)) = pending.pop() {

@@ -56,7 +56,7 @@ fn growth_and_earlier_feature_levels_get_no_surge() {
     }
 }
 
-/// The state that must be within all limits: `after`, less an old member if a surge has just begun.
+/// The state that must be within all limits: `after`, less an old member if a surge just started.
 pub(super) fn without_replaced(before: &State, after: &State) -> State {
     let replaced = after.services.values().find_map(|service| {
         let new = service.options.surge.filter(|new| !before.machines.contains_key(new))?;
