@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use fabric::compact::CompactCollect;
-use fabric::model::Name;
+use fabric::model::{Name, host_matches, wildcard_of};
 
 use super::domains::domain_hosts;
 use super::{PolicyRecord, State};
@@ -16,14 +16,21 @@ use crate::command::{PolicyKey, PolicyKind};
 pub const INHERITED_LOGIN_LEVEL: u32 = 5;
 
 impl State {
-    /// The tenants whose machines or services use a host name. Scans all specs.
+    /// The tenants whose machines or services use a host name, directly or by a wildcard. Scans all specs.
     pub fn tenants_serving(&self, host: &str) -> BTreeSet<Name> {
-        let users = self.all_specs().filter(|(_, spec)| domain_hosts(&spec.options.domains).any(|used| used == host));
+        let users = self.all_specs().filter(|(_, spec)| domain_hosts(&spec.options.domains).any(|used| host_matches(&used, host)));
         users.map(|(tenant, _)| tenant.clone()).compact_collect()
     }
 
-    /// The key of a login requirement that applies while `serving_tenant` serves `host`.
+    /// The key of a login requirement that applies while `serving_tenant` serves `host`. A wildcard's requirement
+    /// covers the names that have no route of their own.
     pub fn domain_login(&self, serving_tenant: &Name, host: &str) -> Option<&PolicyKey> {
+        let has_route = self.index.domains.contains_key(host) || self.index.scale_to_zero.contains_key(host);
+        let wildcard = wildcard_of(host).filter(|_| !has_route);
+        self.exact_login(serving_tenant, host).or_else(|| self.exact_login(serving_tenant, &wildcard?))
+    }
+
+    fn exact_login(&self, serving_tenant: &Name, host: &str) -> Option<&PolicyKey> {
         let own = self.policies.get(&PolicyKey::new(PolicyKind::IngressLogin, Some(serving_tenant), host));
         let mut candidates = own.into_iter().chain(self.policies_of(PolicyKind::IngressLogin));
         candidates

@@ -3,7 +3,7 @@
 //! A host name belongs to the tenant that owns the longest matching domain. Requests made with a tenant's token may
 //! only use that tenant's host names.
 
-use fabric::model::{Domain, Name};
+use fabric::model::{Domain, Name, is_exact_host};
 use fabric::reason;
 use fabric::records;
 use fabric::rpc::Refusal;
@@ -50,7 +50,7 @@ impl State {
     /// `invalid`, or `exists` if another tenant owns it. Operators may grant a subdomain of another tenant's domain.
     pub fn check_claim(&self, tenant: &Name, host: &str, proof: OwnershipProof) -> Result<(), Refusal> {
         self.tenant_of(tenant)?;
-        if Domain::parse(host).is_none_or(|domain| domain.host != host) {
+        if !is_exact_host(host) {
             return Err(Refusal::new(codes::INVALID, reason!(InvalidDomain)).field("domain", host));
         }
         let conflicts = |owner: &DomainRecord| match owner.host == host {
@@ -62,6 +62,7 @@ impl State {
 
     pub(super) fn claim_domain(&mut self, tenant: &Name, host: &str, proof: OwnershipProof) -> Result<(), Refusal> {
         self.check_claim(tenant, host, proof)?;
+        self.check_claim_against_wildcards(tenant, host, proof)?;
         let existing = self.domains.get(host);
         let created_ms = existing.map_or(self.now_ms(), |existing| existing.created_ms);
         // A weaker proof does not replace a stronger one.
@@ -95,12 +96,12 @@ impl State {
     /// rejected only if the request was made with a tenant token (`by_token`).
     pub(super) fn check_domain_owner(&self, tenant: &Name, host: &str, by_token: bool) -> Result<(), Refusal> {
         match self.domain_of(host) {
-            Some(owner) if self.is_within(tenant, &owner.tenant) => Ok(()),
+            Some(owner) if self.is_within(tenant, &owner.tenant) => self.check_wildcard_owners(tenant, host),
             Some(_) if !by_token => Err(foreign_domain_error(host, "domains")),
-            None if !by_token => Ok(()),
+            None if !by_token => self.check_wildcard_owners(tenant, host),
             _ => Err(Refusal::new(codes::UNPROVEN, reason!(DomainNotVerified, host, tenant))
                 .field("domains", host)
-                .hint(reason!(VerifyDomain, host))),
+                .hint(reason!(VerifyDomain, host.trim_start_matches("*.")))),
         }
     }
 }

@@ -2,36 +2,38 @@
 
 use std::fmt;
 
-/// Maximum hostname length without the trailing dot (RFC 1035).
-const HOST_BYTES_MAX: usize = 253;
-const LABEL_BYTES_MAX: usize = 63;
+use super::host_name::parse_host;
+
 const PATH_BYTES_MAX: usize = 255;
 
 /// A domain of a machine: `shop.example.org`, `shop.example.org/api`, `shop.example.org/api=8080`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Domain {
-    /// Host name in lower case, without a dot at its end.
+    /// Host name or wildcard in lower-case ASCII, without a dot at its end.
     pub host: String,
     /// Prefix of paths, in whole segments, such as `/api`; empty means all paths.
     pub path: String,
     /// TCP port of the machine; none means the port that its image exposes.
     pub port: Option<u16>,
+    /// The text after the first space, not validated: see [`RouteOptions`](super::RouteOptions).
+    pub options: String,
 }
 
 impl Domain {
     /// Parses and normalizes a domain. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
+        let (text, options) = text.split_once(' ').unwrap_or((text, ""));
         let (host_path, port) = match text.rsplit_once('=') {
             Some((host_path, port)) => (host_path, Some(port.parse::<u16>().ok().filter(|port| *port > 0)?)),
             None => (text, None),
         };
         let (host, path) = host_path.split_once('/').unwrap_or((host_path, ""));
-        let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+        let host = parse_host(host)?;
         let path = match path.strip_suffix('/').unwrap_or(path) {
             "" => String::new(),
             path => format!("/{path}"),
         };
-        (is_host(&host) && is_path(&path)).then_some(Domain { host, path, port })
+        is_path(&path).then(|| Domain { host, path, port, options: options.to_owned() })
     }
 
     pub fn host_path(&self) -> String {
@@ -42,23 +44,11 @@ impl Domain {
 impl fmt::Display for Domain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", self.host, self.path)?;
-        match self.port {
-            Some(port) => write!(f, "={port}"),
-            None => Ok(()),
+        if let Some(port) = self.port {
+            write!(f, "={port}")?;
         }
+        if self.options.is_empty() { Ok(()) } else { write!(f, " {}", self.options) }
     }
-}
-
-/// Checks for a lower-case RFC 1123 hostname. An all-digit last label is rejected because it looks like an IP address.
-fn is_host(host: &str) -> bool {
-    let is_label = |label: &str| {
-        (1..=LABEL_BYTES_MAX).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
-    let last = host.rsplit('.').next().unwrap_or_default();
-    host.len() <= HOST_BYTES_MAX && host.split('.').all(is_label) && !last.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Whether `path` is a normalized URL path, with no empty, `.` or `..` segments.
@@ -80,6 +70,7 @@ mod tests {
             ("shop.example.org/api/", "shop.example.org/api"),
             ("shop.example.org/api/v1=8080", "shop.example.org/api/v1=8080"),
             ("xn--bcher-kva.example=80", "xn--bcher-kva.example=80"),
+            ("*.Bücher.example/api=80", "*.xn--bcher-kva.example/api=80"),
             ("shop", "shop"),
         ] {
             assert_eq!(Domain::parse(typed).map(|domain| domain.to_string()).as_deref(), Some(form), "{typed}");
@@ -98,7 +89,6 @@ mod tests {
             "a..example",
             "-a.example",
             "a_b.example",
-            "bücher.example",
             "https://a.example",
             "a.example:80",
             "a.example=0",

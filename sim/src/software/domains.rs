@@ -1,0 +1,83 @@
+//! Two tenants compete for a wildcard and the names below it, from all nodes at once. Their machines stay stopped, and
+//! so use no capacity.
+
+use std::time::Duration;
+
+use fabric::ids::{Digest, MachineId};
+use fabric::model::{Desired, MachineSpec, Name, Quota};
+use fabric::reason::Code;
+use raft_store::command::{Actor, Command, OwnershipProof, TenantPolicyCommand};
+use raft_store::ledger::Ledger;
+use raft_store::state::State;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::actor::Boot;
+use crate::software::budget::Budget;
+use crate::software::history::is_full_replica;
+use crate::software::roster::Roster;
+
+/// Each also names the tenant's image and its only machine.
+const TENANTS: [&str; 2] = ["domains-a", "domains-b"];
+const OWNED_HOST: &str = "shop.example.org";
+const DOMAINS: [&str; 5] = ["*.example.org", "*.example.org/api", OWNED_HOST, "www.example.org", "*.eu.example.org"];
+const OWNERSHIP_CHANCE: f64 = 0.2;
+const PAUSE_MS: std::ops::Range<u64> = 1_000..6_000;
+
+pub fn owns(tenant: &Name) -> bool {
+    TENANTS.contains(&tenant.as_str())
+}
+
+fn next_command(state: &State, rng: &mut StdRng) -> Option<Command> {
+    let tenant: Name = TENANTS.choose(rng)?.parse().ok()?;
+    let name = tenant.clone();
+    if !state.tenants.contains_key(&tenant) {
+        return Some(Command::CreateTenant { name, parent: None, quota: Quota::default() });
+    }
+    if !state.images.contains_key(&(tenant.clone(), name.clone())) {
+        let digest = Digest::of(name.as_str().as_bytes());
+        return Some(Command::PutImage { tenant, name, digest, size_bytes: 1, expected_revision: None });
+    }
+    if rng.random_bool(OWNERSHIP_CHANCE) {
+        let host = OWNED_HOST.to_owned();
+        return Some(Command::TenantPolicy(Box::new(match state.domains.get(OWNED_HOST) {
+            Some(owner) => TenantPolicyCommand::Release { tenant: owner.tenant.clone(), host },
+            None => TenantPolicyCommand::Claim { tenant, host, proof: OwnershipProof::Granted },
+        })));
+    }
+    if let Some(machine) = state.machines.values().find(|machine| machine.tenant == tenant).map(|it| it.id) {
+        return Some(Command::SetDesired {
+            machine,
+            desired: Desired::Deleted,
+            exited_run: None,
+            expected_revision: None,
+        });
+    }
+    let mut spec = Box::new(MachineSpec::new(name.clone()));
+    spec.options.domains = vec![(*DOMAINS.choose(rng)?).to_owned()];
+    Some(Command::CreateMachine { id: MachineId(rng.random()), tenant, name, spec, desired: Desired::Stopped })
+}
+
+/// Runs on one node until the fault-free phase.
+pub async fn run(boot: &Boot, ledger: &Ledger, budget: &Budget, roster: &Roster) {
+    let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(37));
+    loop {
+        tokio::time::sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
+        if boot.recorder.world_us() >= boot.calm_us || !is_full_replica(ledger) || !budget.try_spend() {
+            return;
+        }
+        let Some(command) = ledger.read(|state| next_command(state, &mut rng)) else { continue };
+        let verb = command.verb();
+        let result = ledger.write(Actor::system(ledger.node()), None, command).await.map(|applied| applied.index);
+        boot.recorder.event(format_args!("domains {verb}: {result:?}"));
+        let Err(error) = result else { continue };
+        for (code, situation) in
+            [(Code::WildcardOverlaps, "wildcard-refused"), (Code::UnderForeignWildcard, "wildcard-kept")]
+        {
+            if code.parameters_in(&error.to_string()).is_some() {
+                roster.record_coverage(situation);
+            }
+        }
+    }
+}
