@@ -2,6 +2,7 @@
 //! address, and `tasks.SERVICE.TENANT.internal` to all its running machines. The tenant suffix is optional. This file
 //! has no IO; [`server`] listens on a network's gateways and forwards all other queries to the host's resolvers.
 
+pub mod challenges;
 mod resolvers;
 pub mod server;
 pub mod txt;

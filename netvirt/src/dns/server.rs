@@ -1,10 +1,12 @@
-//! The DNS server on a network's gateways. External queries are forwarded unchanged to the host's resolvers.
-#![expect(clippy::disallowed_methods, reason = "sockets inside a network's namespace")]
+//! DNS servers. The one on a network's gateways forwards external queries unchanged to the host's resolvers. The public
+//! one on ingress nodes answers only ACME challenges.
+#![expect(clippy::disallowed_methods, reason = "real sockets, which the simulator does not use")]
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use fabric::shares::{Share, Shares};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,12 +15,19 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::challenges::ChallengeZone;
 use super::resolvers::{PORT, Resolvers};
 use super::{DnsTransport, DnsZone, Resolution, servfail};
 use crate::limits::{
     ACCEPT_RETRY_DELAY, DNS_CLIENT_QUERIES_MAX, DNS_QUERIES_MAX, DNS_QUERY_BYTES_MAX, RESOLVE_TIMEOUT,
 };
 use crate::netns::Netns;
+
+/// The public server pauses after this many datagrams or connections, so that a flood cannot occupy a thread.
+const PUBLIC_BATCH: usize = 16;
+const PUBLIC_PAUSE: Duration = Duration::from_millis(1);
+/// The pause between queries on one connection, which keeps all connections together below the rate of datagrams.
+const PUBLIC_TCP_PAUSE: Duration = Duration::from_millis(50);
 
 /// A network's DNS server, which stops when dropped.
 #[derive(Debug)]
@@ -27,10 +36,33 @@ pub struct Server {
     _tasks: JoinSet<()>,
 }
 
-struct Shared {
-    zone: watch::Receiver<Arc<DnsZone>>,
-    rotation: AtomicUsize,
-    resolvers: Resolvers,
+/// The public DNS server at one address, which stops when dropped.
+#[derive(Debug)]
+pub struct ChallengeServer {
+    pub address: SocketAddr,
+    _tasks: JoinSet<()>,
+}
+
+enum Shared {
+    Network { zone: watch::Receiver<Arc<DnsZone>>, rotation: AtomicUsize, resolvers: Resolvers },
+    Public { zone: watch::Receiver<Option<ChallengeZone>>, received: AtomicUsize },
+}
+
+fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
+    let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
+    udp.set_nonblocking(true)?;
+    tcp.set_nonblocking(true)?;
+    Ok((UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?))
+}
+
+impl ChallengeServer {
+    pub fn start(address: SocketAddr, zone: watch::Receiver<Option<ChallengeZone>>) -> io::Result<Self> {
+        let ((udp, tcp), mut tasks) = (bind(address)?, JoinSet::new());
+        let shared = Arc::new(Shared::Public { zone, received: AtomicUsize::new(0) });
+        tasks.spawn(serve_udp(udp, shared.clone()));
+        tasks.spawn(serve_tcp(tcp, shared));
+        Ok(ChallengeServer { address, _tasks: tasks })
+    }
 }
 
 impl Server {
@@ -38,17 +70,10 @@ impl Server {
     pub fn start(namespace: &Netns, addresses: &[IpAddr]) -> io::Result<Self> {
         let zone = watch::Sender::default();
         let resolvers = Resolvers::default();
-        let shared = Arc::new(Shared { zone: zone.subscribe(), rotation: AtomicUsize::new(0), resolvers });
+        let shared = Arc::new(Shared::Network { zone: zone.subscribe(), rotation: AtomicUsize::new(0), resolvers });
         let mut tasks = JoinSet::new();
         for address in addresses {
-            let listen = || {
-                let (udp, tcp) =
-                    (std::net::UdpSocket::bind((*address, PORT))?, std::net::TcpListener::bind((*address, PORT))?);
-                udp.set_nonblocking(true)?;
-                tcp.set_nonblocking(true)?;
-                Ok((UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?))
-            };
-            let (udp, tcp) = namespace.within(listen)?;
+            let (udp, tcp) = namespace.within(|| bind(SocketAddr::new(*address, PORT)))?;
             tasks.spawn(serve_udp(udp, shared.clone()));
             tasks.spawn(serve_tcp(tcp, shared.clone()));
         }
@@ -68,12 +93,24 @@ impl Server {
 }
 
 impl Shared {
+    async fn pace(&self) {
+        if let Shared::Public { received, .. } = self
+            && received.fetch_add(1, Ordering::Relaxed).is_multiple_of(PUBLIC_BATCH)
+        {
+            sleep(PUBLIC_PAUSE).await;
+        }
+    }
+
     async fn answer(&self, client: IpAddr, question: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
-        let (zone, rotation) = (self.zone.borrow().clone(), self.rotation.fetch_add(1, Ordering::Relaxed));
+        let (zone, rotation, resolvers) = match self {
+            Shared::Network { zone, rotation, resolvers } => (zone, rotation, resolvers),
+            Shared::Public { zone, .. } => return zone.borrow().as_ref()?.answer(question, transport),
+        };
+        let (zone, rotation) = (zone.borrow().clone(), rotation.fetch_add(1, Ordering::Relaxed));
         match zone.answer(client, question, transport, rotation)? {
             Resolution::Local(answer) => Some(answer),
             // Return SERVFAIL if no resolver responds; otherwise the client would retry for half a minute.
-            Resolution::Upstream => self.resolvers.query(question, transport).await.or_else(|| servfail(question)),
+            Resolution::Upstream => resolvers.query(question, transport).await.or_else(|| servfail(question)),
         }
     }
 }
@@ -97,6 +134,7 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
                 Err(_) => continue,
             },
         };
+        shared.pace().await;
         let Some(slot) = slots.try_acquire(&from.ip()) else { continue };
         let (socket, shared, question) = (socket.clone(), shared.clone(), buffer[..length].to_vec());
         queries.spawn(async move {
@@ -117,6 +155,7 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
             Some(_) = clients.join_next() => {}
             received = listener.accept() => match received {
                 Ok((stream, from)) => {
+                    shared.pace().await;
                     let Some(slot) = slots.try_acquire(&from.ip()) else { continue };
                     let _ = stream.set_nodelay(true);
                     clients.spawn(serve_connection(stream, slot, shared.clone()));
@@ -139,6 +178,9 @@ async fn serve_connection(mut stream: TcpStream, slot: Share<IpAddr>, shared: Ar
                 return Ok::<_, io::Error>(());
             };
             write_message(&mut stream, &answer).await?;
+            if matches!(*shared, Shared::Public { .. }) {
+                sleep(PUBLIC_TCP_PAUSE).await;
+            }
         }
     };
     // Ignore the result, since either side may close at any time. One timeout covers the whole connection, because

@@ -1,6 +1,7 @@
-//! Orders certificates from an ACME server (RFC 8555), which validates a domain with an HTTP-01 challenge on port 80.
+//! Orders certificates from an ACME server (RFC 8555), and fetches their renewal windows (RFC 9773).
 //!
-//! The challenge response depends only on the account key, so any ingress node with the key's thumbprint can serve it.
+//! An HTTP-01 response depends only on the account key, so any ingress node with the key's thumbprint can serve it. A
+//! DNS-01 response differs for each order, and the caller must publish it.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -8,14 +9,19 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::{Request, Response};
+use hyper::header::{HeaderValue, RETRY_AFTER};
+use hyper::{Method, Request, Response};
 use instant_acme::{
-    Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, Error as ClientError,
-    HttpClient, Identifier, NewAccount, NewOrder, OrderStatus, RetryPolicy,
+    Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier, ChallengeType,
+    Error as ClientError, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use thiserror::Error;
 
 use crate::limits::{ACME_BYTES_MAX, ACME_TIMEOUT, ORDER_TIMEOUT};
+
+const DEFAULT_RETRY_AFTER_SECS: &str = "21600";
 
 #[derive(Debug, Error)]
 pub enum AcmeError {
@@ -28,13 +34,29 @@ pub enum AcmeError {
     /// The account's record is damaged.
     #[error("failed to read the ACME account")]
     Account(#[from] serde_json::Error),
-    #[error("the ACME server offers no HTTP-01 challenge for {0}")]
-    NoChallenge(String),
-    /// The server did not receive the challenge response.
-    #[error(
-        "ACME challenge failed for {0}; check that the domain points to an ingress node and that port 80 is reachable"
-    )]
+    #[error("the ACME server offers no {0} challenge for this domain")]
+    NoChallenge(&'static str),
+    /// The server did not receive the challenge response, and gave this explanation.
+    #[error("validation failed: {0}")]
     ChallengeFailed(String),
+    #[error("the certificate has no authority key identifier")]
+    NoIdentifier,
+}
+
+/// How the ACME server verifies control of a domain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Validation {
+    Http,
+    Dns,
+}
+
+/// When the server suggests renewing a certificate, in Unix milliseconds. It is in the past for a revoked one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RenewalWindow {
+    pub start_ms: u64,
+    pub end_ms: u64,
+    /// Delay before the window should be fetched again.
+    pub retry_after_ms: u64,
 }
 
 impl AcmeError {
@@ -74,6 +96,7 @@ impl HttpClient for AcmeHttpClient {
         let failed = |error: reqwest::Error| ClientError::Other(Box::new(error));
         Box::pin(async move {
             let (parts, body) = request.into_parts();
+            let is_get = parts.method == Method::GET;
             let collected: Result<_, Infallible> = body.collect().await;
             let Ok(body) = collected;
             let request = reqwest::Request::try_from(Request::from_parts(parts, body.to_bytes())).map_err(failed)?;
@@ -88,6 +111,13 @@ impl HttpClient for AcmeHttpClient {
             let mut response = Response::new(Full::new(Bytes::from(bytes)));
             *response.status_mut() = reply.status();
             response.headers_mut().extend(reply.headers().clone());
+            // The library panics if this delay overflows the clock, and rejects a renewal window without one.
+            let is_huge = |value: &HeaderValue| {
+                value.to_str().is_ok_and(|text| text.trim().parse::<u64>().is_ok_and(|it| it > u32::MAX.into()))
+            };
+            if response.headers().get(RETRY_AFTER).map_or(is_get, is_huge) {
+                response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static(DEFAULT_RETRY_AFTER_SECS));
+            }
             Ok(response.into())
         })
     }
@@ -124,25 +154,98 @@ impl AcmeClient {
         self.account.key_thumbprint()
     }
 
-    /// Orders a certificate for a domain and returns the chain and key in PEM. All ingress nodes must already have the
-    /// thumbprint.
-    pub async fn order(&self, domain: &str) -> Result<(String, String), AcmeError> {
-        let identifiers = [Identifier::Dns(domain.to_owned())];
-        let mut order = self.account.new_order(&NewOrder::new(&identifiers)).await?;
-        let mut authorizations = order.authorizations();
+    /// Fetches the renewal window of the first certificate in a PEM chain. Fails if the server does not support ARI.
+    pub async fn renewal_window(&self, chain: &str) -> Result<RenewalWindow, AcmeError> {
+        let id = certificate_id(chain).ok_or(AcmeError::NoIdentifier)?;
+        let (info, retry_after) = self.account.renewal_info(&id).await?;
+        let [start_ms, end_ms] = [info.suggested_window.start, info.suggested_window.end]
+            .map(|time| u64::try_from(time.unix_timestamp()).unwrap_or(0) * 1000);
+        Ok(RenewalWindow { start_ms, end_ms, retry_after_ms: retry_after.as_millis() as u64 })
+    }
+
+    /// Places an order. `replaces` is the PEM chain of the previous certificate; naming it can exempt the order from
+    /// rate limits.
+    pub async fn order(
+        &self,
+        domain: &str,
+        validation: Validation,
+        replaces: Option<&str>,
+    ) -> Result<PendingOrder, AcmeError> {
+        let (identifiers, mut replaces) = ([Identifier::Dns(domain.to_owned())], replaces.and_then(certificate_id));
+        let order = loop {
+            let (request, is_replacement) = match replaces.take() {
+                Some(id) => (NewOrder::new(&identifiers).replaces(id), true),
+                None => (NewOrder::new(&identifiers), false),
+            };
+            match self.account.new_order(&request).await {
+                // An interrupted order may have replaced the certificate already, or another account obtained it.
+                Err(_) if is_replacement => {}
+                placed => break placed?,
+            }
+        };
+        let mut pending = PendingOrder { order, validation, dns_value: None };
+        pending.open_challenge(false).await?;
+        Ok(pending)
+    }
+}
+
+fn certificate_id(chain: &str) -> Option<CertificateIdentifier<'static>> {
+    CertificateIdentifier::try_from(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?).ok()
+}
+
+/// An order for one domain that awaits validation.
+pub struct PendingOrder {
+    order: Order,
+    validation: Validation,
+    /// The TXT value to publish. `None` for HTTP, and if the server still accepts an earlier validation.
+    pub dns_value: Option<String>,
+}
+
+impl PendingOrder {
+    /// Reads the challenge, and asks the server to validate it if `is_published`.
+    async fn open_challenge(&mut self, is_published: bool) -> Result<(), AcmeError> {
+        let mut authorizations = self.order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
             if authorization.status == AuthorizationStatus::Valid {
                 continue;
             }
-            let challenge = authorization.challenge(ChallengeType::Http01);
-            challenge.ok_or_else(|| AcmeError::NoChallenge(domain.to_owned()))?.set_ready().await?;
+            let (kind, name) = match self.validation {
+                Validation::Http => (ChallengeType::Http01, "HTTP-01"),
+                Validation::Dns => (ChallengeType::Dns01, "DNS-01"),
+            };
+            let mut challenge = authorization.challenge(kind).ok_or(AcmeError::NoChallenge(name))?;
+            if is_published {
+                challenge.set_ready().await?;
+            } else if self.validation == Validation::Dns {
+                self.dns_value = Some(challenge.key_authorization().dns_value());
+            }
         }
+        Ok(())
+    }
+
+    /// The server's explanation of a failed validation, which only the challenge is sure to contain.
+    async fn challenge_error(&mut self) -> Option<String> {
+        let mut authorizations = self.order.authorizations();
+        let mut authorization = authorizations.next().await?.ok()?;
+        let state = authorization.refresh().await.ok()?;
+        state.challenges.iter().find_map(|challenge| challenge.error.as_ref()?.detail.clone())
+    }
+
+    /// Returns the chain and key in PEM. All ingress nodes must already have the thumbprint or the TXT value.
+    pub async fn complete(mut self) -> Result<(String, String), AcmeError> {
         let retry = RetryPolicy::new().timeout(ORDER_TIMEOUT);
-        if order.poll_ready(&retry).await? != OrderStatus::Ready {
-            return Err(AcmeError::ChallengeFailed(domain.to_owned()));
+        let status = match self.open_challenge(true).await {
+            Ok(()) => self.order.poll_ready(&retry).await.map_err(AcmeError::from),
+            Err(error) => Err(error),
+        };
+        if !matches!(status, Ok(OrderStatus::Ready)) {
+            return Err(match (self.challenge_error().await, status) {
+                (None, Err(error)) => error,
+                (detail, _) => AcmeError::ChallengeFailed(detail.unwrap_or_else(|| "no details".to_owned())),
+            });
         }
-        let key = order.finalize().await?;
-        Ok((order.poll_certificate(&retry).await?, key))
+        let key = self.order.finalize().await?;
+        Ok((self.order.poll_certificate(&retry).await?, key))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fabric::model::host_matches;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -59,8 +60,7 @@ impl Certificate {
 
     /// Whether the certificate matches a domain, exactly or by wildcard.
     pub fn covers(&self, domain: &str) -> bool {
-        let wildcard = domain.split_once('.').map(|(_, wildcard)| format!("*.{wildcard}"));
-        self.names.iter().any(|name| name == domain || wildcard.as_ref() == Some(name))
+        self.names.iter().any(|name| host_matches(name, domain))
     }
 }
 
@@ -100,7 +100,7 @@ impl CertificateResolver {
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().map(str::to_ascii_lowercase);
-        let key = host.and_then(|host| self.tables.borrow().hosts.get(&host)?.key.clone());
+        let key = host.and_then(|host| self.tables.borrow().find(&host)?.key.clone());
         Some(key.unwrap_or_else(|| self.fallback.clone()))
     }
 }

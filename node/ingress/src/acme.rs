@@ -1,30 +1,41 @@
 //! Orders certificates from an ACME server when they are due. The ledger lets only one ingress node at a time order for
 //! a domain.
 
-use std::collections::BTreeMap;
+mod checks;
+mod due;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::codes;
 use fabric::human::with_causes;
-use fabric::model::{INTERNAL_DOMAIN, Name};
+use fabric::model::{Name, is_wildcard};
 use fabric::rpc::Refusal;
+use fabric::seams::random_bytes;
+use netvirt::dns::txt::has_cname;
 use raft_store::command::{self, AcmeAccount, CertificateCommand, Command, IngressCommand};
 use raft_store::feed::IngressView;
-use raft_store::state::CertificateRecord;
+use raft_store::state::AcmeDns;
 use smartnode_cluster::Cluster;
-use smartnode_http_proxy::acme::{AcmeClient, AcmeError};
+use smartnode_http_proxy::acme::{AcmeClient, AcmeError, Validation};
 use smartnode_http_proxy::certificates::Certificate;
 use smartnode_settings::ingress::Acme;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use self::checks::{CNAME_INTERVAL_MS, Checks, Lookup};
+use self::due::due_domains;
+pub(crate) use self::due::is_public;
 use super::routes::find_certificate;
 
 /// Interval for checking domains when nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay between recording an order in the ledger and placing it, so that every ingress node can answer the ACME
-/// challenge.
+/// Time for lookups in one pass, so that slow servers do not delay orders for long.
+const LOOKUP_BUDGET: Duration = Duration::from_secs(10);
+/// Delay between recording a challenge in the ledger and requesting its validation, so that every ingress node can
+/// answer it.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 /// Time after which another ingress node may repeat an order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -34,45 +45,6 @@ const BACK_OFF_MIN: Duration = Duration::from_secs(120);
 const BACK_OFF_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Retry delay for an order that was rejected because the tenant reached its limit.
 const LIMIT_RETRY_DELAY: Duration = Duration::from_secs(1_800);
-
-/// Picks at most one domain per tenant that needs a certificate, because it has none or less than a third of its
-/// lifetime remains. Skips domains with an uploaded certificate.
-pub(crate) fn due_domains(config: &IngressView, now_ms: u64) -> BTreeMap<&Name, &str> {
-    let needs_order = |tenant: &Name, host: &str| {
-        let is_fresh = |record: &CertificateRecord| {
-            let certificate = record.certificate.as_ref();
-            certificate.is_some_and(|found| {
-                let lifetime = found.not_after_ms.saturating_sub(found.not_before_ms);
-                found.not_after_ms.saturating_sub(now_ms) > lifetime / 3
-            })
-        };
-        let wildcard = host.split_once('.').map(|(_, wildcard)| (tenant.clone(), format!("*.{wildcard}")));
-        let covers = wildcard.and_then(|key| find_certificate(&config.certificates, &key)).is_some_and(is_fresh);
-        let own = find_certificate(&config.certificates, &(tenant.clone(), host.to_owned()));
-        let can_order = |record: &CertificateRecord| {
-            let is_ordered = record.order.as_ref().is_some_and(|order| order.until_ms > now_ms);
-            !record.is_uploaded && !is_ordered && record.not_before_ms <= now_ms && !is_fresh(record)
-        };
-        !covers && own.is_none_or(can_order)
-    };
-    // An ACME server cannot reach single-label, internal or localhost domains to validate them.
-    let is_public =
-        |host: &str| host.rsplit_once('.').is_some_and(|(_, last)| last != INTERNAL_DOMAIN && last != "localhost");
-    let found =
-        config.routes.iter().rev().filter(|route| is_public(&route.host) && needs_order(&route.tenant, &route.host));
-    // Prefer domains that already have a certificate record, so that a new domain over the tenant's certificate limit
-    // cannot block renewals.
-    let has_record = |tenant: &Name, host: &str| {
-        find_certificate(&config.certificates, &(tenant.clone(), host.to_owned())).is_some()
-    };
-    found.fold(BTreeMap::new(), |mut first, route| {
-        let chosen = first.entry(&route.tenant).or_insert(route.host.as_str());
-        if has_record(&route.tenant, &route.host) || !has_record(&route.tenant, chosen) {
-            *chosen = &route.host;
-        }
-        first
-    })
-}
 
 /// Retry delay after this many consecutive failures.
 fn retry_delay(failures: u32) -> Duration {
@@ -86,13 +58,22 @@ struct AccountCache {
     account: Option<(String, AcmeClient)>,
     /// Credentials that the server no longer recognizes.
     rejected: Option<String>,
+    /// Whether the last failure to load the account has been logged.
+    has_warned: bool,
 }
 
 impl AccountCache {
     async fn client(&mut self, cluster: &Cluster, acme: &Acme, config: &IngressView) -> Result<&AcmeClient, Refusal> {
         let account = match self.account.take() {
             Some(account) => account,
-            None => load_or_register_account(cluster, acme, config, self.rejected.as_deref()).await?,
+            None => {
+                let loaded = load_or_register_account(cluster, acme, config, self.rejected.as_deref()).await;
+                if let (false, Err(refusal)) = (self.has_warned, &loaded) {
+                    tracing::warn!(reason = refusal.message, "failed to load or register the ACME account");
+                }
+                self.has_warned = loaded.is_err();
+                loaded?
+            }
         };
         Ok(&self.account.insert(account).1)
     }
@@ -104,82 +85,188 @@ impl AccountCache {
 
 /// Orders due certificates one at a time, round-robin over tenants, until dropped.
 pub(crate) async fn run(cluster: Cluster, acme: Acme, mut config: watch::Receiver<Arc<IngressView>>) {
-    let mut cache = AccountCache::default();
+    let mut issuer = Issuer { cluster, acme, account: AccountCache::default(), checks: Checks::default() };
     loop {
         let current = config.borrow_and_update().clone();
-        for (tenant, domain) in due_domains(&current, cluster.ledger().now_ms()) {
+        issuer.checks.update(&current.certificates, issuer.now_ms());
+        Box::pin(issuer.run_lookups(&current)).await;
+        let mut undelegated = Vec::new();
+        for (tenant, domain) in due_domains(&current, &issuer.checks, issuer.now_ms()) {
+            let subject = Subject { tenant, domain };
+            let is_delegated = subject.is_delegated(&issuer.cluster, &current).await == Some(true);
+            undelegated.extend((!is_delegated).then_some(subject));
             // An error means that another node is ordering it or the ledger is unreachable. The next pass checks again.
-            if let Err(refusal) = order_certificate(&cluster, &acme, &current, &mut cache, (tenant, domain)).await {
+            if let Err(refusal) = Box::pin(issuer.order(&current, subject, is_delegated)).await {
                 tracing::debug!(domain, reason = refusal.message, "skipped a certificate order");
             }
         }
+        // A CNAME record that was created during a failed order must count as new at the next lookup.
+        let now_ms = issuer.now_ms();
+        issuer.checks.update(&config.borrow().certificates, now_ms);
+        for Subject { tenant, domain } in undelegated {
+            if let Some(check) = issuer.checks.get_mut(tenant.as_str(), domain) {
+                check.set_delegated(Some(false), now_ms);
+            }
+        }
+        let awaits_cname =
+            current.acme_dns.is_some() && current.certificates.iter().any(|it| it.not_before_ms > now_ms);
         tokio::select! {
             biased;
             Ok(()) = config.changed() => {}
-            () = sleep(POLL_INTERVAL) => {}
+            () = sleep(if awaits_cname { Duration::from_millis(CNAME_INTERVAL_MS) } else { POLL_INTERVAL }) => {}
         }
     }
 }
 
-async fn order_certificate(
-    cluster: &Cluster,
-    acme: &Acme,
-    config: &IngressView,
-    cache: &mut AccountCache,
-    (tenant, domain): (&Name, &str),
-) -> Result<(), Refusal> {
-    let send = |send: CertificateCommand| {
-        let send = IngressCommand::Certificate {
-            tenant: tenant.clone(),
-            domain: domain.to_owned(),
-            command: send,
-            expected_revision: None,
-        };
-        cluster.submit(Command::Ingress { command: Box::new(send) })
-    };
-    let mut is_retry = false;
-    let ordered = loop {
-        let client = cache.client(cluster, acme, config).await?;
-        let thumbprint = client.thumbprint().to_owned();
-        if let Err(refusal) =
-            send(CertificateCommand::Order { thumbprint, timeout_ms: ORDER_TIMEOUT.as_millis() as u64 }).await
-        {
-            if refusal.code == codes::LIMIT {
-                // Record the failure, so that the tenant sees the reason and all nodes back off.
-                let (reason, back_off_ms) = (refusal.message.clone(), LIMIT_RETRY_DELAY.as_millis() as u64);
-                send(CertificateCommand::Fail { reason, back_off_ms }).await?;
+/// Identifies a certificate record.
+#[derive(Clone, Copy)]
+struct Subject<'a> {
+    tenant: &'a Name,
+    domain: &'a str,
+}
+
+impl Subject<'_> {
+    async fn submit(
+        self,
+        cluster: &Cluster,
+        command: CertificateCommand,
+        revision: Option<u64>,
+    ) -> Result<(), Refusal> {
+        let (tenant, domain) = (self.tenant.clone(), self.domain.to_owned());
+        let command = IngressCommand::Certificate { tenant, domain, command, expected_revision: revision };
+        cluster.submit(Command::Ingress { command: Box::new(command) }).await.map(drop)
+    }
+
+    /// Whether this host's resolvers find the domain's CNAME record. `None` if they fail, or there is no zone.
+    async fn is_delegated(self, cluster: &Cluster, config: &IngressView) -> Option<bool> {
+        let target = config.acme_dns.as_ref()?.challenge_target(self.tenant, self.domain);
+        let id = u16::from_le_bytes(random_bytes(&*cluster.seams().entropy));
+        has_cname(&AcmeDns::challenge_name(self.domain), &target, id).await
+    }
+
+    /// What to check after the server has rejected a challenge.
+    fn advice(self, config: &IngressView, is_delegated: bool) -> String {
+        match &config.acme_dns {
+            Some(dns) if is_delegated => {
+                format!("check that {} is delegated to the ingress nodes, and that port 53 is reachable", dns.zone)
             }
-            return Err(refusal);
+            Some(dns) if is_wildcard(self.domain) => {
+                let target = dns.challenge_target(self.tenant, self.domain);
+                format!("create the record {}. CNAME {target}.", AcmeDns::challenge_name(self.domain))
+            }
+            _ => "check that the domain points to an ingress node, and that port 80 is reachable".to_owned(),
         }
-        sleep(PROPAGATION_DELAY).await;
-        let ordered = client.order(domain).await;
-        let is_account_unknown = ordered.as_ref().is_err_and(AcmeError::is_unknown_account);
-        if is_account_unknown {
-            cache.invalidate();
+    }
+}
+
+struct Issuer {
+    cluster: Cluster,
+    acme: Acme,
+    account: AccountCache,
+    checks: Checks,
+}
+
+impl Issuer {
+    fn now_ms(&self) -> u64 {
+        self.cluster.ledger().now_ms()
+    }
+
+    async fn run_lookups(&mut self, config: &IngressView) {
+        let (started, now_ms) = (Instant::now(), self.now_ms());
+        while started.elapsed() < LOOKUP_BUDGET
+            && let Some((lookup, check)) = self.checks.next_due(config.acme_dns.is_some(), now_ms)
+        {
+            let record = check.record.clone();
+            let subject = Subject { tenant: &record.tenant, domain: &record.domain };
+            if lookup == Lookup::RenewalWindow {
+                let Ok(client) = self.account.client(&self.cluster, &self.acme, config).await else { return };
+                let window = client.renewal_window(check.chain()).await.inspect_err(|error| {
+                    tracing::debug!(
+                        domain = subject.domain,
+                        reason = with_causes(error),
+                        "failed to get a renewal window"
+                    );
+                });
+                check.set_window(window.ok(), now_ms);
+            } else if check.set_delegated(subject.is_delegated(&self.cluster, config).await, now_ms) {
+                // If this fails, another node was first, or the order is repeated after the usual delay.
+                let _ = subject.submit(&self.cluster, CertificateCommand::Retry, Some(record.revision)).await;
+            }
+            // Without ARI, a lookup completes at once, and there may be thousands.
+            tokio::task::yield_now().await;
         }
-        // If the ACME server no longer recognizes the account, retry once with a new one.
-        if !is_account_unknown || is_retry {
-            break ordered;
-        }
-        is_retry = true;
-    };
-    let failed = match ordered {
-        Ok((chain, key)) => match Certificate::from_pem(&chain, &key) {
-            Ok(parsed) => {
-                let (not_before_ms, not_after_ms) = (parsed.not_before_ms, parsed.not_after_ms);
-                let certificate = command::Certificate { chain, key: Some(key), not_before_ms, not_after_ms };
-                send(CertificateCommand::Issued(Box::new(certificate))).await?;
-                tracing::info!(domain, "obtained a certificate");
-                return Ok(());
+    }
+
+    async fn order(&mut self, config: &IngressView, subject: Subject<'_>, is_delegated: bool) -> Result<(), Refusal> {
+        let (cluster, domain) = (&self.cluster, subject.domain);
+        let record = find_certificate(&config.certificates, &(subject.tenant.clone(), domain.to_owned()));
+        let has_window = record.is_some_and(|record| self.checks.suggested_ms(record).is_some());
+        let replaces = record.and_then(|it| it.certificate.as_ref()).filter(|_| has_window).map(|it| &it.chain[..]);
+        // Try a wildcard even without its CNAME record: with split-horizon DNS, only the ACME server may see it.
+        let validation = if is_delegated || is_wildcard(domain) { Validation::Dns } else { Validation::Http };
+        // Another node may have finished this order since `config` was read.
+        let mut revision = Some(record.map_or(0, |record| record.revision));
+        let ordered = loop {
+            let client = self.account.client(cluster, &self.acme, config).await?;
+            begin_order(cluster, subject, client.thumbprint(), revision).await?;
+            let ordered = match client.order(domain, validation, replaces).await {
+                Ok(order) => {
+                    if let Some(value) = order.dns_value.clone() {
+                        subject.submit(cluster, CertificateCommand::DnsChallenge(value), None).await?;
+                    }
+                    sleep(PROPAGATION_DELAY).await;
+                    order.complete().await
+                }
+                Err(error) => Err(error),
+            };
+            let is_account_unknown = ordered.as_ref().is_err_and(AcmeError::is_unknown_account);
+            if is_account_unknown {
+                self.account.invalidate();
+            }
+            // If the ACME server no longer recognizes the account, retry once with a new one.
+            if !is_account_unknown || revision.take().is_none() {
+                break ordered;
+            }
+        };
+        let reason = match ordered {
+            Ok((chain, key)) => match Certificate::from_pem(&chain, &key) {
+                Ok(Certificate { not_before_ms, not_after_ms, .. }) => {
+                    let certificate = command::Certificate { chain, key: Some(key), not_before_ms, not_after_ms };
+                    subject.submit(cluster, CertificateCommand::Issued(Box::new(certificate)), None).await?;
+                    tracing::info!(domain, "obtained a certificate");
+                    return Ok(());
+                }
+                Err(error) => with_causes(&error),
+            },
+            // The server's text goes last, because the ledger truncates long reasons.
+            Err(AcmeError::ChallengeFailed(detail)) => {
+                format!("validation failed; {} (ACME server: {detail})", subject.advice(config, is_delegated))
             }
             Err(error) => with_causes(&error),
-        },
-        Err(error) => with_causes(&error),
-    };
-    tracing::warn!(domain, reason = failed, "failed to obtain a certificate");
-    let record = find_certificate(&config.certificates, &(tenant.clone(), domain.to_owned()));
-    let back_off = retry_delay(record.map_or(0, |record| record.failures));
-    send(CertificateCommand::Fail { reason: failed, back_off_ms: back_off.as_millis() as u64 }).await.map(drop)
+        };
+        tracing::warn!(domain, reason, "failed to obtain a certificate");
+        let back_off_ms = retry_delay(record.map_or(0, |record| record.failures)).as_millis() as u64;
+        subject.submit(cluster, CertificateCommand::Fail { reason, back_off_ms }, None).await
+    }
+}
+
+/// Records the order in the ledger, which excludes other nodes.
+async fn begin_order(
+    cluster: &Cluster,
+    subject: Subject<'_>,
+    thumbprint: &str,
+    revision: Option<u64>,
+) -> Result<(), Refusal> {
+    let (thumbprint, timeout_ms) = (thumbprint.to_owned(), ORDER_TIMEOUT.as_millis() as u64);
+    let begun = subject.submit(cluster, CertificateCommand::Order { thumbprint, timeout_ms }, revision).await;
+    if let Err(refusal) = &begun
+        && refusal.code == codes::LIMIT
+    {
+        // Record the failure, so that the tenant sees the reason and all nodes back off.
+        let (reason, back_off_ms) = (refusal.message.clone(), LIMIT_RETRY_DELAY.as_millis() as u64);
+        subject.submit(cluster, CertificateCommand::Fail { reason, back_off_ms }, None).await?;
+    }
+    begun
 }
 
 /// The credentials that the ledger stores for an ACME server, unless they equal `rejected`.
@@ -204,98 +291,4 @@ async fn load_or_register_account(
     let account = AcmeAccount { directory: acme.directory.clone(), credentials: created.credentials.clone() };
     cluster.submit(Command::Ingress { command: Box::new(IngressCommand::Account(account)) }).await?;
     Ok((created.credentials.clone().unwrap_or_default(), created))
-}
-
-#[cfg(test)]
-mod tests {
-    use fabric::ids::{MachineId, NodeId};
-    use raft_store::feed::IngressRoute;
-    use raft_store::state::AcmeOrder;
-
-    use super::*;
-
-    fn config(hosts: &[&str], certificates: Vec<CertificateRecord>) -> IngressView {
-        let route = |host: &&str| IngressRoute {
-            host: (*host).to_owned(),
-            path: String::new(),
-            port: None,
-            tenant: "default".parse().unwrap(),
-            machine: MachineId([1; 16]),
-            node: None,
-            share: [0, 100],
-        };
-        let routes = hosts.iter().map(route).collect();
-        IngressView { routes, certificates: certificates.into_iter().map(Arc::new).collect(), ..IngressView::default() }
-    }
-
-    fn record(domain: &str, valid: Option<[u64; 2]>) -> CertificateRecord {
-        let certificate = valid.map(|[not_before_ms, not_after_ms]| command::Certificate {
-            chain: String::new(),
-            key: None,
-            not_before_ms,
-            not_after_ms,
-        });
-        CertificateRecord {
-            tenant: "default".parse().unwrap(),
-            domain: domain.into(),
-            certificate,
-            is_uploaded: false,
-            order: None,
-            last_error: None,
-            failures: 0,
-            not_before_ms: 0,
-            revision: 1,
-        }
-    }
-
-    #[test]
-    fn certificates_are_ordered_when_due_unless_provided() {
-        let due_at = |view: &IngressView, now_ms| due_domains(view, now_ms).into_values().next().map(str::to_owned);
-        let host = "a.example.org";
-        assert_eq!(due_at(&config(&["shop", "web.acme.internal", host], vec![]), 0).as_deref(), Some(host));
-        let valid = config(&[host], vec![record(host, Some([0, 900]))]);
-        assert_eq!([due_at(&valid, 500), due_at(&valid, 600)], [None, Some(host.to_owned())]);
-        let wildcard = config(&[host], vec![record("*.example.org", Some([0, 900]))]);
-        assert_eq!([due_at(&wildcard, 500), due_at(&wildcard, 900)], [None, Some(host.to_owned())]);
-
-        let ordered = Some(AcmeOrder { node: NodeId([1; 32]), thumbprint: String::new(), until_ms: 50 });
-        for deferred in [
-            CertificateRecord { order: ordered, ..record(host, None) },
-            CertificateRecord { not_before_ms: 50, ..record(host, None) },
-        ] {
-            let view = config(&[host], vec![deferred]);
-            assert_eq!([due_at(&view, 49), due_at(&view, 50)], [None, Some(host.to_owned())]);
-        }
-        let given = CertificateRecord { is_uploaded: true, ..record(host, Some([0, 9])) };
-        assert_eq!(due_at(&config(&[host], vec![given]), 99), None, "its tenant renews it");
-    }
-
-    #[test]
-    fn renewals_go_before_new_domains() {
-        let hosts = ["a.example.org", "b.example.org", "c.example.org"];
-        let view = config(&hosts, vec![record(hosts[1], Some([0, 900]))]);
-        assert_eq!([0, 800].map(|now_ms| due_domains(&view, now_ms).into_values().next().unwrap()), hosts[..2]);
-    }
-
-    #[test]
-    fn lost_account_is_not_reused() {
-        let account = |credentials: &str| AcmeAccount { directory: "a".into(), credentials: Some(credentials.into()) };
-        let config = |credentials| IngressView { accounts: vec![account(credentials)], ..IngressView::default() };
-        assert_eq!(
-            (stored_credentials(&config("one"), "a", None), stored_credentials(&config("one"), "b", None)),
-            (Some("one"), None)
-        );
-        assert_eq!(stored_credentials(&config("one"), "a", Some("one")), None);
-        assert_eq!(
-            stored_credentials(&config("two"), "a", Some("one")),
-            Some("two"),
-            "another ingress node has replaced it"
-        );
-    }
-
-    #[test]
-    fn retry_delay_quadruples_up_to_a_day() {
-        let waits: Vec<u64> = (0..9).map(|failures| retry_delay(failures).as_secs() / 60).collect();
-        assert_eq!(waits, [2, 8, 32, 128, 512, 1440, 1440, 1440, 1440]);
-    }
 }

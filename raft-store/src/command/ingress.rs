@@ -47,6 +47,10 @@ pub enum CertificateCommandV1 {
         /// Minimum delay before the next order, in milliseconds.
         back_off_ms: u64,
     },
+    /// Publishes the TXT value that answers the DNS-01 challenge of the sender's order.
+    DnsChallenge(String),
+    /// Ends the delay after a failed order, because its cause has been fixed.
+    Retry,
 }
 pub type CertificateCommand = CertificateCommandV1;
 
@@ -59,6 +63,8 @@ impl CertificateCommandV1 {
             CertificateCommandV1::Order { .. } => "order-certificate",
             CertificateCommandV1::Issued(_) => "renew-certificate",
             CertificateCommandV1::Fail { .. } => "give-up-certificate",
+            CertificateCommandV1::DnsChallenge(_) => "put-dns-challenge",
+            CertificateCommandV1::Retry => "retry-certificate",
         }
     }
 
@@ -86,6 +92,17 @@ impl fmt::Debug for AcmeAccountV1 {
     }
 }
 
+/// A DNS zone that is delegated to the ingress nodes.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct AcmeZoneV1 {
+    pub zone: String,
+    /// The target of the zone's NS record.
+    pub nameserver: String,
+    /// The UDP and TCP port on the ingress nodes.
+    pub port: u16,
+}
+pub type AcmeZone = AcmeZoneV1;
+
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum IngressCommandV1 {
     Certificate {
@@ -97,6 +114,8 @@ pub enum IngressCommandV1 {
     },
     /// Stores an ACME account in the ledger.
     Account(AcmeAccount),
+    /// Enables or disables DNS-01 challenges.
+    Zone(Option<Box<AcmeZone>>),
 }
 pub type IngressCommand = IngressCommandV1;
 
@@ -106,6 +125,16 @@ impl IngressCommandV1 {
         match self {
             IngressCommandV1::Certificate { command, .. } => command.verb(),
             IngressCommandV1::Account(_) => "put-acme-account",
+            IngressCommandV1::Zone(Some(_)) => "set-acme-dns",
+            IngressCommandV1::Zone(None) => "delete-acme-dns",
+        }
+    }
+
+    pub(super) fn needs_level(&self) -> u32 {
+        use CertificateCommandV1::{DnsChallenge, Retry};
+        match self {
+            IngressCommandV1::Zone(_) | IngressCommandV1::Certificate { command: DnsChallenge(_) | Retry, .. } => 5,
+            _ => 3,
         }
     }
 
@@ -114,6 +143,7 @@ impl IngressCommandV1 {
         match self {
             IngressCommandV1::Certificate { tenant, domain, .. } => (Some(tenant), domain),
             IngressCommandV1::Account(account) => (None, &account.directory),
+            IngressCommandV1::Zone(zone) => (None, zone.as_ref().map_or("", |zone| &zone.zone)),
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use fabric::ids::NodeId;
-use fabric::model::{Domain, Name};
+use fabric::model::{Name, is_exact_host, wildcard_of};
 use fabric::reason;
 use fabric::reason::Reason;
 use fabric::records;
@@ -71,9 +71,7 @@ impl CertificateRecordV1 {
 
 /// Accepts a host name or a single-level wildcard.
 fn check_domain(domain: &str) -> Result<(), Refusal> {
-    let host = domain.strip_prefix("*.").unwrap_or(domain);
-    let is_host = Domain::parse(host).is_some_and(|parsed| parsed.path.is_empty() && parsed.host == host);
-    if is_host && !host.contains('=') {
+    if is_exact_host(domain.strip_prefix("*.").unwrap_or(domain)) {
         return Ok(());
     }
     // Truncate the input, because responses are stored for a day.
@@ -103,8 +101,8 @@ impl State {
         if exact.is_some_and(|record| record.certificate.is_some()) {
             return exact;
         }
-        let parent = domain.split_once('.').map(|(_, parent)| (tenant.clone(), format!("*.{parent}")));
-        parent.and_then(|key| self.certificates.get(&key)).or(exact)
+        let parent = wildcard_of(domain).and_then(|wildcard| self.certificates.get(&(tenant.clone(), wildcard)));
+        parent.filter(|record| record.certificate.is_some()).or(exact)
     }
 
     pub(super) fn apply_ingress(&mut self, node: NodeId, command: &IngressCommand) -> Result<Outcome, Refusal> {
@@ -113,6 +111,7 @@ impl State {
                 self.apply_certificate(node, (tenant, domain), command, *expected_revision)
             }
             IngressCommand::Account(account) => self.put_account(account),
+            IngressCommand::Zone(zone) => self.set_acme_zone(zone.as_deref()),
         }
     }
 
@@ -129,7 +128,7 @@ impl State {
         let (now_ms, revision) = (self.now_ms(), self.revision());
         let existing = self.certificates.get(&key);
         let is_deleted = *command == CertificateCommand::Delete;
-        if is_deleted && existing.is_none() {
+        if (is_deleted || *command == CertificateCommand::Retry) && existing.is_none() {
             let message = reason!(CertificateNotFound, tenant, domain);
             let hint = reason!(ListCertificates);
             return Err(Refusal::new(codes::NOT_FOUND, message).field("domain", domain).hint(hint));
@@ -167,8 +166,11 @@ impl State {
             }
             _ => record.apply(node, now_ms, command)?,
         }
-        if matches!(command, CertificateCommand::Order { .. }) {
-            self.charge_acme_order(tenant)?;
+        match command {
+            CertificateCommand::Order { .. } => self.charge_acme_order(tenant)?,
+            CertificateCommand::DnsChallenge(value) => self.put_dns_challenge(node, (tenant, domain), value)?,
+            CertificateCommand::Issued(_) | CertificateCommand::Fail { .. } => self.remove_dns_challenge(node),
+            _ => {}
         }
         record.revision = revision;
         self.certificates.insert(key, Arc::new(record));
@@ -194,13 +196,13 @@ impl CertificateRecordV1 {
     fn rejection_reason(&self, node: NodeId, now_ms: u64, command: &CertificateCommand) -> Option<Reason> {
         let order = self.order.as_ref();
         match command {
-            CertificateCommand::Upload(_) | CertificateCommand::Delete => None,
+            CertificateCommand::Upload(_) | CertificateCommand::Delete | CertificateCommand::Retry => None,
             CertificateCommand::Order { .. } if self.is_uploaded => Some(reason!(CertificateUploaded)),
             CertificateCommand::Order { .. } if self.not_before_ms > now_ms => Some(reason!(AcmeBackoff)),
             CertificateCommand::Order { .. } => order
                 .is_some_and(|order| order.node != node && order.until_ms > now_ms)
                 .then_some(reason!(AcmeInProgress)),
-            CertificateCommand::Issued(_) | CertificateCommand::Fail { .. } => {
+            CertificateCommand::Issued(_) | CertificateCommand::Fail { .. } | CertificateCommand::DnsChallenge(_) => {
                 order.is_none_or(|order| order.node != node).then_some(reason!(AcmeNotRequested))
             }
         }
@@ -213,7 +215,9 @@ impl CertificateRecordV1 {
             return Err(Refusal::new(codes::TOO_EARLY, message).field("domain", &self.domain));
         }
         match command {
-            CertificateCommand::Delete => {}
+            CertificateCommand::Delete | CertificateCommand::DnsChallenge(_) => {}
+            // Keep one failure, so that the alert stays raised while the delays start again from a short one.
+            CertificateCommand::Retry => (self.not_before_ms, self.failures) = (0, self.failures.min(1)),
             CertificateCommand::Order { thumbprint, timeout_ms: for_ms } => {
                 check_length("thumbprint", thumbprint, KEY_BYTES_MAX)?;
                 let until_ms = now_ms.saturating_add((*for_ms).min(ORDER_TIMEOUT_MAX_MS));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::acme::{AcmeClient, AcmeError};
+use crate::acme::{AcmeClient, AcmeError, Validation};
 
 /// An ACME server that handles one order at a time and issues a certificate once the ingress passes the challenge. It
 /// checks no signatures.
@@ -20,6 +20,8 @@ struct FakeAcmeServer {
     thumbprint: Mutex<String>,
     /// Status of the order, and its certificate.
     order: Mutex<(&'static str, String)>,
+    /// The `replaces` field of each order.
+    replaced: Mutex<Vec<Value>>,
 }
 
 /// Decodes base64url without padding.
@@ -33,6 +35,15 @@ fn decode(text: &str) -> Vec<u8> {
     bytes.collect()
 }
 
+fn payload(body: &[u8]) -> Value {
+    let signed: Value = serde_json::from_slice(body).unwrap();
+    serde_json::from_slice(&decode(signed["payload"].as_str().unwrap())).unwrap()
+}
+
+async fn obtain(client: &AcmeClient, replaces: Option<&str>) -> Result<(String, String), AcmeError> {
+    client.order(HOST, Validation::Http, replaces).await?.complete().await
+}
+
 impl FakeAcmeServer {
     async fn start(ingress: SocketAddr) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -41,6 +52,7 @@ impl FakeAcmeServer {
             ingress,
             issuer: Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap()),
             thumbprint: Mutex::default(),
+            replaced: Mutex::default(),
             order: Mutex::new(("pending", String::new())),
         });
         let serving = server.clone();
@@ -76,8 +88,9 @@ impl FakeAcmeServer {
         let challenge = json!({ "type": "http-01", "url": url("/challenge"), "token": "token", "status": "pending" });
         match path {
             "/directory" => {
-                let [nonce, account, order] = ["/nonce", "/account", "/order"].map(url);
-                return json!({ "newNonce": nonce, "newAccount": account, "newOrder": order }).to_string();
+                let [nonce, account, order, info] = ["/nonce", "/account", "/order", "/renewal"].map(url);
+                return json!({ "newNonce": nonce, "newAccount": account, "newOrder": order, "renewalInfo": info })
+                    .to_string();
             }
             "/nonce" => return String::new(),
             "/account" => return json!({ "status": "valid" }).to_string(),
@@ -94,7 +107,18 @@ impl FakeAcmeServer {
             "/order" if self.thumbprint.lock().unwrap().is_empty() => {
                 return json!({ "type": "urn:ietf:params:acme:error:accountDoesNotExist" }).to_string();
             }
-            "/order" => self.order.lock().unwrap().0 = "pending",
+            "/order" => {
+                let (replaces, mut replaced) = (payload(body)["replaces"].take(), self.replaced.lock().unwrap());
+                if replaces.is_string() && replaced.contains(&replaces) {
+                    return json!({ "type": "urn:ietf:params:acme:error:alreadyReplaced" }).to_string();
+                }
+                replaced.push(replaces);
+                self.order.lock().unwrap().0 = "pending";
+            }
+            _ if path.starts_with("/renewal/") => {
+                let window = json!({ "start": "1970-01-01T00:01:00Z", "end": "1970-01-01T01:02:00+01:00" });
+                return json!({ "suggestedWindow": window }).to_string();
+            }
             "/finalize" => *self.order.lock().unwrap() = ("valid", self.sign(body)),
             _ => {}
         }
@@ -103,6 +127,7 @@ impl FakeAcmeServer {
         let authorizations = [url("/authorization")];
         let order = json!({
             "status": status, "authorizations": authorizations, "finalize": finalize, "certificate": certificate,
+            "replaces": self.replaced.lock().unwrap().last(),
         });
         order.to_string()
     }
@@ -116,33 +141,41 @@ impl FakeAcmeServer {
     }
 
     fn sign(&self, body: &[u8]) -> String {
-        let signed: Value = serde_json::from_slice(body).unwrap();
-        let payload: Value = serde_json::from_slice(&decode(signed["payload"].as_str().unwrap())).unwrap();
-        let request = CertificateSigningRequestDer::from(decode(payload["csr"].as_str().unwrap()));
-        let request = CertificateSigningRequestParams::from_der(&request).unwrap();
+        let request = CertificateSigningRequestDer::from(decode(payload(body)["csr"].as_str().unwrap()));
+        let mut request = CertificateSigningRequestParams::from_der(&request).unwrap();
+        request.params.use_authority_key_identifier_extension = true;
+        request.params.serial_number = Some(0x8765_4321_u64.into());
         request.signed_by(&self.issuer).unwrap().pem()
     }
 }
 
 #[tokio::test]
-async fn certificate_is_issued_once_challenge_is_served() {
+async fn certificate_is_issued_and_replaced_once_challenge_is_served() {
     let world = world(&[Behavior::Responds]);
     let server = FakeAcmeServer::start(world.http.address).await;
     let directory = format!("http://{}/directory", server.address);
     let first = AcmeClient::register(&directory, Some("admin@example.org")).await.unwrap();
-    let forgotten = first.order(HOST).await.unwrap_err();
+    let forgotten = obtain(&first, None).await.unwrap_err();
     assert!(forgotten.is_unknown_account(), "{forgotten:?}");
     *server.thumbprint.lock().unwrap() = first.thumbprint().to_owned();
     // Another ingress node uses the same account.
     let client = AcmeClient::restore(&directory, first.credentials.as_ref().unwrap()).await.unwrap();
     assert_eq!(client.thumbprint(), first.thumbprint());
-    let error = client.order(HOST).await.unwrap_err();
-    assert!(matches!(error, AcmeError::ChallengeFailed(domain) if domain == HOST));
+    let error = obtain(&client, None).await.unwrap_err();
+    assert!(matches!(error, AcmeError::ChallengeFailed(_)));
 
     world.tables.send_modify(|table| {
         let vhost = Arc::make_mut(table).hosts.get_mut(HOST).unwrap();
         vhost.thumbprint = Some(client.thumbprint().to_owned());
     });
-    let (chain, key) = client.order(HOST).await.unwrap();
+    let (chain, key) = obtain(&client, None).await.unwrap();
     assert!(Certificate::from_pem(&chain, &key).unwrap().covers(HOST));
+
+    let window = client.renewal_window(&chain).await.unwrap();
+    assert_eq!((window.start_ms, window.end_ms), (60_000, 120_000));
+    let last_replaced = || server.replaced.lock().unwrap().last().unwrap().clone();
+    obtain(&client, Some(&chain)).await.unwrap();
+    assert!(last_replaced().as_str().unwrap().ends_with(".AIdlQyE"), "the serial number keeps its leading zero");
+    obtain(&client, Some(&chain)).await.unwrap();
+    assert_eq!(last_replaced(), Value::Null, "a rejected replacement is repeated as a plain order");
 }
