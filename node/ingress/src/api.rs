@@ -8,27 +8,32 @@ use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{self, Desired, Name};
 use fabric::wire;
-use raft_store::command::{self, CertificateCommand, Command, IngressCommand, Outcome};
-use raft_store::state::{CertificateRecord, State};
+use raft_store::command::{self, AcmeZone, CertificateCommand, Command, IngressCommand, Outcome};
+use raft_store::state::State;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{Certificate, Domain, DomainMachine, PutCertificate};
+use smartnode_api_types::types::{AcmeDnsZone, Certificate, Domain, DomainMachine, DomainRoute, PutCertificate};
 use smartnode_cluster::unexpected_outcome;
 use smartnode_http_proxy::certificates;
 
+use crate::certificate_status::{certificate_view, zone_view};
 use crate::handle::Ingress;
 use crate::rates::{RATES, Rates};
 
 type MachineOnNode = (NodeId, MachineId);
 
-fn certificate_view(record: &CertificateRecord) -> Certificate {
-    Certificate {
-        domain: record.domain.clone(),
-        given: record.is_uploaded,
-        until_ms: record.certificate.as_ref().map(|certificate| certificate.not_after_ms),
-        error: record.last_error.clone(),
-        revision: record.revision,
-    }
+const DNS_PORT: u16 = 53;
+
+/// Invalid input is returned unchanged, and the ledger's checks reject it.
+fn normalize_host(text: &str) -> String {
+    model::parse_host(text).unwrap_or_else(|| text.to_owned())
+}
+
+/// The hosts of a tenant's machines and services, with duplicates.
+fn routed_hosts(state: &State, tenant: &Name) -> Vec<String> {
+    let machines = state.machines_with_domains().filter(|machine| machine.tenant == *tenant).map(|it| &it.spec);
+    let specs = machines.chain(state.services_of(tenant).map(|service| &service.spec.machine));
+    specs.flat_map(|spec| &spec.options.domains).filter_map(|text| Some(model::Domain::parse(text)?.host)).collect()
 }
 
 /// If ingress nodes use different ports, the default port is preferred.
@@ -43,13 +48,20 @@ fn domain_url(state: &State, host: &str, has_certificate: bool) -> String {
 }
 
 /// A tenant's domains, with the machines that serve them.
-fn tenant_domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bool) -> BTreeMap<String, Domain> {
+fn tenant_domains(
+    state: &State,
+    tenant: &Name,
+    now_ms: u64,
+    is_ready: impl Fn(&MachineOnNode) -> bool,
+) -> BTreeMap<String, Domain> {
     let mut domains: BTreeMap<String, Domain> = BTreeMap::new();
     let new_domain = |host: &str| Domain {
-        certificate: state.certificate_for(tenant, host).map(|record| certificate_view(record)),
+        certificate: state.certificate_for(tenant, host).map(|it| certificate_view(state, tenant, &it.domain, now_ms)),
+        unicode: model::unicode_host(host),
         domain: host.to_owned(),
         url: domain_url(state, host, state.certificate_for(tenant, host).is_some_and(|it| it.certificate.is_some())),
         machines: Vec::new(),
+        routes: Vec::new(),
         login: state.domain_login(tenant, host).is_some(),
         requests_per_second: None,
     };
@@ -69,7 +81,19 @@ fn tenant_domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode
             domains.entry(route.host.clone()).or_insert_with(|| new_domain(&route.host));
         }
     }
+    let standalone = state.machines_with_domains().filter(|machine| {
+        machine.tenant == *tenant && machine.desired != Desired::Deleted && state.service_of(machine.id).is_none()
+    });
+    let services = state.services_of(tenant).map(|service| ("service", &service.name, &service.spec.machine));
+    for (kind, name, spec) in standalone.map(|machine| ("machine", &machine.name, &machine.spec)).chain(services) {
+        for route in spec.options.domains.iter().filter_map(|text| model::Domain::parse(text)) {
+            let Some(domain) = domains.get_mut(&route.host) else { continue };
+            let (kind, name) = (kind.to_owned(), name.to_string());
+            domain.routes.push(DomainRoute { path: route.path, kind, name, options: route.options });
+        }
+    }
     for domain in domains.values_mut() {
+        domain.routes.compact_sort_by(|a, b| (&a.path, &a.name).cmp(&(&b.path, &b.name)));
         domain.machines.compact_sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
     }
     domains
@@ -84,6 +108,11 @@ impl Ingress {
         }
         let response = self.cluster.call_voters::<Rates>(RATES, wire::encode(&Rates::default())).await;
         response.ok().filter(|rates| rates.has_data)
+    }
+
+    async fn write_zone(&self, write: &Write, zone: Option<AcmeZone>) -> Result<()> {
+        let command = Box::new(IngressCommand::Zone(zone.map(Box::new)));
+        self.requests.write(write, Command::Ingress { command }).await.map(drop)
     }
 
     async fn write_certificate(
@@ -108,7 +137,8 @@ impl IngressBackend for Ingress {
         let is_ready = |(node, machine): &MachineOnNode| {
             (*node == self.cluster.me() || active.contains_key(node)) && !supplements.is_unready(*node, *machine)
         };
-        let all = self.cluster.ledger().read(|state| tenant_domains(state, tenant, is_ready));
+        let now_ms = self.cluster.ledger().now_ms();
+        let all = self.cluster.ledger().read(|state| tenant_domains(state, tenant, now_ms, is_ready));
         let mut page = self.requests.paginate(query, all.into_iter());
         if !page.items.is_empty()
             && let Some(rates) = self.total_rates().await
@@ -122,9 +152,15 @@ impl IngressBackend for Ingress {
     async fn list_certificates(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Certificate>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
+        let now_ms = self.cluster.ledger().now_ms();
         let all = self.cluster.ledger().read(|state| {
-            let own = state.certificates.values().filter(|record| record.tenant == *tenant);
-            own.map(|record| (record.domain.clone(), certificate_view(record))).collect::<Vec<_>>()
+            // Wildcards are listed before their first order, because they wait for the user.
+            let mut domains = routed_hosts(state, tenant);
+            domains.retain(|host| model::is_wildcard(host) && crate::acme::is_public(host));
+            domains.extend(state.certificates.values().filter(|it| it.tenant == *tenant).map(|it| it.domain.clone()));
+            domains.compact_sort_by(Ord::cmp);
+            domains.dedup();
+            domains.iter().map(|it| (it.clone(), certificate_view(state, tenant, it, now_ms))).collect::<Vec<_>>()
         });
         Ok(self.requests.paginate(query, all.into_iter()))
     }
@@ -137,6 +173,7 @@ impl IngressBackend for Ingress {
         domain: &str,
         upload: PutCertificate,
     ) -> Result<Certificate> {
+        let domain = &normalize_host(domain);
         self.tenancy.check_certificate_tenant(&write.caller, tenant, domain)?;
         let PutCertificate { chain, key } = upload;
         let parsed = certificates::Certificate::from_pem(&chain, &key)
@@ -154,13 +191,56 @@ impl IngressBackend for Ingress {
         let action = CertificateCommand::Upload(Box::new(certificate));
         match self.write_certificate(write, tenant, domain, action).await? {
             Outcome::Done { revision } => {
-                Ok(Certificate { domain: domain.to_owned(), given: true, until_ms, error: None, revision })
+                let (domain, unicode) = (domain.clone(), model::unicode_host(domain));
+                Ok(Certificate { domain, unicode, given: true, until_ms, revision, ..Certificate::default() })
             }
             other => Err(unexpected_outcome(&other)),
         }
     }
 
     async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()> {
-        self.write_certificate(write, tenant, domain, CertificateCommand::Delete).await.map(drop)
+        self.write_certificate(write, tenant, &normalize_host(domain), CertificateCommand::Delete).await.map(drop)
+    }
+
+    async fn certificate(&self, read: &Read, tenant: &Name, domain: &str) -> Result<Certificate> {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let (domain, now_ms) = (normalize_host(domain), self.cluster.ledger().now_ms());
+        let found = self.cluster.ledger().read(|state| match state.certificate_for(tenant, &domain) {
+            Some(record) => Some(certificate_view(state, tenant, &record.domain, now_ms)),
+            None => {
+                routed_hosts(state, tenant).contains(&domain).then(|| certificate_view(state, tenant, &domain, now_ms))
+            }
+        });
+        found.ok_or_else(|| Failure::not_found("certificate", domain).hint("smartnode certificate list"))
+    }
+
+    async fn acme_dns(&self, read: &Read) -> Result<AcmeDnsZone> {
+        self.requests.prepare_read(read).await?;
+        let found = self.cluster.ledger().read(|state| {
+            state.settings.extension.acme_dns.as_ref().map(|it| zone_view(state, &it.zone, &it.nameserver, it.port))
+        });
+        found.ok_or_else(|| {
+            Failure::new(fabric::codes::NOT_FOUND, "no zone is configured for DNS validation")
+                .hint("smartnode certificate dns --zone acme.example.org")
+        })
+    }
+
+    async fn set_acme_dns(&self, write: &Write, request: AcmeDnsZone) -> Result<AcmeDnsZone> {
+        let (zone, port) = (normalize_host(&request.zone), request.port.unwrap_or(DNS_PORT));
+        let nameserver = match request.nameserver {
+            Some(name) => normalize_host(&name),
+            // Delegating a whole domain would hide its other records, and the default name would be someone else's.
+            None if zone.split('.').count() < 3 => {
+                return Err(Failure::invalid("zone", zone, "an unused subdomain such as acme.example.org"));
+            }
+            None => format!("ns-{zone}"),
+        };
+        let view = self.cluster.ledger().read(|state| zone_view(state, &zone, &nameserver, port));
+        self.write_zone(write, Some(AcmeZone { zone, nameserver, port })).await.map(|()| view)
+    }
+
+    async fn delete_acme_dns(&self, write: &Write) -> Result<()> {
+        self.write_zone(write, None).await
     }
 }

@@ -1,0 +1,188 @@
+//! The `certificate` commands.
+#![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use fabric::human;
+use fabric::model::{is_wildcard, unicode_host};
+use serde_json::json;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::{AcmeDnsZone, Certificate, DnsRecord, PutCertificate};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::flags::{ListArgs, Output};
+use super::lists::{list_all, list_query};
+use super::output::{self, Row};
+use super::session::Session;
+
+const ZONE_PATH: &str = "/v1/acme-dns";
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum CertificateCommand {
+    /// Add or replace a domain's TLS certificate
+    Add(AddCertificateArgs),
+    /// List certificates
+    #[command(visible_alias = "ls")]
+    List,
+    /// Show a certificate's status, and the DNS record that validates it
+    #[command(visible_alias = "show")]
+    Inspect {
+        /// Domain name, or a wildcard such as *.example.org
+        domain: String,
+    },
+    /// Delete a domain's certificate
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Domain name, such as example.org
+        domain: String,
+    },
+    /// Show or set the zone for DNS validation, which wildcard certificates need
+    ///
+    /// Prints the DNS records that delegate the zone to the ingress nodes.
+    Dns(DnsArgs),
+}
+
+impl CertificateCommand {
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self, Self::Add(_) | Self::Delete { .. } | Self::Dns(DnsArgs { zone: Some(_), .. }))
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct AddCertificateArgs {
+    /// Domain name, or a wildcard such as *.example.org
+    domain: String,
+    /// PEM file with the certificate chain
+    #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
+    cert: PathBuf,
+    /// PEM file with the private key
+    #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
+    key: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct DnsArgs {
+    /// Unused subdomain to delegate, such as acme.example.org, or "off"
+    #[arg(long, value_name = "NAME")]
+    zone: Option<String>,
+    /// Name outside the zone that resolves to the ingress nodes [default: ns-ZONE]
+    #[arg(long, value_name = "NAME", requires = "zone")]
+    nameserver: Option<String>,
+    /// Port on the ingress nodes that receives queries sent to public port 53 [default: 53]
+    #[arg(long, value_name = "PORT", requires = "zone")]
+    port: Option<u16>,
+}
+
+/// Shows an international name in both forms, since letters of different scripts can look the same.
+pub(crate) fn format_host(host: &str) -> String {
+    unicode_host(host).map_or_else(|| host.to_owned(), |unicode| format!("{unicode} ({host})"))
+}
+
+/// Formats a certificate's source (uploaded or ACME) and its remaining validity.
+pub(crate) fn format_validity(certificate: &Certificate, now_ms: u64) -> String {
+    let from = if certificate.given { "uploaded" } else { "ACME" };
+    match certificate.until_ms {
+        None => "pending".to_owned(),
+        Some(until_ms) if until_ms <= now_ms => format!("{from}, expired"),
+        Some(until_ms) => format!("{from}, {} left", human::duration(Duration::from_millis(until_ms - now_ms))),
+    }
+}
+
+impl Row for Certificate {
+    const COLUMNS: &'static [&'static str] = &["domain", "certificate", "error"];
+    fn name(&self) -> String {
+        self.domain.clone()
+    }
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        let problem = self.error.as_deref().or(self.pending.as_deref()).unwrap_or("-");
+        vec![format_host(&self.domain), format_validity(self, now_ms), problem.to_owned()]
+    }
+}
+
+/// Uses the syntax of zone files, which DNS providers can import.
+fn format_record(DnsRecord { name, kind, value }: &DnsRecord) -> String {
+    format!("{name} {kind} {value}\n")
+}
+
+fn describe_certificate(certificate: &Certificate, now_ms: u64) -> String {
+    let (domain, validity) = (format_host(&certificate.domain), format_validity(certificate, now_ms));
+    let mut text = format!("domain:       {domain}\ncertificate:  {validity}\n");
+    for (label, value) in [("status:", &certificate.pending), ("error:", &certificate.error)] {
+        if let Some(value) = value {
+            text += &format!("{label:14}{value}\n");
+        }
+    }
+    if let Some(record) = &certificate.dns_record {
+        text += match is_wildcard(&certificate.domain) {
+            true => "\nOrders and renewals need this DNS record:\n",
+            false => "\nWith this DNS record, orders and renewals do not need port 80:\n",
+        };
+        text += &format_record(record);
+    }
+    text
+}
+
+fn describe_zone(zone: &AcmeDnsZone) -> String {
+    let records: String = zone.records.iter().map(format_record).collect();
+    let advice = match zone.records.len() {
+        0 | 1 => "No node runs the ingress yet. Start one with --ingress, and run this command again.",
+        _ => "Replace private addresses with public ones, and open public port 53 for UDP and TCP.",
+    };
+    let (name, port) = (&zone.zone, zone.port.unwrap_or_default());
+    format!("Ingress nodes answer for {name} on port {port}. Create these DNS records:\n\n{records}\n{advice}\n")
+}
+
+async fn configure_dns(session: &mut Session, DnsArgs { zone, nameserver, port }: DnsArgs) -> Result<()> {
+    let zone: AcmeDnsZone = match zone {
+        None => session.client.get(ZONE_PATH).await?,
+        Some(zone) if zone == "off" => {
+            session.confirm("Disable DNS validation, and stop renewing wildcard certificates")?;
+            session.write_no_response(Method::DELETE, ZONE_PATH, &json!({})).await?;
+            return session.report_done("DNS validation disabled");
+        }
+        Some(zone) => {
+            session.write(Method::PUT, ZONE_PATH, &AcmeDnsZone { zone, nameserver, port, records: vec![] }).await?
+        }
+    };
+    output::print_object(session.global.output, &zone, &zone.zone, || describe_zone(&zone))
+}
+
+pub(crate) async fn run(session: &mut Session, command: CertificateCommand) -> Result<()> {
+    let (output, list_path) = (session.global.output, session.tenant_path("certificates"));
+    let path = |domain: &str| format!("{list_path}/{}", encode_segment(&domain.to_ascii_lowercase()));
+    match command {
+        CertificateCommand::Add(AddCertificateArgs { domain, cert, key }) => {
+            let body = PutCertificate { chain: read_pem_file(&cert)?, key: read_pem_file(&key)? };
+            let added: Certificate = session.write(Method::PUT, &path(&domain), &body).await?;
+            output::print_object(output, &added, &added.domain, || format!("{}\n", added.domain))
+        }
+        CertificateCommand::List => {
+            let all = list_all::<Certificate>(session, &list_path, &list_query(&ListArgs::default())).await?;
+            output::print_list(output, &all)?;
+            if let Some(pending) = all.items.iter().find(|it| it.pending.is_some() && output == Output::Table) {
+                session.info(&format!("hint: for details, run: smartnode certificate inspect '{}'", pending.domain));
+            }
+            Ok(())
+        }
+        CertificateCommand::Inspect { domain } => {
+            let found: Certificate = session.client.get(&path(&domain)).await?;
+            output::print_object(output, &found, &found.domain, || describe_certificate(&found, output::now_ms()))
+        }
+        CertificateCommand::Delete { domain } => {
+            session.confirm(&format!("Delete the certificate for {domain}"))?;
+            session.write_no_response(Method::DELETE, &path(&domain), &json!({})).await?;
+            session.report_done(&format!("certificate for {domain} deleted"))
+        }
+        CertificateCommand::Dns(args) => configure_dns(session, args).await,
+    }
+}
+
+fn read_pem_file(path: &Path) -> Result<String> {
+    std::fs::read_to_string(path)
+        .map_err(|error| CliError::new(Exit::Usage, format!("failed to read {}: {error}", path.display())))
+}
