@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use hyper::header::{
-    CONNECTION, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE,
+    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE,
     TRANSFER_ENCODING, UPGRADE,
 };
 
@@ -37,6 +37,13 @@ pub struct Origin<'a> {
     pub authority: &'a str,
 }
 
+impl Origin<'_> {
+    /// The port in the client's URL, if it has one.
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.authority.rsplit_once(':')?.1.parse().ok()
+    }
+}
+
 /// The requested upgrade protocol, if any.
 pub fn upgrade_protocol(headers: &HeaderMap) -> Option<HeaderValue> {
     let mut values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
@@ -58,14 +65,22 @@ fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(UPGRADE, protocol);
 }
 
-/// Removes the headers or trailers that only the ingress may set. Names are compared without punctuation, because
-/// CGI-style servers treat `X_Forwarded_For` like `X-Forwarded-For`.
+/// Whether only the ingress may set a header. Names are compared without punctuation, because CGI-style servers treat
+/// `X_Forwarded_For` like `X-Forwarded-For`.
+pub(crate) fn is_proxy_header(name: &str) -> bool {
+    let letters = || name.bytes().filter(u8::is_ascii_alphanumeric).map(|byte| byte.to_ascii_lowercase());
+    letters().take(PROXY_PREFIX.len()).eq(PROXY_PREFIX.bytes())
+        || PROXY_HEADERS.iter().any(|known| letters().eq(known.bytes()))
+}
+
+/// Whether a host and port can be quoted in forwarding headers and redirects.
+pub(crate) fn is_valid_authority(authority: &str) -> bool {
+    !authority.is_empty() && authority.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._[]:".contains(&byte))
+}
+
+/// Removes the headers or trailers that only the ingress may set.
 pub(crate) fn remove_proxy_headers(fields: &mut HeaderMap) {
-    let is_proxy_header = |name: &&HeaderName| {
-        let name: String = name.as_str().chars().filter(char::is_ascii_alphanumeric).collect();
-        name.starts_with(PROXY_PREFIX) || PROXY_HEADERS.contains(&name.as_str())
-    };
-    for name in fields.keys().filter(is_proxy_header).cloned().collect::<Vec<_>>() {
+    for name in fields.keys().filter(|name| is_proxy_header(name.as_str())).cloned().collect::<Vec<_>>() {
         fields.remove(name);
     }
 }
@@ -106,6 +121,12 @@ pub fn rewrite_request(headers: &mut HeaderMap, origin: Origin<'_>) {
 /// Rewrites a machine's response headers for the client.
 pub fn rewrite_response(headers: &mut HeaderMap, is_upgrade: bool) {
     let protocol = upgrade_protocol(headers).filter(|_| is_upgrade);
+    // A transfer encoding overrides the length, and a list such as `5, 5` must not be forwarded (RFC 9112, section
+    // 6.3). Without the header, hyper frames the body as it has parsed it.
+    let is_number = |value: &HeaderValue| value.as_bytes().iter().all(u8::is_ascii_digit);
+    if headers.contains_key(TRANSFER_ENCODING) || !headers.get_all(CONTENT_LENGTH).iter().all(is_number) {
+        headers.remove(CONTENT_LENGTH);
+    }
     remove_hop_by_hop(headers);
     if let Some(protocol) = protocol {
         set_upgrade(headers, protocol);

@@ -1,17 +1,24 @@
 //! The ingress, an HTTP reverse proxy: accepts HTTP and HTTPS and forwards each request to a machine by domain and
 //! path.
 //!
-//! [`table`], [`headers`], [`forwarded`] and [`balancer`] hold the pure logic. [`gateway`] forwards requests over
+//! [`table`], [`rules`], [`headers`], [`forwarded`] and [`balancer`] are pure. [`gateway`] forwards requests over
 //! connections from [`pool`], and [`server`] listens. The caller supplies the routing table and the [`Upstreams`] that
 //! connect to machines. [`certificates`] parses certificates, and [`acme`] orders them.
+//!
+//! [`direct`] forwards ordinary HTTP/1.1 requests without hyper, and leaves all others to the gateway.
 //!
 //! This package does not use the ledger or locate machines.
 
 pub mod acme;
+mod backend_tls;
+mod backends;
 pub mod balancer;
 mod body;
 pub mod certificates;
 mod clients;
+mod compress;
+mod connection;
+mod direct;
 mod early_response;
 pub mod forwarded;
 mod gateway;
@@ -23,7 +30,10 @@ pub mod metrics;
 mod pages;
 mod pool;
 mod proxy_protocol;
+pub mod rules;
+mod sender;
 pub mod server;
+mod stall;
 pub mod table;
 #[cfg(test)]
 mod tests;

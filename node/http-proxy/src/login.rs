@@ -2,6 +2,7 @@
 //! decides who gets access.
 
 mod cookies;
+pub(crate) mod exceptions;
 
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -43,6 +44,8 @@ pub enum AuthCheckV1 {
     Callback([String; 3]),
     /// The API token of a member.
     Token(String),
+    /// A member's API token that authenticates one request, without a session. Requires feature level 5.
+    Bearer(String),
 }
 
 /// An authenticated user.

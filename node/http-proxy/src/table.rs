@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use fabric::ids::{MachineId, NodeId};
+use fabric::model::{RouteOptions, has_path_prefix, wildcard_of};
 use rustls::sign::CertifiedKey;
 
 use crate::load::Load;
@@ -28,11 +29,19 @@ pub struct Target {
     /// The machine's share of requests, as a range in percent. An empty range gets none.
     pub share: [u8; 2],
     pub load: Arc<Load>,
+    /// The route's options in this machine's spec.
+    pub options: Arc<RouteOptions>,
 }
 
 /// The routes and settings of one domain.
 #[derive(Debug, Clone, Default)]
 pub struct VirtualHost {
+    /// The host that the routes name, which may be a wildcard.
+    pub name: String,
+    /// The path prefixes that have options, each with the [merged](crate::rules::merge) options of its machines.
+    pub rules: Vec<(String, RouteOptions)>,
+    /// Pays for the CPU time of this domain's requests.
+    pub account: netvirt::budget::Account,
     /// Path prefixes, each with its machines.
     pub paths: BTreeMap<String, Vec<Target>>,
     /// Path prefixes of services that have scaled to zero, with those services' traffic shares.
@@ -53,12 +62,20 @@ pub struct VirtualHost {
 impl VirtualHost {
     /// Returns the longest prefix that matches `path` on segment boundaries, and that prefix's machines.
     pub fn route(&self, path: &str) -> Option<(&str, &[Target])> {
-        let is_match = |prefix: &str| match path.strip_prefix(prefix) {
-            Some(rest) => prefix.is_empty() || rest.is_empty() || rest.starts_with('/'),
-            None => false,
-        };
-        let found = self.paths.iter().filter(|(prefix, _)| is_match(prefix));
+        let found = self.paths.iter().filter(|(prefix, _)| has_path_prefix(path, prefix));
         found.max_by_key(|(prefix, _)| prefix.len()).map(|(prefix, targets)| (&prefix[..], &targets[..]))
+    }
+
+    /// The options of the route with exactly this prefix, if it has any.
+    pub fn rule(&self, prefix: &str) -> Option<&RouteOptions> {
+        self.rules.iter().find(|(path, _)| path == prefix).map(|(_, options)| options)
+    }
+
+    /// Like [`Self::route`], but only if the request needs nothing but forwarding: no login, option or wake-up.
+    pub fn plain_route(&self, path: &str) -> Option<(&str, &[Target])> {
+        self.route(path).filter(|(prefix, _)| {
+            !self.requires_login && self.rule(prefix).is_none() && !self.scaled_to_zero.contains_key(*prefix)
+        })
     }
 }
 
@@ -72,10 +89,18 @@ pub struct Table {
 }
 
 impl Table {
+    /// Looks up a normalized host name. An exact match wins over a wildcard.
+    pub fn find(&self, host: &str) -> Option<&VirtualHost> {
+        self.hosts.get(host).or_else(|| self.hosts.get(&wildcard_of(host)?))
+    }
+
+    pub fn targets(&self) -> impl Iterator<Item = &Target> {
+        self.hosts.values().flat_map(|vhost| vhost.paths.values()).flatten()
+    }
+
     /// All machine ports in the table.
     pub fn endpoints(&self) -> impl Iterator<Item = MachinePort> + '_ {
-        let paths = self.hosts.values().flat_map(|vhost| vhost.paths.values());
-        paths.flatten().map(|target| target.endpoint)
+        self.targets().map(|target| target.endpoint)
     }
 }
 
@@ -95,7 +120,7 @@ mod tests {
 
     fn target(machine: u8) -> Target {
         let endpoint = MachinePort { machine: MachineId([machine; 16]), node: NodeId::default(), port: None };
-        Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default() }
+        Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default(), options: Arc::default() }
     }
 
     #[test]

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::Name;
+use fabric::model::{Name, RouteOptions, wildcard_of};
 use raft_store::feed::{IngressRoute, IngressView, LoginV1};
 use raft_store::state::CertificateRecord;
 use smartnode_http_proxy::certificates::Certificate;
 use smartnode_http_proxy::load::Load;
 use smartnode_http_proxy::metrics::IngressMetrics;
+use smartnode_http_proxy::rules;
 use smartnode_http_proxy::table::{MachinePort, Table, Target, VirtualHost};
 
 /// Builds routing tables, and keeps load counters and parsed certificates across rebuilds.
@@ -32,7 +33,8 @@ impl TableBuilder {
     ) -> Table {
         self.read_certificates(&config.certificates);
         let mut hosts: BTreeMap<String, VirtualHost> = BTreeMap::new();
-        for route in &config.routes {
+        let options = parse_options(config);
+        for (route, options) in config.routes.iter().zip(&options) {
             let vhost =
                 hosts.entry(route.host.clone()).or_insert_with(|| self.virtual_host(route, config, metrics, now_ms));
             let targets = vhost.paths.entry(route.path.clone()).or_default();
@@ -42,11 +44,16 @@ impl TableBuilder {
             let Some(node) = route.node else { continue };
             let endpoint = MachinePort { machine: route.machine, node, port: route.port };
             let load = self.loads.entry(route.machine).or_default().clone();
-            targets.push(Target { endpoint, is_ready: is_ready(node, route.machine), share: route.share, load });
+            let is_ready = is_ready(node, route.machine);
+            targets.push(Target { endpoint, is_ready, share: route.share, load, options: options.clone() });
+        }
+        if !config.options.is_empty() {
+            add_rules(&mut hosts, &config.routes, &options);
         }
         let routed: BTreeSet<MachineId> = config.routes.iter().map(|route| route.machine).collect();
         self.loads.retain(|machine, _| routed.contains(machine));
         metrics.retain(|host| hosts.contains_key(host));
+        self.add_names_below_wildcards(&mut hosts, config, now_ms);
         Table { hosts, https_port: https }
     }
 
@@ -58,11 +65,8 @@ impl TableBuilder {
         now_ms: u64,
     ) -> VirtualHost {
         let exact = (route.tenant.clone(), route.host.clone());
-        let wildcard = route.host.split_once('.').map(|(_, wildcard)| (route.tenant.clone(), format!("*.{wildcard}")));
-        let valid = |key: &(Name, String)| {
-            let (_, certificate) = self.certificates.get(key)?;
-            certificate.as_ref().filter(|parsed| (parsed.not_before_ms..parsed.not_after_ms).contains(&now_ms))
-        };
+        let wildcard = wildcard_of(&route.host).map(|wildcard| (route.tenant.clone(), wildcard));
+        let valid = |key: &(Name, String)| self.valid_certificate(key, now_ms);
         let certificate = valid(&exact).or_else(|| valid(wildcard.as_ref()?));
         let record = find_certificate(&config.certificates, &exact);
         let order = record.and_then(|record| record.order.as_ref()).filter(|order| order.until_ms > now_ms);
@@ -73,8 +77,29 @@ impl TableBuilder {
             tenant: route.tenant.as_str().into(),
             requires_login: config.logins.binary_search(&LoginV1(exact.0, exact.1)).is_ok(),
             billable_requests: metrics.billing_counter(&route.tenant, &route.host),
-            paths: BTreeMap::new(),
-            scaled_to_zero: BTreeMap::new(),
+            name: route.host.clone(),
+            ..VirtualHost::default()
+        }
+    }
+
+    fn valid_certificate(&self, key: &(Name, String), now_ms: u64) -> Option<&Certificate> {
+        let (_, certificate) = self.certificates.get(key)?;
+        certificate.as_ref().filter(|parsed| (parsed.not_before_ms..parsed.not_after_ms).contains(&now_ms))
+    }
+
+    /// Copies a wildcard's entry for each name that it routes and that has its own login or uploaded certificate.
+    fn add_names_below_wildcards(&self, hosts: &mut BTreeMap<String, VirtualHost>, config: &IngressView, now_ms: u64) {
+        // Logins come first, so that a name with both gets its login.
+        let logins = config.logins.iter().map(|LoginV1(tenant, host)| (tenant, host, true));
+        let uploaded = config.certificates.iter().filter(|it| it.is_uploaded).map(|it| (&it.tenant, &it.domain, false));
+        for (tenant, host, requires_login) in logins.chain(uploaded) {
+            let wildcard = wildcard_of(host).filter(|_| !hosts.contains_key(host)).and_then(|name| hosts.get(&name));
+            let Some(mut vhost) = wildcard.filter(|it| *it.tenant == *tenant.as_str()).cloned() else { continue };
+            vhost.requires_login |= requires_login;
+            if let Some(certificate) = self.valid_certificate(&(tenant.clone(), host.clone()), now_ms) {
+                vhost.key = Some(certificate.key.clone());
+            }
+            hosts.insert(host.clone(), vhost);
         }
     }
 
@@ -94,6 +119,43 @@ impl TableBuilder {
                 }
             });
             self.certificates.insert(key, (record.revision, parsed));
+        }
+    }
+}
+
+/// The options of each route in the view.
+fn parse_options(config: &IngressView) -> Vec<Arc<RouteOptions>> {
+    let mut all: Vec<Arc<RouteOptions>> = std::iter::repeat_n(Arc::default(), config.routes.len()).collect();
+    for group in &config.options {
+        // The ledger has validated the text.
+        let options = Arc::new(RouteOptions::parse(&group.text).unwrap_or_default());
+        for at in &group.routes {
+            if let Some(slot) = all.get_mut(*at as usize) {
+                *slot = options.clone();
+            }
+        }
+    }
+    all
+}
+
+/// Merges the options of each route's machines. Stopped and draining machines count only if the route has no other.
+fn add_rules(hosts: &mut BTreeMap<String, VirtualHost>, routes: &[IngressRoute], options: &[Arc<RouteOptions>]) {
+    let has_share = |[from, to]: [u8; 2]| from < to;
+    let defaults = RouteOptions::default();
+    // Machines with options come first, because only they create a rule.
+    for has_options in [true, false] {
+        for (route, options) in
+            routes.iter().zip(options).filter(|(_, options)| (***options != defaults) == has_options)
+        {
+            let Some(vhost) = hosts.get_mut(&route.host).filter(|_| has_share(route.share)) else { continue };
+            if route.node.is_none() && vhost.paths[&route.path].iter().any(|target| has_share(target.share)) {
+                continue;
+            }
+            match vhost.rules.iter_mut().find(|(path, _)| *path == route.path) {
+                Some((_, shared)) => rules::merge(shared, options),
+                None if has_options => vhost.rules.push((route.path.clone(), RouteOptions::clone(options))),
+                None => {}
+            }
         }
     }
 }
@@ -135,6 +197,20 @@ mod tests {
             failures: 0,
             not_before_ms: 0,
             revision: 1,
+        }
+    }
+
+    #[test]
+    fn open_paths_apply_once_the_old_machines_are_draining() {
+        for (old_node, expected) in [(Some(1), "sticky"), (None, "sticky open=/hooks")] {
+            let config = IngressView {
+                routes: vec![route(1, "a.example", "", old_node), route(2, "a.example", "", Some(1))],
+                options: vec![raft_store::feed::RouteOptionsV1 { text: "sticky open=/hooks".into(), routes: vec![1] }],
+                ..IngressView::default()
+            };
+            let table = TableBuilder::default().build(&config, &IngressMetrics::default(), (0, None), |_, _| true);
+            assert_eq!(table.hosts["a.example"].rule("").unwrap().to_string(), expected);
+            assert!(table.hosts["a.example"].plain_route("/").is_none());
         }
     }
 

@@ -76,6 +76,12 @@ fn resolve_identity(state: &State, tenant: &Name, cookie: Cookie, now_ms: u64) -
     }
 }
 
+/// Checks only the token's secret. [`resolve_identity`] decides whether the token grants access.
+fn verify_token(state: &State, text: &str) -> Option<Cookie> {
+    let token: ApiToken = text.parse().ok()?;
+    token.matches_secret_hash(state.api_tokens.get(&token.id)?.secret_hash).then_some(Cookie::Token(token.id.0))
+}
+
 /// Encrypts and decrypts the cookies of one host.
 struct CookieJar<'a> {
     ingress: &'a Ingress,
@@ -174,14 +180,13 @@ pub(crate) async fn evaluate_auth_check(
         (AuthCheckV1::Session(text), _) => {
             jar.resolve_identity(tenant, jar.decrypt(&text)?).map_or(AuthVerdictV1::Refused, AuthVerdictV1::Allow)
         }
-        (AuthCheckV1::Token(text), _) => {
-            let is_valid = |token: &ApiToken| {
-                ledger.read(|state| {
-                    state.api_tokens.get(&token.id).is_some_and(|it| token.matches_secret_hash(it.secret_hash))
-                })
-            };
-            let Some(token) = text.parse().ok().filter(is_valid) else { return Ok(AuthVerdictV1::Refused) };
-            jar.issue_session(tenant, &Cookie::Token(token.id.0), String::new())?
+        (AuthCheckV1::Token(text), _) => match ledger.read(|state| verify_token(state, &text)) {
+            Some(cookie) => jar.issue_session(tenant, &cookie, String::new())?,
+            None => AuthVerdictV1::Refused,
+        },
+        (AuthCheckV1::Bearer(text), _) => {
+            let token = ledger.read(|state| verify_token(state, &text));
+            jar.resolve_identity(tenant, token).map_or(AuthVerdictV1::Refused, AuthVerdictV1::Allow)
         }
         (_, None) => AuthVerdictV1::Form,
         (AuthCheckV1::Begin(origin, return_to), Some((_, client))) => {
