@@ -9,7 +9,7 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, s
 ///
 /// # Errors
 /// Fails if the peer has closed the socket or the buffer is full.
-pub(crate) fn send(socket: impl AsFd, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> nix::Result<usize> {
+pub fn send(socket: impl AsFd, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> nix::Result<usize> {
     send_with_fds(socket, bytes, fd.as_slice())
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn send_with_fds(socket: impl AsFd, bytes: &[u8], descriptors: &[Borr
 ///
 /// # Errors
 /// [`io::ErrorKind::WouldBlock`] if no data is available.
-pub(crate) fn receive(socket: impl AsFd, max_len: usize) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
+pub fn receive(socket: impl AsFd, max_len: usize) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     receive_with_fds(socket, max_len).map(|(bytes, mut fds)| (bytes, fds.pop()))
 }
 
@@ -38,7 +38,8 @@ pub(crate) fn receive_with_fds(socket: impl AsFd, max_len: usize) -> io::Result<
     let flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
     let message = recvmsg::<()>(socket.as_fd().as_raw_fd(), &mut parts, Some(&mut space), flags)?;
     let mut descriptors = Vec::new();
-    for control in message.cmsgs()? {
+    // At the open-file limit the kernel drops the descriptors, but the bytes have been consumed.
+    for control in message.cmsgs().into_iter().flatten() {
         if let ControlMessageOwned::ScmRights(fds) = control {
             for raw in fds {
                 #[expect(unsafe_code, reason = "nix returns raw file descriptors")]

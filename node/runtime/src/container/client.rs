@@ -8,14 +8,15 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use fabric::ids::MachineId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::fd_passing;
 use crate::limits::CONTROL_LINE_BYTES_MAX;
 use crate::protocol::Request;
 use crate::record::SOCKET;
+use crate::{RuntimeError, fd_passing};
 
 /// Released text: supervisors up to version 0.3 report an unknown request only by this suffix.
 const LEGACY_UNKNOWN_REQUEST: &str = " is unknown to this supervisor";
@@ -64,6 +65,24 @@ pub(crate) async fn send_request(
         }
     };
     timeout(limit, exchange).await.unwrap_or(Err(ClientError::Timeout))
+}
+
+/// Like [`send_request`], with errors for users. `what` is the operation's name in their messages.
+pub(crate) async fn call(
+    id: MachineId,
+    dir: &Path,
+    request: Request,
+    what: &'static str,
+    limit: Duration,
+) -> Result<Option<OwnedFd>, RuntimeError> {
+    send_request(dir, request, limit).await.map_err(|error| match error {
+        ClientError::Refused(reason) => RuntimeError::Supervisor { id, reason },
+        ClientError::Unsupported => RuntimeError::Outdated { id, what },
+        ClientError::Timeout => RuntimeError::Timeout { id, what, after: limit },
+        ClientError::Gone(source) => {
+            RuntimeError::Io { what: format!("send the {what} request because machine {id:?} has exited"), source }
+        }
+    })
 }
 
 /// The next line from the supervisor, with the descriptor that came with it, if any.

@@ -8,39 +8,34 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 
 use fabric::compact::CompactSort;
-use fabric::ids::MachineId;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 
-use super::ContainerRuntime;
+use super::dial::Destination;
 use super::reply_routing::in_namespace;
 use crate::client_ip;
-use crate::limits::CONTROL_TIMEOUT;
 use crate::protocol::Request;
 use crate::{Duplex, RuntimeError};
 
 /// Size of the largest datagram plus its 2-byte length prefix.
 const FRAME_BYTES_MAX: usize = 2 + u16::MAX as usize;
 
-impl ContainerRuntime {
+impl Destination {
     /// Opens a stream of datagrams to a UDP port of a machine.
     pub(super) async fn connect_udp(
         &self,
-        id: MachineId,
         port: u16,
         client: Option<SocketAddr>,
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.running_process(id).await?;
-        let mut updates = self.shared.watch(id)?;
+        let (id, mut updates) = (self.id, self.status.clone());
         let pid = updates.borrow().line.pid;
-        let passed = self.call(id, Request::Network, "connect", CONTROL_TIMEOUT).await?;
+        let namespace = self.request(Request::Network).await?;
         let refused = |source| RuntimeError::Connect { id, port, source };
-        let namespace = passed.ok_or_else(|| refused(io::ErrorKind::NotConnected.into()))?;
         let client = match client {
             Some(client) if self.udp_rules.load(id, pid, &namespace).await => Some(client),
             _ => None,
         };
-        let socket = match self.shared.vm_info(id).and_then(|(_, address)| address) {
+        let socket = match self.guest_address {
             Some(guest) => {
                 in_namespace(&namespace, || connect_socket(SocketAddr::new(guest, port), None)).and_then(into_async)
             }

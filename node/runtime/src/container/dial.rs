@@ -2,20 +2,28 @@
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use fabric::compact::CompactSort;
 use fabric::ids::MachineId;
+use fabric::model::PortKind;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::ContainerRuntime;
+use super::client::call;
+use super::entry::LastStatus;
+use super::reply_routing::{FallbackPorts, UdpReplyRules};
 use crate::client_ip;
 use crate::limits::{CLIENT_IP_CONNECT_TIMEOUT, CONNECT_TIMEOUT, CONTROL_TIMEOUT};
 use crate::protocol::Request;
+use crate::supervisor::control::socket_in;
 use crate::{Duplex, RuntimeError};
 
 /// Lists the addresses to try, in order. Each is paired with the client's address if that can be used as the source.
@@ -28,23 +36,63 @@ fn candidate_addresses(machine_ips: &[IpAddr], client: Option<SocketAddr>) -> Ve
     attempts
 }
 
-impl ContainerRuntime {
-    /// Connects to a TCP port of a machine.
-    pub(super) async fn connect_tcp(
+/// The network namespaces of a machine and of this process.
+#[derive(Debug)]
+pub(super) struct Namespaces {
+    pub machine: OwnedFd,
+    pub host: OwnedFd,
+}
+
+/// A running machine to connect to.
+#[derive(Debug)]
+pub(super) struct Destination {
+    pub id: MachineId,
+    pub dir: PathBuf,
+    pub status: watch::Receiver<LastStatus>,
+    pub is_vm: bool,
+    pub guest_address: Option<IpAddr>,
+    /// Without these, each socket is requested from the supervisor.
+    pub namespaces: Option<Namespaces>,
+    pub fallback_ports: Arc<FallbackPorts>,
+    pub udp_rules: Arc<UdpReplyRules>,
+}
+
+impl Destination {
+    pub(super) async fn connect(
         &self,
-        id: MachineId,
+        kind: PortKind,
         port: u16,
         client: Option<SocketAddr>,
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.running_process(id).await?;
+        // Machines started by an earlier version lack the routing needed to preserve client addresses, and VMs do not
+        // support it.
+        let is_prepared = self.status.borrow().line.preserves_client_ip && !self.is_vm;
+        let client = client.filter(|_| is_prepared).and_then(client_ip::routable);
+        match kind {
+            PortKind::Tcp | PortKind::Proxy => self.connect_tcp(port, client).await,
+            PortKind::Udp => self.connect_udp(port, client).await,
+        }
+    }
+
+    /// Requests a file descriptor from the supervisor.
+    pub(super) async fn request(&self, request: Request) -> Result<OwnedFd, RuntimeError> {
+        let passed = call(self.id, &self.dir, request, "connect", CONTROL_TIMEOUT).await?;
+        passed.ok_or_else(|| RuntimeError::Supervisor {
+            id: self.id,
+            reason: "the supervisor did not return a socket for connecting to the machine".into(),
+        })
+    }
+
+    async fn connect_tcp(&self, port: u16, client: Option<SocketAddr>) -> Result<Box<dyn Duplex>, RuntimeError> {
+        let id = self.id;
         let client = client.filter(|_| !self.fallback_ports.contains(id, port));
         let mut first_error = None;
-        let attempts = match self.shared.vm_info(id) {
-            Some((_, address)) => address.map(|ip| (ip, None)).into_iter().collect(),
-            None => candidate_addresses(&self.shared.last_status(id)?.line.addresses, client),
+        let attempts = match self.is_vm {
+            true => self.guest_address.map(|ip| (ip, None)).into_iter().collect(),
+            false => candidate_addresses(&self.status.borrow().line.addresses, client),
         };
         for (ip, client) in attempts {
-            match self.dial(id, SocketAddr::new(ip, port), client).await? {
+            match self.dial(SocketAddr::new(ip, port), client).await? {
                 Ok(stream) => return Ok(Box::new(MachineStream::new(stream))),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
@@ -56,43 +104,39 @@ impl ContainerRuntime {
     /// Connects with the client's address as the source. If that fails, connects without preserving it.
     async fn dial(
         &self,
-        id: MachineId,
         to: SocketAddr,
         client: Option<SocketAddr>,
     ) -> Result<io::Result<TcpStream>, RuntimeError> {
-        let Some(client) = client else { return self.dial_as(id, to, None, CONNECT_TIMEOUT).await };
+        let Some(client) = client else { return self.dial_as(to, None, CONNECT_TIMEOUT).await };
         let failure = |dialled: &io::Result<TcpStream>| dialled.as_ref().err().map(io::Error::kind);
-        let mut dialled = self.dial_as(id, to, Some(client), CLIENT_IP_CONNECT_TIMEOUT).await?;
+        let mut dialled = self.dial_as(to, Some(client), CLIENT_IP_CONNECT_TIMEOUT).await?;
         if failure(&dialled) == Some(io::ErrorKind::AddrNotAvailable) {
             // The client already uses this port for a connection through another node.
             let client = SocketAddr::new(client.ip(), 0);
-            dialled = self.dial_as(id, to, Some(client), CLIENT_IP_CONNECT_TIMEOUT).await?;
+            dialled = self.dial_as(to, Some(client), CLIENT_IP_CONNECT_TIMEOUT).await?;
         }
         let failed = failure(&dialled);
         if matches!(failed, None | Some(io::ErrorKind::ConnectionRefused)) {
             return Ok(dialled);
         }
-        let plain = self.dial_as(id, to, None, CONNECT_TIMEOUT).await?;
+        let plain = self.dial_as(to, None, CONNECT_TIMEOUT).await?;
         if failed == Some(io::ErrorKind::TimedOut) && plain.is_ok() {
-            self.fallback_ports.add(id, to.port());
+            self.fallback_ports.add(self.id, to.port());
         }
         Ok(plain)
     }
 
     async fn dial_as(
         &self,
-        id: MachineId,
         to: SocketAddr,
         client: Option<SocketAddr>,
         limit: Duration,
     ) -> Result<io::Result<TcpStream>, RuntimeError> {
-        let passed = self.call(id, Request::Socket { v6: to.is_ipv6() }, "connect", CONTROL_TIMEOUT).await?;
-        let Some(socket) = passed else {
-            return Err(RuntimeError::Supervisor {
-                id,
-                reason: "the supervisor did not return a socket for connecting to the machine".into(),
-            });
+        let socket = match &self.namespaces {
+            Some(Namespaces { machine, host }) => socket_in(machine.as_fd(), host.as_fd(), to.is_ipv6()),
+            None => Ok(self.request(Request::Socket { v6: to.is_ipv6() }).await?),
         };
+        let socket = socket.map_err(|source| RuntimeError::Connect { id: self.id, port: to.port(), source })?;
         let socket = TcpSocket::from_std_stream(std::net::TcpStream::from(socket));
         if let Some(client) = client {
             // The machine may have the same port open on another address.

@@ -8,7 +8,7 @@
 //! Its only decisions are those in [`restart_policy`](super::restart_policy) and [`lease`](super::lease).
 
 mod clock;
-mod control;
+pub(crate) mod control;
 pub mod copy_helper;
 pub mod exec_helper;
 mod fork_server;
@@ -53,6 +53,7 @@ pub fn dispatch(args: &[std::ffi::OsString]) -> Option<i32> {
         ARGV0_EXEC => Some(exec_helper::main(&args[1..])),
         ARGV0_COPY => Some(copy_helper::main(&args[1..])),
         ARGV0_PROBE => Some(fs_probe::main(Path::new(args.get(1)?))),
+        crate::governor::ARGV0 => Some(crate::governor::main(args.get(1)?.to_str()?, Path::new(args.get(2)?))),
         _ => None,
     }
 }
@@ -66,6 +67,16 @@ pub fn supervisor_main(dir: &Path) -> i32 {
             1
         }
     }
+}
+
+/// Continues in a child process with its own session, so that the daemon has nothing to reap. The calling process exits.
+/// It must have a single thread.
+pub fn detach() -> io::Result<()> {
+    if crate::sys::fork()?.is_some() {
+        crate::sys::exit_now(0);
+    }
+    nix::unistd::setsid()?;
+    crate::sys::close_non_stdio()
 }
 
 /// Describes an exit code, with the signal name for 128 + signal.
