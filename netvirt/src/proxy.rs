@@ -1,28 +1,19 @@
-//! Proxies a published TCP port from the host to a machine. Used for `--publish` on every node and for the local end of
-//! `forward`.
-//!
-//! For each accepted connection, the proxy calls the supplied `connect` function. If that fails, only this connection
-//! is closed, so the port stays open while a machine restarts.
+//! Listens on TCP ports of the host, and copies data between a client and a machine.
 //!
 //! Half-close is propagated, and a connection lives until both sides have finished. If one side stops reading, its
 //! output is still forwarded, so that a server can explain why it rejects an upload.
 
-use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::watch;
 
 use crate::limits::{
-    ACCEPT_RETRY_DELAY, BACKLOG, CONNECT_TIMEOUT, CONNECTIONS_PER_PORT_MAX, COPY_BUFFER_BYTES_MAX, COPY_BYTES_INITIAL,
-    DRAIN_TIMEOUT, HALF_CLOSED_IDLE_MAX, LINGER_MAX, WRITE_STALL_TIMEOUT,
+    BACKLOG, COPY_BUFFER_BYTES_MAX, COPY_BYTES_INITIAL, HALF_CLOSED_IDLE_MAX, LINGER_MAX, WRITE_STALL_TIMEOUT,
 };
 
 /// Why a port cannot be opened.
@@ -44,65 +35,14 @@ pub enum ProxyError {
     },
 }
 
-/// An open port. Dropping it closes the listener immediately; open connections get [`DRAIN_TIMEOUT`] to finish.
-#[derive(Debug)]
-pub struct Proxy {
-    local: SocketAddr,
-    stop: watch::Sender<bool>,
-    accept_task: JoinHandle<()>,
-    counts: Arc<Counts>,
-}
-
-#[derive(Debug, Default)]
-struct Counts {
-    open: AtomicU64,
-    served: AtomicU64,
-    refused: AtomicU64,
-}
-
-impl Proxy {
-    /// Listens, and forwards every connection through `connect`, which gets the client's address. Port 0 takes a free port.
-    pub fn start<C, F, S>(listen: SocketAddr, connect: C) -> Result<Self, ProxyError>
-    where
-        C: Fn(SocketAddr) -> F + Send + Sync + 'static,
-        F: Future<Output = io::Result<S>> + Send + 'static,
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
-        let listener = self::listen(listen)?;
-        let local = listener.local_addr().map_err(|source| listen_error(listen, source))?;
-        let (stop, stopped) = watch::channel(false);
-        let counts = Arc::new(Counts::default());
-        let accept_task = fabric::task::spawn(accept_loop(listener, Arc::new(connect), stopped, counts.clone()));
-        Ok(Proxy { local, stop, accept_task, counts })
-    }
-
-    pub fn local_addr(&self) -> SocketAddr {
-        self.local
-    }
-
-    /// Connection counts: currently open, total forwarded, and refused because the machine was unreachable.
-    pub fn counts(&self) -> (u64, u64, u64) {
-        let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        (get(&self.counts.open), get(&self.counts.served), get(&self.counts.refused))
-    }
-
-    /// Closes the listener and waits until the port is free.
-    pub async fn close(mut self) {
-        self.stop.send_replace(true);
-        // The task exits by itself; joining only fails during process shutdown.
-        let _ = (&mut self.accept_task).await;
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.stop.send_replace(true);
-    }
-}
-
 /// Listens on a host port, even if its previous listener has only just closed.
 pub fn listen(address: SocketAddr) -> Result<TcpListener, ProxyError> {
     try_listen(address).map_err(|source| listen_error(address, source))
+}
+
+/// Like [`listen`], for a socket that is passed to another process.
+pub fn bind(address: SocketAddr) -> Result<std::net::TcpListener, ProxyError> {
+    listen(address)?.into_std().map_err(|source| listen_error(address, source))
 }
 
 fn try_listen(address: SocketAddr) -> io::Result<TcpListener> {
@@ -128,85 +68,6 @@ pub(crate) fn listen_error(address: SocketAddr, source: io::Error) -> ProxyError
         io::ErrorKind::AddrNotAvailable => ProxyError::NotLocal(address),
         io::ErrorKind::PermissionDenied => ProxyError::Denied(address),
         _ => ProxyError::Io { listen: address, source },
-    }
-}
-
-async fn accept_loop<C, F, S>(
-    listener: TcpListener,
-    connect: Arc<C>,
-    mut stopped: watch::Receiver<bool>,
-    counts: Arc<Counts>,
-) where
-    C: Fn(SocketAddr) -> F + Send + Sync + 'static,
-    F: Future<Output = io::Result<S>> + Send + 'static,
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_PER_PORT_MAX));
-    loop {
-        let next = async {
-            let slot = slots.clone().acquire_owned().await;
-            (slot, listener.accept().await)
-        };
-        let (slot, accepted) = tokio::select! {
-            biased;
-            // An error means that the proxy was dropped.
-            _ = stopped.wait_for(|stop| *stop) => return,
-            next = next => next,
-        };
-        let accepted = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection on a published port");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            }
-        };
-        let (connect, stopped, counts) = (connect.clone(), stopped.clone(), counts.clone());
-        fabric::task::spawn(async move {
-            let _slot = slot;
-            counts.open.fetch_add(1, Ordering::Relaxed);
-            serve(accepted, &*connect, stopped, &counts).await;
-            counts.open.fetch_sub(1, Ordering::Relaxed);
-        });
-    }
-}
-
-async fn serve<C, F, S>(
-    (client, from): (TcpStream, SocketAddr),
-    connect: &C,
-    mut stopped: watch::Receiver<bool>,
-    counts: &Counts,
-) where
-    C: Fn(SocketAddr) -> F,
-    F: Future<Output = io::Result<S>>,
-    S: AsyncRead + AsyncWrite + Send + Unpin,
-{
-    let machine = match tokio::time::timeout(CONNECT_TIMEOUT, connect(from)).await {
-        Ok(Ok(machine)) => machine,
-        Ok(Err(error)) => {
-            counts.refused.fetch_add(1, Ordering::Relaxed);
-            return tracing::debug!(%error, %from, "failed to connect to the machine");
-        }
-        Err(_) => {
-            counts.refused.fetch_add(1, Ordering::Relaxed);
-            return tracing::debug!(%from, "timed out connecting to the machine");
-        }
-    };
-    counts.served.fetch_add(1, Ordering::Relaxed);
-    // Send small responses immediately.
-    let _ = client.set_nodelay(true);
-    let finished = async {
-        let _ = stopped.wait_for(|stop| *stop).await;
-        tokio::time::sleep(DRAIN_TIMEOUT).await;
-    };
-    tokio::select! {
-        biased;
-        result = copy_bidirectional(client, machine, ProxyTimeouts::DEFAULT) => {
-            if let Err(error) = result {
-                tracing::trace!(%error, %from, "forwarded connection failed");
-            }
-        }
-        () = finished => {}
     }
 }
 
@@ -349,69 +210,48 @@ async fn forward(
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::DuplexStream;
+    use tokio::net::TcpStream;
+
     use super::*;
-    use std::net::Ipv4Addr;
 
     fn any_port() -> SocketAddr {
         (Ipv4Addr::LOCALHOST, 0).into()
     }
 
-    /// A fake machine that sends the client's address and, after EOF, echoes everything it received.
-    async fn echo(client: SocketAddr) -> io::Result<tokio::io::DuplexStream> {
-        let (near, mut far) = tokio::io::duplex(1 << 12);
-        tokio::spawn(async move {
-            far.write_all(client.to_string().as_bytes()).await.unwrap();
-            let mut all = Vec::new();
-            far.read_to_end(&mut all).await.unwrap();
-            far.write_all(&all).await.unwrap();
-        });
-        Ok(near)
-    }
-
-    async fn wait_until(condition: impl Fn() -> bool) {
-        let waiting = async {
-            while !condition() {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(fabric::testing::deadline(), waiting).await.expect("timed out waiting for the condition");
+    /// Returns the client's and the server's end of a proxied connection.
+    async fn proxied_pair() -> (TcpStream, DuplexStream) {
+        let (listener, (machine, server)) = (listen(any_port()).unwrap(), tokio::io::duplex(1 << 12));
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        tokio::spawn(copy_bidirectional(listener.accept().await.unwrap().0, machine, ProxyTimeouts::DEFAULT));
+        (client, server)
     }
 
     #[tokio::test]
     async fn response_arrives_after_client_half_close() {
-        let proxy = Proxy::start(any_port(), echo).unwrap();
-        let mut client = TcpStream::connect(proxy.local_addr()).await.unwrap();
-        let address = client.local_addr().unwrap().to_string();
+        let (mut client, mut server) = proxied_pair().await;
+        tokio::spawn(async move {
+            let mut all = Vec::new();
+            server.read_to_end(&mut all).await.unwrap();
+            server.write_all(&all).await.unwrap();
+        });
         let sent = vec![9; 300_000];
         client.write_all(&sent).await.unwrap();
         client.shutdown().await.unwrap();
         let mut got = Vec::new();
         client.read_to_end(&mut got).await.unwrap();
-        assert_eq!(got, [address.as_bytes(), &sent].concat());
-        wait_until(|| proxy.counts() == (0, 1, 0)).await;
+        assert_eq!(got, sent);
     }
 
     #[tokio::test]
     async fn port_in_use_fails_until_closed() {
-        let proxy = Proxy::start(any_port(), echo).unwrap();
-        let listen = proxy.local_addr();
-        let error = Proxy::start(listen, echo).unwrap_err();
-        assert_eq!(error.to_string(), format!("port {} is already in use on this host (127.0.0.1)", listen.port()));
-        proxy.close().await;
-        Proxy::start(listen, echo).unwrap().close().await;
-        let foreign = "192.0.2.1:9".parse().unwrap();
-        assert!(matches!(Proxy::start(foreign, echo), Err(ProxyError::NotLocal(_))));
-    }
-
-    #[tokio::test]
-    async fn failed_dial_closes_only_the_connection() {
-        let refuse = |_| async { Err::<tokio::io::DuplexStream, _>(io::ErrorKind::ConnectionRefused.into()) };
-        let proxy = Proxy::start(any_port(), refuse).unwrap();
-        for _ in 0..2 {
-            let mut client = TcpStream::connect(proxy.local_addr()).await.unwrap();
-            assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
-        }
-        wait_until(|| proxy.counts() == (0, 0, 2)).await;
+        let first = bind(any_port()).unwrap();
+        let address = first.local_addr().unwrap();
+        let error = bind(address).unwrap_err();
+        assert_eq!(error.to_string(), format!("port {} is already in use on this host (127.0.0.1)", address.port()));
+        drop(first);
+        bind(address).unwrap();
+        assert!(matches!(bind("192.0.2.1:9".parse().unwrap()), Err(ProxyError::NotLocal(_))));
     }
 
     #[tokio::test]
@@ -436,28 +276,21 @@ mod tests {
         assert!(flood.await.unwrap().is_err());
     }
 
-    /// A server that reads one byte, sends an error and closes.
-    async fn reject_upload(_: SocketAddr) -> io::Result<tokio::io::DuplexStream> {
-        let (near, mut far) = tokio::io::duplex(1 << 12);
-        tokio::spawn(async move {
-            far.read_u8().await.unwrap();
-            far.write_all(b"too large").await.unwrap();
-        });
-        Ok(near)
-    }
-
     #[tokio::test]
     async fn uploading_client_receives_the_early_response() {
-        let proxy = Proxy::start(any_port(), reject_upload).unwrap();
         for _ in 0..20 {
-            let (mut reader, mut writer) = TcpStream::connect(proxy.local_addr()).await.unwrap().into_split();
+            let (client, mut server) = proxied_pair().await;
+            tokio::spawn(async move {
+                server.read_u8().await.unwrap();
+                server.write_all(b"too large").await.unwrap();
+            });
+            let (mut reader, mut writer) = client.into_split();
             let sending = tokio::spawn(async move { writer.write_all(&vec![7; 4 << 20]).await });
             let mut got = Vec::new();
             reader.read_to_end(&mut got).await.unwrap();
             assert_eq!(got, b"too large");
             sending.await.unwrap().unwrap();
         }
-        wait_until(|| proxy.counts() == (0, 20, 0)).await;
     }
 
     #[tokio::test]

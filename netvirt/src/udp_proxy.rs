@@ -36,23 +36,53 @@ pub struct UdpProxy {
 }
 
 impl UdpProxy {
-    /// Binds `listen` and starts forwarding. For each new client, `connect` is called with the client's address to open
-    /// a stream to a machine.
-    pub fn start<C, F, S>(listen: SocketAddr, connect: C) -> Result<Self, ProxyError>
+    /// Starts forwarding on a socket from [`bind`]. For each new client, `connect` is called with the client's address
+    /// to open a stream to a machine.
+    pub fn start<C, F, S>(socket: std::net::UdpSocket, connect: C) -> io::Result<Self>
     where
         C: Fn(SocketAddr) -> F + Send + Sync + 'static,
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let opened = Port::open(listen).and_then(|port| Ok((port.socket.local_addr()?, port)));
-        let (local, port) = opened.map_err(|source| listen_error(listen, source))?;
-        let task = fabric::task::spawn(run(Arc::new(port), connect));
+        let local = socket.local_addr()?;
+        let port = Port {
+            socket: UdpSocket::from_std(socket)?,
+            capacity: Arc::new(Semaphore::new(UDP_QUEUE_BYTES_MAX)),
+            connect_slots: Semaphore::new(UDP_CONNECTING_MAX),
+        };
+        let task = crate::budget::spawn(run(Arc::new(port), connect));
         Ok(UdpProxy { local, _task: AbortOnDropHandle::new(task) })
     }
 
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
+}
+
+/// Binds a published UDP port.
+pub fn bind(listen: SocketAddr) -> Result<std::net::UdpSocket, ProxyError> {
+    try_bind(listen).map_err(|source| listen_error(listen, source))
+}
+
+fn try_bind(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    let socket = match std::net::UdpSocket::bind(listen) {
+        // IPv6 is disabled on this host, so fall back to IPv4.
+        Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) && listen.ip().is_unspecified() => {
+            std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, listen.port()))?
+        }
+        bound => bound?,
+    };
+    if socket.local_addr()?.is_ipv4() {
+        setsockopt(&socket, Ipv4PacketInfo, &true)?;
+    } else {
+        setsockopt(&socket, Ipv6RecvPacketInfo, &true)?;
+    }
+    // Try to exceed the host's buffer limit, which needs `CAP_NET_ADMIN`; otherwise use the largest size allowed.
+    let bytes = &UDP_SOCKET_BYTES;
+    let _ = setsockopt(&socket, RcvBufForce, bytes).or_else(|_| setsockopt(&socket, RcvBuf, bytes));
+    let _ = setsockopt(&socket, SndBufForce, bytes).or_else(|_| setsockopt(&socket, SndBuf, bytes));
+    socket.set_nonblocking(true)?;
+    Ok(socket)
 }
 
 /// State that all clients of a port share.
@@ -65,31 +95,6 @@ struct Port {
 }
 
 impl Port {
-    fn open(listen: SocketAddr) -> io::Result<Self> {
-        let socket = match std::net::UdpSocket::bind(listen) {
-            // IPv6 is disabled on this host, so fall back to IPv4.
-            Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) && listen.ip().is_unspecified() => {
-                std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, listen.port()))?
-            }
-            bound => bound?,
-        };
-        if socket.local_addr()?.is_ipv4() {
-            setsockopt(&socket, Ipv4PacketInfo, &true)?;
-        } else {
-            setsockopt(&socket, Ipv6RecvPacketInfo, &true)?;
-        }
-        // Try to exceed the host's buffer limit, which needs `CAP_NET_ADMIN`; otherwise use the largest size allowed.
-        let bytes = &UDP_SOCKET_BYTES;
-        let _ = setsockopt(&socket, RcvBufForce, bytes).or_else(|_| setsockopt(&socket, RcvBuf, bytes));
-        let _ = setsockopt(&socket, SndBufForce, bytes).or_else(|_| setsockopt(&socket, SndBuf, bytes));
-        socket.set_nonblocking(true)?;
-        Ok(Port {
-            socket: UdpSocket::from_std(socket)?,
-            capacity: Arc::new(Semaphore::new(UDP_QUEUE_BYTES_MAX)),
-            connect_slots: Semaphore::new(UDP_CONNECTING_MAX),
-        })
-    }
-
     /// The next datagram: its length and its client.
     async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Client)> {
         self.socket.async_io(Interest::READABLE, || self.try_receive(buffer)).await
@@ -191,7 +196,7 @@ type QueuedDatagram = (Vec<u8>, [OwnedSemaphorePermit; 2]);
 struct MachineStream {
     queue: mpsc::UnboundedSender<QueuedDatagram>,
     capacity: Arc<Semaphore>,
-    _task: AbortOnDropHandle<io::Result<()>>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl MachineStream {
@@ -231,7 +236,8 @@ where
         if clients.touch(client).is_none_or(MachineStream::is_closed) {
             clients.states.retain(|_, state| !state.stream.is_closed());
             let (queue, waiting) = mpsc::unbounded_channel();
-            let task = fabric::task::spawn(serve(port.clone(), client, waiting, connect(client.0)));
+            let serving = serve(port.clone(), client, waiting, connect(client.0));
+            let task = crate::budget::spawn(async move { drop(serving.await) });
             let capacity = Arc::new(Semaphore::new(UDP_CLIENT_QUEUE_BYTES));
             clients.add(client, MachineStream { queue, capacity, _task: AbortOnDropHandle::new(task) });
         }
@@ -328,12 +334,12 @@ mod tests {
 
     #[tokio::test]
     async fn replies_are_intact_and_come_from_the_dialed_address() {
-        let port = UdpProxy::start("[::]:0".parse().unwrap(), echo).unwrap();
+        let port = UdpProxy::start(bind("[::]:0".parse().unwrap()).unwrap(), echo).unwrap();
         let (one, other) = (client(&port, 1).await, client(&port, 9).await);
         assert_echo(&one, &[7; 65_507]).await;
         assert_echo(&other, b"").await;
         assert_echo(&one, b"again").await;
-        let taken = UdpProxy::start(port.local_addr(), echo);
+        let taken = bind(port.local_addr());
         assert!(matches!(taken, Err(ProxyError::InUse(_))));
     }
 
@@ -344,7 +350,7 @@ mod tests {
             let is_stuck = is_first.swap(false, Ordering::Relaxed);
             async move { if is_stuck { std::future::pending().await } else { echo(client).await } }
         };
-        let port = UdpProxy::start("127.0.0.1:0".parse().unwrap(), connect).unwrap();
+        let port = UdpProxy::start(bind("127.0.0.1:0".parse().unwrap()).unwrap(), connect).unwrap();
         let (stuck, other) = (client(&port, 1).await, client(&port, 1).await);
         for _ in 0..2 * UDP_CLIENT_QUEUE_BYTES / 60_000 {
             stuck.send(&[0; 60_000]).await.unwrap();

@@ -1,11 +1,12 @@
 //! The binary's entry point: dispatches to internal helper roles first, then to the command line.
 
 use smartnode_cli::Daemon;
-use smartnode_daemon::daemon;
+use smartnode_daemon::{daemon, proxy};
 
 fn main() -> std::process::ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
-    if let Some(code) = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args)) {
+    let helper = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args));
+    if let Some(code) = helper.or_else(|| proxy::dispatch(&args, smartnode_cli::log_to_stderr)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
     smartnode_cli::main(Daemon { run: daemon::run, restore: smartnode_recovery::restore })

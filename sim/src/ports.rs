@@ -1,56 +1,32 @@
-//! Published ports of simulated hosts: nothing listens, but a port that is open cannot be opened again.
+//! Published ports of simulated hosts. Nothing listens, but the order of the daemon's calls is checked.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use netvirt::proxy::ProxyError;
-use smartnode_network::{Connect, ListenAddr, OpenPort, Ports};
+use smartnode_network::{ListenAddr, PortTable, Ports};
 
-type OpenPorts = Arc<Mutex<BTreeSet<ListenAddr>>>;
-
-fn lock(open_ports: &OpenPorts) -> MutexGuard<'_, BTreeSet<ListenAddr>> {
-    open_ports.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The ports that one daemon has opened. They close when the daemon exits.
+/// The table of a host's proxy process.
 #[derive(Debug, Default)]
-pub struct FakePorts(OpenPorts);
+pub struct FakePorts(Mutex<PortTable>);
 
-struct Port {
-    open_ports: OpenPorts,
-    endpoint: ListenAddr,
-}
-
-impl Drop for Port {
-    fn drop(&mut self) {
-        lock(&self.open_ports).remove(&self.endpoint);
+impl FakePorts {
+    fn table(&self) -> MutexGuard<'_, PortTable> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Ports for FakePorts {
-    fn open(&self, endpoint: ListenAddr, _: Connect) -> Result<OpenPort, ProxyError> {
-        match lock(&self.0).insert(endpoint) {
-            true => Ok(Box::new(Port { open_ports: self.0.clone(), endpoint })),
-            false => Err(ProxyError::InUse(endpoint.1)),
-        }
+    fn open(&self, (_, address): ListenAddr) -> Result<(), ProxyError> {
+        assert!(self.table().iter().any(|(listener, _)| listener.address == address), "{address} has no route");
+        Ok(())
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use fabric::model::PortKind;
+    fn set_table(&self, table: PortTable) {
+        assert!(table.is_sorted_by(|a, b| a.0 < b.0), "the proxy needs a sorted table without duplicates");
+        *self.table() = table;
+    }
 
-    use super::*;
-
-    #[test]
-    fn open_port_cannot_be_opened_again() {
-        let ports = FakePorts::default();
-        let [tcp, udp] = [PortKind::Tcp, PortKind::Udp].map(|kind| (kind, "[::]:8000".parse().unwrap()));
-        let nowhere = || -> Connect { Arc::new(|_| Box::pin(std::future::pending())) };
-        let first = ports.open(tcp, nowhere()).unwrap();
-        assert!(ports.open(udp, nowhere()).is_ok());
-        assert!(matches!(ports.open(tcp, nowhere()), Err(ProxyError::InUse(_))));
-        drop(first);
-        assert!(ports.open(tcp, nowhere()).is_ok());
+    fn has_inherited_table(&self) -> bool {
+        false
     }
 }

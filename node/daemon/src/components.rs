@@ -139,7 +139,10 @@ impl Components {
     }
 
     pub(crate) fn backends(&self, changes: watch::Receiver<u64>) -> Arc<Backends> {
+        let budgets = netvirt::budget::Budgets::for_api();
+        budgets.watch_machines(self.agent.runtime().load_source());
         Arc::new(Backends {
+            budgets,
             cluster: self.requests.clone(),
             ca: self.requests.clone(),
             secret: self.secrets.clone(),

@@ -21,14 +21,15 @@ use fabric::token::JoinToken;
 use fabric::transport::join::JoinError;
 use netvirt::plane::Plane;
 use smartnode_agent::Agent;
-use smartnode_api::{AdminPort, PortError};
+use smartnode_api::{AdminPort, PortConfig, PortError};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::{
     BootstrapError, Host, IMAGE_STREAM, NodeConfig, StartError, ThisHost, Usage, cloned_error, init_cluster,
     initial_address, join_cluster, lock_data_dir, member_options, refresh_peers,
 };
 use smartnode_migration::{Migrator, SHUTDOWN_GRACE, UndrainTask};
-use smartnode_network::{HostPorts, HostSwitches, Overlay};
+use smartnode_network::{HostSwitches, Overlay};
+use smartnode_proxy::{Manager, ProxyHandle};
 use smartnode_runtime::Runtime;
 use smartnode_runtime::absent::NoMachines;
 use smartnode_runtime::container::{ContainerConfig, ContainerRuntime};
@@ -96,7 +97,9 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         .map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
 
     let me = smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
-    let parts = build_host_services(&options, host, me, seams.clock.clone())?;
+    netvirt::traffic_threads::enable();
+    let proxy = Manager::adopt(options.data_dir.clone()).await;
+    let parts = build_host_services(&options, host, me, seams.clock.clone(), proxy.handle())?;
     let config = NodeConfig {
         version: VERSION,
         listen: options.listen,
@@ -104,6 +107,7 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         zone: options.zone.clone(),
         labels: options.labels.clone(),
         reserved_ports: [options.listen.port(), options.admin_listen.port()].into(),
+        transfer_rate: options.transfer_rate,
         snapshot_every: None,
     };
     let node = Node::start(seams, parts, config).await;
@@ -112,6 +116,13 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         tracing::warn!(%error, "failed to write {CA_FILE} for remote clients");
     }
     let port = admin::port_config(&options, node.cluster().transport(), certificate);
+    let outcome = serve(node, proxy, port, &options).await;
+    drop(lock);
+    outcome
+}
+
+/// Serves clients until the node stops.
+async fn serve(node: Node, proxy: Manager, port: PortConfig, options: &NodeOptions) -> Result<(), CliError> {
     let migrator = node.migrator().clone();
     let served = AdminPort::start(port, node.backends()).await;
     let admin = match served {
@@ -125,7 +136,8 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
     tracing::info!(node = %agent.cluster().name(), id = %agent.cluster().me().short(), address = %agent.cluster().advertise(), "ready");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
-    let ingress = node.components.ingress.start(options.ingress, acme, trusted);
+    let ingress = node.components.ingress.start(proxy.handle(), options.ingress, acme, trusted);
+    let proxy = crate::proxy::start(proxy, &node.components, options);
     let outcome = wait_for_stop(&agent, &migrator, options.reboot_absence, node.change_role()).await;
     if !matches!(outcome, Ok(StopReason::RoleChanged)) {
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
@@ -133,15 +145,15 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
     if let Some(ingress) = ingress {
         ingress.stop().await;
     }
+    proxy.stop().await;
     admin.stop().await;
     node.stop().await;
     let outcome = outcome?;
     if matches!(outcome, StopReason::Removed | StopReason::Cloned(_)) || migrator.purge_on_exit().is_some() {
+        smartnode_proxy::stop_all(&options.data_dir);
         stop_all_machines(&**agent.runtime()).await;
     }
-    let outcome = clean_up(&agent, &migrator, &options.data_dir, outcome);
-    drop(lock);
-    outcome
+    clean_up(&agent, &migrator, &options.data_dir, outcome)
 }
 
 /// How long to wait for the previous daemon to release the ports and the lock.
@@ -382,6 +394,7 @@ fn build_host_services(
     host: ThisHost,
     node: fabric::ids::NodeId,
     clock: Arc<dyn Clock>,
+    ports: Arc<ProxyHandle>,
 ) -> Result<HostServices, CliError> {
     let data = options.data_dir.clone();
     let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(HostSwitches::new(node)));
@@ -405,7 +418,7 @@ fn build_host_services(
         host,
         layers: Arc::new(HostLayers::new(layer, data.join("staging"), clock)),
         volumes: Arc::new(volumes.with_protected_path(options.admin_socket.clone())),
-        ports: Arc::new(HostPorts),
+        ports,
         sink_transport: Arc::new(smartnode_telemetry::HostSinkTransport),
         overlay,
         runtime,

@@ -9,6 +9,7 @@ mod components;
 pub mod daemon;
 #[cfg(test)]
 mod message_fuzzing;
+pub mod proxy;
 mod purge;
 mod role;
 mod state_gossip;
@@ -153,6 +154,7 @@ impl Node {
         let (handlers, registration, gossip_in) = wiring::build_handlers(&servers, parts.overlay.plane());
         let bind = TransportConfig { listen: config.listen };
         let transport = Transport::start(&bind, &seams, &credentials, trust.clone(), handlers)?;
+        transport.set_transfer_rate(config.transfer_rate);
         peers.iter().for_each(|(node, address)| transport.set_peer_address(*node, *address));
         let advertise = AdvertisedAddress::new(resolved.address);
         let clone_detector = CloneDetector::new(&credentials.key, boot, &*seams.clock, advertise.clone());

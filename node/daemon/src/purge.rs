@@ -29,6 +29,8 @@ const FILES: &[&str] = &[
     RESERVE_FILE,
     CA_FILE,
     SOCKET_FILE,
+    smartnode_proxy::PROXY_SOCKET,
+    smartnode_proxy::RELAY_SOCKET,
     LOG_FILE,
     LOG_FILE_OLD,
     smartnode_agent::MOVES_IN_FILE,

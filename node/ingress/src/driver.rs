@@ -1,38 +1,34 @@
-//! Runs this node's ingress and keeps its routing table and ports in sync with the ledger.
+//! Keeps the ingress ports and the routes of the proxy process in sync with the ledger.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
+use fabric::compact::CompactSort;
 use fabric::events::NewEvent;
 use fabric::human::with_causes;
-use fabric::ids::{MachineId, NodeId};
-use fabric::model::{PortKind, Role, Subnet};
+use fabric::ids::{Digest, MachineId};
+use fabric::model::{Name, PortKind, Role, Subnet};
 use raft_store::command::{Command, TenantPolicyCommand};
 use raft_store::feed::IngressView;
 use raft_store::ledger::Ledger;
-use smartnode_cluster::{Cluster, sleep_or_shutdown};
-use smartnode_http_proxy::forwarded::TrustedProxies;
-use smartnode_http_proxy::server::{ListenerHandle, Proxy, Scheme};
-use smartnode_http_proxy::table::{MachinePort, Table};
+use smartnode_cluster::{Cluster, sleep_or_shutdown, unready_machines};
+use smartnode_proxy::{ListenerV1, ProtocolV1, ProxyHandle, Section, encode_table};
 use smartnode_settings::ingress::{Acme, IngressPorts};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::auth::Authenticator;
-use super::routes::TableBuilder;
-use super::upstreams::NodeUpstreams;
-use super::{acme, rates};
+use super::acme;
 use crate::handle::Ingress;
+use crate::proxy_messages::{RouteStatus, TableInputs};
 
 /// Interval for checking health and published ports.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The table is rebuilt at least this often, because certificates become valid and ACME orders expire.
-const REBUILD_INTERVAL: Duration = Duration::from_secs(10);
+/// How long reading a running machine's image may delay the table.
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the ingress waits for routes at startup before it opens its ports. If no routes exist, the delay is
 /// harmless.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +43,7 @@ pub struct RunningIngress {
 }
 
 impl RunningIngress {
-    /// Stops the ingress, waiting briefly for requests in flight.
+    /// Stops updating the routes. The proxy process keeps serving them.
     pub async fn stop(self) {
         self.stop.cancel();
         // This only fails when the process is exiting.
@@ -59,14 +55,23 @@ impl Ingress {
     /// Starts the ingress if it is enabled. Forwarding headers are accepted from the `trusted` proxies.
     pub fn start(
         self: &Arc<Self>,
+        proxy: Arc<ProxyHandle>,
         setting: IngressPorts,
         acme: Option<Acme>,
         trusted: Vec<Subnet>,
     ) -> Option<RunningIngress> {
         fabric::task::spawn(record_ports(self.cluster.clone(), setting.0.into_iter().flatten().collect()));
-        let ports = setting.0?;
+        let _ = self.proxy.set(proxy.clone());
+        let listener = |protocol, port: u16| ListenerV1 { protocol, address: (Ipv6Addr::UNSPECIFIED, port).into() };
+        let listeners =
+            setting.0.map(|[http, https]| [listener(ProtocolV1::Http, http), listener(ProtocolV1::Https, https)]);
+        // The previous daemon may have had other ports.
+        proxy.retain(Section::Ingress, &|open| listeners.is_some_and(|listeners| listeners.contains(open)));
+        let [http, https] = listeners?;
+        let state = State { inputs: TableInputs { trusted, ..TableInputs::default() }, ..State::default() };
+        let controller = Controller { ingress: self.clone(), proxy, http, https, state };
         let stop = CancellationToken::new();
-        let task = fabric::task::spawn(run(self.clone(), ports, acme, TrustedProxies(trusted), stop.clone()));
+        let task = fabric::task::spawn(run(controller, acme, stop.clone()));
         Some(RunningIngress { stop, task })
     }
 }
@@ -93,37 +98,30 @@ async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
     }
 }
 
-async fn run(
-    ingress: Arc<Ingress>,
-    ports: [u16; 2],
-    acme: Option<Acme>,
-    trusted: TrustedProxies,
-    stop: CancellationToken,
-) {
-    let (tables, table_rx) = watch::channel(Arc::<Table>::default());
-    let upstreams =
-        NodeUpstreams { ingress: ingress.clone(), waking: Mutex::default(), auth: Authenticator::new(ingress.clone()) };
-    let proxy = match Proxy::new(Arc::new(upstreams), table_rx.clone(), trusted) {
-        Ok(proxy) => proxy,
-        Err(error) => return tracing::error!(reason = with_causes(&error), "failed to start the ingress"),
-    };
+async fn run(mut controller: Controller, acme: Option<Acme>, stop: CancellationToken) {
+    let (ingress, proxy) = (controller.ingress.clone(), controller.proxy.clone());
     let (config_tx, config) = watch::channel(Arc::<IngressView>::default());
-    let mut controller =
-        Controller { ingress: &ingress, proxy: &proxy, ports, tables, config: config.clone(), state: State::default() };
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
-        () = controller.run() => {}
-        () = watch_config(ingress.cluster.ledger(), &config_tx) => {}
-        () = rates::run(&ingress.cluster, &ingress.rates, table_rx) => {}
+        () = controller.run(config.clone()) => {}
+        () = watch_config(ingress.cluster.ledger(), &proxy, &config_tx) => {}
+        () = crate::acme_dns::serve(&ingress, config.clone()) => {}
         () = order_certificates(&ingress.cluster, acme, config) => {}
     }
-    drop(controller);
-    proxy.stop().await;
 }
 
-/// Watches the routes and certificates in the ledger.
-async fn watch_config(ledger: &Ledger, config_tx: &watch::Sender<Arc<IngressView>>) {
+/// Watches the routes and certificates in the ledger. The first view is current if it replaces an inherited table.
+async fn watch_config(ledger: &Ledger, proxy: &ProxyHandle, config_tx: &watch::Sender<Arc<IngressView>>) {
+    let mut attempt = 0;
+    while proxy.has_inherited_table(Section::Ingress) {
+        if let Some(view) = ledger.current_ingress_view(attempt).await {
+            config_tx.send_replace(Arc::new(view));
+            break;
+        }
+        attempt += 1;
+        sleep(POLL_INTERVAL).await;
+    }
     loop {
         let current = config_tx.borrow().clone();
         config_tx.send_replace(ledger.next_ingress_view(current).await);
@@ -142,99 +140,122 @@ async fn order_certificates(cluster: &Cluster, acme: Option<Acme>, config: watch
 /// State carried between reconcile passes.
 #[derive(Default)]
 struct State {
-    builder: TableBuilder,
-    listeners: BTreeMap<u16, ListenerHandle>,
     /// For each ingress port that could not be opened, the reason.
     port_errors: BTreeMap<u16, String>,
-    /// The current table was built from `config`, `ready` and `https_port`.
-    config: Arc<IngressView>,
-    ready: BTreeSet<(NodeId, MachineId)>,
-    https_port: Option<u16>,
-    /// All machine ports in the current table.
-    endpoints: BTreeSet<MachinePort>,
+    /// The view that `inputs` was built from.
+    view: Option<Arc<IngressView>>,
+    inputs: TableInputs,
+    /// The exposed ports of the images that local machines run.
+    image_ports: Vec<(Digest, u16)>,
 }
 
-struct Controller<'a> {
-    ingress: &'a Ingress,
-    proxy: &'a Proxy,
-    ports: [u16; 2],
-    tables: watch::Sender<Arc<Table>>,
-    config: watch::Receiver<Arc<IngressView>>,
+struct Controller {
+    ingress: Arc<Ingress>,
+    proxy: Arc<ProxyHandle>,
+    http: ListenerV1,
+    https: ListenerV1,
     state: State,
 }
 
-impl Controller<'_> {
-    async fn run(&mut self) {
-        let mut built_at = None::<Instant>;
+impl Controller {
+    async fn run(&mut self, mut config: watch::Receiver<Arc<IngressView>>) {
         // Wait for the routes before opening the ports, since an empty table would return 404 for every host.
-        let _timed_out = timeout(STARTUP_TIMEOUT, self.config.changed()).await;
-        let config = self.config.borrow_and_update().clone();
-        (self.state.ready, self.state.config) = (self.ready_targets(&config), config);
-        self.rebuild_table();
         loop {
-            let config = self.config.borrow_and_update().clone();
-            self.reconcile_ports();
-            let (ready, https) = (self.ready_targets(&config), self.https_port());
-            let is_old = built_at.is_none_or(|built_at| built_at.elapsed() > REBUILD_INTERVAL);
-            let is_same = Arc::ptr_eq(&config, &self.state.config) && ready == self.state.ready;
-            if is_old || !is_same || https != self.state.https_port {
-                built_at = Some(Instant::now());
-                (self.state.config, self.state.ready, self.state.https_port) = (config, ready, https);
-                self.rebuild_table();
+            let is_inherited = self.proxy.has_inherited_table(Section::Ingress);
+            if timeout(STARTUP_TIMEOUT, config.changed()).await.is_ok() || !is_inherited {
+                break;
             }
-            // Close idle connections to machines that have left the table. This runs on every pass, because a
-            // connection may have become idle since the last one, and a draining machine keeps running until all its
-            // connections are closed.
-            self.proxy.prune(|endpoint| self.state.endpoints.contains(endpoint));
+        }
+        let mut machines = self.ingress.agent.runtime().watch();
+        loop {
+            let view = config.borrow_and_update().clone();
+            let status = self.route_status(&view).await;
+            // A port needs a table before it opens, and redirects in the table depend on the open ports.
+            self.send_table(&view, status.clone());
+            self.reconcile_ports();
+            self.send_table(&view, status);
             tokio::select! {
                 biased;
-                Ok(()) = self.config.changed() => {}
+                Ok(()) = config.changed() => {}
+                Ok(()) = machines.changed() => {}
                 () = sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
-    fn ready_targets(&self, config: &IngressView) -> BTreeSet<(NodeId, MachineId)> {
-        let cluster = &self.ingress.cluster;
+    async fn route_status(&mut self, view: &IngressView) -> RouteStatus {
+        // Gossip lacks this node's own machines just after a restart.
+        let local = self.ingress.agent.runtime().list().await.unwrap_or_default();
+        let me = self.ingress.cluster.me();
+        let mut exposed_ports = Vec::new();
+        self.state.image_ports.retain(|(image, _)| local.iter().any(|machine| machine.image == Some(*image)));
+        for route in &view.routes {
+            if (route.node, route.port) == (Some(me), None)
+                && let Some(machine) = local.iter().find(|machine| machine.id == route.machine && machine.is_up())
+                && let Some(port) = self.exposed_port(machine.id, machine.image).await
+            {
+                exposed_ports.push((machine.id, port));
+            }
+        }
+        let (cluster, unready) = (&self.ingress.cluster, unready_machines(&local));
         let (active, supplements) = (cluster.membership().active(), cluster.gossip().supplements());
-        let placed = config.routes.iter().filter_map(|route| Some((route.node?, route.machine)));
-        let is_up = |node: NodeId| node == cluster.me() || active.contains_key(&node);
-        placed.filter(|(node, machine)| is_up(*node) && !supplements.is_unready(*node, *machine)).compact_collect()
+        let ready = view.routes.iter().filter(|route| match route.node {
+            Some(node) if node == me => !unready.contains(&route.machine),
+            Some(node) => active.contains_key(&node) && !supplements.is_unready(node, route.machine),
+            None => false,
+        });
+        let mut ready: Vec<MachineId> = ready.map(|route| route.machine).collect();
+        ready.compact_sort();
+        RouteStatus { ready, exposed_ports, payers: self.payers(view), https_port: None }
     }
 
-    /// The HTTPS port, if open.
-    fn https_port(&self) -> Option<u16> {
-        self.state.listeners.contains_key(&self.ports[1]).then_some(self.ports[1])
+    async fn exposed_port(&mut self, machine: MachineId, image: Option<Digest>) -> Option<u16> {
+        // The runtime does not know the image if the launch record is damaged.
+        let image =
+            image.or_else(|| self.ingress.cluster.ledger().read(|it| Some(it.machines.get(&machine)?.image)))?;
+        if let Some((_, port)) = self.state.image_ports.iter().find(|(known, _)| *known == image) {
+            return Some(*port);
+        }
+        let port = timeout(IMAGE_TIMEOUT, self.ingress.agent.exposed_port(image)).await.ok()?.ok()?;
+        self.state.image_ports.push((image, port));
+        Some(port)
     }
 
-    fn rebuild_table(&mut self) {
-        let State { builder: routes, config, ready, https_port: https, endpoints, .. } = &mut self.state;
-        let is_ready = |node, machine| ready.contains(&(node, machine));
-        let now = (self.ingress.cluster.now_ms(), *https);
-        let table = routes.build(config, &self.ingress.metrics, now, is_ready);
-        *endpoints = table.endpoints().compact_collect();
-        self.tables.send_replace(Arc::new(table));
+    fn payers(&self, view: &IngressView) -> Vec<(Name, Name)> {
+        let mut tenants: Vec<&Name> = view.routes.iter().map(|route| &route.tenant).collect();
+        tenants.compact_sort();
+        tenants.dedup();
+        let bounds = |tenant| self.ingress.cluster.ledger().bounds_of(tenant).filter(|bounds| bounds.is_restricted);
+        tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), bounds(tenant)?.root))).collect()
+    }
+
+    fn send_table(&mut self, view: &Arc<IngressView>, mut status: RouteStatus) {
+        status.https_port = self.proxy.is_open(self.https).then_some(self.https.address.port());
+        let inputs = &mut self.state.inputs;
+        if self.state.view.replace(view.clone()).is_none_or(|previous| !Arc::ptr_eq(&previous, view)) {
+            // The proxy orders no certificates, so it gets no account keys.
+            inputs.view = IngressView { accounts: Vec::new(), ..IngressView::clone(view) }.encode();
+        } else if status == inputs.status {
+            return;
+        }
+        inputs.status = status;
+        self.proxy.set_table(Section::Ingress, encode_table(&*inputs));
     }
 
     /// Opens the ingress ports, and closes any that a machine publishes.
     fn reconcile_ports(&mut self) {
         let published = self.ingress.cluster.ledger().published_ports();
         let mut closed = BTreeMap::new();
-        for (port, scheme) in self.ports.into_iter().zip([Scheme::Http, Scheme::Https]) {
+        for listener in [self.https, self.http] {
+            let port = listener.address.port();
             if published.iter().any(|one| (one.kind.host_protocol(), one.port.host_port) == (PortKind::Tcp, port)) {
-                self.state.listeners.remove(&port);
+                self.proxy.retain(Section::Ingress, &|open| *open != listener);
                 closed.insert(port, format!("port {port} is already published by a machine"));
-                continue;
-            }
-            if self.state.listeners.contains_key(&port) {
-                continue;
-            }
-            match self.proxy.listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), scheme) {
-                Ok(listening) => {
-                    tracing::info!(port, "ingress is listening");
-                    self.state.listeners.insert(port, listening);
+            } else if !self.proxy.is_open(listener) {
+                match self.proxy.open(listener) {
+                    Ok(()) => tracing::info!(port, "ingress is listening"),
+                    Err(error) => drop(closed.insert(port, with_causes(&error))),
                 }
-                Err(error) => drop(closed.insert(port, with_causes(&error))),
             }
         }
         self.report_port_errors(closed);

@@ -1,10 +1,11 @@
 //! [`Ingress`], the entry point of this package.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Requests};
 use smartnode_http_proxy::metrics::IngressMetrics;
+use smartnode_proxy::ProxyHandle;
 use smartnode_scheduler::Scheduler;
 use smartnode_tenancy::Oidc;
 use smartnode_tenancy::Tenancy;
@@ -21,6 +22,8 @@ pub struct Ingress {
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) rates: RateReports,
     pub(crate) metrics: IngressMetrics,
+    /// Unset in the simulator.
+    pub(crate) proxy: OnceLock<Arc<ProxyHandle>>,
     /// Identity provider client for domain logins.
     pub(crate) oidc: Oidc,
 }
@@ -37,6 +40,7 @@ impl Ingress {
             scheduler,
             rates: RateReports::default(),
             metrics: IngressMetrics::default(),
+            proxy: OnceLock::new(),
             oidc: Oidc::default(),
         })
     }
@@ -46,7 +50,12 @@ impl Ingress {
         &self.rates
     }
 
-    /// Metrics of the local proxy.
+    /// The OpenMetrics lines of the proxy process, if it runs.
+    pub async fn proxy_metrics(&self) -> Option<String> {
+        self.proxy.get()?.metrics().await
+    }
+
+    /// Holds the billable requests that the proxy process has reported.
     pub fn metrics(&self) -> &IngressMetrics {
         &self.metrics
     }

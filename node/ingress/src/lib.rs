@@ -4,24 +4,32 @@
 //! pure. `driver` maintains the table and the ports, leaving closed any port that a machine publishes. `rates` reports
 //! request rates, and `acme` renews certificates. The HTTP proxy itself is in the package `node/http-proxy`.
 //!
+//! `server` and `routes` run in the proxy process, which outlives the daemon. `proxy_calls` serves their requests.
+//!
 //! Only services behind the ingress can scale to zero: the ingress counts requests and holds one until a machine has
 //! started (`scale_from_zero`). Connections to published ports or within a network would be refused.
 
 mod acme;
+mod acme_dns;
 mod api;
 mod auth;
+mod certificate_status;
 mod driver;
 mod handle;
+mod proxy_calls;
+mod proxy_messages;
 mod rates;
 mod routes;
 mod scale_from_zero;
+mod server;
 mod sessions;
-mod upstreams;
 mod wiring;
 
 pub use driver::RunningIngress;
 pub use handle::Ingress;
+pub use proxy_calls::ProxyCalls;
 pub use rates::{RateReports, Rates};
+pub use server::IngressServer;
 pub use smartnode_http_proxy::metrics::IngressMetrics;
 pub use wiring::register;
 

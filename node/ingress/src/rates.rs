@@ -2,7 +2,7 @@
 //! lists.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::compact::CompactCollect;
@@ -13,15 +13,14 @@ use fabric::{records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, Starting, decode_message, require_started};
-use smartnode_http_proxy::table::{Table, Target};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use smartnode_http_proxy::table::Table;
+use tokio::time::Instant;
 
 use crate::handle::Ingress;
 
 /// Reports an ingress node's request rates to a voter or standby. The response holds the sum over all ingress nodes.
 pub(crate) const RATES: Kind = 335;
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(16);
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,6 +40,12 @@ pub type Rates = RatesV1;
 records!(RatesV1 = (397, 1));
 
 impl RatesV1 {
+    pub(crate) fn sum(reports: &[&Rates]) -> Self {
+        let machines = reports.iter().flat_map(|rates| rates.machines.iter().copied());
+        let hosts = reports.iter().flat_map(|rates| rates.hosts.iter().cloned());
+        Rates { has_data: true, machines: sum_by_key(machines), hosts: sum_by_key(hosts) }
+    }
+
     /// Total requests per 1,000 seconds to the given machines. Used for autoscaling.
     pub fn total_for_machines<'a>(&self, machines: impl Iterator<Item = &'a MachineId>) -> u64 {
         let rate = |machine: &MachineId| self.machines.binary_search_by_key(machine, |(key, _)| *key).ok();
@@ -91,10 +96,7 @@ impl RateReports {
         let reports = self.lock();
         let valid: Vec<&Rates> =
             reports.values().filter(|(at, _)| at.elapsed() < REPORT_TTL).map(|(_, rates)| rates).collect();
-        let machines = valid.iter().flat_map(|rates| rates.machines.iter().copied());
-        let hosts = valid.iter().flat_map(|rates| rates.hosts.iter().cloned());
-        let sum = Rates { has_data: true, machines: sum_by_key(machines), hosts: sum_by_key(hosts) };
-        (!valid.is_empty()).then_some(sum)
+        (!valid.is_empty()).then(|| Rates::sum(&valid))
     }
 }
 
@@ -153,26 +155,26 @@ async fn serve(starting: Starting<Ingress>, peer: Peer, body: Vec<u8>) -> Result
     Ok(wire::encode(&reports.total().unwrap_or_default()))
 }
 
-/// Reports the local request rates for as long as the ingress runs.
-pub(crate) async fn run(cluster: &Cluster, reports: &RateReports, tables: watch::Receiver<Arc<Table>>) {
-    let (mut machines, mut hosts) = (RateMeter::default(), RateMeter::default());
-    loop {
-        sleep(REPORT_INTERVAL).await;
-        let table = tables.borrow().clone();
-        let targets: Vec<&Target> = table.hosts.values().flat_map(|vhost| vhost.paths.values()).flatten().collect();
-        let requests =
-            targets.iter().map(|target| (target.endpoint.machine, target.load.total_requests())).compact_collect();
+/// Converts the counters of a routing table to rates.
+#[derive(Debug, Default)]
+pub(crate) struct TableMeter {
+    machines: RateMeter<MachineId>,
+    hosts: RateMeter<String>,
+}
+
+impl TableMeter {
+    pub(crate) fn sample(&mut self, table: &Table) -> Rates {
+        let requests = table.targets().map(|it| (it.endpoint.machine, it.load.total_requests())).compact_collect();
         // Count machines with open requests as in use: a WebSocket is a single request that may last for days.
-        let busy =
-            targets.iter().filter(|target| target.load.in_flight() > 0).map(|target| (target.endpoint.machine, 1));
-        let machines = sum_by_key(machines.sample(requests).into_iter().chain(busy));
+        let busy = table.targets().filter(|it| it.load.in_flight() > 0).map(|it| (it.endpoint.machine, 1));
+        let machines = sum_by_key(self.machines.sample(requests).into_iter().chain(busy));
         let responses = table.hosts.iter().map(|(host, vhost)| (host.clone(), vhost.metrics.total())).compact_collect();
-        broadcast(cluster, reports, Rates { has_data: true, machines, hosts: hosts.sample(responses) }).await;
+        Rates { has_data: true, machines, hosts: self.hosts.sample(responses) }
     }
 }
 
 /// Sends the local rates to all voters and standbys.
-async fn broadcast(cluster: &Cluster, reports: &RateReports, rates: Rates) {
+pub(crate) async fn broadcast(cluster: &Cluster, reports: &RateReports, rates: Rates) {
     reports.record(cluster.me(), rates.clone());
     let (status, body) = (cluster.ledger().status(), wire::encode(&rates));
     let members = status.voters.iter().chain(&status.standbys).filter(|member| **member != cluster.me());

@@ -255,7 +255,7 @@ impl Lab {
         }
     }
 
-    /// Kills daemon, supervisors and machines of a host at once, like a power cut.
+    /// Kills daemon, proxy, supervisors and machines of a host at once, like a power cut.
     pub fn kill_host(&mut self, index: usize) {
         let supervisors = processes::supervisors_of(&self.hosts[index].data_dir);
         if let Some(daemon) = &mut self.hosts[index].daemon {
@@ -264,6 +264,7 @@ impl Lab {
         for pid in &supervisors {
             processes::kill(*pid);
         }
+        processes::proxies_of(&self.hosts[index].data_dir).into_iter().for_each(processes::kill);
         processes::kill_machines(&self.hosts[index].data_dir);
         if let Some(mut daemon) = self.hosts[index].daemon.take() {
             let _ = daemon.wait();

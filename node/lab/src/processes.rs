@@ -22,6 +22,11 @@ pub fn supervisors_of(data_dir: &Path) -> Vec<i32> {
     find_processes("supervis", data_dir)
 }
 
+/// Process ids of a node's current proxy and of those that are draining.
+pub fn proxies_of(data_dir: &Path) -> Vec<i32> {
+    find_processes("smartnode-proxy", data_dir)
+}
+
 fn find_processes(name: &str, data_dir: &Path) -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let is_match = |pid: &i32| {
@@ -72,7 +77,7 @@ pub fn kill_machines(data_dir: &Path) {
 /// unmounts everything at or below the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
     let deadline = Instant::now() + KILL_TIMEOUT;
-    let pids = || [supervisors_of(data_dir), find_processes("smartnode-nursery", data_dir)].concat();
+    let pids = || [supervisors_of(data_dir), proxies_of(data_dir), find_processes("smartnode-nursery", data_dir)].concat();
     loop {
         pids().into_iter().for_each(kill);
         let groups = machine_cgroups(data_dir);

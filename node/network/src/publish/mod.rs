@@ -1,6 +1,6 @@
 //! Published ports: every node listens on each of them and forwards connections to the node that runs the machine.
 //!
-//! [`port_routes`] derives the ports and their targets from the ledger and is pure. [`driver`] listens and connects.
+//! [`port_routes`] derives the ports and their targets from the ledger and is pure. [`driver`] passes them to the proxy.
 //! [`conflicts`] reports ports that another process is using.
 //!
 //! A published port belongs to the whole cluster, so placement need not consider ports. Forwarded connections have
@@ -8,52 +8,20 @@
 
 pub(crate) mod conflicts;
 pub(crate) mod driver;
+pub(crate) mod kernel;
+pub(crate) mod ports;
+mod table;
 
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 
-use fabric::compact::{CompactCollect, CompactSort};
+use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::PortKind;
-use fabric::rpc::BoxFuture;
-use netvirt::proxy::{Proxy, ProxyError};
-use netvirt::udp_proxy::UdpProxy;
 use raft_store::feed::PublishedPort;
-use smartnode_runtime::Duplex;
 
 /// Protocol and address to listen on. PROXY protocol ports count as TCP.
 pub type ListenAddr = (PortKind, SocketAddr);
-/// Guard for an open port. The port closes when the guard is dropped.
-pub type OpenPort = Box<dyn Any + Send>;
-/// Given a client's address, opens a stream to one of the port's machines. The stream carries the client's TCP
-/// connection or UDP datagrams. The caller must apply a timeout.
-pub type Connect = Arc<dyn Fn(SocketAddr) -> BoxFuture<io::Result<Box<dyn Duplex>>> + Send + Sync>;
-
-/// Opens published ports on this host.
-pub trait Ports: Send + Sync {
-    /// Opens a host port. Each client is proxied to the connection that `connect` returns.
-    ///
-    /// # Errors
-    /// Fails if another process uses the port or this node lacks permission.
-    fn open(&self, addr: ListenAddr, connect: Connect) -> Result<OpenPort, ProxyError>;
-}
-
-/// The ports of the real host.
-#[derive(Debug)]
-pub struct HostPorts;
-
-impl Ports for HostPorts {
-    fn open(&self, (kind, listen): ListenAddr, connect: Connect) -> Result<OpenPort, ProxyError> {
-        let connect = move |client| connect(client);
-        match kind {
-            PortKind::Tcp | PortKind::Proxy => Ok(Box::new(Proxy::start(listen, connect)?)),
-            PortKind::Udp => Ok(Box::new(UdpProxy::start(listen, connect)?)),
-        }
-    }
-}
 
 /// A machine behind a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,25 +57,6 @@ pub(crate) fn port_routes(published: &[PublishedPort]) -> PortRoutes {
     routes
 }
 
-/// The order in which to try machines: round-robin, with unready machines after ready ones and those on unreachable
-/// nodes last.
-pub(crate) fn round_robin(
-    targets: &[Target],
-    rotation: usize,
-    is_up: impl Fn(NodeId) -> bool,
-    is_ready: impl Fn(NodeId, MachineId) -> bool,
-) -> Vec<Target> {
-    let mut placed: Vec<Target> = targets.iter().filter(|target| target.node.is_some()).copied().collect();
-    if !placed.is_empty() {
-        let first = rotation % placed.len();
-        placed.rotate_left(first);
-    }
-    placed.compact_sort_by_key(|target| {
-        (!target.node.is_some_and(&is_up), !target.node.is_some_and(|node| is_ready(node, target.machine)))
-    });
-    placed
-}
-
 #[cfg(test)]
 mod tests {
     use fabric::model::Publish;
@@ -137,20 +86,5 @@ mod tests {
             ["[::]:8080", "127.0.0.1:9090", "[::]:7070"].map(|addr| machines_at(&routes, PortKind::Tcp, addr));
         assert_eq!((routes.len(), machines), (4, [vec![1, 2], vec![3], vec![4]]));
         assert_eq!(machines_at(&routes, PortKind::Udp, "127.0.0.1:8080"), [5]);
-    }
-
-    #[test]
-    fn round_robin_puts_unreachable_machines_last() {
-        let published = [(1, Some(1)), (2, Some(2)), (3, None), (4, Some(3))];
-        let routes = port_routes(&published.map(|(machine, node)| self::published(machine, None, 80, node)));
-        let targets = &routes[&(PortKind::Tcp, "[::]:80".parse().unwrap())];
-        let order = |rotation, unready: u8| {
-            let is_ready = |_, machine: MachineId| machine.0[0] != unready;
-            let order = round_robin(targets, rotation, |node| node != NodeId([2; 32]), is_ready);
-            order.iter().map(|target| target.machine.0[0]).collect::<Vec<_>>()
-        };
-        assert_eq!([0, 1, 2, 3].map(|rotation| order(rotation, 0)), [[1, 4, 2], [4, 1, 2], [4, 1, 2], [1, 4, 2]]);
-        assert_eq!([0, 1].map(|rotation| order(rotation, 1)), [[4, 1, 2]; 2], "those that are ready come first");
-        assert!(round_robin(&[], 7, |_| true, |_, _| true).is_empty());
     }
 }

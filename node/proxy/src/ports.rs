@@ -1,0 +1,230 @@
+//! Forwards the clients of published ports to their machines.
+//!
+//! A client waits while no machine accepts it, so that a move or a restart appears as a delay rather than a refusal.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use fabric::human::with_causes;
+use fabric::ids::MachineId;
+use fabric::model::PortKind;
+use fabric::shares::Shares;
+use netvirt::budget::{self, Account};
+use netvirt::limits::{ACCEPT_RETRY_DELAY, CONNECT_TIMEOUT, DRAIN_TIMEOUT};
+use netvirt::udp_proxy::UdpProxy;
+use nix::sys::resource::{Resource, getrlimit};
+use smartnode_runtime::Duplex;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+
+use crate::context::Context;
+use crate::protocol::{self, CLIENT, ConnectV1, ListenerV1, ProtocolV1, StreamKindV1};
+use crate::relay::copy;
+use crate::relayed_stream::RelayedStream;
+use crate::table::{PortRoute, PortTarget, proxy_header};
+
+/// Initial retry delay for a connection that no machine accepted. It is short because a machine may be about to start.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
+/// Later retry delays are the time waited so far divided by this value.
+const BACKOFF_DIVISOR: u32 = 4;
+/// A connection takes two file descriptors. Counting three leaves a third of them for other uses.
+const DESCRIPTORS_PER_CONNECTION: u64 = 3;
+
+/// The TCP connections of all ports.
+#[derive(Clone)]
+pub(crate) struct Connections {
+    slots: Arc<Shares<Arc<str>>>,
+    pub tasks: TaskTracker,
+}
+
+impl Connections {
+    pub(crate) fn new() -> io::Result<Self> {
+        let capacity = (getrlimit(Resource::RLIMIT_NOFILE)?.0 / DESCRIPTORS_PER_CONNECTION) as usize;
+        Ok(Connections { slots: Shares::new(capacity, capacity), tasks: TaskTracker::new() })
+    }
+}
+
+#[derive(Default)]
+struct Routing {
+    route: PortRoute,
+    owner: Arc<str>,
+    account: Account,
+}
+
+pub(crate) struct Port {
+    context: Arc<Context>,
+    listener: ListenerV1,
+    routing: watch::Sender<Routing>,
+    rotation: AtomicUsize,
+    unpublished: CancellationToken,
+}
+
+enum Upstream {
+    Local(Box<dyn Duplex>),
+    /// A connection to the daemon, which has opened a stream to the machine's node.
+    Remote(RelayedStream),
+}
+
+impl Port {
+    pub(crate) fn new(context: Arc<Context>, listener: ListenerV1) -> Arc<Self> {
+        let (routing, rotation, unpublished) = Default::default();
+        Arc::new(Port { context, listener, routing, rotation, unpublished })
+    }
+
+    pub(crate) fn set_route(&self, route: &PortRoute) {
+        if self.routing.borrow().route != *route {
+            let account = self.context.budgets.account(route.payer.as_ref());
+            self.routing.send_replace(Routing { route: route.clone(), owner: route.owner.as_str().into(), account });
+        }
+    }
+
+    /// Closes the port's connections after a grace period.
+    pub(crate) fn unpublish(&self) {
+        self.unpublished.cancel();
+    }
+
+    pub(crate) fn local_machines(&self) -> Vec<MachineId> {
+        let routing = self.routing.borrow();
+        let local = routing.route.targets.iter().filter(|target| target.node == self.context.node);
+        local.map(|target| target.machine).collect()
+    }
+
+    /// Accepts clients until the returned guard is dropped. TCP connections continue after that.
+    pub(crate) fn listen(self: Arc<Self>, socket: OwnedFd, connections: &Connections) -> io::Result<Box<dyn Send>> {
+        if self.listener.protocol == ProtocolV1::Udp {
+            let connect = move |client| {
+                self.routing.borrow().account.charge_task();
+                self.clone().connect_datagrams(client)
+            };
+            return Ok(Box::new(UdpProxy::start(socket.into(), connect)?));
+        }
+        let listener = TcpListener::from_std(socket.into())?;
+        Ok(Box::new(AbortOnDropHandle::new(budget::spawn(self.accept_loop(listener, connections.clone())))))
+    }
+
+    async fn accept_loop(self: Arc<Self>, listener: TcpListener, connections: Connections) {
+        // A draining process must not exit between an accept and the start of its task.
+        let _accepting = connections.tasks.token();
+        loop {
+            match listener.accept().await {
+                Ok((client, from)) => self.admit(client, from, &connections),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection on a published port");
+                    sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    fn admit(self: &Arc<Self>, client: TcpStream, from: SocketAddr, connections: &Connections) {
+        let routing = self.routing.borrow();
+        routing.account.charge_task();
+        let Some(slot) = connections.slots.try_acquire_within(&routing.owner, routing.route.connections_max as usize)
+        else {
+            let _ = client.set_zero_linger();
+            let port = self.listener.address.port();
+            return tracing::warn!(port, "refused a connection: the tenant's connection limit is reached");
+        };
+        let (port, guards) = (self.clone(), (slot, connections.tasks.token()));
+        budget::spawn(async move {
+            let _guards = guards;
+            let expired = async {
+                port.unpublished.cancelled().await;
+                sleep(DRAIN_TIMEOUT).await;
+            };
+            tokio::select! {
+                biased;
+                result = port.forward(client, from) => if let Err(error) = result {
+                    tracing::debug!(%error, %from, "forwarded connection failed");
+                },
+                () = expired => {}
+            }
+        });
+    }
+
+    async fn forward(&self, client: TcpStream, from: SocketAddr) -> io::Result<()> {
+        let (upstream, target) = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(from))).await?;
+        let header =
+            if target.expects_proxy_header { proxy_header(from, self.listener.address) } else { String::new() };
+        // Send small responses immediately.
+        let _ = client.set_nodelay(true);
+        match upstream {
+            Upstream::Local(mut machine) => {
+                machine.write_all(header.as_bytes()).await?;
+                copy(Box::new(client), machine).await
+            }
+            Upstream::Remote(mut daemon) => {
+                protocol::send(&mut daemon.socket, CLIENT, header.as_bytes(), Some(client.as_fd())).await?;
+                drop(client);
+                // The connection counts towards the limit until the daemon has finished it.
+                protocol::closed(&mut daemon.socket).await;
+                Ok(())
+            }
+        }
+    }
+
+    async fn connect_datagrams(self: Arc<Self>, client: SocketAddr) -> io::Result<Box<dyn Duplex>> {
+        Ok(match self.connect(client).await.0 {
+            Upstream::Local(machine) => machine,
+            Upstream::Remote(daemon) => Box::new(daemon),
+        })
+    }
+
+    /// Connects to one of the port's machines, retrying until one accepts. The caller must apply a timeout.
+    async fn connect(&self, client: SocketAddr) -> (Upstream, PortTarget) {
+        let (mut routing, mut since) = (self.routing.subscribe(), Instant::now());
+        loop {
+            let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+            let targets = routing.borrow_and_update().route.round_robin(rotation, client.ip());
+            let attempt = async move {
+                for target in targets {
+                    match self.connect_target(target, client).await {
+                        Ok(upstream) => return Some((upstream, target)),
+                        Err(error) => {
+                            let (machine, reason) = (target.machine.short(), with_causes(&error));
+                            tracing::debug!(machine, reason, "failed to connect to a machine");
+                        }
+                    }
+                }
+                sleep((since.elapsed() / BACKOFF_DIVISOR).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
+                None
+            };
+            tokio::select! {
+                biased;
+                connected = attempt => if let Some(connected) = connected {
+                    return connected;
+                },
+                // The target node may be down and slow to time out, so a change of targets aborts the attempt.
+                _ = routing.changed() => since = Instant::now(),
+            }
+        }
+    }
+
+    async fn connect_target(&self, target: PortTarget, client: SocketAddr) -> io::Result<Upstream> {
+        let PortTarget { machine, node, port, .. } = target;
+        // Servers often trust a PROXY protocol header only from a loopback address.
+        let client = (!target.expects_proxy_header).then_some(client);
+        let (port_kind, kind) = match self.listener.protocol {
+            ProtocolV1::Udp => (PortKind::Udp, StreamKindV1::Datagrams),
+            _ => (PortKind::Tcp, StreamKindV1::Client),
+        };
+        if node == self.context.node {
+            let connected = self.context.machines.connect(machine, port_kind, port, client).await;
+            return connected.map(Upstream::Local).map_err(io::Error::other);
+        }
+        let payer = self.routing.borrow().route.payer.clone();
+        self.context.connect_remote(&ConnectV1 { kind, node, machine, port, client, payer }).await.map(Upstream::Remote)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,78 @@
+//! A connection to a machine on another node, on its way between the proxy and the daemon.
+
+use std::io::{self, IoSlice};
+use std::os::fd::AsRawFd;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, send};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::UnixStream;
+
+/// Unix sockets have no reset, so a shutdown means the end of the data, and a close means failure. Otherwise a
+/// truncated response without a length would appear complete.
+pub struct RelayedStream {
+    pub(crate) socket: UnixStream,
+    is_shut_down: bool,
+}
+
+impl RelayedStream {
+    pub(crate) fn new(socket: UnixStream) -> Self {
+        RelayedStream { socket, is_shut_down: false }
+    }
+
+    fn is_aborted(&self) -> bool {
+        !self.is_shut_down && send(self.socket.as_raw_fd(), &[], MsgFlags::MSG_NOSIGNAL) == Err(Errno::EPIPE)
+    }
+}
+
+impl AsyncRead for RelayedStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let space = buffer.remaining();
+        ready!(Pin::new(&mut self.socket).poll_read(cx, buffer))?;
+        let is_at_end = space > 0 && buffer.remaining() == space;
+        Poll::Ready(if is_at_end && self.is_aborted() { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) })
+    }
+}
+
+impl AsyncWrite for RelayedStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, parts)
+    }
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.is_shut_down = true;
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn shutdown_ends_the_data_and_close_is_a_reset() {
+        let (near, mut far) = UnixStream::pair().unwrap();
+        let (mut near, mut received) = (RelayedStream::new(near), Vec::new());
+        far.write_all(b"data").await.unwrap();
+        far.shutdown().await.unwrap();
+        assert_eq!(near.read_to_end(&mut received).await.unwrap(), 4);
+        drop(far);
+        assert_eq!(near.read_to_end(&mut received).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    }
+}
