@@ -28,12 +28,15 @@ exec chroot "$1/root" /bin/sh -euxc '
     /usr/bin/smartnode version
     test -e /usr/lib/systemd/system/smartnode.service
     bash -n /usr/share/bash-completion/completions/smartnode
-    /usr/bin/smartnode init --name n1 --advertise 127.0.0.1:7420 --detach
+    /usr/bin/smartnode init --name n1 --advertise 127.0.0.1:7420 --ingress --detach
+    curl --silent --noproxy "*" --retry 120 --retry-delay 1 --retry-connrefused http://127.0.0.1/
     dpkg --install --force-depends later.deb 2>&1 | tee said
     grep -q "started by hand" said
     /usr/bin/smartnode status
+    test -S /var/lib/smartnode/proxy.sock
     dpkg --remove smartnode
     test ! -e /usr/bin/smartnode
+    test ! -e /var/lib/smartnode/proxy.sock
     dpkg --purge smartnode
     test -e /var/lib/smartnode/cluster
 '

@@ -9,7 +9,10 @@ use std::thread;
 use std::time::SystemTime;
 
 use serde_json::Value;
+use smartnode_lab::processes::proxies_of;
+use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::machines::{COUNTER, HEARTBEAT, IDLE, owner, pid};
+use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, external_files, http, poll};
 
 /// Each release is identified by its git commit.
@@ -380,6 +383,46 @@ fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
     check_rolling_upgrade(cluster, 4, None);
+}
+
+/// Checks published ports, the ingress and the overlay in both directions between the first two nodes.
+fn expect_traffic(cluster: &Cluster) {
+    let responder = |response: String| response.split(' ').next().unwrap_or_default().to_owned();
+    for (from, to) in [(0, 1), (1, 0)] {
+        let (server, host) = (format!("web{to}"), cluster.lab.host(from).address);
+        wait_eq(&server, || responder(cluster.fetch_on(2, &format!("http://{host}:808{to}/"))));
+        let request = format!("-s --noproxy * --max-time 2 -H Host:{server}.example.test http://{host}/");
+        wait_eq(&server, || responder(cluster.run_on(2, "curl", &words(&request)).stdout));
+        wait_eq(&server, || responder(cluster.fetch(&format!("web{from}"), &format!("http://{server}.default.internal/"))));
+    }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn nodes_of_release_0_4_exchange_traffic_with_new_ones() {
+    // The third host is the client.
+    let mut cluster = Cluster::with_hosts(3, "mixed4");
+    let old = release_binary(&cluster, RELEASE_0_4);
+    (0..2).for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
+    cluster.lab.start_daemon(0, &["init", "--front-door"]).unwrap();
+    cluster.wait_ready(0);
+    let (peer, token) = (cluster.lab.host(0).address.to_string(), cluster.create_token(1));
+    cluster.lab.start_daemon(1, &["join", &peer, "--token", &token, "--front-door"]).unwrap();
+    cluster.wait_members(2);
+    cluster.pack_tools("default");
+    for at in 0..2 {
+        let create = format!("machine create --node n{} --publish 808{at}:80 --domain web{at}.example.test", at + 1);
+        cluster.create_http_server(&format!("web{at}"), &create);
+    }
+    restart_with(&mut cluster, 1, &smartnode_tests::smartnode());
+    expect_traffic(&cluster);
+
+    // Release 0.4 binds the ports itself, so the proxy process must release them.
+    let data_dir = cluster.lab.host(1).data_dir.clone();
+    assert_eq!(proxies_of(&data_dir).len(), 1);
+    restart_with(&mut cluster, 1, &old);
+    poll::until("the proxy exits", || proxies_of(&data_dir).is_empty().then_some(()));
+    expect_traffic(&cluster);
 }
 
 /// Appends a line to a file on both volumes of `db`, and waits until their copies have it.
