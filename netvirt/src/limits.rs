@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-/// Maximum concurrent connections per published port; further ones wait in the listen backlog.
-pub const CONNECTIONS_PER_PORT_MAX: usize = 512;
 /// Listen backlog per port.
-pub const BACKLOG: u32 = 256;
+pub const BACKLOG: u32 = 4_096;
 /// Maximum copy buffer size per connection and direction.
 pub const COPY_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Initial copy buffer size per connection and direction.

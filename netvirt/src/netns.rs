@@ -98,6 +98,10 @@ impl Netns {
         })
     }
 
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
+        Ok(Netns { file: self.file.try_clone()? })
+    }
+
     fn is_namespace(&self) -> io::Result<bool> {
         Ok(fstatfs(&self.file)?.filesystem_type() == NSFS)
     }

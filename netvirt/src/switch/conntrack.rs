@@ -1,57 +1,91 @@
-//! Deletes conntrack entries through `nfnetlink`.
+//! Lists and deletes the conntrack entries of the calling thread's network namespace. The constants are from
+//! `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 
+use fabric::model::PortKind;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{Socket, SocketAddr};
 
-/// The request to delete connections: `IPCTNL_MSG_CT_DELETE` of `NFNL_SUBSYS_CTNETLINK` (`linux/netfilter/nfnetlink.h`).
-const DELETE: u16 = 1 << 8 | 2;
-/// `NLM_F_REQUEST` and `NLM_F_ACK`.
-const FLAGS: u16 = 1 | 4;
-/// Attributes that choose connections by their mark: `CTA_MARK` and `CTA_MARK_MASK`.
-const MARK_ATTRIBUTES: [u16; 2] = [8, 21];
-/// Netlink header size. In a reply, the error number follows it.
-const HEADER_BYTES: usize = 16;
-/// Fits a reply's header, error number and the echoed request header, with a margin.
-const REPLY_BYTES: usize = 256;
+use super::netlink::{Netlink, attribute, find};
 
-/// Deletes the conntrack entries with this mark in the calling thread's network namespace. Their next packets are
-/// treated as new connections.
+const MSG_CT_GET: u16 = 1 << 8 | 1;
+const MSG_CT_DELETE: u16 = 1 << 8 | 2;
+/// The `nfgenmsg` header: address family, version and resource id. Family zero matches both IPv4 and IPv6.
+const ALL_FAMILIES: [u8; 4] = [0; 4];
+
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_MARK: u16 = 8;
+const CTA_MARK_MASK: u16 = 21;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_PROTO_NUM: u16 = 1;
+/// `CTA_PROTOINFO`, `CTA_PROTOINFO_TCP`, `CTA_PROTOINFO_TCP_STATE`.
+const TCP_STATE_PATH: [u16; 3] = [4, 1, 1];
+/// `TCP_CONNTRACK_ESTABLISHED`, `FIN_WAIT` and `CLOSE_WAIT`.
+const TCP_OPEN_STATES: [u8; 3] = [3, 4, 5];
+const IPS_DST_NAT: u32 = 1 << 5;
+
+/// The attributes that describe one end of a tuple.
+struct End {
+    v4: u16,
+    v6: u16,
+    port: u16,
+}
+const SOURCE: End = End { v4: 1, v6: 3, port: 2 };
+const DESTINATION: End = End { v4: 2, v6: 4, port: 3 };
+
+/// A TCP connection or UDP flow whose destination was translated.
+#[derive(Debug, Clone, Copy)]
+pub struct Flow {
+    pub kind: PortKind,
+    pub client: SocketAddr,
+    /// The address that the client contacted.
+    pub published: SocketAddr,
+    pub backend: SocketAddr,
+    /// Whether this is a TCP connection on which the client may be waiting.
+    pub is_open: bool,
+}
+
+/// Deletes the entries with this mark. Their next packets are treated as new connections.
 pub(super) fn delete_by_mark(mark: u32) -> io::Result<()> {
-    let socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    socket.send(&delete_request(mark), 0)?;
-    let mut reply = Vec::with_capacity(REPLY_BYTES);
-    socket.recv(&mut reply, 0)?;
-    match reply.get(HEADER_BYTES..).and_then(|rest| rest.first_chunk()).map(|number| i32::from_ne_bytes(*number)) {
-        Some(0) => Ok(()),
-        Some(number) => Err(io::Error::from_raw_os_error(number.saturating_neg())),
-        None => Err(io::ErrorKind::UnexpectedEof.into()),
-    }
+    let filter = [attribute(CTA_MARK, &mark.to_be_bytes()), attribute(CTA_MARK_MASK, &[0xff; 4])].concat();
+    Netlink::open(NETLINK_NETFILTER)?.execute(MSG_CT_DELETE, &[&ALL_FAMILIES[..], &filter].concat())
 }
 
-fn delete_request(mark: u32) -> Vec<u8> {
-    // The `nfgenmsg` header: address family, version and resource id. Family zero matches both IPv4 and IPv6.
-    let mut body = vec![0; 4];
-    for (attribute, value) in MARK_ATTRIBUTES.into_iter().zip([mark, u32::MAX]) {
-        body.extend(8u16.to_ne_bytes());
-        body.extend(attribute.to_ne_bytes());
-        body.extend(value.to_be_bytes());
-    }
-    let length = (HEADER_BYTES + body.len()) as u32;
-    // The sequence number and the sender's port stay zero: there is one request for each socket.
-    [&length.to_ne_bytes()[..], &DELETE.to_ne_bytes(), &FLAGS.to_ne_bytes(), &[0; 8], &body].concat()
+/// Deletes and returns the flows that `is_stale` selects.
+pub(super) fn delete_flows(is_stale: &dyn Fn(&Flow) -> bool) -> io::Result<Vec<Flow>> {
+    let (lister, deleter) = (Netlink::open(NETLINK_NETFILTER)?, Netlink::open(NETLINK_NETFILTER)?);
+    let request = [&ALL_FAMILIES[..], &attribute(CTA_STATUS, &IPS_DST_NAT.to_be_bytes())].concat();
+    let mut deleted = Vec::new();
+    lister.dump(MSG_CT_GET, &request, &mut |entry| {
+        // A listed entry is a valid request for its own deletion, which fails if it has expired meanwhile.
+        deleted
+            .extend(parse_flow(entry).filter(|flow| is_stale(flow) && deleter.execute(MSG_CT_DELETE, entry).is_ok()));
+    })?;
+    Ok(deleted)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn parse_flow(entry: &[u8]) -> Option<Flow> {
+    let attributes = entry.get(ALL_FAMILIES.len()..)?;
+    let (original, reply) = (find(attributes, &[CTA_TUPLE_ORIG])?, find(attributes, &[CTA_TUPLE_REPLY])?);
+    let kind = match i32::from(*find(original, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?.first()?) {
+        libc::IPPROTO_TCP => PortKind::Tcp,
+        libc::IPPROTO_UDP => PortKind::Udp,
+        _ => return None,
+    };
+    let is_open = matches!(find(attributes, &TCP_STATE_PATH), Some([state]) if TCP_OPEN_STATES.contains(state));
+    let (published, backend) = (parse_end(original, DESTINATION)?, parse_end(reply, SOURCE)?);
+    // Kernels before 5.15 ignore the status filter.
+    (published != backend).then_some(Flow { kind, client: parse_end(original, SOURCE)?, published, backend, is_open })
+}
 
-    #[test]
-    fn request_length_matches_its_header() {
-        let request = delete_request(0x8000_0012);
-        assert_eq!((request.len(), &request[..4]), (36, &36u32.to_ne_bytes()[..]));
-        assert!(request.windows(4).any(|window| window == [0x80, 0, 0, 0x12]));
-    }
+fn parse_end(tuple: &[u8], end: End) -> Option<SocketAddr> {
+    let ip = match find(tuple, &[CTA_TUPLE_IP, end.v4]) {
+        Some(v4) => IpAddr::from(*v4.first_chunk::<4>()?),
+        None => IpAddr::from(*find(tuple, &[CTA_TUPLE_IP, end.v6])?.first_chunk::<16>()?),
+    };
+    Some(SocketAddr::new(ip, u16::from_be_bytes(*find(tuple, &[CTA_TUPLE_PROTO, end.port])?.first_chunk()?)))
 }

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use fabric::binaries;
 use serde_json::Value;
 
-use super::egress::VETH_PREFIX;
+use super::host_names::{TABLE_PREFIX, VETH_PREFIX};
 use super::{SwitchError, kernel_error, nft, run_nft};
 use crate::netns::Netns;
 
@@ -120,8 +120,13 @@ fn allow_commands(chain: &str, prefix: &str, comment: &str, stale: &[String]) ->
 ///
 /// # Errors
 /// If `nft` fails, in which case egress may not work.
-pub(super) async fn add_allow_rules(host: &Netns, prefix: &str, comment: &str) -> Result<(), SwitchError> {
-    for chain in target_chains(&run_nft(host, &["--json", "list", "chains"], "").await?) {
+pub(super) async fn add_allow_rules(
+    host: &Netns,
+    chains: &[u8],
+    prefix: &str,
+    comment: &str,
+) -> Result<(), SwitchError> {
+    for chain in target_chains(chains) {
         let args: Vec<&str> = ["--json", "list", "chain"].into_iter().chain(chain.split(' ')).collect();
         let existing = own_rules(&run_nft(host, &args, "").await?, comment);
         if existing.len() != RULE_COUNT {
@@ -136,6 +141,28 @@ pub(super) async fn add_allow_rules(host: &Netns, prefix: &str, comment: &str) -
         Ok(())
     };
     host.within(open).map_err(kernel_error("add iptables-legacy allow rules"))
+}
+
+/// Whether other software has rules for incoming connections, given the output of `nft --json list chains`.
+pub(super) async fn filters_input(host: &Netns, chains: &[u8]) -> Result<bool, SwitchError> {
+    let chains = parse_listing(chains);
+    let chains: Vec<&Value> = items(&chains, "chain").filter(|it| it["hook"] == "input").collect();
+    for chain in chains {
+        let (family, table) = (str_field(chain, "family"), str_field(chain, "table"));
+        if !["ip", "ip6", "inet"].contains(&family) || table.starts_with(TABLE_PREFIX) {
+            continue;
+        }
+        if chain["policy"] == "drop" {
+            return Ok(true);
+        }
+        let rules = run_nft(host, &["--json", "list", "chain", family, table, str_field(chain, "name")], "").await?;
+        if items(&parse_listing(&rules), "rule").next().is_some() {
+            return Ok(true);
+        }
+    }
+    let filters = |line: &str| line == "-P INPUT DROP" || line.starts_with("-A INPUT ");
+    let has_legacy_rules = || Ok(list_legacy_rules().iter().any(|(_, rules)| rules.lines().any(filters)));
+    host.within(has_legacy_rules).map_err(kernel_error("list iptables-legacy rules"))
 }
 
 /// Removes the rules that let a node's networks pass. Blocking, so that callers without a runtime can use it.

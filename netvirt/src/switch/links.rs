@@ -7,12 +7,16 @@ use std::os::fd::{AsFd, AsRawFd};
 use fabric::compact::CompactCollect;
 use fabric::model::{Mac, Subnet};
 use futures_util::TryStreamExt;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{
-    BridgeMulticastRouterType, InfoBridgePort, LinkAttribute, LinkMessage, MacVlanMode,
+    BridgeMulticastRouterType, InfoBridgePort, InfoData, InfoVeth, LinkAttribute, LinkMessage, MacVlanMode,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkMacVlan, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -25,6 +29,24 @@ use crate::netns::Netns;
 pub(super) struct Links {
     handle: Handle,
     _connection: AbortOnDropHandle<()>,
+}
+
+/// The MAC of both ends of a point-to-point pair. Without ARP, an interface addresses frames to its own MAC.
+const POINT_TO_POINT_MAC: Mac = Mac([0x02, b's', b'n', 0, 0, 3]);
+
+/// A route on a point-to-point pair.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Route {
+    /// The address is at the other end.
+    Peer,
+    /// The address is at this end.
+    Local,
+    /// All addresses of its IP version are at the other end.
+    Default { table: u32 },
+}
+
+fn family_of(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
 fn netlink_error(what: impl Into<String>) -> impl FnOnce(Error) -> SwitchError {
@@ -96,7 +118,7 @@ impl Links {
         Ok(counts.map(|it| if let LinkAttribute::Stats64(counts) = it { counts.tx_dropped } else { 0 }).sum())
     }
 
-    async fn require_index(&self, name: &str) -> Result<u32, SwitchError> {
+    pub(super) async fn require_index(&self, name: &str) -> Result<u32, SwitchError> {
         self.index(name).await?.ok_or_else(|| SwitchError::MissingInterface { name: name.to_owned() })
     }
 
@@ -122,6 +144,55 @@ impl Links {
         let pair = LinkVeth::new(name, end).build();
         self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("create interface {name}")))?;
         self.move_to_namespace(end, other).await
+    }
+
+    /// Like [`Links::create_veth`], for a pair that needs no address resolution.
+    pub(super) async fn create_point_to_point(&self, name: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
+        let mac = || POINT_TO_POINT_MAC.0.to_vec();
+        let peer = LinkUnspec::new_with_name(end).address(mac()).arp(false).multicast(false);
+        let peer = InfoData::Veth(InfoVeth::Peer(peer.setns_by_fd(other.as_fd().as_raw_fd()).build()));
+        let pair = LinkVeth::new(name, end).address(mac()).arp(false).multicast(false).set_info_data(peer).build();
+        self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("create interface {name}")))
+    }
+
+    pub(super) async fn set_up(&self, name: &str, mtu: u16) -> Result<(), SwitchError> {
+        self.set("bring up an interface", LinkUnspec::new_with_name(name).mtu(mtu.into()).up().build()).await
+    }
+
+    pub(super) async fn add_route(&self, name: &str, address: IpAddr, route: Route) -> Result<(), SwitchError> {
+        let (table, scope, kind) = match route {
+            Route::Peer => (libc::RT_TABLE_MAIN.into(), RouteScope::Link, RouteType::Unicast),
+            Route::Local => (libc::RT_TABLE_LOCAL.into(), RouteScope::Host, RouteType::Local),
+            Route::Default { table } => (table, RouteScope::Link, RouteType::Unicast),
+        };
+        let index = self.require_index(name).await?;
+        let builder = RouteMessageBuilder::<IpAddr>::new().output_interface(index);
+        let mut message = builder.table_id(table).scope(scope).kind(kind).build();
+        message.header.address_family = family_of(address);
+        if !matches!(route, Route::Default { .. }) {
+            message.header.destination_prefix_length = host_prefix(address);
+            message.attributes.push(RouteAttribute::Destination(address.into()));
+        }
+        match self.handle.route().add(message).execute().await {
+            Err(error) if !already_exists(&error) => Err(netlink_error(format!("add a route to {name}"))(error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Routes packets from `source`, and packets of its IP version with `mark`, by `table`.
+    pub(super) async fn add_reply_rules(&self, source: IpAddr, mark: u32, table: u32) -> Result<(), SwitchError> {
+        for (bits, selector) in [(host_prefix(source), RuleAttribute::Source(source)), (0, RuleAttribute::FwMark(mark))]
+        {
+            let mut request = self.handle.rule().add().action(RuleAction::ToTable).table_id(table).priority(1);
+            let rule = request.message_mut();
+            (rule.header.family, rule.header.src_len) = (family_of(source), bits);
+            rule.attributes.push(selector);
+            match request.execute().await {
+                Err(error) if !already_exists(&error) => return Err(netlink_error("add a routing rule")(error)),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     /// Creates the macvlan interface `end` on `parent` and moves it to another namespace.

@@ -13,15 +13,20 @@
 //! next daemon reopens the switch with a new TAP device.
 //!
 //! The bridge also holds the addresses of [`services`] and forwards their connections to machines on any node.
+//! Published [`ports`] bypass it.
 
 mod access;
 mod conntrack;
 mod egress;
+mod egress_rules;
 mod firewall;
 mod guests;
 mod host_firewall;
+mod host_names;
 mod links;
 mod loopback;
+mod netlink;
+mod ports;
 mod rules;
 mod services;
 
@@ -42,11 +47,16 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 pub use self::access::attach_to_lan;
-pub use self::egress::{EgressGateway, EgressPolicy, host_subnets};
+pub use self::conntrack::Flow;
+pub use self::egress::{EgressGateway, host_subnets};
+pub use self::egress_rules::EgressPolicy;
 pub use self::firewall::{LabelsByAddress, MachineFirewall};
 pub use self::guests::create_nics;
 pub use self::host_firewall::{blocking_chains, default_deny_chains, is_auto_configured, remedy};
 use self::links::Links;
+pub use self::ports::flows::end_flows;
+pub use self::ports::link::MachinePorts;
+pub use self::ports::table::{ConnectionLimit, HostPort, Listen, PortLink, PortTable, Reach, is_forwardable};
 use self::rules::{TABLE, UPLINK};
 pub use self::services::{Service, ServiceMachine};
 use crate::directory::Network;
@@ -110,6 +120,11 @@ pub enum SwitchError {
 
 fn kernel_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> SwitchError {
     |source| SwitchError::Kernel { what: what.into(), source }
+}
+
+/// The host's network namespace: that of this process.
+fn host_namespace() -> Result<Netns, SwitchError> {
+    Netns::of_process(std::process::id()).map_err(kernel_error("open this host's network namespace"))
 }
 
 /// A machine's attachment to a network.

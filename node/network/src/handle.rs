@@ -1,9 +1,11 @@
 //! [`Network`], the entry point of this package.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fabric::ids::MachineId;
+use fabric::model::PortKind;
 use smartnode_cluster::{Cluster, Host, Requests};
 use smartnode_runtime::Runtime;
 use smartnode_tenancy::Tenancy;
@@ -11,6 +13,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::overlay::driver::Overlay;
 use crate::overlay::guests::GuestConnection;
+use crate::publish::kernel::KernelTarget;
 
 /// Progress of this node in opening published ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,7 +44,10 @@ pub struct Network {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) overlay: Overlay,
     pub(crate) port_errors: watch::Sender<BTreeMap<MachineId, String>>,
+    /// The published ports that are bound. Valid once `port_progress` has an index.
+    pub(crate) open_ports: watch::Sender<Vec<(PortKind, SocketAddr)>>,
     pub(crate) port_progress: watch::Sender<PortProgress>,
+    pub(crate) kernel_targets: watch::Sender<Vec<KernelTarget>>,
 }
 
 fabric::declare_send_sync!(Network);
@@ -50,7 +56,19 @@ impl Network {
     pub fn new(NetworkParts { requests, tenancy, host, runtime, overlay }: NetworkParts) -> Arc<Self> {
         let cluster = requests.cluster().clone();
         let (port_errors, port_progress) = (watch::Sender::default(), watch::Sender::default());
-        Arc::new(Network { cluster, requests, tenancy, host, runtime, overlay, port_errors, port_progress })
+        let kernel_targets = watch::Sender::default();
+        Arc::new(Network {
+            kernel_targets,
+            cluster,
+            requests,
+            tenancy,
+            host,
+            runtime,
+            overlay,
+            port_errors,
+            open_ports: watch::Sender::default(),
+            port_progress,
+        })
     }
 
     /// Connections from machines to this node. Only the first call returns the receiver.

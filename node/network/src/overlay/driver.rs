@@ -110,6 +110,15 @@ impl Overlay {
         &self.0.plane
     }
 
+    pub(crate) fn switches(&self) -> &dyn Switches {
+        &*self.0.switches
+    }
+
+    /// The views that have been applied to the host.
+    pub(crate) fn views(&self) -> watch::Receiver<Arc<FeedView>> {
+        self.0.view.subscribe()
+    }
+
     /// Connections from machines to this node.
     pub(crate) fn guests(&self) -> &GuestListener {
         &self.0.guests

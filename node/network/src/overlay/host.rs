@@ -14,7 +14,7 @@ use netvirt::dns::server::Server;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{
-    self, EgressGateway, EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service, SwitchError,
+    self, EgressGateway, EgressPolicy, LabelsByAddress, MachineFirewall, Port, PortTable, Service, SwitchError,
 };
 use netvirt::tap::Tap;
 use tokio::net::TcpListener;
@@ -38,27 +38,40 @@ pub struct HostSwitches {
 #[derive(Debug)]
 struct SharedEgress {
     node: NodeId,
+    state: Mutex<EgressState>,
+}
+
+#[derive(Debug, Default)]
+struct EgressState {
     /// Created with the first network and removed with the last.
-    uplink: Mutex<Option<Arc<EgressGateway>>>,
-    /// Node addresses, which machines must not reach. Lock order: this field before `uplink`.
-    nodes: Mutex<BTreeSet<IpAddr>>,
+    uplink: Option<EgressGateway>,
+    /// Node addresses, which machines must not reach.
+    nodes: BTreeSet<IpAddr>,
+    /// `None` until this daemon knows the published ports.
+    ports: Option<PortTable>,
 }
 
 impl SharedEgress {
     async fn enable(&self, switch: &switch::Switch, config: &EgressPolicy) -> Result<(), SwitchError> {
-        let nodes = self.nodes.lock().await;
-        let mut current = self.uplink.lock().await;
-        let uplink = match &*current {
-            Some(uplink) => uplink.clone(),
-            None => current.insert(Arc::new(EgressGateway::open(self.node, &nodes).await?)).clone(),
+        let EgressState { uplink, nodes, ports } = &mut *self.state.lock().await;
+        let uplink = match uplink {
+            Some(uplink) => uplink,
+            None => {
+                let uplink = uplink.insert(EgressGateway::open(self.node, nodes).await?);
+                // The first machine may contact the cluster's ports as soon as it starts.
+                if let Some(ports) = ports.as_ref().filter(|ports| !ports.reach.nodes.is_empty()) {
+                    let _retried_and_reported_later = uplink.set_ports(ports).await;
+                }
+                uplink
+            }
         };
-        uplink.connect(switch, config).await
+        uplink.connect(switch, config, ports.as_ref().map(|ports| &ports.reach)).await
     }
 
     /// Removes a network's egress. For the last network, also removes the shared host setup.
     async fn disable(&self, vni: Vni, has_other_networks: bool) -> Result<(), SwitchError> {
-        let mut uplink = self.uplink.lock().await;
-        if let Some(uplink) = &*uplink {
+        let uplink = &mut self.state.lock().await.uplink;
+        if let Some(uplink) = uplink {
             uplink.disconnect(vni).await?;
         }
         if !has_other_networks {
@@ -73,7 +86,7 @@ impl HostSwitches {
     /// Creates the switch factory for `node`. The node id goes into the namespace names, because several nodes may
     /// share a host.
     pub fn new(node: NodeId) -> Self {
-        let egress = SharedEgress { node, uplink: Mutex::default(), nodes: Mutex::default() };
+        let egress = SharedEgress { node, state: Mutex::default() };
         HostSwitches { prefix: switch::namespace_prefix(node), egress: Arc::new(egress) }
     }
 
@@ -131,12 +144,25 @@ impl Switches for HostSwitches {
 
     async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), NetworkError> {
         // Hold the lock while the rules change, so that a network opened concurrently cannot install outdated rules.
-        let mut current = self.egress.nodes.lock().await;
-        current.clone_from(nodes);
-        match self.egress.uplink.lock().await.as_ref() {
+        let mut state = self.egress.state.lock().await;
+        state.nodes.clone_from(nodes);
+        match &mut state.uplink {
             Some(uplink) => uplink.apply_rules(nodes).await.map_err(NetworkError::from),
             None => Ok(()),
         }
+    }
+
+    async fn has_input_firewall(&self) -> Option<bool> {
+        self.egress.state.lock().await.uplink.as_ref().map(EgressGateway::has_input_firewall)
+    }
+
+    async fn set_ports(&self, table: PortTable) -> Result<(), NetworkError> {
+        let EgressState { uplink, ports, .. } = &mut *self.egress.state.lock().await;
+        let table = ports.insert(table);
+        let Some(uplink) = uplink else { return Ok(()) };
+        // A firewall may have been found since the table was planned.
+        table.has_input_firewall |= uplink.has_input_firewall();
+        uplink.set_ports(table).await.map_err(NetworkError::from)
     }
 }
 
@@ -225,8 +251,7 @@ impl Switch for HostSwitch {
     }
 
     async fn diagnose_egress(&self) -> Option<String> {
-        let uplink = self.egress.uplink.lock().await.clone()?;
-        uplink.diagnose().await
+        EgressGateway::diagnose().await
     }
 
     async fn close(&self) -> Result<(), NetworkError> {

@@ -20,7 +20,7 @@ use fabric::model::{GuestNic, Subnet, Vni};
 use netvirt::directory::Network;
 use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service};
+use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, PortTable, Service};
 use netvirt::tap::Tap;
 use tokio::net::TcpListener;
 
@@ -51,6 +51,17 @@ pub trait Switches: Send + Sync {
     /// Blocks machines from reaching these node addresses, regardless of egress mode. On error, the previous addresses
     /// stay blocked.
     async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), NetworkError>;
+
+    /// Whether other software filters the host's incoming connections. `None` while the host forwards no packets for
+    /// this node, as before its first network.
+    async fn has_input_firewall(&self) -> Option<bool> {
+        None
+    }
+
+    /// Sets the kernel's rules for published ports. They are in effect while the node has a network.
+    async fn set_ports(&self, _ports: PortTable) -> Result<(), NetworkError> {
+        Ok(())
+    }
 }
 
 /// One network on this host.

@@ -124,7 +124,7 @@ impl NetworkPlan {
             serves_api: endpoints
                 .iter()
                 .any(|it| local.get(&it.machine).is_some_and(|machine| machine.spec.options.api)),
-            egress: EgressPolicy::default(),
+            egress: EgressPolicy { tenant: Some(network.tenant.clone()), ..EgressPolicy::default() },
             endpoints,
         }
     }
@@ -252,8 +252,12 @@ pub(crate) fn plan_networks(view: &FeedView, me: NodeId) -> BTreeMap<Vni, Networ
         let mut own: Vec<_> =
             plans.values_mut().filter(|plan| plan.dns_zone.tenant == bounds.tenant.as_str()).collect();
         let traffic_bytes = bounds.traffic_bytes.and_then(|bytes| bytes.checked_div(own.len() as u64));
-        let egress =
-            EgressPolicy { allowed_ranges: bounds.is_restricted.then(|| bounds.allowed_ranges.clone()), traffic_bytes };
+        let egress = EgressPolicy {
+            tenant: Some(bounds.tenant.clone()),
+            is_restricted: bounds.is_restricted,
+            allowed_ranges: bounds.allowed_ranges.clone(),
+            traffic_bytes,
+        };
         own.iter_mut().for_each(|plan| plan.egress = egress.clone());
     }
     // A machine in several networks can resolve names from all of them, whichever network's DNS server it queries.

@@ -1,0 +1,238 @@
+//! Reconciles the kernel's port rules and flows with the ledger and the local machines.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::MachineState;
+use netvirt::switch::{Flow, MachinePorts, PortLink, PortTable, end_flows};
+use raft_store::feed::FeedView;
+use smartnode_cluster::{AddressCache, is_unready};
+use smartnode_runtime::ObservedMachine;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::machines::{Grant, Guest, LocalMachine, forwardable_ports, guest_address};
+use super::plan::{Backend, Facts, KernelTarget, NodeAddress, plan};
+use crate::handle::Network;
+use crate::publish::ListenAddr;
+
+/// Interval for polling sockets and the readiness of remote machines. It is shorter while a machine starts.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum delay between passes.
+const PASS_DELAY: Duration = Duration::from_millis(25);
+/// How long a new daemon leaves its predecessor's rules in place while its ledger or machines are unavailable.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the kernel may keep sending the data of a container that has exited.
+const LINGER: Duration = Duration::from_secs(30);
+
+/// The link of a container that has exited.
+struct Lingering {
+    link: PortLink,
+    grants: Vec<Grant>,
+    since: Instant,
+}
+
+struct Reconciler {
+    network: Arc<Network>,
+    started_at: Instant,
+    machines: Vec<LocalMachine>,
+    lingering: Vec<Lingering>,
+    /// The grants of the previous pass. `None` before the first.
+    grants: Option<Vec<Grant>>,
+    host_addresses: AddressCache,
+    /// The errors of the current pass.
+    failures: Vec<String>,
+}
+
+/// Runs until the node stops, and leaves all rules in place.
+pub(crate) async fn run(network: Arc<Network>) {
+    network.cluster.shutdown().run_until_cancelled(fabric::task::boxed(reconcile(network.clone()))).await;
+}
+
+async fn reconcile(network: Arc<Network>) {
+    wait_until_current(&network).await;
+    let (mut views, mut open, mut runs) =
+        (network.overlay.views(), network.open_ports.subscribe(), network.runtime.watch());
+    let (machines, lingering, grants, host_addresses, failures) = Default::default();
+    let started_at = Instant::now();
+    let mut reconciler = Reconciler { network, started_at, machines, lingering, grants, host_addresses, failures };
+    loop {
+        runs.mark_unchanged();
+        let view = views.borrow_and_update().clone();
+        let listeners = open.borrow_and_update().clone();
+        let warned = std::mem::take(&mut reconciler.failures);
+        reconciler.pass(&view, &listeners).await;
+        for reason in reconciler.failures.iter().filter(|reason| !warned.contains(reason)) {
+            tracing::warn!(%reason, "failed to configure published ports in the kernel; using the proxy");
+        }
+        let delay = reconciler.machines.iter().map(|it| it.found_at.elapsed() / 4).fold(POLL_INTERVAL, Duration::min);
+        sleep(PASS_DELAY).await;
+        tokio::select! {
+            biased;
+            Ok(()) = views.changed() => {}
+            Ok(()) = open.changed() => {}
+            Ok(()) = runs.changed() => {}
+            () = sleep(delay) => {}
+        }
+    }
+}
+
+/// Waits for a current view and its listeners. An outdated one would end connections to recently published ports.
+async fn wait_until_current(network: &Network) {
+    let ledger = network.cluster.ledger();
+    let current = async {
+        while ledger.linearizable().await.is_err() {
+            sleep(POLL_INTERVAL / 4).await;
+        }
+    };
+    let _timed_out = timeout(STARTUP_TIMEOUT, current).await;
+    let index = (*ledger.changed().borrow()).max(1);
+    let _ = network.overlay.views().wait_for(|view| view.at.1 >= index).await;
+    let _ = network.port_progress.subscribe().wait_for(|progress| progress.index >= index).await;
+}
+
+fn has_process(machine: &ObservedMachine) -> bool {
+    matches!(machine.status.state, MachineState::Running | MachineState::Frozen)
+}
+
+impl Reconciler {
+    async fn pass(&mut self, view: &FeedView, open: &[ListenAddr]) {
+        let network = self.network.clone();
+        let Ok(observed) = network.runtime.list().await else { return };
+        let firewall = network.overlay.switches().has_input_firewall().await;
+        // These keep their namespaces, and so their links, alive until the rules no longer use them.
+        let _exited = self.remove_exited(&observed);
+        let is_complete = self.refresh_machines(view, &observed, firewall.is_some()).await;
+        if !is_complete && self.grants.is_none() && self.started_at.elapsed() < STARTUP_TIMEOUT {
+            return;
+        }
+        let (table, mut targets) = self.plan(view, open, &observed, firewall.unwrap_or_default());
+        if let Err(error) = network.overlay.switches().set_ports(table).await {
+            self.failures.push(error.to_string());
+            targets.clear();
+        }
+        network.kernel_targets.send_if_modified(|current| std::mem::replace(current, targets) != *current);
+        self.end_stale_flows(open);
+    }
+
+    fn remove_exited(&mut self, observed: &[ObservedMachine]) -> Vec<LocalMachine> {
+        self.lingering.retain(|it| it.since.elapsed() < LINGER && it.link.exists());
+        let has_exited = |machine: &mut LocalMachine| {
+            !observed.iter().any(|it| (it.id, it.status.pid) == (machine.id, machine.pid) && has_process(it))
+        };
+        let exited: Vec<LocalMachine> = self.machines.extract_if(.., has_exited).collect();
+        for machine in &exited {
+            if machine.guest.is_some() {
+                if let Err(error) = machine.namespace.abort_connections() {
+                    tracing::warn!(machine = %machine.id.short(), "{error}");
+                }
+            } else if let Some(link) = machine.namespace.link() {
+                let grants = machine.grants().into_iter().filter(Grant::is_tcp).collect();
+                self.lingering.push(Lingering { link: link.clone(), grants, since: Instant::now() });
+            }
+        }
+        exited
+    }
+
+    /// Returns whether all machines could be examined. Links need the host's egress rules (`has_gateway`).
+    async fn refresh_machines(&mut self, view: &FeedView, observed: &[ObservedMachine], has_gateway: bool) -> bool {
+        let (runtime, mut is_complete) = (&self.network.runtime, true);
+        for record in &view.machines {
+            let (id, guest) = (record.id, guest_address(record));
+            // Track every VM, since the ingress and `forward` connect to those without published ports.
+            let is_wanted = record.spec.options.is_vm() || !forwardable_ports(record).is_empty();
+            if is_wanted
+                && !self.machines.iter().any(|machine| machine.id == id)
+                && let Some(run) = observed.iter().find(|it| it.id == id && has_process(it))
+            {
+                let Some(namespace) = runtime.network_namespace(id).await else {
+                    is_complete = false;
+                    continue;
+                };
+                match MachinePorts::open(self.network.cluster.me(), namespace.into(), guest) {
+                    Ok(namespace) => {
+                        let is_adopted = self.grants.is_none() && namespace.has_interface();
+                        let guest = record.spec.options.is_vm().then_some(if is_adopted {
+                            Guest::Booted
+                        } else {
+                            Guest::Unprobed
+                        });
+                        let (pid, found_at, published, backends) = (run.status.pid, Instant::now(), vec![], vec![]);
+                        self.machines.push(LocalMachine { id, pid, namespace, guest, found_at, published, backends });
+                    }
+                    Err(error) => self.failures.push(error.to_string()),
+                }
+            }
+            if let Some(machine) = self.machines.iter_mut().find(|machine| has_gateway && machine.id == id)
+                && let Err(error) = machine.refresh(record, runtime).await
+            {
+                self.failures.push(error.to_string());
+            }
+        }
+        if !has_gateway {
+            self.machines.iter_mut().for_each(|machine| machine.backends.clear());
+        }
+        is_complete && self.failures.is_empty()
+    }
+
+    fn plan(
+        &mut self,
+        view: &FeedView,
+        open: &[ListenAddr],
+        observed: &[ObservedMachine],
+        has_input_firewall: bool,
+    ) -> (PortTable, Vec<KernelTarget>) {
+        let Network { cluster, host, .. } = &*self.network;
+        let (me, active, supplements) = (cluster.me(), cluster.membership().active(), cluster.gossip().supplements());
+        let is_ready = |node: NodeId, machine: MachineId| {
+            if node != me {
+                return active.contains_key(&node) && !supplements.is_unready(node, machine);
+            }
+            observed
+                .iter()
+                .any(|it| it.id == machine && it.status.state == MachineState::Running && !is_unready(&it.status))
+        };
+        let mut addresses = Vec::new();
+        if !view.published_ports.is_empty() || !view.ingress_listeners.is_empty() {
+            let own = self.host_addresses.get(cluster.clock().boottime(), || host.addresses()).iter().copied();
+            let own = own.chain([cluster.advertise().current().ip()]).map(|ip| (me, ip));
+            let members = own.chain(active.iter().map(|(node, address)| (*node, address.ip())));
+            addresses.extend(members.map(|(node, ip)| NodeAddress { node, ip: ip.to_canonical(), is_gossiped: false }));
+            for (&node, state) in cluster.gossip_states().iter().filter(|(node, _)| **node != me) {
+                addresses.extend(state.host_addresses.iter().map(|&ip| NodeAddress { node, ip, is_gossiped: true }));
+            }
+        }
+        let backends: Vec<Backend> = self.machines.iter().flat_map(|machine| &machine.backends).copied().collect();
+        let (backends, addresses) = (&backends[..], &addresses[..]);
+        let (mut table, targets) =
+            plan(&Facts { me, view, open, backends, addresses, is_ready: &is_ready, has_input_firewall });
+        let links = self.machines.iter().filter_map(|machine| machine.namespace.link());
+        table.links = links.chain(self.lingering.iter().map(|it| &it.link)).cloned().collect();
+        (table, targets)
+    }
+
+    /// Ends the flows whose grant is gone. The first pass also ends those of machines that exited without a daemon.
+    fn end_stale_flows(&mut self, open: &[ListenAddr]) {
+        let mut grants: Vec<Grant> = self.machines.iter().flat_map(LocalMachine::grants).collect();
+        grants.extend(self.lingering.iter().flat_map(|it| &it.grants));
+        if self.grants.as_ref() == Some(&grants) {
+            return;
+        }
+        let revoked: Vec<Grant> = self.grants.iter().flatten().filter(|it| !grants.contains(it)).copied().collect();
+        let inherited = if self.grants.is_none() { open } else { &[] };
+        let is_stale = |flow: &Flow| {
+            let is_at = |(kind, listen): &ListenAddr| {
+                (*kind, listen.port()) == (flow.kind, flow.published.port())
+                    && (listen.ip().is_unspecified() || *listen == flow.published)
+            };
+            (inherited.iter().any(is_at) || revoked.iter().any(|grant| grant.has_port_of(flow)))
+                && !grants.iter().any(|grant| grant.covers(flow))
+        };
+        if !(revoked.is_empty() && inherited.is_empty())
+            && let Err(error) = end_flows(&is_stale)
+        {
+            tracing::debug!(%error, "failed to end stale connections; they will time out");
+        }
+        self.grants = Some(grants);
+    }
+}

@@ -1,0 +1,10 @@
+//! Lets the kernel forward published ports to local machines, and opens the cluster's ports to machines.
+//!
+//! [`machines`] finds the ports on which local machines listen, [`plan`] derives the rules, and [`driver`] applies
+//! them. No machine waits for any of this: until its rules exist, the proxy serves its clients.
+
+pub(crate) mod driver;
+mod machines;
+mod plan;
+
+pub(crate) use plan::KernelTarget;
