@@ -15,6 +15,22 @@ pub const STREAMS_MAX: u32 = 128;
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long to wait for the headers of a client's next request before closing the connection.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of headers in a request or response.
+pub const HEADERS_MAX: usize = 1_000;
+/// Maximum size of the chunk extensions in one body, in bytes. hyper has the same limit.
+pub const CHUNK_EXTENSION_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of a request or a response head on the direct path, in bytes. hyper handles larger ones.
+pub const DIRECT_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of headers in a message on the direct path. hyper handles messages with more.
+pub const DIRECT_HEADERS_MAX: usize = 100;
+/// Bytes of a response that the direct path reads at once.
+pub const RESPONSE_BUFFER_BYTES: usize = 128 * 1024;
+/// Unused response buffers kept per thread.
+pub const SPARE_BUFFERS_MAX: usize = 8;
+/// How long a client may accept no response data before its connection is closed.
+pub const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Evicted connections that may still be closing, in addition to the maximum number of connections.
+pub const EVICTIONS_PENDING_MAX: usize = 256;
 /// How often HTTP/2 clients are pinged.
 pub const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a TLS handshake may take.
@@ -30,7 +46,9 @@ pub const READINESS_WATCHES_MAX: usize = 8;
 /// How long the ingress trusts a node's direct report that a machine is ready. Long enough for the same status to
 /// arrive through gossip.
 pub const READY_REPORT_TTL: Duration = Duration::from_secs(5);
-/// Timeout for a machine's response after the last request chunk, and for the client's next chunk.
+/// Responses that are compressed at once; each needs about 400 KiB. Further ones are sent uncompressed.
+pub const COMPRESSIONS_MAX: usize = 256;
+/// Default timeout for a machine's response after the last request chunk, and for the client's next chunk.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a reused connection may take to accept the next request.
 pub const REUSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,8 +66,6 @@ pub const FAILED_ATTEMPTS_MAX: usize = 2;
 pub const FAILURE_PENALTY: Duration = Duration::from_secs(2);
 /// Maximum number of domains with their own metrics. Further domains share the label `other`.
 pub const METRIC_DOMAINS_MAX: usize = 500;
-/// How long requests in flight may take when the ingress stops.
-pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed `accept`, for example when file descriptors have run out.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of an ACME server's response, in bytes.
