@@ -45,7 +45,9 @@ impl Load {
 
     /// Whether the machine recently failed to accept a request.
     pub fn is_penalized(&self) -> bool {
-        self.penalized_until_ms.load(Ordering::Relaxed) > millis(self.since.elapsed())
+        let until_ms = self.penalized_until_ms.load(Ordering::Relaxed);
+        // Most machines never failed, so most requests need not read the clock.
+        until_ms > 0 && until_ms > millis(self.since.elapsed())
     }
 
     /// Deprioritizes the machine for a while after it failed to accept a request.

@@ -1,19 +1,11 @@
-//! Listens and serves connections: HTTP/1.1 in plain text, and HTTP/1.1 or HTTP/2 over TLS.
+//! Accepts connections, limits their number and terminates TLS.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
-use hyper::service::service_fn;
-use hyper::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use netvirt::proxy::{self, ProxyError};
 use rustls::ServerConfig;
 use rustls::crypto::ring::default_provider;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -21,16 +13,17 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::Upstreams;
-use crate::body::ResponseBody;
 use crate::certificates::{CertificateError, CertificateResolver};
 use crate::clients::{ClientConnection, ClientLimiter};
+use crate::connection::Connection;
 use crate::forwarded::TrustedProxies;
 use crate::gateway::Gateway;
 use crate::limits::*;
 use crate::pool::Pool;
 use crate::proxy_protocol;
+use crate::stall::WriteTimeout;
 use crate::table::{MachinePort, Table};
+use crate::{Duplex, Upstreams};
 
 /// Protocols that TLS clients may choose.
 const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -42,13 +35,12 @@ pub enum Scheme {
     Https,
 }
 
-/// The ingress server. Ports are opened individually with [`Self::listen`].
+/// The ingress server. Ports are opened individually with [`Self::serve_listener`].
 #[derive(Clone)]
 pub struct Proxy {
-    gateway: Arc<Gateway>,
+    pub(crate) gateway: Arc<Gateway>,
     pub(crate) clients: ClientLimiter,
     tls: TlsAcceptor,
-    stop: CancellationToken,
     tasks: TaskTracker,
 }
 
@@ -74,43 +66,55 @@ impl Proxy {
         let builder = builder.with_safe_default_protocol_versions()?;
         let mut config = builder.with_no_client_auth().with_cert_resolver(resolver);
         config.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();
-        let (stop, tasks, clients) = (CancellationToken::new(), TaskTracker::new(), ClientLimiter::default());
+        let (tasks, clients) = (TaskTracker::new(), ClientLimiter::default());
         let gateway = Gateway {
             upstreams,
             tables,
             trusted,
             clients: clients.clone(),
             pool: Pool::default(),
+            backends: Default::default(),
+            compressions: fabric::shares::Shares::new(COMPRESSIONS_MAX, COMPRESSIONS_MAX),
             logins: Default::default(),
             in_flight: fabric::shares::Shares::new(CONNECTIONS_MAX, CONNECTIONS_MAX),
             request_counter: AtomicUsize::new(0),
             became_ready: watch::Sender::default(),
             upgraded: tasks.clone(),
-            stop: stop.clone(),
+            draining: CancellationToken::new(),
         };
         let tls = TlsAcceptor::from(Arc::new(config));
-        Ok(Proxy { gateway: Arc::new(gateway), clients, tls, stop, tasks })
+        Ok(Proxy { gateway: Arc::new(gateway), clients, tls, tasks })
     }
 
-    /// Opens a port.
-    pub fn listen(&self, address: SocketAddr, scheme: Scheme) -> Result<ListenerHandle, ProxyError> {
-        let listener = proxy::listen(address)?;
-        let address = listener.local_addr().unwrap_or(address);
-        let closed = self.stop.child_token();
-        self.tasks.spawn(fabric::task::boxed(self.clone().accept_loop(listener, scheme, closed.clone())));
-        Ok(ListenerHandle { address, _guard: closed.drop_guard() })
+    #[cfg(test)]
+    pub(crate) fn listen(
+        &self,
+        address: SocketAddr,
+        scheme: Scheme,
+    ) -> Result<ListenerHandle, netvirt::proxy::ProxyError> {
+        Ok(self.serve_listener(netvirt::proxy::listen(address)?, scheme))
+    }
+
+    /// Accepts connections on a listener, which other processes may share.
+    pub fn serve_listener(&self, listener: TcpListener, scheme: Scheme) -> ListenerHandle {
+        let address = listener.local_addr().unwrap_or(SocketAddr::from(([0; 4], 0)));
+        let closed = self.gateway.draining.child_token();
+        self.tasks.spawn(netvirt::budget::metered(self.clone().accept_loop(listener, scheme, closed.clone())));
+        ListenerHandle { address, _guard: closed.drop_guard() }
     }
 
     /// Closes idle upstream connections that have expired or whose machine no longer exists.
     pub fn prune(&self, exists: impl Fn(&MachinePort) -> bool) {
+        self.gateway.backends.prune(&exists);
         self.gateway.pool.prune(exists);
     }
 
-    /// Closes the ports and waits briefly for requests in flight.
-    pub async fn stop(&self) {
-        self.stop.cancel();
+    /// Stops accepting, and waits without a time limit until all connections have ended. An HTTP/1 connection closes
+    /// after its next response, because closing it while it is idle would race with the client's next request.
+    pub async fn drain(&self) {
+        self.gateway.draining.cancel();
         self.tasks.close();
-        let _ = timeout(DRAIN_TIMEOUT, self.tasks.wait()).await;
+        self.tasks.wait().await;
     }
 
     async fn accept_loop(self, listener: TcpListener, scheme: Scheme, closed: CancellationToken) {
@@ -128,7 +132,7 @@ impl Proxy {
                     let admit = if is_proxy { ClientLimiter::admit_proxy } else { ClientLimiter::admit };
                     // If a connection limit is reached, the stream is dropped, which closes it.
                     if let Some(conn) = admit(&self.clients, client.ip()) {
-                        self.tasks.spawn(fabric::task::boxed(self.clone().serve(stream, conn, scheme)));
+                        self.tasks.spawn(netvirt::budget::metered(self.clone().serve(stream, conn, scheme)));
                     }
                 }
                 Err(error) => {
@@ -148,82 +152,29 @@ impl Proxy {
                 conn = client;
             }
         }
-        if scheme == Scheme::Http {
-            return self.serve_http1(stream, Arc::new(conn), "http").await;
-        }
-        let handshake = tokio::select! {
-            biased;
-            () = self.stop.cancelled() => return,
-            handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)) => handshake,
+        let evicted = conn.evicted();
+        let served = async {
+            let stream = WriteTimeout::new(stream);
+            let (stream, scheme): (Box<dyn Duplex>, _) = match scheme {
+                Scheme::Http => (Box::new(stream), "http"),
+                Scheme::Https => (Box::pin(self.accept_tls(stream)).await?, "https"),
+            };
+            Connection { gateway: self.gateway.clone(), client: Arc::new(conn), scheme }.serve(stream).await;
+            Some(())
         };
-        match handshake {
-            Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(ALPN[0]) => {
-                self.serve_http2(stream, Arc::new(conn)).await;
-            }
-            Ok(Ok(stream)) => self.serve_http1(stream, Arc::new(conn), "https").await,
-            Ok(Err(error)) => tracing::debug!(%error, "ingress TLS handshake failed"),
-            Err(_) => tracing::debug!("ingress TLS handshake timed out"),
+        tokio::select! {
+            biased;
+            () = evicted => tracing::debug!("closed an ingress connection to admit another client"),
+            _ = served => {}
         }
     }
 
-    async fn serve_http1<S>(self, stream: S, conn: Arc<ClientConnection>, scheme: &'static str)
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let gateway = self.gateway;
-        let service = service_fn(move |request| respond(gateway.clone(), conn.clone(), scheme, request));
-        let served = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_TIMEOUT)
-            .max_header_size(HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(stream), service)
-            .with_upgrades();
-        tokio::pin!(served);
-        let result = tokio::select! {
-            biased;
-            result = &mut served => result,
-            () = self.stop.cancelled() => {
-                served.as_mut().graceful_shutdown();
-                served.await
-            }
-        };
-        if let Err(error) = result {
-            tracing::debug!(%error, "ingress connection closed unexpectedly");
-        }
+    async fn accept_tls(&self, stream: WriteTimeout<TcpStream>) -> Option<Box<dyn Duplex>> {
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)).await;
+        let handshake = handshake.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let mut stream = handshake.inspect_err(|error| tracing::debug!(%error, "ingress TLS handshake failed")).ok()?;
+        // One read from a machine then takes one write to the client.
+        stream.get_mut().1.set_buffer_limit(Some(RESPONSE_BUFFER_BYTES));
+        Some(Box::new(stream))
     }
-
-    async fn serve_http2<S>(self, stream: S, conn: Arc<ClientConnection>)
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let gateway = self.gateway;
-        let service = service_fn(move |request| respond(gateway.clone(), conn.clone(), "https", request));
-        let served = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .keep_alive_interval(PING_INTERVAL)
-            .max_concurrent_streams(STREAMS_MAX)
-            .max_header_list_size(HEAD_BYTES_MAX as u32)
-            .serve_connection(TokioIo::new(stream), service);
-        tokio::pin!(served);
-        let result = tokio::select! {
-            biased;
-            result = &mut served => result,
-            () = self.stop.cancelled() => {
-                served.as_mut().graceful_shutdown();
-                served.await
-            }
-        };
-        if let Err(error) = result {
-            tracing::debug!(%error, "ingress connection closed unexpectedly");
-        }
-    }
-}
-
-async fn respond(
-    gateway: Arc<Gateway>,
-    conn: Arc<ClientConnection>,
-    scheme: &'static str,
-    request: Request<Incoming>,
-) -> Result<Response<ResponseBody>, Infallible> {
-    Ok(gateway.respond(&conn, scheme, request).await)
 }

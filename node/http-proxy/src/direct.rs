@@ -1,0 +1,197 @@
+//! The direct path: forwards ordinary HTTP/1.1 requests without hyper.
+//!
+//! The client's task borrows a pooled connection and uses it itself. A small exchange takes four system calls, and no
+//! allocation, timer update or second task. At the first request that needs more, such as a route option, an upload, a
+//! retry or an error page, the connection is handed to hyper and the gateway for the rest of its life.
+
+mod buffer;
+mod client;
+mod deadline;
+mod exchange;
+mod framing;
+mod head;
+mod replay;
+
+use std::future::poll_fn;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use hyper::{Response, StatusCode};
+use tokio::io::AsyncWriteExt;
+use tokio::time::Instant;
+
+use self::buffer::Buffer;
+use self::client::Client;
+use self::deadline::Deadline;
+use self::exchange::Outcome;
+use self::head::{Declined, Forwarding, RequestHead, ResponseHead};
+use self::replay::Replay;
+use crate::balancer::choose;
+use crate::body::ResponseBody;
+use crate::clients::ClientConnection;
+use crate::gateway::{CHALLENGE_PREFIX, FailedAttempt, Gateway};
+use crate::limits::HEAD_TIMEOUT;
+use crate::load::InFlightGuard;
+use crate::table::{MachinePort, Table, Target, VirtualHost};
+use crate::{Duplex, pages};
+
+/// The HTTP/2 preface, up to the first byte that HTTP/1.1 does not allow.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2";
+
+/// A connection for hyper to serve. The stream starts at the request that the direct path did not complete.
+pub(crate) struct Handover {
+    pub stream: Box<dyn Duplex>,
+    pub first: FirstRequest,
+}
+
+/// How far the direct path got with the first request of a [`Handover`].
+#[derive(Default)]
+pub(crate) enum FirstRequest {
+    #[default]
+    Unsent,
+    Http2Preface,
+    Failed(FailedAttempt),
+    /// The request is already counted, and must not be sent again.
+    Responded(Box<Response<ResponseBody>>),
+}
+
+/// Why the direct path ends.
+enum Exit {
+    Close,
+    Handover(FirstRequest),
+}
+
+const UNSENT: Exit = Exit::Handover(FirstRequest::Unsent);
+
+struct Session<'a> {
+    gateway: &'a Gateway,
+    conn: &'a ClientConnection,
+    client: Client,
+    forwarding: Forwarding,
+    deadline: Deadline,
+    /// The current request, rewritten for the machine.
+    request: Vec<u8>,
+    response: Buffer,
+}
+
+/// A response whose body is still to be relayed.
+struct OpenResponse {
+    head: ResponseHead,
+    machine: Box<dyn Duplex>,
+    endpoint: MachinePort,
+    _busy: InFlightGuard,
+}
+
+/// Serves requests until the connection ends or needs hyper.
+pub(crate) async fn serve(
+    gateway: &Gateway,
+    conn: &ClientConnection,
+    scheme: &'static str,
+    stream: Box<dyn Duplex>,
+) -> Option<Handover> {
+    let mut session = Session {
+        gateway,
+        conn,
+        client: Client::new(stream),
+        forwarding: Forwarding::new(conn.address, scheme),
+        deadline: Deadline::new(Instant::now() + HEAD_TIMEOUT),
+        request: Vec::new(),
+        response: Buffer::default(),
+    };
+    loop {
+        match session.serve_request().await {
+            Ok(()) => session.deadline.set(Instant::now() + HEAD_TIMEOUT),
+            Err(Exit::Close) => {
+                let _ = session.client.stream.shutdown().await;
+                return None;
+            }
+            Err(Exit::Handover(first)) => {
+                let stream = Box::new(Replay::of_client(&session.client.input, session.client.stream));
+                return Some(Handover { stream, first });
+            }
+        }
+    }
+}
+
+impl Session<'_> {
+    async fn serve_request(&mut self) -> Result<(), Exit> {
+        let request = self.read_request().await?;
+        self.client.request_bytes = request.bytes;
+        let mut open = self.forward(&request).await?;
+        let closes = request.closes || self.gateway.draining.is_cancelled();
+        self.client.finish_head(&open.head, closes);
+        if self.client.relay(&open.head, &mut self.response, &mut *open.machine).await.ok_or(Exit::Close)? {
+            self.gateway.pool.put_stream(open.endpoint, open.machine);
+        }
+        self.client.input.drain(..request.bytes);
+        if closes { Err(Exit::Close) } else { Ok(()) }
+    }
+
+    async fn read_request(&mut self) -> Result<RequestHead, Exit> {
+        loop {
+            if !self.client.input.is_empty() {
+                match head::rewrite_request(&self.client.input, &mut self.forwarding, &mut self.request) {
+                    Ok(request) => return Ok(request),
+                    Err(Declined::Incomplete) => {}
+                    Err(Declined::Unusual) if self.client.input.starts_with(HTTP2_PREFACE) => {
+                        return Err(Exit::Handover(FirstRequest::Http2Preface));
+                    }
+                    Err(Declined::Unusual) => return Err(UNSENT),
+                }
+            }
+            let has_read = poll_fn(|cx| match self.client.poll_fill(cx) {
+                Poll::Pending => self.deadline.poll_expired(cx).map(|()| false),
+                ready => ready,
+            });
+            if !has_read.await {
+                return Err(Exit::Close);
+            }
+        }
+    }
+
+    /// Chooses a ready machine, if the request needs nothing but forwarding.
+    fn route<'t>(&self, table: &'t Table, request: &RequestHead) -> Option<(&'t VirtualHost, &'t Target)> {
+        let path = str::from_utf8(&self.request[request.path.clone()]).ok()?;
+        let vhost = table.find(&self.forwarding.host)?;
+        let redirects = vhost.key.is_some() && table.https_port.is_some() && self.forwarding.scheme == "http";
+        if redirects || path.starts_with(CHALLENGE_PREFIX) || self.gateway.trusted.contains(self.conn.address) {
+            return None;
+        }
+        let (_, targets) = vhost.plain_route(path)?;
+        Some((vhost, choose(targets, &[], self.gateway.request_counter.fetch_add(1, Ordering::Relaxed))?))
+    }
+
+    /// Applies the limits, tries one machine and records the result.
+    async fn forward(&mut self, request: &RequestHead) -> Result<OpenResponse, Exit> {
+        let (table, start) = (self.gateway.tables.borrow().clone(), Instant::now());
+        let (vhost, target) = self.route(&table, request).ok_or(UNSENT)?;
+        vhost.account.charge_task();
+        let _share = self.gateway.in_flight.try_acquire(&vhost.tenant).ok_or(UNSENT)?;
+        let _pending = self.conn.admit_request().ok_or(UNSENT)?;
+        let (busy, endpoint) = (target.load.begin_request(), target.endpoint);
+        let retry = |was_sent| {
+            target.load.penalize();
+            Err(Exit::Handover(FirstRequest::Failed(FailedAttempt { endpoint, was_sent, start })))
+        };
+        let respond = |response: Response<ResponseBody>| {
+            vhost.metrics.record(response.status().as_u16(), start.elapsed());
+            Err(Exit::Handover(FirstRequest::Responded(Box::new(response))))
+        };
+        let result = match self.exchange(request, endpoint, start).await {
+            Outcome::Unreachable => return retry(false),
+            Outcome::Lost if request.can_retry => return retry(true),
+            Outcome::Lost => respond(pages::error_page(StatusCode::BAD_GATEWAY)),
+            Outcome::Failed(status) => respond(pages::error_page(status)),
+            Outcome::Disconnected => Err(Exit::Close),
+            Outcome::Unusual(response) => {
+                respond(response.map(|body| ResponseBody::Machine { body, connection: None, busy: Some(busy) }))
+            }
+            Outcome::Plain(head, machine) => {
+                vhost.metrics.record(head.status, start.elapsed());
+                Ok(OpenResponse { head, machine, endpoint, _busy: busy })
+            }
+        };
+        vhost.billable_requests.fetch_add(1, Ordering::Relaxed);
+        result
+    }
+}

@@ -1,0 +1,121 @@
+//! An ingress between in-memory streams, whose test acts as both the clients and the machines. Needs paused time.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::{MachineId, NodeId};
+use tokio::io::{AsyncReadExt, DuplexStream, duplex};
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+
+use crate::connection::Connection;
+use crate::direct::{self, FirstRequest, Handover};
+use crate::login::{AuthCheckV1, AuthVerdictV1};
+use crate::server::Proxy;
+use crate::stall::WriteTimeout;
+use crate::table::{MachinePort, Table, Target, VirtualHost};
+use crate::{Duplex, Upstreams};
+
+pub(super) const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+pub(super) const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+pub(super) const STREAM_BUFFER_BYTES: usize = 1 << 18;
+
+/// The code that a connection starts in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Path {
+    Direct,
+    Hyper,
+}
+
+pub(super) const PATHS: [Path; 2] = [Path::Direct, Path::Hyper];
+
+struct Dialer(mpsc::UnboundedSender<DuplexStream>);
+
+#[async_trait]
+impl Upstreams for Dialer {
+    async fn connect(&self, _: MachinePort) -> io::Result<Box<dyn Duplex>> {
+        let (near, far) = duplex(STREAM_BUFFER_BYTES);
+        self.0.send(far).map_err(io::Error::other)?;
+        Ok(Box::new(near))
+    }
+
+    async fn connect_when_ready(&self, _: MachinePort) -> io::Result<Box<dyn Duplex>> {
+        Err(io::ErrorKind::TimedOut.into())
+    }
+
+    async fn wake(&self, _: &str, _: &str) {}
+
+    async fn auth_check(&self, _: &str, _: &str, _: AuthCheckV1) -> AuthVerdictV1 {
+        AuthVerdictV1::Refused
+    }
+}
+
+/// Routes the host `a` to one machine.
+pub(super) struct Scripted {
+    pub proxy: Proxy,
+    pub vhost: VirtualHost,
+    pub target: Target,
+    /// The machine's side of new connections.
+    pub dialed: mpsc::UnboundedReceiver<DuplexStream>,
+    pub handovers: Arc<AtomicUsize>,
+}
+
+impl Scripted {
+    pub(super) fn new() -> Self {
+        let endpoint = MachinePort { machine: MachineId([0; 16]), node: NodeId::default(), port: None };
+        let target =
+            Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default(), options: Arc::default() };
+        let vhost = VirtualHost { paths: [(String::new(), vec![target.clone()])].into(), ..VirtualHost::default() };
+        let table = Table { hosts: [("a".to_owned(), vhost.clone())].into(), ..Table::default() };
+        let (dialer, dialed) = mpsc::unbounded_channel();
+        let proxy = Proxy::new(Arc::new(Dialer(dialer)), watch::channel(Arc::new(table)).1, Default::default());
+        Scripted { proxy: proxy.unwrap(), vhost, target, dialed, handovers: Arc::default() }
+    }
+
+    pub(super) fn admit(&self) -> Connection {
+        let client = Arc::new(self.proxy.clients.admit([192, 0, 2, 7].into()).unwrap());
+        Connection { gateway: self.proxy.gateway.clone(), client, scheme: "http" }
+    }
+
+    pub(super) fn connect(&self, path: Path) -> DuplexStream {
+        let ((near, far), conn, handovers) = (duplex(STREAM_BUFFER_BYTES), self.admit(), self.handovers.clone());
+        tokio::spawn(async move {
+            let stream = Box::new(WriteTimeout::new(far));
+            if path == Path::Hyper {
+                conn.serve_http1(Handover { stream, first: FirstRequest::Unsent }).await;
+            } else if let Some(handover) = direct::serve(&conn.gateway, &conn.client, conn.scheme, stream).await {
+                handovers.fetch_add(1, Ordering::Relaxed);
+                conn.serve_http1(handover).await;
+            }
+        });
+        near
+    }
+
+    /// Accepts a connection as the machine, and discards its request.
+    pub(super) async fn accept(&mut self) -> DuplexStream {
+        let mut machine = timeout(Duration::from_secs(1), self.dialed.recv()).await.unwrap().unwrap();
+        assert!(!receive(&mut machine).await.bytes.is_empty());
+        machine
+    }
+}
+
+pub(super) struct Received {
+    pub bytes: Vec<u8>,
+    pub is_closed: bool,
+}
+
+impl Received {
+    pub(super) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.bytes).to_lowercase()
+    }
+}
+
+/// Reads until the stream ends or all tasks are idle, which is when paused time advances.
+pub(super) async fn receive(stream: &mut DuplexStream) -> Received {
+    let mut bytes = Vec::new();
+    let is_closed = timeout(Duration::from_millis(1), stream.read_to_end(&mut bytes)).await.is_ok();
+    Received { bytes, is_closed }
+}
