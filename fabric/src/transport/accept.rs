@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::close_reason::{self, CLOSE_REFUSED};
 use super::dial::{install, verify_peer};
+use super::endpoint::DATA_INITIAL_ID_BYTES;
 use super::handshake_limit::HandshakePermit;
 use super::link::Link;
 use super::protocols::{Alpn, Class};
@@ -50,7 +51,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
 
 async fn complete_handshake(shared: &Shared, incoming: Incoming) -> Option<(Connection, Alpn)> {
     let from = incoming.remote_address();
-    let connection = match timeout(HANDSHAKE_TIMEOUT, incoming.into_future()).await {
+    let is_data = incoming.orig_dst_cid().len() == DATA_INITIAL_ID_BYTES;
+    let connecting = if is_data { incoming.accept_with(shared.data_server.clone()) } else { incoming.accept() };
+    let connection = match timeout(HANDSHAKE_TIMEOUT, async { connecting?.await }).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
             tracing::debug!(%from, me = ?shared.me.id, reason = close_reason::describe(&error), "handshake failed");

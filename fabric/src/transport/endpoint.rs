@@ -3,16 +3,27 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use quinn::congestion::{Controller, ControllerFactory};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, VarInt};
 
+use super::congestion::Congestion;
 use super::protocols::Alpn;
 use super::tls::{self, NodeCertificate, WallClock};
 use crate::identity::{NodeKey, SharedTrust};
 use crate::limits::*;
-use crate::seams::{Entropy, Seams, random_bytes};
+use crate::seams::{Clock, Entropy, Seams, random_bytes};
+
+/// Length of the first connection id of a data connection; others have 16 bytes. The accepting side must choose its
+/// settings before it knows the ALPN protocol.
+pub(super) const DATA_INITIAL_ID_BYTES: usize = 17;
+/// Packets that a data connection may leave unacknowledged. QUIC's default of one would put the sending of an
+/// acknowledgement before the delivery of every other frame.
+const DATA_ACK_THRESHOLD: u32 = 9;
+/// Pause before a data connection searches for a larger MTU again. Bursts of loss can look like a smaller one.
+const DATA_MTU_COOLDOWN: Duration = Duration::from_secs(5);
 
 /// Connection ids of eight random bytes.
 struct RandomIds(Arc<dyn Entropy>);
@@ -26,6 +37,17 @@ impl ConnectionIdGenerator for RandomIds {
     }
     fn cid_lifetime(&self) -> Option<Duration> {
         None
+    }
+}
+
+struct CongestionFactory {
+    clock: Arc<dyn Clock>,
+    has_lazy_acks: bool,
+}
+
+impl ControllerFactory for CongestionFactory {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        Box::new(Congestion::new(now, self.clock.wall(), mtu, self.has_lazy_acks))
     }
 }
 
@@ -46,10 +68,12 @@ fn endpoint_config(seams: &Seams, key: &NodeKey) -> EndpointConfig {
 
 /// Configuration shared by all connections. quinn's keep-alive is off so that idle connections time out; `Link` keeps
 /// active ones alive. quinn reserves memory for each of the `streams` that the peer may open.
-fn transport_config(streams: u32) -> Arc<quinn::TransportConfig> {
+fn transport_config(seams: &Seams, streams: u32) -> Arc<quinn::TransportConfig> {
     let mut config = quinn::TransportConfig::default();
+    let congestion = CongestionFactory { clock: seams.clock.clone(), has_lazy_acks: streams == 0 };
     let idle = IdleTimeout::try_from(IDLE_TIMEOUT).expect("the idle timeout is within QUIC's range");
     config
+        .congestion_controller_factory(Arc::new(congestion))
         .max_idle_timeout(Some(idle))
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
         .max_concurrent_uni_streams(VarInt::from_u32(streams))
@@ -58,13 +82,19 @@ fn transport_config(streams: u32) -> Arc<quinn::TransportConfig> {
         .send_window(u64::from(CONNECTION_WINDOW_BYTES))
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
         .datagram_send_buffer_size(256 * 1024);
+    if streams == 0 {
+        let (mut acks, mut mtu) = (quinn::AckFrequencyConfig::default(), quinn::MtuDiscoveryConfig::default());
+        acks.ack_eliciting_threshold(DATA_ACK_THRESHOLD.into());
+        mtu.black_hole_cooldown(DATA_MTU_COOLDOWN);
+        config.ack_frequency_config(Some(acks)).mtu_discovery_config(Some(mtu));
+    }
     Arc::new(config)
 }
 
 pub(super) fn client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     let entropy = seams.entropy.clone();
-    config.transport_config(transport_config(PEER_STREAMS_MAX));
+    config.transport_config(transport_config(seams, PEER_STREAMS_MAX));
     config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&random_bytes::<16>(&*entropy))));
     config.token_store(Arc::new(quinn::NoneTokenStore));
     config
@@ -73,8 +103,19 @@ pub(super) fn client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::Clie
 /// Settings of a dialled connection that carries only datagrams.
 pub(super) fn datagram_client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
     let mut config = client_config(seams, tls);
-    config.transport_config(transport_config(0));
+    config.transport_config(transport_config(seams, 0));
+    let entropy = seams.entropy.clone();
+    config.initial_dst_cid_provider(Arc::new(move || {
+        ConnectionId::new(&random_bytes::<DATA_INITIAL_ID_BYTES>(&*entropy))
+    }));
     config
+}
+
+/// Settings of an accepted connection that carries only datagrams.
+pub(super) fn datagram_server_config(seams: &Seams, key: &NodeKey, tls: QuicServerConfig) -> Arc<quinn::ServerConfig> {
+    let mut config = server_config(seams, key, tls);
+    config.transport_config(transport_config(seams, 0));
+    Arc::new(config)
 }
 
 /// The client configuration for each ALPN protocol.
@@ -121,7 +162,7 @@ fn server_config(seams: &Seams, key: &NodeKey, tls: QuicServerConfig) -> quinn::
     let mut tokens = quinn::ValidationTokenConfig::default();
     tokens.sent(0).log(Arc::new(quinn::NoneTokenLog));
     config
-        .transport_config(transport_config(PEER_STREAMS_MAX))
+        .transport_config(transport_config(seams, PEER_STREAMS_MAX))
         .time_source(Arc::new(WallClock(seams.clock.clone())))
         .validation_token_config(tokens)
         .max_incoming(HANDSHAKES_MAX)
@@ -148,6 +189,6 @@ pub(super) fn from_socket(
     tls: Option<QuicServerConfig>,
 ) -> io::Result<quinn::Endpoint> {
     let server = tls.map(|tls| server_config(seams, key, tls));
-    let runtime = Arc::new(quinn::TokioRuntime);
+    let runtime = Arc::new(super::timer::Runtime);
     quinn::Endpoint::new_with_abstract_socket(endpoint_config(seams, key), server, socket, runtime)
 }

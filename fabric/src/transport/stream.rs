@@ -6,13 +6,14 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use quinn::{RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::link::{Link, LinkGuard};
 use super::protocols::Class;
+use super::write_pacer::{RateLimit, WritePacer};
 use super::{close_reason, request};
 use crate::limits::RESPONSE_WRITE_TIMEOUT;
 use crate::model::Name;
@@ -31,6 +32,7 @@ pub struct StreamReader {
 #[derive(Debug)]
 pub struct StreamWriter {
     send: SendStream,
+    pacer: WritePacer,
     finished: bool,
     _in_use: Option<Arc<LinkGuard>>,
 }
@@ -45,9 +47,9 @@ pub struct Stream {
 crate::declare_send_sync!(Stream);
 
 impl Stream {
-    pub(super) fn new(send: SendStream, recv: RecvStream, in_use: Option<LinkGuard>) -> Self {
+    pub(super) fn new(send: SendStream, recv: RecvStream, pacer: WritePacer, in_use: Option<LinkGuard>) -> Self {
         let in_use = in_use.map(Arc::new);
-        let writer = StreamWriter { send, finished: false, _in_use: in_use.clone() };
+        let writer = StreamWriter { send, pacer, finished: false, _in_use: in_use.clone() };
         Stream { reader: StreamReader { recv, _in_use: in_use }, writer }
     }
 }
@@ -100,7 +102,10 @@ impl AsyncRead for StreamReader {
 
 impl AsyncWrite for StreamWriter {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        AsyncWrite::poll_write(Pin::new(&mut self.send), cx, bytes)
+        let offered = ready!(self.pacer.poll_ready(cx, bytes.len()));
+        let written = ready!(AsyncWrite::poll_write(Pin::new(&mut self.send), cx, &bytes[..offered]))?;
+        self.pacer.record_write(offered, written);
+        Poll::Ready(Ok(written))
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         AsyncWrite::poll_flush(Pin::new(&mut self.send), cx)
@@ -139,24 +144,31 @@ pub struct StreamRequest {
     pub header: Vec<u8>,
     /// The connection's per-tenant stream slots. A handler that serves a tenant should acquire one.
     pub shares: Arc<Shares<Option<Name>>>,
-    halves: Option<(SendStream, RecvStream)>,
+    halves: Option<(SendStream, RecvStream, WritePacer)>,
 }
 
 impl StreamRequest {
-    pub(super) fn new(link: &Link, kind: Kind, header: Vec<u8>, send: SendStream, recv: RecvStream) -> Self {
+    pub(super) fn new(
+        link: &Link,
+        limit: &Arc<RateLimit>,
+        kind: Kind,
+        header: Vec<u8>,
+        send: SendStream,
+        recv: RecvStream,
+    ) -> Self {
         let (peer, class, shares) = (link.peer, link.class, link.shares.clone());
-        StreamRequest { peer, class, kind, header, shares, halves: Some((send, recv)) }
+        StreamRequest { peer, class, kind, header, shares, halves: Some((send, recv, WritePacer::new(link, limit))) }
     }
 
     /// Opens the stream.
     pub async fn accept(mut self) -> io::Result<Stream> {
-        let (mut send, recv) = self.halves.take().ok_or(io::ErrorKind::NotConnected)?;
+        let (mut send, recv, pacer) = self.halves.take().ok_or(io::ErrorKind::NotConnected)?;
         request::write_response(&mut send, Ok(&[])).await.map_err(io::Error::from)?;
-        Ok(Stream::new(send, recv, None))
+        Ok(Stream::new(send, recv, pacer, None))
     }
 
     pub async fn refuse(mut self, refusal: Refusal) {
-        if let Some((mut send, _recv)) = self.halves.take() {
+        if let Some((mut send, _recv, _)) = self.halves.take() {
             request::respond(&mut send, Err(&refusal), RESPONSE_WRITE_TIMEOUT).await;
         }
     }
@@ -164,7 +176,7 @@ impl StreamRequest {
 
 impl Drop for StreamRequest {
     fn drop(&mut self) {
-        if let Some((mut send, _recv)) = self.halves.take() {
+        if let Some((mut send, _recv, _)) = self.halves.take() {
             let _ = send.reset(close_reason::RESET_UNFINISHED);
         }
     }
