@@ -1,4 +1,4 @@
-//! Membership intervals and timeouts, with their rationale.
+//! Membership intervals and timeouts, with their rationale. `round_trips` lengthens them for distant members.
 //!
 //! A node must survive a 2 s pause, and in a ten-node cluster a failure must be detected everywhere within 2.5 s. In
 //! the worst case, a ping is lost just before the pause and the indirect probes arrive during it. Even then the node is

@@ -62,7 +62,8 @@ struct ClusterInfo {
     tenants: Vec<Tenant>,
     tokens: Vec<smartnode_api_types::types::ApiToken>,
     events: Vec<Event>,
-    clock_ahead_ms: Option<i64>,
+    /// The text of `/metrics`.
+    metrics: String,
 }
 
 /// Runs `doctor`. Returns exit code 1 if any finding has the level `Problem`.
@@ -102,6 +103,7 @@ pub(crate) async fn collect_findings(global: &Global) -> Vec<Finding> {
         _ => &[],
     };
     findings.extend(cluster::check_nodes(&info.nodes, alerts, now_ms));
+    findings.extend(super::links::check_links(&info.metrics));
     findings.extend(cluster::check_versions(&info.nodes));
     findings.extend(cluster::check_identities(&info.nodes, &info.events, now_ms));
     findings.extend(cluster::check_networks(&info.networks));
@@ -141,7 +143,7 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
     findings.push(host::check_hypervisor(&smartnode_vm::host::probe()));
     findings.extend(host::check_sync_latency(&facts::measure_syncs(data_dir).unwrap_or_default(), data_dir));
     findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
-    findings.push(host::check_clock(clock_is_synced(), info.clock_ahead_ms));
+    findings.push(host::check_clock(clock_is_synced(), parse_metric(&info.metrics, "smartnode_clock_ahead_ms")));
     findings.extend(facts::certificate_expiry(data_dir).map(|ends| host::check_certificate(ends, KernelClock.wall())));
     findings.extend(host::check_ports([(listen, "udp"), (admin, "tcp")], &facts::port_owners(listen, admin), is_up));
     let mut path_mtus = facts::path_mtus(&peers);
@@ -164,11 +166,7 @@ async fn query_daemon(client: &mut Client, data_dir: &Path) -> (DaemonState, Clu
         tenants: fetch_items(client, "/v1/tenants?limit=1000").await,
         tokens: fetch_items(client, "/v1/api-tokens?limit=1000").await,
         events: fetch_events(client).await,
-        clock_ahead_ms: client
-            .get_text("/metrics")
-            .await
-            .ok()
-            .and_then(|text| parse_metric(&text, "smartnode_clock_ahead_ms")),
+        metrics: client.get_text("/metrics").await.unwrap_or_default(),
     };
     (DaemonState::Running(Box::new(status)), info)
 }

@@ -9,6 +9,7 @@ pub(crate) mod command;
 pub(crate) mod facts;
 pub(crate) mod host;
 mod isolation;
+mod links;
 pub(crate) mod redact;
 mod sockets;
 

@@ -1,0 +1,51 @@
+//! Lengthens the timeouts for distant members. Each probe uses its target's round trip, so a distant member does not
+//! delay the verdict on a near one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use foca::Timer;
+
+use super::identity::Identity;
+use crate::ids::NodeId;
+
+/// The fixed timeouts allow for this round trip.
+const COVERED_RTT: Duration = Duration::from_millis(50);
+/// Bounds the time to detect a failure, whatever the transport has measured.
+const EXCESS_MAX: Duration = Duration::from_secs(1);
+
+/// By how much each member's round trip exceeds [`COVERED_RTT`].
+#[derive(Debug, Default)]
+pub(super) struct RoundTrips(BTreeMap<NodeId, Duration>);
+
+impl RoundTrips {
+    pub(super) fn record(&mut self, node: NodeId, rtt: Duration) {
+        self.0.insert(node, rtt.saturating_sub(COVERED_RTT).min(EXCESS_MAX));
+    }
+
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.0.remove(&node);
+    }
+
+    /// A member without a measurement may be as distant as any other.
+    fn excess(&self, member: &Identity) -> Duration {
+        self.0.get(&member.node).or_else(|| self.0.values().max()).copied().unwrap_or_default()
+    }
+
+    /// Extends the timers from one foca call. A direct probe takes two round trips if it needs a handshake, and an
+    /// indirect one takes two more.
+    pub(super) fn extend(&self, timers: &mut [(Duration, Timer<Identity>)]) {
+        let probed = timers.iter().find_map(|(_, timer)| match timer {
+            Timer::SendIndirectProbe { probed_id, .. } => Some(self.excess(probed_id)),
+            _ => None,
+        });
+        for (after, timer) in timers {
+            *after += match timer {
+                Timer::SendIndirectProbe { .. } => 2 * probed.unwrap_or_default(),
+                Timer::ProbeRandomMember(_) => 4 * probed.unwrap_or_default(),
+                Timer::ChangeSuspectToDown { member_id, .. } => 2 * self.excess(member_id),
+                _ => Duration::ZERO,
+            };
+        }
+    }
+}
