@@ -53,6 +53,29 @@ async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<
     }
 }
 
+/// Any progress restarts the timeout, since one block can take longer than that on a slow or shared link.
+async fn write_all(to: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> Result<(), StreamError> {
+    while !bytes.is_empty() {
+        match with_timeout(IDLE_TIMEOUT, to.write(bytes)).await? {
+            0 => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
+            written => bytes = &bytes[written..],
+        }
+    }
+    Ok(())
+}
+
+/// Any progress restarts the timeout, as in [`write_all`].
+async fn read_exact(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> Result<(), StreamError> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match with_timeout(IDLE_TIMEOUT, from.read(&mut buffer[filled..])).await? {
+            0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            read => filled += read,
+        }
+    }
+    Ok(())
+}
+
 /// Writes one record and returns the bytes written. Fails if the stream accepts nothing for [`IDLE_TIMEOUT`].
 pub async fn write_record<T: Record>(to: &mut (impl AsyncWrite + Unpin), value: &T) -> Result<u64, StreamError> {
     let frame = wire::encode(value);
@@ -62,7 +85,7 @@ pub async fn write_record<T: Record>(to: &mut (impl AsyncWrite + Unpin), value: 
 
 /// Writes a record that is already framed.
 pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Result<(), StreamError> {
-    with_timeout(IDLE_TIMEOUT, to.write_all(frame)).await
+    write_all(to, frame).await
 }
 
 /// Sends all buffered data.
@@ -87,10 +110,10 @@ pub async fn read_frame(
     if with_timeout(timeout, from.read(&mut head[..1])).await? == 0 {
         return Ok(None);
     }
-    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut head[1..])).await?;
+    read_exact(from, &mut head[1..]).await?;
     let mut frame = vec![0; wire::frame_bytes(&head)?];
     frame[..HEADER_BYTES].copy_from_slice(&head);
-    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut frame[HEADER_BYTES..])).await?;
+    read_exact(from, &mut frame[HEADER_BYTES..]).await?;
     Ok(Some(frame))
 }
 
@@ -124,15 +147,15 @@ pub fn check_not_refused(frame: &[u8]) -> Result<(), StreamError> {
 /// Writes one block, or [`BLOCK_MISSING`]; returns the bytes written.
 pub async fn write_block(to: &mut (impl AsyncWrite + Unpin), block: Option<&[u8]>) -> Result<u64, StreamError> {
     let length = block.map_or(BLOCK_MISSING, |block| block.len() as u32);
-    with_timeout(IDLE_TIMEOUT, to.write_all(&length.to_le_bytes())).await?;
-    with_timeout(IDLE_TIMEOUT, to.write_all(block.unwrap_or_default())).await?;
+    write_all(to, &length.to_le_bytes()).await?;
+    write_all(to, block.unwrap_or_default()).await?;
     Ok(4 + block.map_or(0, |block| block.len() as u64))
 }
 
 /// Reads a block and verifies it against `digest`. Returns `None` if the peer does not have the block.
 pub async fn read_block(from: &mut (impl AsyncRead + Unpin), digest: &Digest) -> Result<Option<Vec<u8>>, StreamError> {
     let mut length = [0; 4];
-    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut length)).await?;
+    read_exact(from, &mut length).await?;
     let length = u32::from_le_bytes(length);
     if length == BLOCK_MISSING {
         return Ok(None);
@@ -141,7 +164,7 @@ pub async fn read_block(from: &mut (impl AsyncRead + Unpin), digest: &Digest) ->
         return Err(StreamError::TooLarge(length));
     }
     let mut block = vec![0; length as usize];
-    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut block)).await?;
+    read_exact(from, &mut block).await?;
     if Digest::of(&block) != *digest {
         return Err(StreamError::Corrupt { digest: *digest });
     }

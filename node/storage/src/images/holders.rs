@@ -160,20 +160,23 @@ impl DownloadJob {
         sender: &mpsc::Sender<FetchEvent>,
         in_flight: &mut VecDeque<ChunkRef>,
     ) -> Result<(), PeerError> {
-        let mut batch = 0;
+        let mut in_flight_bytes = 0;
         loop {
             // The next chunks are requested early, so that the peer always has something to send.
-            let more = if in_flight.len() <= batch / 2 { self.next_batch() } else { Vec::new() };
+            let needs_more = in_flight_bytes <= PIPELINE_BYTES && in_flight.len() <= PIPELINE_CHUNKS;
+            let more = if needs_more { self.next_batch() } else { Vec::new() };
             if !more.is_empty() {
-                batch = more.len();
+                in_flight_bytes += more.iter().map(|(_, length)| length).sum::<usize>();
                 let chunks = more.iter().map(|(digest, _)| *digest).collect();
                 in_flight.extend(more);
                 write_record(&mut pipe.writer, &ChunkRequestV1 { chunks }).await?;
                 stream::flush(&mut pipe.writer).await?;
+                continue;
             }
-            let Some((digest, _)) = in_flight.front().copied() else { break };
+            let Some((digest, length)) = in_flight.front().copied() else { break };
             let content = read_block(&mut pipe.reader, &digest).await?.ok_or(PeerError::Chunk(digest))?;
             in_flight.pop_front();
+            in_flight_bytes -= length;
             if sender.send(FetchEvent::Chunk(digest, content)).await.is_err() {
                 return Ok(());
             }

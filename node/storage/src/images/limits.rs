@@ -40,6 +40,10 @@ pub const BUSY: &str = "busy";
 pub const REQUEST_CHUNKS_MAX: usize = 256;
 /// Bytes requested in one message; bounded so that several peers share the work.
 pub const REQUEST_BYTES_MAX: usize = 16 << 20;
+/// More chunks are requested until this many bytes are outstanding, so that small files also fill a long link.
+pub const PIPELINE_BYTES: usize = fabric::limits::STREAM_WINDOW_BYTES as usize;
+/// The same bound in chunks. Their requests must fit in the stream's window, since the peer reads one at a time.
+pub const PIPELINE_CHUNKS: usize = 4_096;
 /// Chunks that the sending peer reads from disk ahead of the stream.
 pub const READ_AHEAD: usize = 4;
 /// Maximum received chunks queued for writing.

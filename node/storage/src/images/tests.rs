@@ -265,7 +265,7 @@ impl Dial for FakePeers {
         let Some(store) = self.stores.get(&peer).cloned() else {
             return Err(std::io::ErrorKind::ConnectionRefused.into());
         };
-        let (near, far) = tokio::io::duplex(1 << 16);
+        let (near, far) = tokio::io::duplex(1 << 18);
         tokio::spawn(async move {
             let (mut reader, mut writer) = tokio::io::split(far);
             let _ = Server::new(store).serve(&mut reader, &mut writer, &Default::default()).await;
