@@ -96,8 +96,12 @@ pub(crate) struct CpuAffinity(CpuSet);
 impl CpuAffinity {
     const THIS_THREAD: Pid = Pid::from_raw(0);
 
+    pub(crate) fn current() -> Result<Self> {
+        Ok(CpuAffinity(sched_getaffinity(Self::THIS_THREAD)?))
+    }
+
     /// Pins this thread and its future children to the first or second half of the cores.
-    fn pin_to_half(&self, half: usize) -> Result<()> {
+    pub(crate) fn pin_to_half(&self, half: usize) -> Result<()> {
         let all: Vec<usize> = (0..CpuSet::count()).filter(|core| self.0.is_set(*core) == Ok(true)).collect();
         let mut chosen = CpuSet::new();
         let cores =
@@ -136,7 +140,7 @@ pub(crate) fn small_cluster(cores: Option<&CpuAffinity>) -> Result<Cluster> {
 pub(crate) fn bench_noisy_neighbour(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "Database p99 latency next to a tenant that saturates all resources, relative to running alone";
     let mut row = Row::new("neighbour", title, "x", &[Goal::at_most(Statistic::Median, 1.5)]);
-    let cores = CpuAffinity(sched_getaffinity(CpuAffinity::THIS_THREAD)?);
+    let cores = CpuAffinity::current()?;
     let cluster = &small_cluster(Some(&cores))?;
     cluster.pack_postgres(0);
     cluster.cli(0, &words("domain add example.org")).ok();

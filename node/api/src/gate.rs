@@ -2,6 +2,7 @@
 //! time limits of the body.
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use fabric::shares::{RateLimiter, Share, Shares};
 use fabric::transport::CustomCertificate;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
+use netvirt::budget::Account;
 use serde_json::Value;
 use smartnode_kv::limits::VALUE_BYTES_MAX;
 use tokio::time::Instant;
@@ -35,6 +37,7 @@ use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
 use crate::backends::Backends;
 use crate::limits::*;
 use crate::respond::{ApiError, PROBLEM_JSON};
+use crate::time_budget;
 
 /// Paths that need no token.
 pub(crate) const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
@@ -358,10 +361,27 @@ impl Gate {
             _ if kind == RequestKind::Bulk => Body::from(read_body(body, API_BULK_BYTES_MAX, API_BULK_TIMEOUT).await?),
             _ => Body::from(read_body(body, kind.body_bytes_max(), API_BODY_TIMEOUT).await?),
         };
-        let (method, uri) = (parts.method.clone(), parts.uri.clone());
-        let caller = caller.filter(|_| parts.uri.path() != OPENAPI_PATH);
-        let timeout = kind.timeout();
-        let request = Request::from_parts(parts, body);
+        // Uploads have their own limits. Charging them would let one large image delay the rest of its deployment.
+        let account = match (caller.as_ref().map(|caller| &caller.rights), kind) {
+            (Some(Rights::Tenant(tenant)), RequestKind::Standard | RequestKind::KvValue) => {
+                time_budget::admit(&self.backends, tenant).await?
+            }
+            _ => Account::default(),
+        };
+        if kind == RequestKind::Standard && !parts.method.is_safe() {
+            account.charge(time_budget::WRITE_COST);
+        }
+        account.measure(pin!(self.route(caller, Request::from_parts(parts, body), kind.timeout()))).await
+    }
+
+    async fn route(
+        &self,
+        caller: Option<Caller>,
+        request: Request<Body>,
+        timeout: Duration,
+    ) -> Result<Response<Body>, Failure> {
+        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let caller = caller.filter(|_| uri.path() != OPENAPI_PATH);
         match tokio::time::timeout(timeout, self.router.clone().oneshot(request)).await {
             Ok(Ok(response)) => Ok(match &caller {
                 Some(caller) => redact_response(&*self.backends.auth, caller, response).await,

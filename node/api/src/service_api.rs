@@ -2,6 +2,7 @@
 //! and changing its replica count.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::Router;
@@ -28,6 +29,7 @@ use super::types::UpdateService;
 use crate::backends::Backends;
 use crate::limits::*;
 use crate::respond::ApiError;
+use crate::time_budget;
 
 /// Spec fields that a service may change on itself.
 const WRITABLE_FIELDS: [&str; 2] = ["replicas", "scaling"];
@@ -81,6 +83,7 @@ impl ServiceApi {
         let caller = Caller::new(format!("{SERVICE_SUBJECT_PREFIX}{tenant}/{service}"), Rights::Tenant(tenant.clone()));
         trace.caller = Some(caller.clone());
         self.backends.tenant_policy.throttle_service_request(&tenant).await?;
+        let account = time_budget::admit(&self.backends, &tenant).await?;
         let (mut parts, body) = request.into_parts();
         if parts.uri.path() != format!("/v1/tenants/{tenant}/services/{service}") {
             return Err(Failure::denied(format!("this token is valid only for service {service}"))
@@ -91,13 +94,15 @@ impl ServiceApi {
             Method::PATCH => {
                 let body = read_body(body, API_BODY_BYTES_MAX, API_BODY_TIMEOUT).await?;
                 check_patch(&body)?;
+                account.charge(time_budget::WRITE_COST);
                 Body::from(body)
             }
             _ => return Err(forbidden("use this HTTP method")),
         };
         parts.extensions.insert(caller.clone());
         let request_line = format!("{} {}", parts.method, parts.uri.path());
-        match timeout(API_REQUEST_TIMEOUT, self.router.clone().oneshot(Request::from_parts(parts, body))).await {
+        let response = pin!(self.router.clone().oneshot(Request::from_parts(parts, body)));
+        match timeout(API_REQUEST_TIMEOUT, account.measure(response)).await {
             Ok(Ok(response)) => Ok(redact_response(&*self.backends.auth, &caller, response).await),
             Ok(Err(never)) => match never {},
             Err(_) => Err(Failure::timeout(&format!("a response to {request_line}"), API_REQUEST_TIMEOUT)),

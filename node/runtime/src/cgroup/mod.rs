@@ -8,7 +8,9 @@
 //! machines would keep their page caches while other machines are OOM-killed.
 #![expect(clippy::disallowed_methods, reason = "accesses cgroupfs, not the data directory")]
 
+mod load;
 mod pool;
+mod throttle;
 mod v1;
 mod v2;
 
@@ -22,7 +24,11 @@ use fabric::model::{Name, Resources};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+pub use load::load_source;
+pub(crate) use load::{Load, LoadMeter};
+pub(crate) use pool::idle_micros;
 pub use pool::{BurstLimits, Pool, TenantCpuUsage};
+pub(crate) use throttle::{BYTES_PER_OPERATION, Disk};
 
 /// CPU time and memory that a machine has used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -43,6 +49,20 @@ pub fn group_name(machine: MachineId, tenant: Option<&Name>) -> String {
 /// The machine id in a group name: its last component.
 pub fn machine_of(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
+}
+
+/// A restricted tenant's cgroup path relative to the node's parent group.
+pub(crate) fn tenant_group(tenant: &Name) -> PathBuf {
+    format!("{TENANT_PREFIX}{tenant}").into()
+}
+
+fn tenant_of(group: &Path) -> Option<Name> {
+    group.file_name()?.to_str()?.strip_prefix(TENANT_PREFIX)?.parse().ok()
+}
+
+/// Whether `groups`, the content of `/proc/PID/cgroup`, places the process in a machine of this restricted tenant.
+pub(crate) fn lists_tenant(groups: &str, prefix: &str, tenant: &Name) -> bool {
+    lists_machine_group(groups, prefix, &format!("{TENANT_PREFIX}{tenant}/"))
 }
 
 fn is_tenant_group(group: &Path) -> bool {
@@ -162,6 +182,15 @@ impl Host {
         names.sort();
         names.dedup();
         names
+    }
+
+    /// Whether one of a restricted tenant's machines has been asked to freeze, and has not frozen yet.
+    pub(crate) fn is_freezing(&self, prefix: &str, tenant: &Name) -> bool {
+        let (mount, is_freezing): (&Path, fn(&Path) -> bool) = match self {
+            Host::V1(mounts) => (mounts.freezer(), v1::is_freezing),
+            Host::V2(mount) => (mount, v2::is_freezing),
+        };
+        groups_in(&mount.join(prefix).join(tenant_group(tenant))).iter().any(|group| is_freezing(group))
     }
 
     /// Describes how strictly memory guarantees are enforced. They are best effort on both cgroup versions, since the

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use fabric::model::Name;
 use nix::unistd::{Pid, SysconfVar, sysconf};
 
-use super::{Host, TENANT_PREFIX, groups_in, parents, read_field, read_number, write, write_sum};
+use super::{Host, groups_in, parents, read_field, read_number, tenant_group, tenant_of, write, write_sum};
 
 /// Combined usage and limits of all machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,9 +76,23 @@ impl Weights {
     /// a machine.
     pub(crate) fn update_parent(self, group: &Path) -> io::Result<()> {
         match parents(group) {
-            (Some(tenant), _) => write_sum(tenant, self.file, |sum| sum.clamp(self.min, self.max)),
+            (Some(tenant), _) => self.update_tenant(tenant),
             (None, all) => self.update_pool(all, None),
         }
+    }
+
+    fn update_tenant(self, group: &Path) -> io::Result<()> {
+        match write_sum(group, self.file, |sum| sum.clamp(self.min, self.max)) {
+            // The kernel rejects a weight while the tenant yields the CPU. The weight is set when that ends.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            result => result,
+        }
+    }
+
+    /// The weight that a tenant's guarantees amount to, even while it yields the CPU.
+    pub(super) fn of_tenant(self, group: &Path) -> Option<u64> {
+        let weight = |group: &Path| read_number(&group.join(self.file));
+        if is_idle(group) { Some(groups_in(group).iter().filter_map(|it| weight(it)).sum()) } else { weight(group) }
     }
 
     fn update_pool(self, pool_dir: &Path, max_millis: Option<u64>) -> io::Result<()> {
@@ -89,7 +103,7 @@ impl Weights {
 
 impl Host {
     /// The pool's cgroup directories for memory, processes, CPU weights and CPU time.
-    fn pool_dirs(&self, prefix: &str) -> [PathBuf; 4] {
+    pub(super) fn pool_dirs(&self, prefix: &str) -> [PathBuf; 4] {
         match self {
             Host::V1(mounts) => mounts.pool_mounts(),
             Host::V2(mount) => [mount.as_path(); 4],
@@ -127,8 +141,7 @@ impl Host {
             Pool { memory_bytes, processes: count(&pids)?, processes_max: processes_max(), ..Pool::default() };
         write_if_changed(&pids.join("pids.max"), pool.processes_max);
         for group in groups_in(&pids) {
-            let Some(name) = group.file_name().and_then(|name| name.to_str()) else { continue };
-            let Some(Ok(tenant)) = name.strip_prefix(TENANT_PREFIX).map(str::parse) else { continue };
+            let (Some(name), Some(tenant)) = (group.file_name(), tenant_of(&group)) else { continue };
             write_if_changed(&group.join("pids.max"), pool.tenant_processes_max());
             pool.tenant_processes = pool.tenant_processes.max(count(&group).unwrap_or(0));
             pool.tenants.extend(self.cpu_use(&cpu.join(name), &times.join(name)).map(|cpu| (tenant, cpu)));
@@ -140,12 +153,52 @@ impl Host {
     }
 
     fn cpu_use(&self, cpu: &Path, times: &Path) -> Option<TenantCpuUsage> {
-        let used_micros = match self {
-            Host::V1(_) => read_number(&times.join("cpuacct.usage"))? / 1_000,
-            Host::V2(_) => read_field(&times.join("cpu.stat"), "usage_usec")?,
-        };
-        let Weights { file, per_core, .. } = self.weights();
-        Some(TenantCpuUsage { guaranteed_millis: read_number(&cpu.join(file))? * 1_000 / per_core, used_micros })
+        Some(TenantCpuUsage { guaranteed_millis: self.guaranteed_millis(cpu)?, used_micros: self.cpu_micros(times)? })
+    }
+
+    pub(super) fn guaranteed_millis(&self, tenant_dir: &Path) -> Option<u64> {
+        Some(self.weights().of_tenant(tenant_dir)? * 1_000 / self.weights().per_core)
+    }
+
+    pub(super) fn cpu_micros(&self, group: &Path) -> Option<u64> {
+        match self {
+            Host::V1(_) => Some(read_number(&group.join("cpuacct.usage"))? / 1_000),
+            Host::V2(_) => read_field(&group.join("cpu.stat"), "usage_usec"),
+        }
+    }
+
+    fn cpu_dir(&self, prefix: &str) -> PathBuf {
+        let [_, _, cpu, _] = self.pool_dirs(prefix);
+        cpu
+    }
+
+    /// The restricted tenants that have machines here.
+    pub(crate) fn tenants(&self, prefix: &str) -> Vec<Name> {
+        groups_in(&self.cpu_dir(prefix)).iter().filter_map(|group| tenant_of(group)).collect()
+    }
+
+    /// Whether the pool has more than one restricted tenant or unrestricted machine.
+    pub(crate) fn is_shared(&self, prefix: &str) -> bool {
+        groups_in(&self.cpu_dir(prefix)).len() > 1
+    }
+
+    /// The threads of all of a restricted tenant's machines.
+    pub(crate) fn threads(&self, prefix: &str, tenant: &Name) -> Vec<u32> {
+        let file = if matches!(self, Host::V1(_)) { "tasks" } else { "cgroup.threads" };
+        super::read_pids(&self.cpu_dir(prefix).join(tenant_group(tenant)).join(file))
+    }
+
+    pub(crate) fn yields_cpu(&self, prefix: &str, tenant: &Name) -> bool {
+        is_idle(&self.cpu_dir(prefix).join(tenant_group(tenant)))
+    }
+
+    /// Lets a tenant run only when no other machine needs the core, or restores its weight. Has no effect before Linux
+    /// 5.15.
+    pub(crate) fn set_yields_cpu(&self, prefix: &str, tenant: &Name, yields: bool) {
+        let group = self.cpu_dir(prefix).join(tenant_group(tenant));
+        if is_idle(&group) != yields && write(&group.join("cpu.idle"), if yields { "1" } else { "0" }).is_ok() {
+            let _ = self.weights().update_tenant(&group);
+        }
     }
 
     /// See [`crate::Runtime::set_burst_limits`]. Errors are ignored, since a group may have been removed along with its
@@ -154,7 +207,7 @@ impl Host {
         let [memory, _, cpu, _] = self.pool_dirs(prefix);
         let _ = self.weights().update_pool(&cpu, limits.cpu_millis);
         for (tenant, bytes) in &limits.memory_bytes {
-            self.cap_memory(&memory.join(format!("{TENANT_PREFIX}{tenant}")), *bytes);
+            self.cap_memory(&memory.join(tenant_group(tenant)), *bytes);
         }
     }
 
@@ -178,7 +231,12 @@ pub(super) fn raise_cap(cap: &Path, min: u64) -> io::Result<()> {
     if read_number(cap).is_some_and(|current| current < min) { write(cap, min.to_string()) } else { Ok(()) }
 }
 
-fn idle_micros() -> Option<u64> {
+fn is_idle(group: &Path) -> bool {
+    read_number(&group.join("cpu.idle")) == Some(1)
+}
+
+/// Idle time of the node's cores so far.
+pub(crate) fn idle_micros() -> Option<u64> {
     let own = nix::sched::sched_getaffinity(Pid::from_raw(0)).ok()?;
     let ticks = idle_ticks(&std::fs::read_to_string("/proc/stat").ok()?, |core| own.is_set(core).unwrap_or(false));
     Some(ticks * (1_000_000 / u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?))

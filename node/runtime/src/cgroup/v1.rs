@@ -21,32 +21,39 @@ pub struct Mounts {
     memory: PathBuf,
     pids: PathBuf,
     freezer: PathBuf,
+    /// Optional. Without it, disk traffic is not limited.
+    blkio: Option<PathBuf>,
 }
 
 impl Mounts {
     /// Parses `/proc/self/mountinfo`.
     pub(super) fn find(mountinfo: &str) -> Result<Self, DetectError> {
         let mut missing = vec![];
-        let mut find = |controller: &'static str| {
-            let found = mountinfo.lines().find_map(|line| {
+        let mount_of = |controller: &str| {
+            mountinfo.lines().find_map(|line| {
                 let (left, right) = line.split_once(" - ")?;
                 let mut right = right.split(' ');
                 let options = (right.next()? == "cgroup").then(|| right.nth(1))??;
                 let mount = left.split(' ').nth(4)?;
                 options.split(',').any(|option| option == controller).then(|| PathBuf::from(mount))
-            });
-            found.unwrap_or_else(|| {
+            })
+        };
+        let mut find = |controller: &'static str| {
+            mount_of(controller).unwrap_or_else(|| {
                 missing.push(controller);
                 PathBuf::new()
             })
         };
-        let mounts = Mounts {
+        let mut mounts = Mounts {
             cpu: find("cpu"),
             cpuacct: find("cpuacct"),
             memory: find("memory"),
             pids: find("pids"),
             freezer: find("freezer"),
+            blkio: None,
         };
+        // Processes join a different group in this hierarchy, so it must be separate from the others.
+        mounts.blkio = mount_of("blkio").filter(|mount| !mounts.distinct().contains(mount));
         if missing.is_empty() { Ok(mounts) } else { Err(DetectError::Missing { controllers: missing }) }
     }
 
@@ -54,6 +61,7 @@ impl Mounts {
     pub(super) fn distinct(&self) -> Vec<PathBuf> {
         let mut all =
             vec![self.cpu.clone(), self.cpuacct.clone(), self.memory.clone(), self.pids.clone(), self.freezer.clone()];
+        all.extend(self.blkio.clone());
         all.sort();
         all.dedup();
         all
@@ -62,6 +70,14 @@ impl Mounts {
     /// The mounts for memory, processes, weights and CPU time.
     pub(super) fn pool_mounts(&self) -> [&Path; 4] {
         [&self.memory, &self.pids, &self.cpu, &self.cpuacct]
+    }
+
+    pub(super) fn blkio(&self) -> Option<&Path> {
+        self.blkio.as_deref()
+    }
+
+    pub(super) fn freezer(&self) -> &Path {
+        &self.freezer
     }
 
     pub(super) fn group(&self, prefix: &str, name: &str) -> V1Group {
@@ -73,6 +89,7 @@ impl Mounts {
             memory: group_dir(&self.memory),
             pids: group_dir(&self.pids),
             freezer: group_dir(&self.freezer),
+            blkio: self.blkio().map(group_dir),
         }
     }
 }
@@ -86,6 +103,11 @@ pub(super) struct V1Group {
     memory: PathBuf,
     pids: PathBuf,
     freezer: PathBuf,
+    blkio: Option<PathBuf>,
+}
+
+pub(super) fn is_freezing(group: &Path) -> bool {
+    std::fs::read_to_string(group.join("freezer.state")).is_ok_and(|state| state.trim() == "FREEZING")
 }
 
 const PERIOD_MICROS: u64 = 100_000;
@@ -128,7 +150,11 @@ impl Group for V1Group {
     }
 
     fn task_files(&self) -> Vec<PathBuf> {
-        self.dirs.iter().map(|dir| dir.join("tasks")).collect()
+        // Disk limits do not apply to subgroups, so a restricted tenant's processes join the tenant's group. The
+        // machine's empty group keeps that one from being removed. Machines started by version 0.4 have neither.
+        let blkio = self.blkio.as_deref().filter(|dir| dir.exists()).map(|dir| parents(dir).0.unwrap_or(dir));
+        let others = self.dirs.iter().map(PathBuf::as_path).filter(|dir| Some(*dir) != self.blkio.as_deref());
+        others.chain(blkio).map(|dir| dir.join("tasks")).collect()
     }
 
     fn dir_for_clone3(&self) -> Option<File> {

@@ -29,6 +29,11 @@ pub(super) fn group(mount: &Path, prefix: &str, name: &str) -> V2Group {
     V2Group { mount: mount.to_owned(), dir: mount.join(prefix).join(name) }
 }
 
+pub(super) fn is_freezing(group: &Path) -> bool {
+    read_number(&group.join("cgroup.freeze")) == Some(1)
+        && read_field(&group.join("cgroup.events"), "frozen") == Some(0)
+}
+
 /// The group of one machine.
 #[derive(Debug)]
 pub(super) struct V2Group {
@@ -71,7 +76,7 @@ fn set_io_weight(group: &Path, weight: u64) {
 
 /// Sets the I/O and memory guarantees of a tenant's group from its machines. Its CPU weight must already be set.
 fn update_tenant_guarantees(group: &Path) -> io::Result<()> {
-    set_io_weight(group, read_number(&group.join(WEIGHTS.file)).unwrap_or(WEIGHTS.per_core));
+    set_io_weight(group, WEIGHTS.of_tenant(group).unwrap_or(WEIGHTS.per_core));
     write_sum(group, "memory.low", |sum| sum)?;
     raise_cap(&group.join("memory.max"), read_number(&group.join("memory.low")).unwrap_or(0))
 }

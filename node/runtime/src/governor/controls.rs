@@ -1,0 +1,74 @@
+//! Applies and reports the governor's decisions. The cgroup files are their only record.
+
+use std::path::Path;
+
+use fabric::model::Name;
+
+use super::affinity::Cores;
+use crate::cgroup::{Disk, Host, tenant_group};
+
+/// A restricted tenant's disk traffic and current restrictions on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TenantThrottle {
+    pub tenant: Name,
+    /// Bytes read and written since the tenant last had no machine here.
+    pub disk_bytes: u64,
+    /// In bytes per second.
+    pub disk_limit: Option<u64>,
+    pub yields_cpu: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Controls {
+    pub host: Host,
+    pub prefix: String,
+    pub disk: Option<Disk>,
+    cores: Option<Cores>,
+}
+
+impl Controls {
+    pub(super) fn new(host: Host, prefix: &str, data_dir: &Path) -> Self {
+        Controls { disk: Disk::find(&host, prefix, data_dir), host, prefix: prefix.to_owned(), cores: Cores::detect() }
+    }
+
+    /// `guaranteed_millis` is the sum over all tenants that yield. They leave a core free only if the rest covers it.
+    pub(super) fn set_yields_cpu(&self, tenant: &Name, yields: bool, guaranteed_millis: u64) {
+        // The flag is set first and cleared last, so that after a crash it shows whose threads may be confined.
+        if yields {
+            self.host.set_yields_cpu(&self.prefix, tenant, true);
+        }
+        if !self.host.yields_cpu(&self.prefix, tenant) {
+            return;
+        }
+        if let Some(cores) = &self.cores {
+            let is_confined = yields && guaranteed_millis < cores.confined_millis;
+            cores.set_confined(&|| self.host.threads(&self.prefix, tenant), is_confined);
+        }
+        self.host.set_yields_cpu(&self.prefix, tenant, yields);
+    }
+
+    pub(super) fn set_disk_limit(&self, tenant: &Name, disk_limit: Option<u64>) {
+        // Each write restarts the kernel's accounting period.
+        if let Some(disk) = self.disk.as_ref().filter(|disk| disk.limit(tenant) != disk_limit) {
+            disk.set_limit(tenant, disk_limit);
+        }
+    }
+
+    /// Removes the restrictions of all tenants.
+    pub(super) fn reset(&self) {
+        for tenant in self.host.tenants(&self.prefix) {
+            self.set_yields_cpu(&tenant, false, 0);
+            self.disk.iter().for_each(|disk| disk.set_limit(&tenant, None));
+        }
+    }
+
+    pub(super) fn report(&self) -> Vec<TenantThrottle> {
+        let describe = |tenant| TenantThrottle {
+            disk_bytes: self.disk.as_ref().map_or(0, |disk| disk.usage(&tenant_group(&tenant)).bytes),
+            disk_limit: self.disk.as_ref().and_then(|disk| disk.limit(&tenant)),
+            yields_cpu: self.host.yields_cpu(&self.prefix, &tenant),
+            tenant,
+        };
+        self.host.tenants(&self.prefix).into_iter().map(describe).collect()
+    }
+}

@@ -1,0 +1,106 @@
+//! Detects priority inversion: threads that may be waiting for a limited tenant's writes.
+//!
+//! A limited tenant can have gigabytes of dirty pages. Syncing the file system waits for all of them, as every image
+//! pull and every unmount of a writable layer does, and so can a commit of the shared journal. The kernel does not
+//! report what a thread waits for, so any long uninterruptible wait counts.
+#![expect(clippy::disallowed_methods, reason = "accesses /proc, not the data directory")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How long a thread may wait in a file system sync.
+const SYNC_WAIT_MAX: Duration = Duration::from_millis(400);
+/// How long any other thread may wait without being woken. A saturated disk alone causes shorter waits.
+const STALL_MAX: Duration = Duration::from_millis(1_400);
+/// A thread that still waits after this long has another problem, such as a dead NFS server.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+/// System calls that can write back a whole file system. `ioctl` stands for `FIFREEZE`.
+const SYNC_CALLS: [libc::c_long; 4] = [libc::SYS_sync, libc::SYS_syncfs, libc::SYS_umount2, libc::SYS_ioctl];
+
+/// A thread in uninterruptible sleep.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Waiter {
+    thread: PathBuf,
+    /// The thread's count of context switches. `None` during a sync, which wakes up for each page.
+    wakeups: Option<u64>,
+}
+
+/// The current waiters, and when each was first seen.
+#[derive(Debug, Default)]
+pub(super) struct Waiters(Vec<(Waiter, Duration)>);
+
+impl Waiters {
+    /// Records the result of a [`scan`], and returns whether a thread has waited too long.
+    pub(super) fn observe(&mut self, now: Duration, found: Vec<Waiter>) -> bool {
+        let (known, mut is_stalled) = (std::mem::take(&mut self.0), false);
+        for waiter in found {
+            let since = known.iter().find(|(it, _)| *it == waiter).map_or(now, |(_, since)| *since);
+            let wait_max = if waiter.wakeups.is_some() { STALL_MAX } else { SYNC_WAIT_MAX };
+            is_stalled |= (wait_max..GIVE_UP_AFTER).contains(&(now - since));
+            self.0.push((waiter, since));
+        }
+        is_stalled
+    }
+}
+
+/// Lists the host's waiting threads. `is_limited` receives the content of a thread's `cgroup` file.
+pub(super) fn scan(is_limited: &dyn Fn(&str) -> bool) -> Vec<Waiter> {
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut found = Vec::new();
+    for process in entries(Path::new("/proc")) {
+        found.extend(entries(&process.join("task")).filter_map(|thread| inspect(thread, is_limited)));
+    }
+    found
+}
+
+fn inspect(thread: PathBuf, is_limited: &dyn Fn(&str) -> bool) -> Option<Waiter> {
+    let read = |file| fs::read_to_string(thread.join(file)).unwrap_or_default();
+    // Unlike `stat`, this file is read without a lock that a blocked `execve` can hold.
+    let status = read("status");
+    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    let is_kernel_thread = field("PPid:")? == "2";
+    if is_kernel_thread || !field("State:")?.starts_with('D') {
+        return None;
+    }
+    // An exiting thread has released its memory by the time it unmounts its namespace.
+    let is_killed = u64::from_str_radix(field("SigPnd:")?, 16).ok()? & (1 << (libc::SIGKILL - 1)) != 0;
+    let is_exiting = is_killed || field("VmSize:").is_none();
+    if !is_exiting && is_limited(&read("cgroup")) {
+        return None;
+    }
+    let is_sync = is_exiting || read("syscall").split(' ').next()?.parse().is_ok_and(|call| SYNC_CALLS.contains(&call));
+    let wakeups = if is_sync { None } else { Some(field("voluntary_ctxt_switches:")?.parse().ok()?) };
+    Some(Waiter { thread, wakeups })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_syncs_and_threads_without_progress_count_as_stalled() {
+        let stalled = |wakeups: fn(u64) -> Option<u64>| {
+            let mut waiters = Waiters::default();
+            let found = |second| vec![Waiter { thread: "1".into(), wakeups: wakeups(second) }];
+            [0, 1, 2, 60].map(|second| waiters.observe(Duration::from_secs(second), found(second)))
+        };
+        assert_eq!(stalled(|_| None), [false, true, true, false]);
+        assert_eq!(stalled(|_| Some(7)), [false, false, true, false]);
+        assert_eq!(stalled(Some), [false; 4]);
+    }
+
+    #[test]
+    fn limited_tenants_thread_counts_only_once_it_is_killed() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("syscall"), format!("{} 0x3", libc::SYS_fsync)).unwrap();
+        let wakeups = |state: &str, pending: &str, is_limited: bool| {
+            let status =
+                format!("State:\t{state}\nPPid:\t9\nVmSize:\t8 kB\nSigPnd:\t{pending}\nvoluntary_ctxt_switches:\t7\n");
+            fs::write(dir.path().join("status"), status).unwrap();
+            inspect(dir.path().to_owned(), &|_| is_limited).map(|waiter| waiter.wakeups)
+        };
+        assert_eq!([wakeups("S", "0", false), wakeups("D", "0", true)], [None; 2]);
+        assert_eq!([wakeups("D", "0", false), wakeups("D", "0100", true)], [Some(Some(7)), Some(None)]);
+    }
+}
