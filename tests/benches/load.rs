@@ -4,17 +4,23 @@
 
 use std::fs::File;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sched::{CloneFlags, setns};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
 use smartnode_lab::Host;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// rustls reads 4 KiB at a time. Without a buffer below it, the load generator would limit the rate.
+const TLS_BUFFER_BYTES: usize = 128 * 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between the attempts of [`poll_until_ok`].
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,6 +31,8 @@ pub(crate) struct Endpoint {
     namespace: String,
     address: SocketAddr,
     headers: String,
+    domain: &'static str,
+    tls: Option<Arc<ClientConfig>>,
 }
 
 /// A request: method, path, body.
@@ -34,7 +42,19 @@ impl Endpoint {
     /// An endpoint at `address` in the host's network namespace. Each line of `headers` must end in CRLF.
     pub(crate) fn new(host: &Host, address: SocketAddr, headers: &str) -> Result<Self> {
         let namespace = host.namespace().context("the host has no network namespace")?.to_owned();
-        Ok(Endpoint { namespace, address, headers: headers.to_owned() })
+        Ok(Endpoint { namespace, address, headers: headers.to_owned(), domain: "localhost", tls: None })
+    }
+
+    /// Uses HTTPS. Offers only TLS 1.3 with AES-128-GCM, so that all servers do the same work.
+    pub(crate) fn with_tls(self, domain: &'static str, certificate: CertificateDer<'static>) -> Result<Self> {
+        let mut roots = RootCertStore::empty();
+        roots.add(certificate)?;
+        let mut provider = rustls::crypto::ring::default_provider();
+        provider.cipher_suites = vec![rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider));
+        let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
+        let config = builder.with_root_certificates(roots).with_no_client_auth();
+        Ok(Endpoint { domain, tls: Some(Arc::new(config)), ..self })
     }
 
     /// Opens `count` connections. A thread can be in only one network namespace, so a temporary thread opens them.
@@ -55,15 +75,28 @@ impl Endpoint {
     }
 }
 
+trait Stream: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
+
 struct Client {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     headers: String,
     buffer: Vec<u8>,
 }
 
 impl Client {
-    fn new(stream: std::net::TcpStream, endpoint: &Endpoint) -> Result<Self> {
-        Ok(Client { stream: TcpStream::from_std(stream)?, headers: endpoint.headers.clone(), buffer: Vec::new() })
+    async fn new(stream: std::net::TcpStream, endpoint: &Endpoint) -> Result<Self> {
+        let stream = TcpStream::from_std(stream)?;
+        let stream: Box<dyn Stream> = match endpoint.tls.clone() {
+            Some(config) => {
+                let stream = BufReader::with_capacity(TLS_BUFFER_BYTES, stream);
+                let handshake = TlsConnector::from(config).connect(ServerName::try_from(endpoint.domain)?, stream);
+                Box::new(timeout(REQUEST_TIMEOUT, handshake).await??)
+            }
+            None => Box::new(stream),
+        };
+        let headers = format!("Host: {}\r\n{}", endpoint.domain, endpoint.headers);
+        Ok(Client { stream, headers, buffer: Vec::new() })
     }
 
     async fn read_more(&mut self) -> Result<()> {
@@ -74,14 +107,15 @@ impl Client {
     }
 
     /// Sends a request and returns the body of a successful response.
-    async fn send(&mut self, (method, path, body): &Request) -> Result<String> {
+    async fn send(&mut self, (method, path, body): &Request) -> Result<&[u8]> {
         let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: localhost\r\n{}Content-Type: application/json\r\n\
+            "{method} {path} HTTP/1.1\r\n{}Content-Type: application/json\r\n\
              Content-Length: {}\r\n\r\n{body}",
             self.headers,
             body.len()
         );
         self.stream.write_all(request.as_bytes()).await?;
+        self.stream.flush().await?;
         self.buffer.clear();
         let end = loop {
             self.read_more().await?;
@@ -96,11 +130,11 @@ impl Client {
         while self.buffer.len() < end + 4 + length {
             self.read_more().await?;
         }
-        let body = String::from_utf8_lossy(&self.buffer[end + 4..]).into_owned();
+        let body = &self.buffer[end + 4..];
         if head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
             Ok(body)
         } else {
-            bail!("{head}: {body}")
+            bail!("{head}: {}", String::from_utf8_lossy(body))
         }
     }
 }
@@ -130,7 +164,9 @@ fn on_one_thread<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 pub(crate) fn send(endpoint: &Endpoint, request: &Request) -> Result<String> {
     on_one_thread(async {
         let stream = endpoint.connect(1)?.pop().context("failed to open a connection")?;
-        timeout(REQUEST_TIMEOUT, Client::new(stream, endpoint)?.send(request)).await?
+        let mut client = Client::new(stream, endpoint).await?;
+        let body = timeout(REQUEST_TIMEOUT, client.send(request)).await??;
+        Ok(String::from_utf8_lossy(body).into_owned())
     })
 }
 
@@ -147,7 +183,7 @@ pub(crate) fn closed_loop(
         for (at, endpoint) in endpoints.iter().enumerate() {
             let assigned = (at..clients).step_by(endpoints.len());
             for (client, stream) in assigned.clone().zip(endpoint.connect(assigned.len())?) {
-                ready.push((client, Client::new(stream, endpoint)?));
+                ready.push((client, Client::new(stream, endpoint).await?));
             }
         }
         let start = Instant::now();
@@ -185,8 +221,9 @@ pub(crate) fn poll_until_ok(endpoint: &Endpoint, request: &Request, start: Insta
         while start.elapsed() < REQUEST_TIMEOUT {
             // The port may not be open yet.
             if let Some(stream) = endpoint.connect(1).ok().and_then(|mut streams| streams.pop()) {
-                let (mut client, request) = (Client::new(stream, endpoint)?, request.clone());
-                pending.spawn_local(async move { client.send(&request).await });
+                let (endpoint, request) = (endpoint.clone(), request.clone());
+                pending
+                    .spawn_local(async move { Client::new(stream, &endpoint).await?.send(&request).await.map(drop) });
             }
             let next = tokio::time::sleep(RETRY_INTERVAL);
             tokio::pin!(next);

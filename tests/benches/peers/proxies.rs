@@ -11,6 +11,18 @@ pub(crate) const NGINX: &str = "nginx 1.22.1";
 pub(crate) const HAPROXY: &str = "haproxy 2.6.12";
 /// Port of the origin server.
 pub(crate) const ORIGIN_PORT: u16 = 8080;
+/// The origin's path for a large response.
+pub(crate) const LARGE_PATH: &str = "/large";
+pub(crate) const LARGE_BYTES: usize = 100_000;
+/// The origin's response at all other paths.
+pub(crate) const SMALL_BODY: &str = "hello\n";
+
+/// The ports of a proxy.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Ports {
+    pub http: u16,
+    pub https: u16,
+}
 
 /// A self-contained nginx configuration that runs as root and keeps all its files in `directory`.
 fn nginx_config(name: &str, directory: &Path, http: &str) -> String {
@@ -30,9 +42,19 @@ fn write_config(cluster: &Cluster, name: &str, text: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Writes the configuration of the origin server, which returns a short fixed body.
+/// Writes the file that the origin serves at [`LARGE_PATH`].
+pub(crate) fn write_large_file(cluster: &Cluster) -> Result<PathBuf> {
+    write_config(cluster, "large", &"x".repeat(LARGE_BYTES))
+}
+
+/// Writes the configuration of the origin server.
 pub(crate) fn write_origin_config(cluster: &Cluster) -> Result<PathBuf> {
-    let http = format!("server {{ listen {ORIGIN_PORT}; location / {{ return 200 \"hello\\n\"; }} }}");
+    let http = format!(
+        "sendfile on; tcp_nopush on; open_file_cache max=8;\n\
+         server {{ listen {ORIGIN_PORT}; location / {{ return 200 {SMALL_BODY:?}; }} \
+         location = {LARGE_PATH} {{ alias {}; }} }}",
+        cluster.path("large").display()
+    );
     write_config(cluster, "origin.conf", &nginx_config("origin", &cluster.path(""), &http))
 }
 
@@ -41,26 +63,28 @@ pub(crate) fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Pro
     Process::start(cluster.command_on(0, "nginx").args(["-e", "stderr", "-c"]).arg(configuration))
 }
 
-/// Starts nginx as a proxy in front of the origin on the same host.
-pub(crate) fn start_nginx_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
+/// Starts nginx as a proxy in front of the origin on the same host. `pem` contains a certificate and its key.
+///
+/// Both proxies get buffers as large as those of the ingress. With their defaults, large responses are slower.
+pub(crate) fn start_nginx_proxy(cluster: &Cluster, Ports { http, https }: Ports, pem: &str) -> Result<Process> {
     let http = format!(
-        "upstream origin {{ server 127.0.0.1:{ORIGIN_PORT}; keepalive 64; }}\n\
-         server {{ listen {port}; location / {{ proxy_pass http://origin; proxy_http_version 1.1; \
+        "upstream origin {{ server 127.0.0.1:{ORIGIN_PORT}; keepalive 64; keepalive_requests 1000000000; }}\n\
+         ssl_protocols TLSv1.3; ssl_certificate {pem}; ssl_certificate_key {pem};\n\
+         proxy_buffer_size 128k; proxy_buffers 4 128k; proxy_max_temp_file_size 0;\n\
+         server {{ listen {http}; listen {https} ssl; location / {{ proxy_pass http://origin; proxy_http_version 1.1; \
          proxy_set_header Connection \"\"; proxy_set_header X-Forwarded-For $remote_addr; }} }}"
     );
     start_nginx(cluster, &write_config(cluster, "nginx.conf", &nginx_config("nginx", &cluster.path(""), &http))?)
 }
 
-/// Starts haproxy in front of the origin on the same host.
-pub(crate) fn start_haproxy(cluster: &Cluster, port: u16) -> Result<Process> {
+/// Like [`start_nginx_proxy`], for haproxy.
+pub(crate) fn start_haproxy(cluster: &Cluster, Ports { http, https }: Ports, pem: &str) -> Result<Process> {
     let text = format!(
-        "global\n  maxconn 4096\ndefaults\n  mode http\n  option forwardfor\n  timeout connect 5s\n  timeout client 60s\n  \
-         timeout server 60s\nfrontend door\n  bind 0.0.0.0:{port}\n  default_backend origin\nbackend origin\n  \
-         server one 127.0.0.1:{ORIGIN_PORT}\n"
+        "global\n  maxconn 4096\n  tune.bufsize 131072\n\
+         defaults\n  mode http\n  option forwardfor\n  timeout connect 5s\n  timeout client 60s\n  timeout server 60s\n\
+         frontend ingress\n  bind 0.0.0.0:{http}\n  bind 0.0.0.0:{https} ssl crt {pem}\n  default_backend origin\n\
+         backend origin\n  http-reuse always\n  server one 127.0.0.1:{ORIGIN_PORT}\n"
     );
-    Process::start(cluster.command_on(0, "haproxy").args(["-db", "-f"]).arg(write_config(
-        cluster,
-        "haproxy.cfg",
-        &text,
-    )?))
+    let config = write_config(cluster, "haproxy.cfg", &text)?;
+    Process::start(cluster.command_on(0, "haproxy").args(["-db", "-f"]).arg(config))
 }
