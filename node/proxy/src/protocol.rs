@@ -189,6 +189,6 @@ mod tests {
             wire::encode(&ListenerV1 { protocol: ProtocolV1::Https, address }),
             wire::encode(&ConnectV1 { kind, node, machine, port: 80, client: Some(address), payer }),
         ];
-        assert_eq!(&Digest::of(&frames.concat()).to_string()[..16], "GOLDEN");
+        assert_eq!(&Digest::of(&frames.concat()).to_string()[..16], "4051613a4312f112");
     }
 }
