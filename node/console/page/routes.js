@@ -15,7 +15,7 @@ const FIELDS = [
   { id: 'sticky', label: 'Sticky sessions', check: true },
   { id: 'strip-prefix', label: 'Strip the path prefix', check: true },
   { id: 'compress', label: 'Compress responses', check: true },
-  { id: 'open', label: 'Open paths', area: 2, help: 'Need no login on a members-only domain. One per line' },
+  { id: 'open', label: 'Open paths', area: 2, help: 'Public paths of a members-only domain, one per line' },
   { id: 'bearer', label: 'Accept member tokens as bearer tokens', check: true },
   { id: 'preflight', label: 'Allow CORS preflight without a login', check: true },
 ];
@@ -74,7 +74,7 @@ function changeForm(kind, name, address) {
     intro: labels?.project && `The next deployment of project ${labels.project} may overwrite this change.`,
     fields: FIELDS.map((field) => ({ ...field, now: current[field.id] })),
     against: () => !domains.some(isEdited) && `${name} no longer has this route`,
-    button: (values, dry) => (dry?.changes.by_replacement?.length ? 'Start rolling update' : 'Apply'),
+    button: (values, dry) => (isService && dry?.changes.by_replacement.length ? 'Start rolling update' : 'Apply'),
     request: (values) => ['PATCH', path, patch({ domains: edited(values) })],
     line: (values) => cli(isService ? 'service' : 'machine', 'update', name, edited(values).map((route) => ['--domain', route])),
   };

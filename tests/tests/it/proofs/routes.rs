@@ -23,7 +23,7 @@ services:
         bearer: true
         preflight: true
         open: [/api/hooks]
-        headers: {Access-Control-Allow-Origin: "http://shop.localhost"}
+        headers: {Access-Control-Allow-Origin: "http://shop.localhost", X-Version: 1.10}
 "#;
 
 /// Packs the servers' image, and returns the path of their script.
@@ -85,6 +85,9 @@ fn browser_keeps_its_machine_logs_in_and_edits_a_route() {
     std::fs::write(&file, PROJECT.replace("SCRIPT", &script)).unwrap();
     cluster.cli(0, &words("ingress update wiki.localhost --login members")).ok();
     cluster.cli(0, &["up", "-f", &file]).ok();
+    let repeated = cluster.cli(0, &["up", "-f", &file, "--dry-run"]).ok();
+    assert!(!format!("{repeated:?}").contains("modified manually"), "{repeated:?}");
+    wait_response(&cluster, "http://wiki.localhost/api/hooks", "x-version: 1.10");
     for machine in ["shop-web-1", "shop-web-2"] {
         wait_response(&cluster, "http://shop.localhost/", machine);
     }
