@@ -29,7 +29,7 @@ pub enum CertificateCommand {
     /// List certificates
     #[command(visible_alias = "ls")]
     List,
-    /// Show a certificate's status, and the DNS record that validates it
+    /// Show a certificate's status and its DNS record
     #[command(visible_alias = "show")]
     Inspect {
         /// Domain name, or a wildcard such as *.example.org
@@ -41,9 +41,9 @@ pub enum CertificateCommand {
         /// Domain name, such as example.org
         domain: String,
     },
-    /// Show or set the zone for DNS validation, which wildcard certificates need
+    /// Show or set the zone for DNS validation
     ///
-    /// Prints the DNS records that delegate the zone to the ingress nodes.
+    /// Wildcard certificates need this zone. Prints the DNS records that delegate it to the ingress nodes.
     Dns(DnsArgs),
 }
 

@@ -5,7 +5,7 @@ import { sentences, simple } from './form.js';
 import { Mistake } from './words.js';
 
 /** @typedef {{name: string, type: string, value: string}} DnsRecord */
-/** @typedef {{zone: string, nameserver: string, port: number, records: DnsRecord[]}} Zone */
+/** @typedef {{zone: string, nameserver?: string, port?: number, records?: DnsRecord[]}} Zone */
 /** @typedef {Record<string, string>} Values */
 /**
  * @typedef {object} Certificate
@@ -59,14 +59,13 @@ function zoneSection() {
   /** @type {Zone | undefined} */
   const zone = get(ZONE_PATH, REFRESH_MS);
   const text = zone
-    ? `Ingress nodes answer on port ${zone.port}. Create these records, with the nodes' public addresses.`
+    ? `Ingress nodes answer on port ${zone.port ?? 53}. Create these records, with the nodes' public addresses.`
     : 'Disabled. Wildcard certificates need a subdomain that is delegated to the ingress nodes.';
   return section(
     'DNS validation',
-    null,
-    h('p.soft', text),
-    zone && recordTable('Delegation records', zone.records),
     acts(opens('Set zone', 'operator', ['acme-dns']), zone && opens('Disable', 'operator', ['acme-dns-off'])),
+    h('p.soft', text),
+    zone && recordTable('Delegation records', zone.records || []),
   );
 }
 
@@ -109,7 +108,7 @@ function zoneForm() {
     line: ({ zone, nameserver, port }) =>
       bare('certificate', 'dns', '--zone', zone, !!nameserver && ['--nameserver', nameserver], '--port', port),
     /** @param {Zone} zone */
-    says: (zone) => sentences(zone.records.map((it) => `Needs the record ${it.name} ${it.type} ${it.value}`)),
+    says: ({ records = [] }) => sentences(records.map((it) => `Needs the record ${it.name} ${it.type} ${it.value}`)),
   };
 }
 

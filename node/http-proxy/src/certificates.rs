@@ -100,7 +100,10 @@ impl CertificateResolver {
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().map(str::to_ascii_lowercase);
-        let key = host.and_then(|host| self.tables.borrow().find(&host)?.key.clone());
+        let tables = self.tables.borrow();
+        // A handshake costs more than many requests.
+        let vhost = host.and_then(|host| tables.find(&host)).inspect(|vhost| vhost.account.charge_task());
+        let key = vhost.and_then(|vhost| vhost.key.clone());
         Some(key.unwrap_or_else(|| self.fallback.clone()))
     }
 }

@@ -112,9 +112,7 @@ fn start_nodes(cluster: &mut Cluster) {
 }
 
 fn cli(cluster: &Cluster, line: &str) -> CommandOutput {
-    let output = cluster.cli(0, &line.split(' ').collect::<Vec<_>>());
-    eprint!("$ smartnode {line}\n{}{}", output.stdout, output.stderr);
-    output
+    cluster.cli(0, &line.split(' ').collect::<Vec<_>>())
 }
 
 fn create_server(cluster: &Cluster, name: &str, domains: &str) {

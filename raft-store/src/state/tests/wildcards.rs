@@ -101,7 +101,7 @@ fn only_the_ordering_node_publishes_a_challenge_until_the_order_ends() {
     world.ok(challenge());
     world.ok(challenge());
     let names: Vec<String> = dns(&world).challenges.iter().map(|it| it.name.clone()).collect();
-    assert_eq!(names, ["TARGET.acme.example.org"]);
+    assert_eq!(names, ["66213b9654e9b98f5511a54f8e7f7e76.acme.example.org"]);
     assert_ne!(names[0], dns(&world).challenge_target(&name("other"), WILDCARD));
 
     world.ok(send(CertificateCommand::Fail { reason: "no record".into(), back_off_ms: 3_600_000 }));
