@@ -182,7 +182,7 @@ fn tenants_reach_only_open_cluster_ports_and_floods_stop_at_their_limit() {
     ["default", "a"].iter().for_each(|tenant| cluster.pack_tools(tenant));
     let [local, remote] = [0, 1].map(|host| cluster.lab.host(host).address);
     // Unrelated services, one of which holds a published port.
-    let _services = [(0, 9999), (1, 9999), (1, 8000)]
+    let _services = [(0, 9999), (1, 9999), (1, 80), (1, 8000)]
         .map(|(host, port)| cluster.in_network(Some(host), || TcpListener::bind(("0.0.0.0", port))).unwrap());
     let flags = format!("--node n2 -p 8080:80 -p {remote}:8081:80 -p 127.0.0.1:8082:80 --domain shop.example.org=80");
     cluster.create_http_server("web", &format!("machine create {flags}"));
@@ -195,8 +195,15 @@ fn tenants_reach_only_open_cluster_ports_and_floods_stop_at_their_limit() {
         let output = tenant.cli(&curl);
         output.stdout.split_once(' ').map_or_else(|| format!("exit {}", output.code), |(name, _)| name.to_owned())
     };
+    // Only the first node has an ingress.
+    wait_eq("web", || fetch(local, 80));
+    assert_eq!(fetch(remote, 80), "exit 7");
+    let from_remote = format!("exec far -- /usr/bin/curl -s --max-time 20 -H Host:shop.example.org http://{local}/");
+    create_server(&cluster, "far", "--tenant a --node n2");
+    poll::until("another node's ingress responds", || {
+        tenant.cli(&from_remote).stdout.starts_with("web ").then_some(())
+    });
     for host in [local, remote] {
-        wait_eq("web", || fetch(host, 80));
         wait_eq("own", || fetch(host, 8000));
         assert_eq!([8080, 8081, 8082, 9999].map(|port| fetch(host, port)), ["exit 7"; 4], "{host}");
     }
@@ -242,6 +249,9 @@ fn reloaded_host_firewall_is_repaired_and_not_bypassed() {
     assert_eq!(reply(&stream), format!("web {CLIENT_IP}"));
 
     // The node cannot open this firewall, so it falls back to the proxy.
-    shell(&cluster, "nft 'table inet strict { chain all { type filter hook forward priority 0; policy drop; }; }'");
+    shell(
+        &cluster,
+        "nft 'table inet strict { chain everything { type filter hook forward priority 0; policy drop; }; }'",
+    );
     assert!((0..3).all(|_| !is_in_kernel(&cluster, &connect(&cluster, open).unwrap())));
 }

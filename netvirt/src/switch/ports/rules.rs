@@ -64,6 +64,8 @@ impl PortRules<'_> {
         }
         script.command("flush set", "suspended");
         script.command("add set", "connections { type mark; size 1048576; flags dynamic; }");
+        script
+            .command("add set", "full { typeof numgen inc mod 2; size 65535; flags dynamic, timeout; timeout 10ms; }");
         if !self.is_basic {
             script.command("add ct timeout", &format!("brief {{ protocol tcp; policy = {{ {TCP_TIMEOUTS} }}; }}"));
         }
@@ -135,14 +137,19 @@ impl PortRules<'_> {
         let counters = if *connections > EXACT_LIMIT_MAX { connections / CONNECTIONS_PER_COUNTER } else { 1 };
         // A counter keeps the limit that it was created with, so a new limit needs new keys.
         let Digest([a, b, c, d, ..]) = Digest::of(format!("{owner} {} {connections}", kind as u8).as_bytes());
-        let key = format!("numgen random mod {counters} offset {}", u32::from_le_bytes([a, b, c, d]) / 2);
+        let key = |count: u64| format!("numgen random mod {count} offset {}", u32::from_le_bytes([a, b, c, d]) / 2);
+        let (counter, tenant) = (key(counters), key(1));
         let verdict = match kind {
             // UDP flows end only by timeout. The proxy replaces idle clients, so a flood cannot lock out new ones.
             PortKind::Udp => "goto to_proxy",
             _ if self.is_basic => "drop",
             _ => "reject with tcp reset",
         };
-        script.rule(&format!("add @connections {{ {key} ct count over {} }} {verdict}", connections / counters));
+        // A counter also records refused connections, and forgets only a few per timer tick. Without a pause, a flood
+        // would grow it without bound, and lock clients out long afterwards.
+        script.rule(&format!("{tenant} @full {verdict}"));
+        let is_over = format!("add @connections {{ {counter} ct count over {} }}", connections / counters);
+        script.rule(&format!("{is_over} add @full {{ {tenant} }} {verdict}"));
     }
 
     fn hooks(&self, script: &mut Script) {

@@ -1,5 +1,6 @@
 //! Reconciles the kernel's port rules and flows with the ledger and the local machines.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -196,7 +197,10 @@ impl Reconciler {
         if !view.published_ports.is_empty() || !view.ingress_listeners.is_empty() {
             let own = self.host_addresses.get(cluster.clock().boottime(), || host.addresses()).iter().copied();
             let own = own.chain([cluster.advertise().current().ip()]).map(|ip| (me, ip));
-            let members = own.chain(active.iter().map(|(node, address)| (*node, address.ip())));
+            // The voters' recorded addresses are known before a restarted daemon has found its peers.
+            let voters = view.members.iter().filter(|member| member.node != me);
+            let voters = voters.filter_map(|it| Some((it.node, it.address.parse::<SocketAddr>().ok()?.ip())));
+            let members = own.chain(voters).chain(active.iter().map(|(node, address)| (*node, address.ip())));
             addresses.extend(members.map(|(node, ip)| NodeAddress { node, ip: ip.to_canonical(), is_gossiped: false }));
             for (&node, state) in cluster.gossip_states().iter().filter(|(node, _)| **node != me) {
                 addresses.extend(state.host_addresses.iter().map(|&ip| NodeAddress { node, ip, is_gossiped: true }));
