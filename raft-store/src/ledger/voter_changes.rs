@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{PoisonError, Weak};
+use std::time::Duration;
 
 use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Role};
@@ -21,9 +22,14 @@ use crate::witness;
 
 type MembershipChange = ChangeMembers<Member, String>;
 
+/// For this long after startup, a node that is not known to be alive may only be undiscovered. Nodes behind NAT must
+/// reconnect by themselves.
+const DISCOVERY_TIME: Duration = Duration::from_secs(20);
+
 /// Reconciles the Raft membership and the feature level whenever this node is the leader.
 pub(super) async fn membership_loop(inner: Weak<Inner>) {
     let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
+    let started_at = Instant::now();
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         // Read leadership from the same watch channel that is awaited below. openraft's `is_leader` lags slightly, so a
@@ -34,7 +40,7 @@ pub(super) async fn membership_loop(inner: Weak<Inner>) {
                 ledger.transfer_from_witness().await;
             } else {
                 ledger.reconcile_members().await;
-                ledger.raise_feature_level().await;
+                ledger.raise_feature_level(started_at.elapsed() < DISCOVERY_TIME).await;
             }
             drop(ledger);
             sleep(VOTER_CHECK_INTERVAL).await;
@@ -117,7 +123,7 @@ impl Inner {
     /// Raises the feature level to the highest that all Raft members and all live nodes support. A member with an
     /// unknown level blocks this, since it may return with its old binary. A non-member that is down does not block it,
     /// and must be upgraded before it can rejoin, because the level is never lowered.
-    async fn raise_feature_level(&self) {
+    async fn raise_feature_level(&self, is_discovering: bool) {
         let current = self.shared.read().state.settings.feature_level;
         if current == 0 || current >= self.shared.max_feature_level {
             return;
@@ -127,7 +133,7 @@ impl Inner {
         let alive = self.gossip.alive();
         let admitted: Vec<NodeId> = {
             let machine = self.shared.read();
-            machine.state.nodes.keys().filter(|node| alive.contains(node)).copied().collect()
+            machine.state.nodes.keys().filter(|node| is_discovering || alive.contains(node)).copied().collect()
         };
         let others = members.into_iter().chain(admitted).filter(|node| *node != self.me);
         let level = others.map(|node| self.gossip.feature_level(node).unwrap_or(0)).min();
