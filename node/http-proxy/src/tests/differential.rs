@@ -126,13 +126,13 @@ fn take_message(input: &mut Vec<u8>, is_head: bool) -> Option<String> {
     Some(format!("{lines:?} {body}"))
 }
 
-/// Sends `requests` on one connection. Returns the complete messages that either side received.
+/// Sends `requests` on one connection. Returns the complete requests at the machine, and the responses.
 async fn observe_requests(ingress: &mut Scripted, path: Path, requests: &[u8], seed: u64) -> Vec<String> {
     let (mut client, mut machines, mut seen) = (ingress.connect(path), Vec::new(), Vec::new());
     write_split(&mut client, requests, seed).await;
     loop {
-        let mut received = receive(&mut client).await;
-        seen.extend(std::iter::from_fn(|| take_message(&mut received.bytes, true)));
+        let received = receive(&mut client).await;
+        seen.extend(received.text().lines().filter(|line| !line.starts_with("date:")).map(str::to_owned));
         machines.extend(std::iter::from_fn(|| ingress.dialed.try_recv().ok()));
         let before = seen.len();
         for machine in &mut machines {
@@ -163,6 +163,12 @@ async fn observe_response(ingress: &mut Scripted, path: Path, response: &[u8], s
     let message = take_message(&mut received.bytes, is_head);
     assert!(if message.is_some() { received.bytes.is_empty() } else { received.is_closed }, "seed {seed}");
     message
+}
+
+/// The one case in which the direct path is stricter: hyper accepts some of these responses.
+fn has_bare_line_feed_in_trailers(response: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(response);
+    text.rsplit_once("\n0\r\n").is_some_and(|(_, trailers)| trailers.replace("\r\n", "").contains('\n'))
 }
 
 fn seeds() -> u64 {
@@ -204,7 +210,9 @@ async fn responses_are_parsed_as_by_hyper() {
         let response = generator.message(line, Vec::new());
         let direct = observe_response(&mut ingress, Path::Direct, &response, seed).await;
         let hyper = observe_response(&mut ingress, Path::Hyper, &response, seed).await;
-        assert_eq!(direct, hyper, "seed {seed}: {}", excerpt(&response));
+        if direct.is_some() || !has_bare_line_feed_in_trailers(&response) {
+            assert_eq!(direct, hyper, "seed {seed}: {}", excerpt(&response));
+        }
     }
     assert_both_paths_ran(&ingress);
 }
