@@ -6,7 +6,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use quinn::{RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -102,10 +102,8 @@ impl AsyncRead for StreamReader {
 
 impl AsyncWrite for StreamWriter {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let offered = ready!(self.pacer.poll_ready(cx, bytes.len()));
-        let written = ready!(AsyncWrite::poll_write(Pin::new(&mut self.send), cx, &bytes[..offered]))?;
-        self.pacer.record_write(offered, written);
-        Poll::Ready(Ok(written))
+        let StreamWriter { send, pacer, .. } = &mut *self;
+        pacer.poll_write(cx, send, bytes)
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         AsyncWrite::poll_flush(Pin::new(&mut self.send), cx)

@@ -1,22 +1,27 @@
 //! Pauses between the writes of a stream, for the operator's transfer rate limit and for fairness between streams.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quinn::Connection;
-use tokio::time::{Instant, Sleep, sleep_until};
+use quinn::{Connection, SendStream};
+use tokio::io::AsyncWrite;
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::link::Link;
 use super::protocols::Class;
 
 /// One write takes at most this long at the limited rate. An equal amount of unused time is saved for late timers.
 const TURN: Duration = Duration::from_millis(20);
-/// Bounds of the pause after a write that filled a flow control window. Shorter pauses are skipped, because they occur
-/// on links where windows reopen quickly.
-const YIELD_MIN: Duration = Duration::from_millis(10);
-const YIELD_MAX: Duration = Duration::from_millis(40);
+/// The longest backoff of a blocked stream. Connections with a shorter round trip need none: their windows reopen so
+/// quickly that no stream waits for long.
+const BACKOFF_MAX: Duration = Duration::from_millis(20);
+/// The largest write on a connection with backoff, and on any other. quinn frees the buffer space of a write only when
+/// all of it is acknowledged, so large writes would leave blocked streams few chances.
+const SLOW_WRITE_BYTES: usize = 16 * 1024;
+const FAST_WRITE_BYTES: usize = 128 * 1024;
 
 #[derive(Debug)]
 struct Schedule {
@@ -56,36 +61,51 @@ pub(super) struct WritePacer {
     connection: Connection,
     limit: Option<Arc<RateLimit>>,
     pause: Option<Pin<Box<Sleep>>>,
+    /// Whether the last write found a flow control window full.
+    was_blocked: bool,
+    backoff_count: u64,
 }
 
 impl WritePacer {
     pub(super) fn new(link: &Link, transfer_limit: &Arc<RateLimit>) -> Self {
         let limit = (link.class == Class::Bulk).then(|| transfer_limit.clone());
-        WritePacer { connection: link.connection.clone(), limit, pause: None }
+        WritePacer { connection: link.connection.clone(), limit, pause: None, was_blocked: false, backoff_count: 0 }
     }
 
-    /// Waits for the end of a pause, and returns how many of the `wanted` bytes may be written.
-    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<usize> {
+    pub(super) fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        send: &mut SendStream,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if std::mem::take(&mut self.was_blocked) && self.connection.rtt() > BACKOFF_MAX {
+            self.back_off(send.id().into());
+        }
         if let Some(pause) = &mut self.pause {
             ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
-        Poll::Ready(self.limit.as_ref().and_then(|limit| limit.turn_bytes()).map_or(wanted, |turn| turn.min(wanted)))
+        let is_fast = bytes.len() > SLOW_WRITE_BYTES && self.connection.rtt() <= BACKOFF_MAX;
+        let turn = self.limit.as_ref().and_then(|limit| limit.turn_bytes()).unwrap_or(usize::MAX);
+        let allowed = turn.min(if is_fast { FAST_WRITE_BYTES } else { SLOW_WRITE_BYTES });
+        let result = AsyncWrite::poll_write(Pin::new(send), cx, &bytes[..allowed.min(bytes.len())]);
+        self.was_blocked = result.is_pending();
+        if let (Poll::Ready(Ok(written)), Some(limit)) = (&result, &self.limit) {
+            self.pause_for(limit.charge(*written, Instant::now()));
+        }
+        result
     }
 
-    pub(super) fn record_write(&mut self, offered: usize, written: usize) {
-        let mut pause = self.limit.as_ref().map_or(Duration::ZERO, |limit| limit.charge(written, Instant::now()));
-        if written < offered {
-            // quinn gives all freed buffer space to the first stream that asks. On a slow link, a busy stream would
-            // keep others from even opening. The pause costs no throughput, since a full window is already queued.
-            let half_rtt = self.connection.rtt() / 2;
-            if half_rtt >= YIELD_MIN {
-                pause = pause.max(half_rtt.min(YIELD_MAX));
-            }
-        }
-        if !pause.is_zero() {
-            self.pause = Some(Box::pin(sleep_until(Instant::now() + pause)));
-        }
+    /// quinn wakes blocked streams in a fixed order, and the first takes all freed buffer space. On a slow link, the
+    /// others would time out. A pseudo-random backoff gives each the same chance, and lets new streams open at once.
+    fn back_off(&mut self, stream: u64) {
+        self.backoff_count += 1;
+        let draw = blake3::hash([stream, self.backoff_count].map(u64::to_le_bytes).as_flattened()).as_bytes()[0];
+        self.pause_for(BACKOFF_MAX * u32::from(draw) / 256);
+    }
+
+    fn pause_for(&mut self, time: Duration) {
+        self.pause = (!time.is_zero()).then(|| Box::pin(sleep(time)));
     }
 }
 

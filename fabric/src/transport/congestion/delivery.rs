@@ -31,18 +31,28 @@ impl Round {
     const EMPTY: Round = Round { delivered_bytes: 0, rtt: Duration::MAX, rate: 0.0, is_app_limited: true };
 }
 
+/// The state after a past acknowledgement.
+#[derive(Clone, Copy)]
+struct Mark {
+    at: Instant,
+    total_bytes: u64,
+    /// When its newest packet was sent. `None` if no other packet was in flight.
+    sent: Option<Instant>,
+}
+
 #[derive(Clone)]
 pub(super) struct Delivery {
     total_bytes: u64,
-    /// Past values of `total_bytes`, covering one round trip. Never empty.
-    marks: VecDeque<(Instant, u64)>,
+    /// Covers one round trip. Never empty.
+    marks: VecDeque<Mark>,
     round: Round,
     round_start: Instant,
 }
 
 impl Delivery {
     pub(super) fn new(now: Instant) -> Self {
-        Delivery { total_bytes: 0, marks: [(now, 0)].into(), round: Round::EMPTY, round_start: now }
+        let marks = [Mark { at: now, total_bytes: 0, sent: None }].into();
+        Delivery { total_bytes: 0, marks, round: Round::EMPTY, round_start: now }
     }
 
     pub(super) fn record_acked(&mut self, bytes: u64) {
@@ -51,18 +61,27 @@ impl Delivery {
     }
 
     /// Completes an acknowledgement whose newest packet left at `sent`. Also returns the round that it ends, if any.
-    pub(super) fn sample(&mut self, now: Instant, sent: Instant, is_app_limited: bool) -> (Sample, Option<Round>) {
+    pub(super) fn sample(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        in_flight: u64,
+        is_app_limited: bool,
+    ) -> (Sample, Option<Round>) {
         let rtt = now.saturating_duration_since(sent).max(Duration::from_micros(1));
-        let spacing = rtt / MARKS_PER_RTT;
-        while self.marks.get(1).is_some_and(|(at, _)| *at <= sent) {
+        while self.marks.get(1).is_some_and(|mark| mark.at <= sent) {
             self.marks.pop_front();
         }
-        let (marked_at, marked_bytes) = self.marks[0];
-        // A longer gap after the mark was idle time.
-        let interval = rtt + sent.saturating_duration_since(marked_at).min(spacing);
-        let rate = (self.total_bytes - marked_bytes) as f64 / interval.as_secs_f64();
-        if self.marks.back().is_some_and(|(at, _)| now >= *at + spacing) {
-            self.marks.push_back((now, self.total_bytes));
+        let mark = self.marks[0];
+        // Acknowledgements bunch up when a host stalls, but data cannot arrive faster than it was sent.
+        let interval = mark.sent.map_or(rtt, |earlier| rtt.max(now - mark.at).max(sent - earlier));
+        let rate = (self.total_bytes - mark.total_bytes) as f64 / interval.as_secs_f64();
+        if in_flight == 0 || self.marks.back().is_some_and(|mark| now >= mark.at + rtt / MARKS_PER_RTT) {
+            self.marks.push_back(Mark {
+                at: now,
+                total_bytes: self.total_bytes,
+                sent: (in_flight > 0).then_some(sent),
+            });
         }
         self.round.rtt = self.round.rtt.min(rtt);
         self.round.rate = self.round.rate.max(rate);

@@ -78,9 +78,9 @@ impl Controller for Congestion {
         self.cubic.on_ack(now, sent, bytes, is_unused, rtt);
     }
 
-    fn on_end_acks(&mut self, now: Instant, _: u64, app_limited: bool, _: Option<u64>) {
+    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, _: Option<u64>) {
         let Some(sent) = self.newest_acked.take() else { return };
-        let (sample, round) = self.delivery.sample(now, sent, app_limited);
+        let (sample, round) = self.delivery.sample(now, sent, in_flight, app_limited);
         if let Some(round) = round {
             self.ceiling.end_round(&round, self.window());
             self.delay.end_round(&round);

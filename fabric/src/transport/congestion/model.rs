@@ -133,6 +133,8 @@ struct Wire {
 
 pub(super) struct Model {
     pub(super) path: Path,
+    /// The hosts stall for a random time up to this, 20 times per second of running.
+    pub(super) stall_ms: f64,
     origin: Instant,
     elapsed: f64,
     flows: Vec<Flow>,
@@ -144,7 +146,8 @@ impl Model {
     #[expect(clippy::disallowed_methods, reason = "only the origin of virtual time")]
     pub(super) fn new(path: Path, loads: &[Load]) -> Self {
         let (origin, rng) = (Instant::now(), StdRng::seed_from_u64(1));
-        let mut model = Model { path, origin, elapsed: 0.0, flows: Vec::new(), wires: Default::default(), rng };
+        let mut model =
+            Model { path, stall_ms: 0.0, origin, elapsed: 0.0, flows: Vec::new(), wires: Default::default(), rng };
         loads.iter().for_each(|load| model.add(*load));
         model
     }
@@ -187,7 +190,10 @@ impl Model {
     pub(super) fn run(&mut self, seconds: f64) -> Outcome {
         let step = (self.path.rtt_ms / 8e3).min(1e-3);
         let mut outcome = Outcome { shares: vec![0.0; self.flows.len()], ..Outcome::default() };
-        for _ in 0..(seconds / step) as u64 {
+        let end = self.elapsed + seconds;
+        while self.elapsed < end {
+            let is_stalled = self.stall_ms > 0.0 && self.rng.random_bool(20.0 * step);
+            let step = step + if is_stalled { self.rng.random_range(0.0..self.stall_ms) / 1e3 } else { 0.0 };
             self.elapsed += step;
             let now = self.now();
             for (from, wire) in self.wires.iter_mut().enumerate() {

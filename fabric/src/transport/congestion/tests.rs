@@ -25,6 +25,14 @@ fn transfers_and_floods_keep_a_deep_queue_short() {
 }
 
 #[test]
+fn stalling_hosts_do_not_inflate_the_window() {
+    let mut model = Model::new(HOME, &[Stream]);
+    model.stall_ms = 60.0;
+    let outcome = model.run(12.0);
+    assert!(outcome.queue_max_ms < 150.0 && outcome.total() > 0.7, "{outcome:?}");
+}
+
+#[test]
 fn staggered_connections_share_a_link_without_growing_its_queue() {
     let mut model = Model::new(HOME, &[]);
     for _ in 0..6 {
