@@ -24,6 +24,7 @@ use super::messages::*;
 use super::{SyncResult, VolumeError, boottime};
 use crate::images::Pipe;
 use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_record, write_block, write_record};
+use crate::zeros::is_zero;
 
 pub(crate) mod checkpoint;
 mod pause;
@@ -32,6 +33,8 @@ mod pause;
 const COMPARISONS_PER_PASS: usize = 16;
 /// Blocks that one pass sends to a copy: 256 MiB.
 const BLOCKS_PER_PASS: u64 = 65_536;
+/// Fewer trailing zero blocks are sent as data, since each hole fragments the copy.
+const ZERO_TAIL_BLOCKS_MIN: usize = 32;
 /// A copy counts as slow if its transfer rate stays below this for `SLOW_AFTER`.
 const SLOW_BYTES_PER_SEC: u128 = 4 << 20;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
@@ -116,11 +119,24 @@ pub(super) struct Replica {
 }
 
 impl Replica {
+    /// Leaves out a long tail of zeros. Chunks with file system metadata consist of little else.
     async fn send(&mut self, run: &BlockRun) -> Result<(), VolumeError> {
-        let BlockRun { first, digest, bytes } = run;
+        let zero_blocks = match run.digest == Digest::default() {
+            true => 0,
+            false => run.bytes.rchunks(BLOCK as usize).take_while(|block| is_zero(block)).count(),
+        };
+        if zero_blocks < ZERO_TAIL_BLOCKS_MIN {
+            return self.send_blocks(run.first, run.digest, &run.bytes).await;
+        }
+        let (data, zeros) = run.bytes.split_at(run.bytes.len() - zero_blocks * BLOCK as usize);
+        self.send_blocks(run.first, digest(data), data).await?;
+        self.send_blocks(run.first + data.len() as u64 / BLOCK, Digest::default(), zeros).await
+    }
+
+    async fn send_blocks(&mut self, first: u64, digest: Digest, bytes: &[u8]) -> Result<(), VolumeError> {
         let count = (bytes.len() as u64 / BLOCK) as u32;
-        write_record(&mut self.pipe.writer, &BlockRunV1 { first: *first, count, digest: *digest }).await?;
-        if *digest != Digest::default() {
+        write_record(&mut self.pipe.writer, &BlockRunV1 { first, count, digest }).await?;
+        if digest != Digest::default() {
             let started = boottime();
             write_block(&mut self.pipe.writer, Some(bytes)).await?;
             self.sent = (self.sent.0 + bytes.len() as u128, self.sent.1 + boottime().saturating_sub(started));
