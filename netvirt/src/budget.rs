@@ -30,18 +30,23 @@ const RETENTION: Duration = Duration::from_secs(3600);
 
 /// The size of each tenant's budget. The higher of the two rates applies.
 #[derive(Debug, Clone, Copy)]
-pub struct Allowance {
+struct Allowance {
     /// Percentage of all the host's cores.
-    pub host_percent: u64,
+    host_percent: u64,
     /// Percentage of the CPU that the tenant's machines on this node are guaranteed.
-    pub guarantee_percent: u64,
+    guarantee_percent: u64,
     /// CPU time that a tenant can save up.
-    pub burst: Duration,
+    burst: Duration,
 }
 
 impl Allowance {
-    pub const PROXY: Self = Allowance { host_percent: 5, guarantee_percent: 50, burst: Duration::from_millis(500) };
-    pub const API: Self = Allowance { host_percent: 1, guarantee_percent: 5, burst: Duration::from_secs(2) };
+    const PROXY: Self = Allowance { host_percent: 5, guarantee_percent: 50, burst: Duration::from_millis(500) };
+    const API: Self = Allowance { host_percent: 1, guarantee_percent: 5, burst: Duration::from_secs(2) };
+
+    fn millicores(self, cores: u64, guaranteed_millis: u64) -> u64 {
+        let of_host = cores.max(1) * 10 * self.host_percent;
+        of_host.max(guaranteed_millis * self.guarantee_percent / 100).min(MILLICORES_MAX)
+    }
 }
 
 /// All tenants' accounts for one kind of work.
@@ -49,7 +54,6 @@ pub struct Budgets {
     /// Names the work in metrics.
     kind: &'static str,
     allowance: Allowance,
-    base_millicores: u64,
     state: Mutex<State>,
 }
 
@@ -58,6 +62,8 @@ struct State {
     tenants: Vec<Arc<Tenant>>,
     reviewed_at: Option<Instant>,
     loads: Option<LoadSource>,
+    /// 0 without a load source, so that the simulator does not depend on its host.
+    cores: u64,
 }
 
 struct Tenant {
@@ -74,11 +80,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Budgets {
-    pub fn new(kind: &'static str, allowance: Allowance) -> Arc<Self> {
-        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-        let base_millicores = (cores * 10 * allowance.host_percent).clamp(1, MILLICORES_MAX);
-        let base_millicores = std::env::var(format!("XXX_{kind}")).map_or(base_millicores, |it| it.parse().unwrap()); // XXX
-        Arc::new(Budgets { kind, allowance, base_millicores, state: Mutex::default() })
+    fn new(kind: &'static str, allowance: Allowance) -> Arc<Self> {
+        Arc::new(Budgets { kind, allowance, state: Mutex::default() })
     }
 
     /// The budgets of a process that serves published ports and the ingress.
@@ -98,14 +101,19 @@ impl Budgets {
     /// Also protects tenants whose machines are active without causing work here, for example behind DNAT. The source is
     /// read only while a tenant has used up its budget.
     pub fn watch_machines(&self, loads: Option<LoadSource>) {
-        lock(&self.state).loads = loads;
+        let mut state = lock(&self.state);
+        if loads.is_some() {
+            state.cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+        }
+        state.loads = loads;
     }
 
     /// The account of a restricted top-level tenant, or with `None` the account that unrestricted tenants share.
     pub fn account(self: &Arc<Self>, payer: Option<&Name>) -> Account {
-        let tenants = &mut lock(&self.state).tenants;
+        let State { tenants, cores, .. } = &mut *lock(&self.state);
         let at = tenants.binary_search_by(|tenant| tenant.name.as_ref().cmp(&payer)).unwrap_or_else(|at| {
-            let bucket = Mutex::new(Bucket::new(self.base_millicores, self.allowance.burst, Instant::now()));
+            let bucket =
+                Mutex::new(Bucket::new(self.allowance.millicores(*cores, 0), self.allowance.burst, Instant::now()));
             let tenant = Tenant { name: payer.cloned(), bucket, is_limited: false.into(), queue: Semaphore::new(1) };
             tenants.insert(at, Arc::new(tenant));
             at
@@ -121,7 +129,7 @@ impl Budgets {
             return;
         }
         state.reviewed_at = Some(now);
-        let State { tenants, loads, .. } = &mut *state;
+        let State { tenants, loads, cores, .. } = &mut *state;
         tenants.retain(|tenant| Arc::strong_count(tenant) > 1 || now - lock(&tenant.bucket).charged_at < RETENTION);
         let (mut exhausted, mut has_neighbour) = (Vec::new(), false);
         for tenant in tenants.iter() {
@@ -138,8 +146,7 @@ impl Budgets {
         has_neighbour |= loads.iter().any(|load| load.is_active && !exhausted.iter().any(|it| it.name == load.tenant));
         for tenant in exhausted {
             let guaranteed = loads.iter().find(|it| it.tenant == tenant.name).map_or(0, |it| it.guaranteed_millis);
-            lock(&tenant.bucket).millicores =
-                self.base_millicores.max(guaranteed * self.allowance.guarantee_percent / 100).min(MILLICORES_MAX);
+            lock(&tenant.bucket).millicores = self.allowance.millicores(*cores, guaranteed);
             tenant.is_limited.store(has_neighbour, Ordering::Relaxed);
         }
     }

@@ -6,7 +6,11 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Budgets of a tenth of a core, on any host.
 fn budgets() -> Arc<Budgets> {
-    Arc::new(Budgets { kind: "proxy", allowance: Allowance::PROXY, base_millicores: 100, state: Mutex::default() })
+    Arc::new(Budgets {
+        kind: "proxy",
+        allowance: Allowance::PROXY,
+        state: State { cores: 2, ..State::default() }.into(),
+    })
 }
 
 /// An empty name is the unrestricted account.
@@ -16,7 +20,7 @@ fn account(budgets: &Arc<Budgets>, name: &str) -> Account {
 
 fn set_active(budgets: &Budgets, tenants: &'static [&str], guaranteed_millis: u64) {
     let load = move |name: &&str| TenantLoad { tenant: name.parse().ok(), guaranteed_millis, is_active: true };
-    budgets.watch_machines(Some(Box::new(move || tenants.iter().map(load).collect())));
+    lock(&budgets.state).loads = Some(Box::new(move || tenants.iter().map(load).collect()));
 }
 
 /// Tries to work 1 ms in every `period_ms`. Returns the percentage of a core that it gets once its burst is used up.

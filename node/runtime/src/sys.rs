@@ -69,6 +69,23 @@ pub(crate) fn exit_now(code: i32) -> ! {
     unsafe { libc::_exit(code) }
 }
 
+/// Sets the time slice of a thread with the normal scheduling policy; zero restores the default. Kernels before 6.12
+/// ignore it.
+pub(crate) fn set_time_slice(thread: Pid, slice: Duration) -> io::Result<()> {
+    // SAFETY: all-zero is a valid sched_attr.
+    let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
+    // SAFETY: `attr` has the given size and outlives the call.
+    check_errno(unsafe {
+        libc::syscall(libc::SYS_sched_getattr, thread.as_raw(), &raw mut attr, size_of::<libc::sched_attr>(), 0)
+    })?;
+    if attr.sched_policy.cast_signed() == libc::SCHED_OTHER {
+        attr.sched_runtime = slice.as_nanos() as u64;
+        // SAFETY: the kernel has stored the size in `attr`, which outlives the call.
+        check_errno(unsafe { libc::syscall(libc::SYS_sched_setattr, thread.as_raw(), &raw const attr, 0) })?;
+    }
+    Ok(())
+}
+
 /// Whether the wall clock is synchronized. Like `timedatectl(1)`, checks that the kernel's error estimate is below 16
 /// s.
 pub(crate) fn clock_is_synced() -> io::Result<bool> {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use smartnode_tests::Cluster;
@@ -75,6 +75,11 @@ impl Drop for Client {
     }
 }
 
+/// Waits for the end of a measurement window. Polling would disturb the measurement.
+pub(super) fn sleep_until(end: Instant) {
+    std::thread::sleep(end.saturating_duration_since(Instant::now()));
+}
+
 fn summarize(queries: &[(SystemTime, f64)], windows: &[Range<SystemTime>]) -> Summary {
     let within = queries.iter().filter(|(start, _)| windows.iter().any(|window| window.contains(start)));
     Summary::of(&within.map(|(_, latency)| *latency).collect::<Vec<_>>())
@@ -102,7 +107,7 @@ pub(super) fn compare(cluster: &Cluster, schedule: Schedule, case: &Case<'_>) ->
         ensure!(work > 0.0, "the neighbour did no work");
         beside.push(start..start + window);
         // Queries that the load has delayed must not count as running alone.
-        std::thread::sleep(settle / 4 + window);
+        sleep_until(Instant::now() + settle / 4 + window);
         alone.push(SystemTime::now() - window..SystemTime::now());
     }
     let title = format!("Database median and p99 beside a tenant that {}, relative to running alone", case.activity);
@@ -110,7 +115,6 @@ pub(super) fn compare(cluster: &Cluster, schedule: Schedule, case: &Case<'_>) ->
     let mut details = String::new();
     for (client, (name, _)) in clients.into_iter().zip(QUERIES) {
         let queries = client?.finish(dir.path(), name)?;
-        for w in alone.iter().chain(&beside) { let s = summarize(&queries, std::slice::from_ref(w)); eprint!("{:.2}/{:.1} ", s.median, s.p99); } eprintln!(); // XXX
         let (alone, beside) = (summarize(&queries, &alone), summarize(&queries, &beside));
         ensure!(alone.count > 0 && beside.count > 0, "no {name} were measured");
         row.ours.extend([beside.median / alone.median, beside.p99 / alone.p99]);

@@ -15,7 +15,7 @@ use smartnode_tests::report::Row;
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, http, poll};
 
-use self::latency::{Case, SCHEMA, Schedule, compare};
+use self::latency::{Case, SCHEMA, Schedule, compare, sleep_until};
 use crate::ProgressLog;
 use crate::noisy_neighbour::{CpuAffinity, PORT};
 
@@ -64,7 +64,7 @@ impl Hog {
 
     fn run(&self, time: Duration, count: fn(i32) -> Option<f64>) -> f64 {
         let before = Self::signal(self.0, Signal::SIGCONT, count);
-        std::thread::sleep(time);
+        sleep_until(Instant::now() + time);
         Self::signal(self.0, Signal::SIGSTOP, count) - before
     }
 }
@@ -95,9 +95,7 @@ fn flood(cluster: &Cluster, port: u16, time: Duration) -> Result<f64> {
     let (start, address) = (Instant::now(), cluster.lab.host(0).address);
     let connect = || (0..CONNECTIONS).map(|_| TcpStream::connect((address, port))).collect::<Result<Vec<_>, _>>();
     let cores = CpuAffinity::current()?;
-    if std::env::var("XXX_FREE").is_err() { // XXX
-    cores.pin_to_half(1)?;
-    } // XXX
+    cores.pin_to_half(0)?;
     let streams = cluster.in_network(None, connect)?;
     let request = b"GET / HTTP/1.1\r\nHost: greedy.example.org\r\n\r\n";
     for mut stream in &streams {
@@ -135,7 +133,11 @@ pub(crate) fn bench_port(log: &ProgressLog) -> Result<Vec<Row>> {
     let measure = |(id, activity, port)| {
         let load = &|time| flood(cluster, port, time);
         poll::until("nginx responds", || load(Duration::from_millis(50)).ok().filter(|count| *count > 0.0));
-        compare(cluster, SCHEDULE, &Case { id, activity, unit: "requests/s from a client on the upper half of the cores", load })
+        compare(
+            cluster,
+            SCHEDULE,
+            &Case { id, activity, unit: "requests/s from a client on the lower half of the cores", load },
+        )
     };
     let port = ("neighbour-port", "saturates its published port", 9_000);
     [port, ("neighbour-ingress", "saturates its ingress route", 80)].into_iter().map(measure).collect()
@@ -179,7 +181,6 @@ fn measure_disk(log: &ProgressLog, schedule: Schedule, id: &str, activity: &str,
     let hog = Hog::create(&Tenant::create(cluster, "greedy", ""), "writer", "--volume data:/data", &script)?;
     let load = &|time| {
         let (written, stopped_at) = (hog.run(time, written_megabytes), Instant::now());
-        log.info(&http::get(&cluster.lab.host(0).admin_socket(), "/metrics").unwrap().lines().filter(|l| l.starts_with("smartnode_tenant_")).collect::<String>()); // XXX
         for mount in ["data", ""] {
             nix::unistd::syncfs(std::fs::File::open(format!("/proc/{}/root/{mount}", hog.0))?)?;
         }
@@ -198,7 +199,7 @@ pub(crate) fn bench_direct_writes(log: &ProgressLog) -> Result<Vec<Row>> {
 pub(crate) fn bench_buffered_writes(log: &ProgressLog) -> Result<Vec<Row>> {
     const NAME: &str = "neighbour-buffered";
     if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
-        let [warm_up, settle, window] = [8, 4, 5].map(Duration::from_secs);
+        let [warm_up, settle, window] = [15, 6, 5].map(Duration::from_secs);
         let schedule = Schedule { rate: 30, rounds: 3, warm_up, settle, window };
         let row = measure_disk(log, schedule, NAME, "saturates the disk with buffered writes (cgroup v2)", "")?;
         log.info(&format!("{ROWS_MARKER}{}", serde_json::to_string(&row)?));

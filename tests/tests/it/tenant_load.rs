@@ -13,6 +13,12 @@ const SERVER: &str = r#"exec perl -e 'socket(S, 2, 1, 0); bind(S, pack(q(S n x12
 const LIGHT_LOAD: &str =
     "while :; do dd if=/dev/zero of=/file bs=4k count=1 conv=notrunc oflag=direct status=none; sleep 0.05; done";
 
+/// The cgroup of all machines on the node of this one.
+fn pool_of(tenant: &Tenant<'_>, machine: &str) -> String {
+    let groups = fs::read_to_string(format!("/proc/{}/cgroup", tenant.status(machine)["pid"])).unwrap();
+    groups.split('/').find(|name| name.starts_with("smartnode-")).unwrap().to_owned()
+}
+
 fn metric(cluster: &Cluster, at: usize, name: &str, tenant: &str) -> f64 {
     let text = http::get(&cluster.lab.host(at).admin_socket(), "/metrics").unwrap_or_default();
     let series = format!("smartnode_{name}{{tenant=\"{tenant}\"}} ");
@@ -50,8 +56,7 @@ fn heavy_disk_user_is_limited_until_its_neighbour_or_the_daemon_stops() {
     light.create_machine("db", "--cpu 0.5 --wait", LIGHT_LOAD).ok();
     let writer = "while :; do dd if=/dev/zero of=/data/file bs=8M count=8 conv=notrunc oflag=direct status=none; done";
     heavy.create_machine("hog", "--volume data:/data --wait", writer).ok();
-    let groups = fs::read_to_string(format!("/proc/{}/cgroup", heavy.status("hog")["pid"])).unwrap();
-    let pool = groups.split('/').find(|name| name.starts_with("smartnode-")).unwrap();
+    let pool = pool_of(&heavy, "hog");
     let is_limited = || {
         let v1 = format!("/sys/fs/cgroup/blkio/{pool}/tenant-heavy/blkio.throttle.write_bps_device");
         let v2 = format!("/sys/fs/cgroup/{pool}/tenant-heavy/io.max");
@@ -82,7 +87,11 @@ fn cpu_borrower_leaves_a_core_free_until_the_daemon_stops() {
         status.lines().find(|line| line.starts_with("Cpus_allowed:")).unwrap().to_owned()
     };
     let (db, hog) = (light.status("db")["pid"].to_string(), heavy.status("hog")["pid"].to_string());
+    let pool = pool_of(&heavy, "hog");
     poll::until("the borrower yields", || {
+        // On a busy host, the node's own weight would leave no CPU time to borrow.
+        let v1 = fs::write(format!("/sys/fs/cgroup/cpu/{pool}/cpu.shares"), "4096");
+        v1.or_else(|_| fs::write(format!("/sys/fs/cgroup/{pool}/cpu.weight"), "400")).unwrap();
         (cores(&hog) != cores("self") && metric(&cluster, 0, "tenant_cpu_yielding", "heavy") > 0.0).then_some(())
     });
     assert_eq!(cores(&db), cores("self"));

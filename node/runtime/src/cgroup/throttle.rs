@@ -15,6 +15,8 @@ use super::{Host, tenant_group, write};
 
 /// A limit allows one operation for this many bytes.
 pub(crate) const BYTES_PER_OPERATION: u64 = 4 << 10;
+/// A device with this many requests in flight is busy.
+const BUSY_REQUESTS: u64 = 8;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DiskUsage {
@@ -43,6 +45,12 @@ impl Disk {
             Host::V1(mounts) => Disk { device, pool: mounts.blkio()?.join(prefix), is_v1: true },
             Host::V2(mount) => Disk { device, pool: mount.join(prefix), is_v1: false },
         })
+    }
+
+    /// Whether requests are queued at the device. Those that a limit holds back do not count.
+    pub(crate) fn is_busy(&self) -> bool {
+        let counts = fs::read_to_string(format!("/sys/dev/block/{}/inflight", self.device)).unwrap_or_default();
+        counts.split_whitespace().flat_map(str::parse::<u64>).sum::<u64>() >= BUSY_REQUESTS
     }
 
     /// Sums the numbers that follow one of `keys` on this device's lines of a file. An empty key matches a bare number.

@@ -3,9 +3,16 @@
 //!
 //! Affinity works alike on both cgroup versions, unlike cpusets, and leaves alone the threads that chose their cores.
 
+use std::time::Duration;
+
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
+use crate::sys;
+
+/// A thread with a shorter slice preempts one with a longer slice. The kernel threads behind other tenants' volumes
+/// need that, because `cpu.idle` ranks a tenant only among machines. The default slice is at most 3 ms.
+const LONG_SLICE: Duration = Duration::from_millis(8);
 /// A thread that starts during a pass inherits the old affinity, so passes repeat up to this many times.
 const PASSES_MAX: usize = 8;
 
@@ -13,8 +20,8 @@ const PASSES_MAX: usize = 8;
 #[derive(Debug)]
 pub(super) struct Cores {
     all: CpuSet,
-    all_but_first: CpuSet,
-    /// The capacity of `all_but_first`, in thousandths of a core.
+    all_but_last: CpuSet,
+    /// The capacity of `all_but_last`, in thousandths of a core.
     pub confined_millis: u64,
 }
 
@@ -22,18 +29,23 @@ impl Cores {
     /// `None` on a node with a single core.
     pub(super) fn detect() -> Option<Self> {
         let all = sched_getaffinity(Pid::from_raw(0)).ok()?;
-        let (mut cores, mut all_but_first) = ((0..CpuSet::count()).filter(|core| all.is_set(*core) == Ok(true)), all);
-        all_but_first.unset(cores.next()?).ok()?;
+        let (mut cores, mut all_but_last) = ((0..CpuSet::count()).filter(|core| all.is_set(*core) == Ok(true)), all);
+        // The last core tends to handle the interrupts of a disk with a single queue.
+        all_but_last.unset(cores.next_back()?).ok()?;
         let confined_millis = cores.count() as u64 * 1_000;
-        (confined_millis > 0).then_some(Cores { all, all_but_first, confined_millis })
+        (confined_millis > 0).then_some(Cores { all, all_but_last, confined_millis })
     }
 
     pub(super) fn set_confined(&self, threads: &dyn Fn() -> Vec<u32>, is_confined: bool) {
-        let (from, to) = if is_confined { (self.all, self.all_but_first) } else { (self.all_but_first, self.all) };
+        let (from, to) = if is_confined { (self.all, self.all_but_last) } else { (self.all_but_last, self.all) };
         for _ in 0..PASSES_MAX {
             let mut has_changed = false;
             for thread in threads().into_iter().map(|id| Pid::from_raw(id.cast_signed())) {
-                has_changed |= sched_getaffinity(thread) == Ok(from) && sched_setaffinity(thread, &to).is_ok();
+                if sched_getaffinity(thread) == Ok(from) && sched_setaffinity(thread, &to).is_ok() {
+                    // The thread may have exited.
+                    let _ = sys::set_time_slice(thread, if is_confined { LONG_SLICE } else { Duration::ZERO });
+                    has_changed = true;
+                }
             }
             if !has_changed {
                 return;

@@ -17,6 +17,8 @@ const FLOOR_BYTES_PER_CORE: u64 = 16 << 20;
 const BURST_BYTES: u64 = 64 << 20;
 /// A limit grows by 1/N in each sample in which the tenant uses it and the disk stays fast.
 const GROWTH_DIVISOR: u64 = 32;
+/// How long requests from before a limit may keep the disk slow.
+const DRAIN_TIME: Duration = Duration::from_secs(20);
 /// A limit ends after this long, so that a disk with occasional slow writes of its own cannot sustain it.
 const LIMIT_LIFETIME: Duration = Duration::from_secs(600);
 
@@ -77,6 +79,8 @@ impl Policy {
             has_cpu_neighbour |= load.uses_cpu && !borrows;
             has_disk_neighbour |= load.uses_disk && !is_heavy;
         }
+        // A neighbour that is stuck behind the heavy user's queue submits nothing, and would look idle.
+        has_disk_neighbour |= self.is_disk_contended && sample.latency == Latency::MostSlow && self.is_queue_draining();
         self.is_disk_contended = has_disk_neighbour && self.tenants.iter().any(Tenant::is_heavy);
         self.yielding_millis = 0;
         for tenant in &mut self.tenants {
@@ -88,6 +92,10 @@ impl Policy {
                 tenant.next_disk_limit(load, sample, self.previous_latency).filter(|_| has_disk_neighbour);
         }
         self.previous_latency = sample.latency;
+    }
+
+    fn is_queue_draining(&self) -> bool {
+        self.tenants.iter().any(|tenant| tenant.is_heavy() && tenant.limit_age < DRAIN_TIME)
     }
 
     fn tenant(&mut self, name: &Name) -> &mut Tenant {
@@ -134,7 +142,7 @@ impl Tenant {
         self.excess_bytes = (self.excess_bytes + disk_cost(load)).saturating_sub(leaked).min(2 * BURST_BYTES);
     }
 
-    fn is_heavy(&self) -> bool {
+    pub(super) fn is_heavy(&self) -> bool {
         self.excess_bytes > BURST_BYTES
     }
 
@@ -213,7 +221,7 @@ mod tests {
     fn disk_limit_ends_when_the_neighbour_goes_idle() {
         let mut policy = Policy::default();
         assert_eq!(limits(&mut policy, 200, 1, &[MostSlow; 2])[1], Some(100));
-        assert_eq!(limits(&mut policy, 200, 0, &[MostSlow]), [None]);
+        assert_eq!(limits(&mut policy, 200, 0, &[MostSlow, SomeSlow]), [Some(50), None]);
     }
 
     #[test]

@@ -15,7 +15,9 @@ const WRITES_PER_ROUND: usize = 5;
 const WRITE_INTERVAL: Duration = Duration::from_millis(23);
 /// A write is slow if it takes this many times as long as the fastest one so far, plus [`TOLERANCE`].
 const SLOW_FACTOR: u32 = 3;
-const TOLERANCE: Duration = Duration::from_millis(1);
+const TOLERANCE: Duration = Duration::from_micros(250);
+/// The tolerance for [`Latency::MostSlow`]. Starting a limit takes clearer evidence than adjusting one.
+const START_TOLERANCE: Duration = Duration::from_millis(1);
 /// The assumed latency until a write is faster: that of a hard disk.
 const INITIAL_LATENCY: Duration = Duration::from_millis(20);
 
@@ -56,7 +58,7 @@ impl Probe {
 }
 
 fn measure(file: &File, fastest: &mut Duration) -> io::Result<Latency> {
-    let mut slow = 0;
+    let (mut slow, mut very_slow) = (0, 0);
     for _ in 0..WRITES_PER_ROUND {
         std::thread::sleep(WRITE_INTERVAL);
         let start = Instant::now();
@@ -65,10 +67,11 @@ fn measure(file: &File, fastest: &mut Duration) -> io::Result<Latency> {
         let latency = start.elapsed();
         *fastest = latency.min(*fastest);
         slow += usize::from(latency > *fastest * SLOW_FACTOR + TOLERANCE);
+        very_slow += usize::from(latency > *fastest * SLOW_FACTOR + START_TOLERANCE);
     }
     Ok(match slow {
         0 => Latency::Normal,
-        _ if slow > WRITES_PER_ROUND / 2 => Latency::MostSlow,
+        _ if very_slow > WRITES_PER_ROUND / 2 => Latency::MostSlow,
         _ => Latency::SomeSlow,
     })
 }

@@ -12,13 +12,17 @@ use super::controls::Controls;
 use super::policy::{Policy, Sample};
 use super::probe::Probe;
 use super::waiters::{self, Waiters};
-use crate::cgroup::{self, Host, LoadMeter};
+use crate::cgroup::{self, Disk, Host, LoadMeter};
 
 /// The sampling interval while a tenant is active, and while none is.
 const ACTIVE_INTERVAL_MS: u16 = 250;
 const IDLE_INTERVAL_MS: u16 = 1_000;
 /// How often a disk that is in use but not contended is probed, to learn its normal latency.
 const CALIBRATION_INTERVAL: Duration = Duration::from_secs(30);
+/// A tenant may have loaded the disk since before the first probe. Heavy users are therefore held at this many bytes per
+/// second for the first moment of contention, so that the probe sees the normal latency.
+const FIRST_CONTENTION_LIMIT: u64 = 8 << 20;
+const FIRST_CONTENTION_TIME: Duration = Duration::from_millis(700);
 /// Minimum time between scans for waiting threads.
 const SCAN_INTERVAL: Duration = Duration::from_millis(450);
 
@@ -35,15 +39,20 @@ pub(crate) fn main(prefix: &str, data_dir: &Path) -> i32 {
     let mut meter = LoadMeter::new(host, prefix, controls.disk.clone());
     let (mut policy, mut inversion, started_at) = (Policy::default(), InversionCheck::default(), Instant::now());
     let (mut idle_micros, mut calibrate_at, mut interval_ms) = (0, Duration::ZERO, 0);
+    let mut first_contended_at: Option<Duration> = None;
     while poll(&mut [PollFd::new(std::io::stdin().as_fd(), PollFlags::POLLIN)], interval_ms) == Ok(0) {
         let (now, (elapsed, loads)) = (started_at.elapsed(), meter.sample());
         let idle_before = std::mem::replace(&mut idle_micros, cgroup::idle_micros().unwrap_or(0));
         let idle_millis = idle_micros.saturating_sub(idle_before) / (elapsed.as_millis() as u64).max(1);
         policy.observe(Sample { elapsed, loads: &loads, idle_millis, latency: probe.latency() });
         let is_suspended = inversion.must_suspend(now, &controls, &policy);
+        let is_calibrating =
+            policy.is_disk_contended && now - *first_contended_at.get_or_insert(now) < FIRST_CONTENTION_TIME;
         for tenant in &policy.tenants {
             controls.set_yields_cpu(&tenant.name, tenant.yields_cpu, policy.yielding_millis);
-            controls.set_disk_limit(&tenant.name, tenant.disk_limit.filter(|_| !is_suspended));
+            let limit =
+                if is_calibrating && tenant.is_heavy() { Some(FIRST_CONTENTION_LIMIT) } else { tenant.disk_limit };
+            controls.set_disk_limit(&tenant.name, limit.filter(|_| !is_suspended));
         }
         if policy.is_disk_contended || (now >= calibrate_at && loads.iter().any(|load| load.uses_disk)) {
             probe.start_round();
@@ -72,7 +81,7 @@ impl InversionCheck {
         }
         if now >= self.scan_at {
             let found = waiters::scan(&|groups| limited().any(|it| cgroup::lists_tenant(groups, &controls.prefix, it)));
-            self.is_stalled = self.waiters.observe(now, found);
+            self.is_stalled = self.waiters.observe(now, found, controls.disk.as_ref().is_some_and(Disk::is_busy));
             self.scan_at = now + SCAN_INTERVAL;
         }
         // A process that waits for the disk cannot be frozen, and its machine would be killed when its lease expires.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// How long a thread may wait in a file system sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(400);
-/// How long any other thread may wait without being woken. A saturated disk alone causes shorter waits.
+/// How long any other thread may wait without being woken.
 const STALL_MAX: Duration = Duration::from_millis(1_400);
 /// A thread that still waits after this long has another problem, such as a dead NFS server.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
@@ -32,10 +32,14 @@ pub(super) struct Waiters(Vec<(Waiter, Duration)>);
 
 impl Waiters {
     /// Records the result of a [`scan`], and returns whether a thread has waited too long.
-    pub(super) fn observe(&mut self, now: Duration, found: Vec<Waiter>) -> bool {
+    pub(super) fn observe(&mut self, now: Duration, found: Vec<Waiter>, is_disk_busy: bool) -> bool {
         let (known, mut is_stalled) = (std::mem::take(&mut self.0), false);
         for waiter in found {
             let since = known.iter().find(|(it, _)| *it == waiter).map_or(now, |(_, since)| *since);
+            // The thread is waiting for the disk itself, and lifting a limit would prolong that.
+            if is_disk_busy && since == now && waiter.wakeups.is_some() {
+                continue;
+            }
             let wait_max = if waiter.wakeups.is_some() { STALL_MAX } else { SYNC_WAIT_MAX };
             is_stalled |= (wait_max..GIVE_UP_AFTER).contains(&(now - since));
             self.0.push((waiter, since));
@@ -80,14 +84,14 @@ mod tests {
 
     #[test]
     fn only_syncs_and_threads_without_progress_count_as_stalled() {
-        let stalled = |wakeups: fn(u64) -> Option<u64>| {
+        let stalled = |wakeups: fn(u64) -> Option<u64>, is_disk_busy| {
             let mut waiters = Waiters::default();
             let found = |second| vec![Waiter { thread: "1".into(), wakeups: wakeups(second) }];
-            [0, 1, 2, 60].map(|second| waiters.observe(Duration::from_secs(second), found(second)))
+            [0, 1, 2, 60].map(|second| waiters.observe(Duration::from_secs(second), found(second), is_disk_busy))
         };
-        assert_eq!(stalled(|_| None), [false, true, true, false]);
-        assert_eq!(stalled(|_| Some(7)), [false, false, true, false]);
-        assert_eq!(stalled(Some), [false; 4]);
+        assert_eq!(stalled(|_| None, true), [false, true, true, false]);
+        assert_eq!(stalled(|_| Some(7), false), [false, false, true, false]);
+        assert_eq!([stalled(Some, false), stalled(|_| Some(7), true)], [[false; 4]; 2]);
     }
 
     #[test]
