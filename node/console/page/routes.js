@@ -55,8 +55,8 @@ export function routesSection(domains = []) {
   return routes.length > 0 && section('Routes', null, table('Routes', ['Route', 'Target', '~Options', ''], routes.map(row)));
 }
 
-/** @type {(kind: string, name: string, address: string) => object | undefined} */
-function changeForm(kind, name, address) {
+/** @type {(kind: string, name: string, address?: string) => object | undefined} */
+function changeForm(kind, name, address = '') {
   const isService = kind === 'service';
   const path = one(isService ? 'services' : 'machines', name);
   const target = get(path, 2e3);
