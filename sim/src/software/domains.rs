@@ -22,8 +22,10 @@ use crate::software::roster::Roster;
 const TENANTS: [&str; 2] = ["domains-a", "domains-b"];
 const OWNED_HOST: &str = "shop.example.org";
 const DOMAINS: [&str; 5] = ["*.example.org", "*.example.org/api", OWNED_HOST, "www.example.org", "*.eu.example.org"];
-const OWNERSHIP_CHANCE: f64 = 0.2;
-const PAUSE_MS: std::ops::Range<u64> = 1_000..6_000;
+const OWNERSHIP_CHANCE: f64 = 0.1;
+/// Low, so that one tenant usually holds a domain while the other requests one.
+const DELETE_CHANCE: f64 = 0.3;
+const PAUSE_MS: std::ops::Range<u64> = 200..1_500;
 
 pub fn owns(tenant: &Name) -> bool {
     TENANTS.contains(&tenant.as_str())
@@ -47,7 +49,7 @@ fn next_command(state: &State, rng: &mut StdRng) -> Option<Command> {
         })));
     }
     if let Some(machine) = state.machines.values().find(|machine| machine.tenant == tenant).map(|it| it.id) {
-        return Some(Command::SetDesired {
+        return rng.random_bool(DELETE_CHANCE).then_some(Command::SetDesired {
             machine,
             desired: Desired::Deleted,
             exited_run: None,
@@ -64,10 +66,11 @@ pub async fn run(boot: &Boot, ledger: &Ledger, budget: &Budget, roster: &Roster)
     let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(37));
     loop {
         tokio::time::sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
-        if boot.recorder.world_us() >= boot.calm_us || !is_full_replica(ledger) || !budget.try_spend() {
+        if boot.recorder.world_us() >= boot.calm_us {
             return;
         }
-        let Some(command) = ledger.read(|state| next_command(state, &mut rng)) else { continue };
+        let next = ledger.read(|state| next_command(state, &mut rng));
+        let Some(command) = next.filter(|_| is_full_replica(ledger) && budget.try_spend()) else { continue };
         let verb = command.verb();
         let result = ledger.write(Actor::system(ledger.node()), None, command).await.map(|applied| applied.index);
         boot.recorder.event(format_args!("domains {verb}: {result:?}"));
