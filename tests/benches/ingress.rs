@@ -105,11 +105,9 @@ fn measure(cluster: &Cluster, case: &Case, certificate: &CertificateDer<'static>
         endpoints.push([endpoint]);
     }
     let mut samples = <[Samples; 3]>::default();
-    // XXX
-    let duration = std::env::var("XXX_MS").map_or(ROUND_DURATION, |ms| Duration::from_millis(ms.parse().unwrap()));
     for _ in 0..ROUNDS {
         for (endpoint, samples) in endpoints.iter().zip(&mut samples) {
-            let load = load::closed_loop(endpoint, CLIENTS, duration, request)?;
+            let load = load::closed_loop(endpoint, CLIENTS, ROUND_DURATION, request)?;
             samples.rates.push(load.per_second);
             samples.p99s_ms.push(load.percentile(99));
         }
