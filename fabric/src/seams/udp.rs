@@ -60,6 +60,10 @@ impl AsyncUdpSocket for Socket {
             let mut ready = ready!(self.read_fd.poll_read_ready(context))?;
             let result = ready.try_io(|socket| self.state.recv(socket.get_ref().into(), buffers, meta));
             if let Ok(received) = result {
+                // A partial batch has emptied the queue, so another system call would only delay these packets.
+                if received.as_ref().is_ok_and(|count| *count < buffers.len().min(quinn::udp::BATCH_SIZE)) {
+                    ready.clear_ready();
+                }
                 return Poll::Ready(received);
             }
         }

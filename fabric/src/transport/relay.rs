@@ -5,20 +5,22 @@
 //! address, and [`run`] sends them as datagrams over the data connection to the relay. The nearest nodes are tried
 //! first, and the one that delivers a reply stays the relay. Relays are never chained.
 //!
+//! This tunnel encrypts each packet twice, so after the handshake the ends switch to a `channel` through the same relay.
+//! They stay in the tunnel if any of the three nodes runs release 0.4, or if the relay has no channel left.
+//!
 //! Normally only overlay traffic is relayed, since membership already probes indirectly and Raft only needs a majority.
 //! For a node behind NAT, all connections can be relayed, through its anchors (the publicly reachable nodes that it
 //! stays connected to).
 
 use std::sync::{Arc, Weak};
 
-use bytes::{BufMut, BytesMut};
-
+use super::channel::{Message, NodeTag};
 use super::dial;
 use super::link::Link;
 use super::pool::Checkout;
 use super::protocols::Class;
 use super::shared::Shared;
-use super::socket::{NodeTag, RELAY_FROM, RELAY_HALVES, RELAY_TO, RelayPacket, RelayQueue, node_tag};
+use super::socket::{RELAY_FROM, RELAY_HALVES, RELAY_TO, RelayPacket, RelayQueue, node_tag};
 use crate::ids::NodeId;
 use crate::limits::NEARBY_RELAYS_MAX;
 
@@ -38,6 +40,11 @@ pub(super) async fn run(shared: Weak<Shared>, mut queue: RelayQueue) {
             RelayPacket::Transit { from, to, packet } => {
                 let member = shared.pool().find_by_tag(&to);
                 member.into_iter().for_each(|node| forward(&shared, node, RELAY_FROM, node_tag(from), &packet));
+            }
+            RelayPacket::ChannelRequest { relay, peer } => {
+                if let Some(link) = direct_link(&shared, relay) {
+                    link.send_if_space(Message::Request { peer }.encode());
+                }
             }
         }
     }
@@ -67,42 +74,29 @@ fn relay_candidates(shared: &Shared, target: NodeTag) -> Vec<NodeId> {
     nodes
 }
 
-/// Sends a packet over the direct data connection to a node. If there is none, drops the packet and dials; QUIC will
-/// retransmit.
+/// Tunnels a packet to a node. Without a direct connection it is dropped, and QUIC will retransmit.
 fn forward(shared: &Arc<Shared>, to: NodeId, kind: u8, peer_tag: NodeTag, packet: &[u8]) {
-    let checkout = shared.pool().checkout(to, Class::Data);
-    match checkout {
-        Checkout::Ready(link) if !link.is_relayed() => {
-            let mut datagram = BytesMut::with_capacity(1 + peer_tag.len() + packet.len());
-            datagram.put_u8(kind);
-            datagram.put_slice(&peer_tag);
-            datagram.put_slice(packet);
-            link.touch();
-            // Drop the packet if the send buffer is full, since it would evict this node's own datagrams. Below, only
-            // packets of up to `SMALLEST_MTU` are split to fit. Larger ones that do not fit are dropped, so that path
-            // MTU discovery works.
-            if link.connection.datagram_send_buffer_space() < datagram.len() + RELAY_HALVES.len() {
-                return;
-            }
-            if packet.len() > SMALLEST_MTU
-                || link.connection.max_datagram_size().is_some_and(|max| max >= datagram.len())
-            {
-                let _ = link.connection.send_datagram(datagram.freeze());
-                return;
-            }
-            for (kind, half) in RELAY_HALVES.into_iter().zip(datagram.chunks(datagram.len().div_ceil(2))) {
-                let _ = link.connection.send_datagram([&[kind], half].concat().into());
-            }
-        }
-        Checkout::Ready(_) => {
-            let retry = shared.pool().retry_direct_if_due(to, Class::Data);
-            if let Some((attempt, address)) = retry {
-                crate::task::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
-            }
-        }
-        Checkout::Dial(attempt, address, _) => {
-            crate::task::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
-        }
-        _ => {}
+    let Some(link) = direct_link(shared, to) else { return };
+    let datagram = [&[kind][..], &peer_tag, packet].concat();
+    // Only packets of up to `SMALLEST_MTU` are split to fit. Larger ones that do not fit are dropped, so that path MTU
+    // discovery works.
+    if packet.len() > SMALLEST_MTU || link.connection.max_datagram_size().is_some_and(|max| max >= datagram.len()) {
+        return link.send_if_space(datagram.into());
     }
+    for (kind, half) in RELAY_HALVES.into_iter().zip(datagram.chunks(datagram.len().div_ceil(2))) {
+        link.send_if_space([&[kind], half].concat().into());
+    }
+}
+
+/// The direct data connection to a node. If there is none, dials in the background.
+fn direct_link(shared: &Arc<Shared>, to: NodeId) -> Option<Arc<Link>> {
+    let checkout = shared.pool().checkout(to, Class::Data);
+    let (attempt, address) = match checkout {
+        Checkout::Ready(link) if !link.is_relayed() => return Some(link),
+        Checkout::Ready(_) => shared.pool().retry_direct_if_due(to, Class::Data)?,
+        Checkout::Dial(attempt, address, _) => (attempt, address),
+        _ => return None,
+    };
+    crate::task::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
+    None
 }

@@ -9,15 +9,17 @@ use futures_util::FutureExt;
 use quinn::ConnectionError;
 use tokio::time::{Instant, timeout};
 
+use super::channel::{Hop, Message, NodeTag};
 use super::close_reason::{self, CLOSE_REFUSED};
 use super::handlers::DatagramHandler;
 use super::link::{DATAGRAM_CONTENT, KEEPALIVE, Link};
 use super::protocols::Class;
 use super::shared::Shared;
-use super::socket::{self, NodeTag};
+use super::socket::{self, node_tag};
 use super::{inbound, nat, pool};
 use crate::limits::DATAGRAM_READ_BATCH;
 use crate::model::Role;
+use crate::seams::random_bytes;
 
 /// Adds a connection to the pool and serves it, or closes it with a reason if the pool rejects it.
 pub(super) fn install(shared: &Arc<Shared>, link: Link) {
@@ -80,11 +82,38 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
 }
 
 /// Serves a connection that carries only frames of overlay networks.
-async fn serve_data(link: &Link, shared: &Shared) -> ConnectionError {
-    tokio::select! {
-        biased;
-        reason = receive(link, shared) => reason,
-        never = link.keep_alive() => never,
+async fn serve_data(link: &Arc<Link>, shared: &Shared) -> ConnectionError {
+    // A separate task, so that its timer is not polled for every frame.
+    let monitored = link.clone();
+    let keep_alive = crate::task::spawn(async move { monitored.keep_alive::<()>().await });
+    let reason = receive(link, shared).await;
+    keep_alive.abort();
+    shared.relay.close_channels(link.connection.stable_id());
+    reason
+}
+
+/// Handles a message about a relay channel, as its relay or as one of its ends.
+fn handle_channel_message(link: &Link, shared: &Shared, datagram: &[u8]) {
+    let Some(message) = Message::decode(datagram).filter(|_| !link.is_relayed()) else { return };
+    let (local_ip, connection) = (link.connection.local_ip(), link.connection.stable_id());
+    let from = Hop { node: link.peer.id, address: link.address(), local_ip, connection };
+    match message {
+        Message::Request { peer } => {
+            let Some(to) = shared.pool().find_by_tag(&peer) else { return };
+            let id = shared.relay.allocations().request(from, to, random_bytes(&*shared.seams.entropy), Instant::now());
+            // The other end needs the id before the first packet arrives.
+            let other = id.and_then(|_| shared.pool().live_link(to, Class::Data));
+            if let Some(other) = other {
+                other.send_if_space(Message::Response { peer: node_tag(from.node), id }.encode());
+            }
+            link.send_if_space(Message::Response { peer, id }.encode());
+        }
+        Message::Response { peer, id } => {
+            if shared.relay.handle_channel_response(from, peer, id) {
+                let peer = shared.pool().find_by_tag(&peer).unwrap_or_default();
+                tracing::info!(peer = %peer.short(), relay = %from.node.short(), "opened a relay channel");
+            }
+        }
     }
 }
 
@@ -140,8 +169,9 @@ async fn receive_loop(
     let mut dispatch = |datagram: Bytes, handler: &mut dyn DatagramHandler| {
         link.count_received();
         let Some(datagram) = socket::reassemble(&mut half, datagram) else { return };
-        let is_keepalive = datagram.first().is_none_or(|kind| *kind == KEEPALIVE);
-        if !is_keepalive && !shared.relay.handle(link.peer.id, &datagram, is_member) {
+        if datagram.first().is_none_or(|kind| *kind == KEEPALIVE) {
+            handle_channel_message(link, shared, &datagram);
+        } else if !shared.relay.handle(link.peer.id, &datagram, is_member) {
             handler.handle(datagram);
         }
     };

@@ -1,6 +1,7 @@
 //! The endpoint's socket, which carries both direct and relayed packets.
 //!
-//! quinn sees a relayed peer at a virtual address. Packets to it are queued here for the task in `relay`.
+//! quinn sees a relayed peer at a virtual address. Packets to it are sent over its `channel`, or else queued for the
+//! task in `relay`. Other nodes' channels are forwarded here, in whole batches and without reaching quinn.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +9,7 @@ use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use quinn::udp::{RecvMeta, Transmit};
@@ -16,6 +17,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::channel::{self, Allocations, ChannelEnd, ChannelId, Hop, ID_BYTES, NodeTag};
 use crate::ids::NodeId;
 use crate::limits::{ADDRESSES_MAX, RELAY_FALLBACK_DELAY, RELAY_PACKETS_MAX};
 
@@ -29,9 +31,8 @@ pub(super) const RELAY_HALVES: [u8; 2] = [0xf2, 0xf3];
 /// Start of the virtual addresses for relayed peers, in a reserved range (RFC 1112, 4).
 const VIRTUAL_BASE: u32 = 0xf000_0000;
 const VIRTUAL_PORT: u16 = 1;
-
-/// A node id prefix, long enough to distinguish members.
-pub(super) type NodeTag = [u8; 16];
+/// Set in the first byte of QUIC's handshake packets.
+const LONG_HEADER: u8 = 0x80;
 
 pub(super) fn node_tag(node: NodeId) -> NodeTag {
     let mut tag = NodeTag::default();
@@ -65,16 +66,44 @@ pub(super) fn reassemble(first: &mut Option<Bytes>, datagram: Bytes) -> Option<B
 
 pub(super) enum RelayPacket {
     /// Sent by this node.
-    Local { to: NodeTag, packet: Bytes },
+    Local {
+        to: NodeTag,
+        packet: Bytes,
+    },
     /// Sent by one peer to another.
-    Transit { from: NodeId, to: NodeTag, packet: Bytes },
+    Transit {
+        from: NodeId,
+        to: NodeTag,
+        packet: Bytes,
+    },
+    ChannelRequest {
+        relay: NodeId,
+        peer: NodeTag,
+    },
+}
+
+#[derive(Debug)]
+struct RelayedPeer {
+    tag: NodeTag,
+    /// The current relay, and when it last delivered a packet.
+    relay: Option<(NodeId, Instant)>,
+    channel: ChannelEnd,
+}
+
+impl RelayedPeer {
+    /// Switches to another relay only if the current one has been silent, so that no node can hijack a working path.
+    fn record_delivery(&mut self, by: NodeId, now: Instant) {
+        if self.relay.is_none_or(|(relay, at)| relay == by || now.duration_since(at) > RELAY_FALLBACK_DELAY) {
+            self.relay = Some((by, now));
+        }
+    }
 }
 
 /// Assigns each relayed peer a number, which determines its virtual address.
 #[derive(Debug, Default)]
 struct RelayedPeers {
     numbers: BTreeMap<NodeTag, usize>,
-    peers: Vec<(NodeTag, Option<(NodeId, Instant)>)>,
+    peers: Vec<RelayedPeer>,
     /// Number of relayed connection attempts so far. Used to rotate through relay candidates.
     dial_count: usize,
 }
@@ -86,7 +115,7 @@ impl RelayedPeers {
         }
         let number = self.peers.len();
         (number < ADDRESSES_MAX).then(|| {
-            self.peers.push((tag, None));
+            self.peers.push(RelayedPeer { tag, relay: None, channel: ChannelEnd::default() });
             self.numbers.insert(tag, number);
             number
         })
@@ -96,8 +125,11 @@ impl RelayedPeers {
 /// State that the endpoint's socket shares with the task that relays packets.
 pub(super) struct Relay {
     outbound: mpsc::Sender<RelayPacket>,
-    inbound: mpsc::Sender<(usize, Bytes)>,
+    inbound: mpsc::Sender<(RecvMeta, Bytes)>,
     peer_table: Mutex<RelayedPeers>,
+    allocations: Mutex<Allocations>,
+    /// On a dual-stack socket, IPv4 addresses appear as IPv4-mapped IPv6.
+    is_dual_stack: bool,
 }
 
 impl fmt::Debug for Relay {
@@ -114,9 +146,10 @@ impl Relay {
     pub(super) fn wrap(socket: Arc<dyn AsyncUdpSocket>) -> io::Result<(Arc<Self>, Arc<Socket>, RelayQueue)> {
         let (outbound, queue) = mpsc::channel(RELAY_PACKETS_MAX);
         let (inbound, inbound_rx) = mpsc::channel(RELAY_PACKETS_MAX);
-        let relay = Arc::new(Relay { outbound, inbound, peer_table: Mutex::default() });
         let is_dual_stack = socket.local_addr()?.is_ipv6();
-        let socket = Socket { inner: socket, relay: relay.clone(), inbound: Mutex::new(inbound_rx), is_dual_stack };
+        let (peer_table, allocations) = Default::default();
+        let relay = Arc::new(Relay { outbound, inbound, peer_table, allocations, is_dual_stack });
+        let socket = Socket { inner: socket, relay: relay.clone(), inbound: Mutex::new(inbound_rx) };
         Ok((relay, Arc::new(socket), RelayQueue(queue)))
     }
 
@@ -128,7 +161,7 @@ impl Relay {
     pub(super) fn prepare_dial(&self, peer: NodeId) -> Option<SocketAddr> {
         let mut peer_table = self.peer_table();
         let number = peer_table.get_or_assign(node_tag(peer))?;
-        peer_table.peers[number].1 = None;
+        peer_table.peers[number].relay = None;
         peer_table.dial_count += 1;
         Some(SocketAddr::new(Ipv4Addr::from(VIRTUAL_BASE + number as u32).into(), VIRTUAL_PORT))
     }
@@ -140,7 +173,7 @@ impl Relay {
 
     pub(super) fn relay_for_tag(&self, tag: NodeTag) -> Option<NodeId> {
         let peer_table = self.peer_table();
-        peer_table.peers[*peer_table.numbers.get(&tag)?].1.map(|(relay, _)| relay)
+        peer_table.peers[*peer_table.numbers.get(&tag)?].relay.map(|(relay, _)| relay)
     }
 
     /// Number of relayed connection attempts so far.
@@ -148,12 +181,29 @@ impl Relay {
         self.peer_table().dial_count
     }
 
-    /// Queues a packet from the endpoint, or drops it if the queue is full.
-    fn send(&self, number: usize, packet: &[u8]) {
-        let to = self.peer_table().peers.get(number).map(|(tag, _)| *tag);
-        if let Some(to) = to {
-            let _full = self.outbound.try_send(RelayPacket::Local { to, packet: Bytes::copy_from_slice(packet) });
-        }
+    pub(super) fn allocations(&self) -> MutexGuard<'_, Allocations> {
+        self.allocations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the response opened a channel.
+    pub(super) fn handle_channel_response(&self, from: Hop, peer: NodeTag, id: Option<ChannelId>) -> bool {
+        let mut peer_table = self.peer_table();
+        let number = peer_table.numbers.get(&peer).copied();
+        number.is_some_and(|number| peer_table.peers[number].channel.handle_response(from, id))
+    }
+
+    /// Ends the channels that depend on a closed connection.
+    pub(super) fn close_channels(&self, connection: usize) {
+        self.allocations().close(connection);
+        self.peer_table().peers.iter_mut().for_each(|peer| peer.channel.close(connection));
+    }
+
+    /// Describes `len` bytes of packets from a relayed peer, each of `stride` bytes.
+    fn virtual_meta(&self, number: usize, len: usize, stride: usize) -> RecvMeta {
+        let ip = Ipv4Addr::from(VIRTUAL_BASE + number as u32);
+        let addr =
+            SocketAddr::new(if self.is_dual_stack { ip.to_ipv6_mapped().into() } else { ip.into() }, VIRTUAL_PORT);
+        RecvMeta { addr, len, stride, ..RecvMeta::default() }
     }
 
     /// Handles a relay datagram from `peer`; returns `false` for any other datagram. Relayed packets are accepted only
@@ -170,13 +220,8 @@ impl Relay {
         } else if is_member(&other) {
             let mut peer_table = self.peer_table();
             if let Some(number) = peer_table.get_or_assign(other) {
-                let (relay, now) = (&mut peer_table.peers[number].1, Instant::now());
-                // Switch to another relay only if the current one has been silent, so that no node can hijack a working
-                // path.
-                if relay.is_none_or(|(by, at)| by == peer || now.duration_since(at) > RELAY_FALLBACK_DELAY) {
-                    *relay = Some((peer, now));
-                }
-                let _full = self.inbound.try_send((number, packet));
+                peer_table.peers[number].record_delivery(peer, Instant::now());
+                let _full = self.inbound.try_send((self.virtual_meta(number, packet.len(), packet.len()), packet));
             }
         }
         true
@@ -188,15 +233,102 @@ impl Relay {
 pub(super) struct Socket {
     inner: Arc<dyn AsyncUdpSocket>,
     relay: Arc<Relay>,
-    inbound: Mutex<mpsc::Receiver<(usize, Bytes)>>,
-    /// On a dual-stack socket, IPv4 addresses appear as IPv4-mapped IPv6.
-    is_dual_stack: bool,
+    inbound: Mutex<mpsc::Receiver<(RecvMeta, Bytes)>>,
 }
 
 impl Socket {
-    fn virtual_address(&self, number: usize) -> SocketAddr {
-        let ip = Ipv4Addr::from(VIRTUAL_BASE + number as u32);
-        SocketAddr::new(if self.is_dual_stack { ip.to_ipv6_mapped().into() } else { ip.into() }, VIRTUAL_PORT)
+    fn send_relayed(&self, number: usize, transmit: &Transmit<'_>) -> io::Result<()> {
+        let mut peer_table = self.relay.peer_table();
+        let Some(peer) = peer_table.peers.get_mut(number) else { return Ok(()) };
+        if let Some((relay, _)) = peer.relay
+            && peer.channel.request_if_due(relay, Instant::now())
+        {
+            let _full = self.relay.outbound.try_send(RelayPacket::ChannelRequest { relay, peer: peer.tag });
+        }
+        let (to, channel) = (peer.tag, peer.channel.granted);
+        drop(peer_table);
+        let stride = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
+        let packets = transmit.contents.chunks(stride);
+        // Handshakes are tunneled: they select the relay, and must reach a peer that lost the channel in a restart.
+        let is_handshake = transmit.contents.first().is_some_and(|first| first & LONG_HEADER != 0);
+        let Some((id, hop)) = channel.filter(|_| !is_handshake) else {
+            for packet in packets {
+                let _full =
+                    self.relay.outbound.try_send(RelayPacket::Local { to, packet: Bytes::copy_from_slice(packet) });
+            }
+            return Ok(());
+        };
+        let mut batch = Vec::with_capacity(transmit.contents.len() + packets.len() * ID_BYTES);
+        for packet in packets {
+            batch.extend_from_slice(&id);
+            batch.extend_from_slice(packet);
+        }
+        self.send_to(hop, &batch, stride + ID_BYTES)
+    }
+
+    fn send_to(&self, hop: Hop, packets: &[u8], stride: usize) -> io::Result<()> {
+        packets.chunks(stride * self.inner.max_transmit_segments()).try_for_each(|contents| {
+            let segment_size = (contents.len() > stride).then_some(stride);
+            self.inner.try_send(&Transmit {
+                destination: hop.address,
+                ecn: None,
+                contents,
+                segment_size,
+                src_ip: hop.local_ip,
+            })
+        })
+    }
+
+    /// Handles the channel packets in a received batch, and leaves in it only what quinn should see. The kernel
+    /// batches by address, so packets of several channels and of direct connections may be mixed.
+    fn demultiplex(&self, buffer: &mut [u8], meta: &mut RecvMeta) {
+        let (received, stride) = (*meta, meta.stride.max(1));
+        let mut start = 0;
+        meta.len = 0;
+        while start < received.len {
+            let ids = buffer[start..received.len].chunks(stride).map(channel::id_of);
+            let id = ids.clone().next().flatten();
+            let end = received.len.min(start + stride * ids.take_while(|next| *next == id).count());
+            let run = &mut buffer[start..end];
+            let kept = match id {
+                None => Some(RecvMeta { len: run.len(), ..received }),
+                Some(id) => self.receive_on_channel(id, received.addr, run, stride),
+            };
+            match kept {
+                Some(kept) if start == 0 => *meta = kept,
+                Some(kept) => drop(self.relay.inbound.try_send((kept, Bytes::copy_from_slice(&run[..kept.len])))),
+                None => {}
+            }
+            start = end;
+        }
+    }
+
+    /// Forwards or drops the packets of one channel. If it ends at this node, strips their ids and describes the rest.
+    fn receive_on_channel(
+        &self,
+        id: ChannelId,
+        source: SocketAddr,
+        packets: &mut [u8],
+        stride: usize,
+    ) -> Option<RecvMeta> {
+        let now = Instant::now();
+        let next_hop = self.relay.allocations().next_hop(id, source, now);
+        if let Some(hop) = next_hop {
+            // Like a router, drop what the uplink cannot take.
+            let _full = self.send_to(hop, packets, stride);
+            return None;
+        }
+        let number = self.relay.peer_table().peers.iter_mut().position(|peer| {
+            let channel = peer.channel.granted.filter(|(own, hop)| *own == id && hop.address == source);
+            channel.inspect(|(_, hop)| peer.record_delivery(hop.node, now)).is_some()
+        })?;
+        let mut length = 0;
+        for start in (0..packets.len()).step_by(stride) {
+            let content = start + ID_BYTES..packets.len().min(start + stride);
+            packets.copy_within(content.clone(), length);
+            length += content.len();
+        }
+        Some(self.relay.virtual_meta(number, length, stride - ID_BYTES))
     }
 }
 
@@ -206,10 +338,10 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Some(number) = peer_number(transmit.destination) else { return self.inner.try_send(transmit) };
-        let bytes = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
-        transmit.contents.chunks(bytes).for_each(|packet| self.relay.send(number, packet));
-        Ok(())
+        match peer_number(transmit.destination) {
+            Some(number) => self.send_relayed(number, transmit),
+            None => self.inner.try_send(transmit),
+        }
     }
 
     fn poll_recv(
@@ -221,16 +353,19 @@ impl AsyncUdpSocket for Socket {
         let mut inbound = self.inbound.lock().unwrap_or_else(PoisonError::into_inner);
         let mut count = 0;
         while count < buffers.len().min(meta.len())
-            && let Poll::Ready(Some((number, packet))) = inbound.poll_recv(cx)
+            && let Poll::Ready(Some((queued, packet))) = inbound.poll_recv(cx)
         {
             let length = packet.len().min(buffers[count].len());
             buffers[count][..length].copy_from_slice(&packet[..length]);
-            let addr = self.virtual_address(number);
-            meta[count] = RecvMeta { addr, len: length, stride: length, ..RecvMeta::default() };
+            meta[count] = RecvMeta { len: length, ..queued };
             count += 1;
         }
         drop(inbound);
-        if count > 0 { Poll::Ready(Ok(count)) } else { self.inner.poll_recv(cx, buffers, meta) }
+        if count == 0 {
+            count = ready!(self.inner.poll_recv(cx, buffers, meta))?;
+            buffers.iter_mut().zip(meta).take(count).for_each(|(buffer, meta)| self.demultiplex(buffer, meta));
+        }
+        Poll::Ready(Ok(count))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -252,7 +387,33 @@ impl AsyncUdpSocket for Socket {
 
 #[cfg(test)]
 mod tests {
+    use super::channel::tests::hop;
     use super::*;
+    use crate::seams::Udp;
+    use crate::seams::real::HostUdp;
+
+    #[tokio::test]
+    async fn mixed_batch_is_split_by_channel() {
+        let (relay, socket, _queue) = HostUdp.bind(([127, 0, 0, 1], 0).into()).and_then(Relay::wrap).unwrap();
+        let (via, peer, id) = (hop(1), hop(2).node, *b"\xc0\x53secret");
+        let virtual_address = relay.prepare_dial(peer).unwrap();
+        relay.peer_table().peers[0].channel.granted = Some((id, via));
+        let batch = [&id[..], b"ab", &id, b"cd", b"\xc0\x53otherxef", b"plain QUIC", &id, b"g"].concat();
+        let receive = |addr| {
+            let mut buffer = batch.clone();
+            let mut meta = RecvMeta { addr, len: buffer.len(), stride: 10, ..RecvMeta::default() };
+            socket.demultiplex(&mut buffer, &mut meta);
+            let queued = std::iter::from_fn(|| socket.inbound.lock().unwrap().try_recv().ok());
+            let all = std::iter::once((meta, Bytes::from(buffer))).chain(queued).filter(|(meta, _)| meta.len > 0);
+            all.map(|(meta, bytes)| (meta.addr, meta.stride, bytes.slice(..meta.len))).collect::<Vec<_>>()
+        };
+        let (first, plain, last) = (Bytes::from("abcd"), Bytes::from("plain QUIC"), Bytes::from("g"));
+        assert_eq!(receive(hop(3).address), [(hop(3).address, 10, plain.clone())], "only the relay may use the id");
+        assert_eq!(
+            receive(via.address),
+            [(virtual_address, 2, first), (via.address, 10, plain), (virtual_address, 2, last)]
+        );
+    }
 
     #[test]
     fn only_virtual_addresses_count_as_relayed() {

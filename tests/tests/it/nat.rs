@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::routers::Nat;
-use smartnode_tests::{Cluster, poll};
+use smartnode_tests::{Cluster, external_files, poll};
+
+const CHANNEL_OPENED: &str = "opened a relay channel";
 
 /// Waits until the values of `field` in the status's `behind_nat` list equal the array `expected`.
 fn wait_nat_status(cluster: &Cluster, field: &str, expected: &Value) {
@@ -38,6 +40,10 @@ fn hosts_behind_single_and_double_nat_work_through_relay() {
             .contains("n2 (public address 10.77.0.102:7420), reachable via n1; relayed to n3 via n1")
     );
 
+    for line in [CHANNEL_OPENED, "reduced probes and gossip behind NAT"] {
+        poll::until(line, || [1, 2].iter().all(|at| cluster.log(*at).contains(line)).then_some(()));
+    }
+
     // Published ports work on the public server and behind NAT.
     wait_eq("one 10.77.0.1", || cluster.fetch_on(0, "10.77.0.1:8080"));
     wait_eq("one 192.168.1.2", || cluster.fetch_on(2, "192.168.1.2:8080"));
@@ -60,6 +66,49 @@ fn hosts_behind_single_and_double_nat_work_through_relay() {
     });
     wait_eq("one 10.9.0.3", || cluster.fetch("two", "one"));
     cluster.wait_alive(0, 3);
+
+    // A worker's node list has only itself, so its log shows what it has detected.
+    let deaths = |cluster: &Cluster| cluster.log(1).matches("node is down").count();
+    let before = deaths(&cluster);
+    cluster.kill_host(2);
+    cluster.wait_alive(0, 2);
+    poll::until("n2 learns of the death", || (deaths(&cluster) > before).then_some(()));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn release_0_4_works_as_relay_and_behind_nat() {
+    let mut cluster = Cluster::with_hosts(4, "nat04");
+    let _routers = [1, 2, 3].map(|at| cluster.put_behind_nat(at, &[Nat::Symmetric], Duration::ZERO));
+    let released = cluster.path("smartnode-0.4");
+    external_files::unpack_release("0673b402", &released);
+    let current = std::mem::replace(&mut cluster.lab.host_mut(0).binary, released.clone());
+    cluster.lab.host_mut(3).binary = released;
+    cluster.form_with_workers();
+    cluster.pack_tools("default");
+    cluster.run_ok("network create lan --subnet 10.9.0.0/24");
+    for (name, node) in [("one", "n2"), ("two", "n3"), ("old", "n4"), ("relay", "n1")] {
+        cluster.create_http_server(name, &format!("machine create --network lan --node {node}"));
+    }
+    let exchange_streams = |cluster: &Cluster| {
+        for peer in ["two", "old", "relay"] {
+            wait_eq(&format!("{peer} 10.9.0.2"), || cluster.fetch("one", peer));
+            for (client, server) in [("one", peer), (peer, "one")] {
+                let upload = ["/usr/bin/iperf3", "--client", server, "--bytes", "1M", "--window", "128K"];
+                poll::until("a stream completes", || (cluster.exec(0, client, &upload).code == 0).then_some(()));
+            }
+        }
+    };
+    exchange_streams(&cluster);
+    assert!(!cluster.log(1).contains(CHANNEL_OPENED));
+
+    cluster.stop(0);
+    cluster.lab.host_mut(0).binary = current;
+    cluster.start(0);
+    cluster.wait_ready(0);
+    exchange_streams(&cluster);
+    poll::until(CHANNEL_OPENED, || cluster.log(1).contains(CHANNEL_OPENED).then_some(()));
+    cluster.wait_alive(0, 4);
 }
 
 #[test]

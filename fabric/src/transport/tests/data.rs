@@ -113,6 +113,8 @@ async fn data_connection_is_bidirectional_and_signals_idle() {
         .unwrap();
     assert_eq!(a.next_datagram().await, (b.id(), numbered_datagram(2)));
     assert_eq!(a.transport.peers().len(), 1);
+    let frames = |node: &Node| node.transport.shared.pool().links()[0].connection.stats().frame_rx;
+    eventually("both ends acknowledge lazily", || frames(&a).ack_frequency > 0 && frames(&b).ack_frequency > 0).await;
 }
 
 #[tokio::test]
@@ -171,6 +173,19 @@ async fn unreachable_peer_is_relayed_until_direct_path_works() {
     assert_eq!(b.next_datagram().await, (a.id(), numbered_datagram(1)), "relaying preserves the sender");
     let back = b.transport.existing_data_path(a.id()).expect("the way back is the same");
     assert_eq!(back.state().relay, Some(c.id()));
+
+    // On a channel, packets bypass the relay's own connections.
+    let tunneled = || c.transport.shared.pool().links().iter().map(|link| link.received_count()).sum::<u64>();
+    let until_channel = async {
+        loop {
+            let before = tunneled();
+            path.send(numbered_datagram(2)).await.unwrap();
+            if timeout(SECOND, b.next_datagram()).await.is_ok() && tunneled() == before {
+                return;
+            }
+        }
+    };
+    timeout(deadline(), until_channel).await.expect("a channel is opened");
 
     a.add_peer(&b);
     let until_direct = async {
