@@ -11,6 +11,7 @@
 //! falsifies chitchat metadata (heartbeats, versions) can delay another node's updates but cannot forge them.
 
 mod envelope;
+mod quiet_rounds;
 mod socket;
 mod statement;
 mod supplement;
@@ -30,8 +31,8 @@ use crate::compact::CompactCollect;
 use crate::identity::NodeKey;
 use crate::ids::{ClusterId, NodeId};
 use crate::limits::CELL_NODES_MAX;
-use crate::membership::Members;
 use crate::membership::link::{GOSSIP, MessageSender};
+use crate::membership::{Members, QuietNodes};
 use crate::model::NodeState;
 use crate::seams::{Clock, Seams};
 use crate::transport::StreamRouter;
@@ -181,6 +182,15 @@ impl Gossip {
         self.supplements.borrow().clone()
     }
 
+    /// Sets the nodes that gossip only with their anchors.
+    pub fn set_quiet_nodes(&self, nodes: QuietNodes) {
+        self.shared.quiet().nodes = nodes;
+    }
+
+    pub fn quiet_nodes(&self) -> QuietNodes {
+        self.shared.quiet().nodes.clone()
+    }
+
     pub fn counters(&self) -> GossipCounters {
         self.shared.counters()
     }
@@ -282,6 +292,8 @@ impl Task {
                         return RunExit::Restart(generation);
                     }
                     self.read_updates(&handle).await;
+                    let due = self.shared.quiet().tick();
+                    due.into_iter().for_each(|node| drop(handle.gossip(Slot::of(node).address())));
                 }
             }
         }
@@ -359,8 +371,14 @@ impl Task {
                 self.last_versions.remove(&key);
                 continue;
             };
+            let (old_state, old_supplement) =
+                (self.state_cache.states().get(&node).cloned(), self.supplements.without_pressure(node));
             changed |= self.receive_state(node, key.1, &text);
             supplements_changed |= self.receive_supplement(node, key.1, told.as_deref());
+            let states = old_state.zip(self.state_cache.states().get(&node));
+            let is_urgent = states.is_none_or(|(old, new)| quiet_rounds::is_urgent(&old, new))
+                || old_supplement != self.supplements.without_pressure(node);
+            self.shared.quiet().record_change(node == self.node, is_urgent);
         }
         let members = self.members.borrow().clone();
         let keep = |node: &NodeId| *node == self.node || members.contains_key(node);

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::GossipCounters;
 use super::envelope::{Generations, Slot, sanitize};
+use super::quiet_rounds::QuietRounds;
 use crate::ids::NodeId;
 use crate::membership::Members;
 use crate::membership::link::{GOSSIP_SEND_TIMEOUT, MessageSender};
@@ -47,6 +48,7 @@ pub(super) struct Shared {
     pub inbox: tokio::sync::Mutex<mpsc::Receiver<(NodeId, Bytes)>>,
     pub sends: Arc<Semaphore>,
     state: Mutex<State>,
+    quiet: Mutex<QuietRounds>,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +72,11 @@ impl Shared {
         inbox: mpsc::Receiver<(NodeId, Bytes)>,
     ) -> Self {
         let (inbox, sends) = (tokio::sync::Mutex::new(inbox), Arc::new(Semaphore::new(SENDS_MAX)));
-        Shared { node, boot, clock, link, members, inbox, sends, state: Mutex::default() }
+        Shared { node, boot, clock, link, members, inbox, sends, state: Mutex::default(), quiet: Mutex::default() }
+    }
+
+    pub(super) fn quiet(&self) -> MutexGuard<'_, QuietRounds> {
+        self.quiet.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -205,6 +211,8 @@ impl chitchat::transport::Socket for Socket {
             shared.update_counters(|counters| counters.messages_dropped += 1);
             return Ok(());
         };
+        let is_new_round = matches!(message, ChitchatMessage::Syn { .. });
+        let Some(node) = (if is_new_round { shared.quiet().redirect(node) } else { Some(node) }) else { return Ok(()) };
         let message = message.serialize_to_vec();
         let sanitized = sanitize(&message, &mut shared.state().generations, &BTreeSet::new(), |_, _| true);
         let Ok(bytes) = sanitized else {

@@ -198,6 +198,11 @@ impl Supplements {
         self.0.iter().filter_map(|(node, cached)| Some((*node, cached.supplement.host.nat.as_ref()?)))
     }
 
+    /// The supplement of `node`, without the values that change constantly.
+    pub(super) fn without_pressure(&self, node: NodeId) -> Option<Supplement> {
+        Some(Supplement { pressure: None, ..self.0.get(&node)?.supplement.clone() })
+    }
+
     /// Verifies and caches the supplement from the current generation of `node`; `None` removes it. Returns true if
     /// anything changed.
     pub(super) fn update(&mut self, node: NodeId, text: Option<&str>) -> Result<bool, StatementError> {

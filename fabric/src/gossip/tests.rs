@@ -302,3 +302,24 @@ async fn node_restored_from_backup_resumes_publishing() {
     restored.publish(update);
     wait_until("the earlier boot stamp catches up", || other.states()[&key(1).id()].load_millis == 9).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn quiet_nodes_gossip_rarely_but_exchange_readiness_promptly() {
+    let fabric = TestCluster::new(&[1, 2, 3, 4]);
+    let nodes = [1, 2, 3, 4].map(|n| fabric.start(n, 0));
+    wait_until("all know all", || nodes.iter().all(|node| node.states().len() == 4)).await;
+    let quiet = [3, 4].map(|n| crate::membership::QuietNode { node: key(n).id(), anchors: vec![key(1).id()] });
+    (1..).zip(&nodes).for_each(|(n, node)| node.set_quiet_nodes(QuietNodes::new(key(n).id(), quiet.to_vec())));
+    let before = nodes[3].counters().messages_out;
+    tokio::time::sleep(100 * INTERVAL).await;
+    let sent = nodes[3].counters().messages_out - before;
+    assert!((10..30).contains(&sent), "{sent} messages");
+
+    for machine in [1, 2, 3].map(|n| MachineId([n; 16])) {
+        nodes[2].publish_supplement(Supplement { unready: [machine].into(), ..Supplement::default() });
+        tokio::time::sleep(3 * INTERVAL).await;
+        assert!(nodes.iter().all(|node| node.supplements().is_unready(key(3).id(), machine)));
+    }
+    nodes[1].publish(NodeState { load_millis: 777, ..state(key(2).id(), 0) });
+    wait_until("usage arrives", || nodes[3].states()[&key(2).id()].load_millis == 777).await;
+}

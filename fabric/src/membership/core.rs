@@ -3,6 +3,8 @@
 //! The core owns foca, its timers, and the features added on top of it (see [`super`]). It reads no clock: every input
 //! carries [`Now`]. It is deterministic for a given seed, so tests can run a thousand nodes in virtual time.
 
+mod quiet_probes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,8 +14,11 @@ use foca::{Codec, Foca, Header, Member as FocaMember, Message, NoCustomBroadcast
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use self::quiet_probes::QuietProbes;
 use super::health::Health;
 use super::identity::{GuardedCodec, INCARNATION_SKEW_MAX, Identity};
+use super::quiet::QuietNodes;
+use super::round_trips::RoundTrips;
 use super::timing::*;
 use super::{Change, Counters, Member, State};
 use crate::compact::{CompactCollect, CompactSort};
@@ -43,6 +48,8 @@ pub enum Input {
     SetAddress(SocketAddr),
     /// Peers have recorded the given incarnation for this node. Rejoin with a higher one.
     Supersede(u64),
+    /// The nodes that are probed at a lower rate.
+    SetQuiet(QuietNodes),
     /// The node was removed from the cluster.
     Remove(NodeId),
     /// Announce the departure and stop sending.
@@ -119,8 +126,10 @@ pub struct Core {
     suspects: BTreeMap<NodeId, (Identity, foca::Incarnation)>,
     address_book: BTreeMap<NodeId, SocketAddr>,
     health: Health,
+    round_trips: RoundTrips,
     foca_config_inputs: (usize, u8),
     suspicion_counter: foca::Incarnation,
+    quiet: QuietProbes,
     has_left: bool,
     outgoing: Vec<Outgoing>,
     changes: Vec<Change>,
@@ -165,8 +174,10 @@ impl Core {
             suspects: BTreeMap::new(),
             address_book: peers.into_iter().filter(|(peer, _)| *peer != node).take(NODES_MAX).compact_collect(),
             health: Health::default(),
+            round_trips: RoundTrips::default(),
             foca_config_inputs: (1, 0),
             suspicion_counter: 0,
+            quiet: QuietProbes::default(),
             has_left: false,
             outgoing: Vec::new(),
             changes: Vec::new(),
@@ -205,6 +216,13 @@ impl Core {
         std::mem::take(&mut self.changes)
     }
 
+    /// Records the measured round trip to a member, which its timeouts follow.
+    pub fn set_round_trip(&mut self, node: NodeId, rtt: Duration) {
+        if self.members.contains_key(&node) {
+            self.round_trips.record(node, rtt);
+        }
+    }
+
     pub fn handle(&mut self, now: Now, input: Input) {
         match input {
             Input::Datagram(from, bytes) => self.handle_datagram(now, from, &bytes),
@@ -226,6 +244,7 @@ impl Core {
                     self.rejoin_as(now, renewed);
                 }
             }
+            Input::SetQuiet(nodes) => self.quiet.set_nodes(now, nodes),
             Input::Remove(node) => self.remove(now, node),
             Input::Leave => self.leave(now),
         }
@@ -272,7 +291,7 @@ impl Core {
             Timer::Foca(timer) | Timer::PostponedDown(timer) => {
                 let probe = matches!(timer, foca::Timer::ProbeRandomMember(_));
                 let removes_member = matches!(timer, foca::Timer::RemoveDown(_));
-                let result = self.foca.handle_timer(timer, &mut self.actions);
+                let result = self.fire_foca_timer(now, timer);
                 if probe {
                     let failed = self.actions.timers.iter().find_map(|(_, timer)| match timer {
                         foca::Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.node),
@@ -314,6 +333,7 @@ impl Core {
             let mut guard = self.guard.lock();
             (guard.sender, guard.wall_ms) = (from, now.wall_ms);
         }
+        self.quiet.record_datagram(now, from, bytes);
         let result = self.foca.handle_data(bytes, &mut self.actions);
         let suspect = self.members.get(&from).is_some_and(|member| member.state == State::Suspect);
         if suspect {
@@ -347,6 +367,7 @@ impl Core {
         for (to, bytes) in std::mem::take(&mut self.actions.outgoing) {
             self.enqueue_datagram(to.node, to.address, bytes);
         }
+        self.round_trips.extend(&mut self.actions.timers);
         let mut touched = std::mem::take(&mut self.actions.touched_nodes);
         for (after, timer) in std::mem::take(&mut self.actions.timers) {
             if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &timer {
@@ -460,6 +481,7 @@ impl Core {
     /// Removes a node that foca no longer tracks and records the change.
     fn unpublish_member(&mut self, node: NodeId) {
         self.suspects.remove(&node);
+        self.round_trips.forget(node);
         if let Some(old) = self.members.remove(&node) {
             self.changes.push(Change { node, from: Some(old.state), to: None, incarnation: old.incarnation });
         }

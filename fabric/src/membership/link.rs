@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::rpc::{CallError, Kind};
+use crate::rpc::{CallError, Kind, Rpc};
 use crate::transport::Transport;
 
 /// Kind of the one-way messages that gossip sends.
@@ -25,6 +25,8 @@ pub trait DatagramSender: Debug + Send + Sync {
     /// Sends or drops the message without blocking. Dials `address` if there is no connection; the peer there must
     /// authenticate as `to`.
     fn send(&self, to: NodeId, address: SocketAddr, bytes: Bytes);
+    /// The measured round trip to a connected peer.
+    fn round_trip(&self, to: NodeId) -> Option<Duration>;
 }
 
 /// One-way reliable messages of at most `GOSSIP_MESSAGE_BYTES_MAX` to an authenticated peer.
@@ -41,6 +43,10 @@ impl DatagramSender for Transport {
             self.set_peer_address(to, address);
         }
         self.send_datagram(to, bytes);
+    }
+
+    fn round_trip(&self, to: NodeId) -> Option<Duration> {
+        self.round_trip_to(to)
     }
 }
 

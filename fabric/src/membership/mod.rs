@@ -4,6 +4,7 @@
 //!
 //! - `identity` authenticates senders and enforces limits.
 //! - `health` detects that this node is starved of CPU or network.
+//! - `quiet` lists the nodes behind NAT that are probed at a lower rate.
 //! - `core` notifies suspects directly, postpones timeouts after starvation, recovers from partitions, and rejoins
 //!   under a new incarnation.
 //!
@@ -17,6 +18,8 @@ mod core;
 mod health;
 mod identity;
 pub mod link;
+mod round_trips;
+mod quiet;
 mod timing;
 
 #[cfg(test)]
@@ -34,6 +37,7 @@ use tokio::time::Instant;
 pub use self::boot::{FILE as BOOT_FILE, boot_stamp};
 pub use self::core::{Core, Input, Now, Outgoing};
 pub use self::health::{Health, MULTIPLIER_MAX};
+pub use self::quiet::{Contact, QuietNode, QuietNodes};
 pub use self::timing::{PROBE_PERIOD, SUSPICION_TIMEOUT};
 use crate::compact::CompactCollect;
 use crate::events::{Events, NewEvent};
@@ -214,6 +218,11 @@ impl Membership {
         let _ = self.commands.send(Command::Input(Input::Supersede(observed))).await;
     }
 
+    /// Sets the nodes that are probed at a lower rate.
+    pub async fn set_quiet_nodes(&self, nodes: QuietNodes) {
+        let _ = self.commands.send(Command::Input(Input::SetQuiet(nodes))).await;
+    }
+
     /// Forgets a removed node and ignores further updates about it. Its tombstone must already be verified.
     pub async fn remove(&self, node: NodeId) {
         let _ = self.commands.send(Command::Input(Input::Remove(node))).await;
@@ -261,7 +270,7 @@ impl Driver {
                 datagram = incoming.recv() => match datagram {
                     // The transport is closed.
                     None => return,
-                    Some((from, bytes)) => self.core.handle(self.now(), Input::Datagram(from, bytes)),
+                    Some((from, bytes)) => self.receive(from, bytes),
                 },
                 () = tokio::time::sleep_until(self.started_at + due) => {}
             }
@@ -269,13 +278,20 @@ impl Driver {
             // queued.
             for _ in 0..BATCH_SIZE {
                 let Ok((from, bytes)) = incoming.try_recv() else { break };
-                self.core.handle(self.now(), Input::Datagram(from, bytes));
+                self.receive(from, bytes);
             }
             self.core.fire_timers(self.now());
             self.flush();
             if let Some(done) = leave_ack {
                 let _ = done.send(());
             }
+        }
+    }
+
+    fn receive(&mut self, from: NodeId, bytes: Bytes) {
+        self.core.handle(self.now(), Input::Datagram(from, bytes));
+        if let Some(rtt) = self.link.round_trip(from) {
+            self.core.set_round_trip(from, rtt);
         }
     }
 

@@ -42,6 +42,8 @@ struct World {
     sequence: u64,
     rng: StdRng,
     loss_rate: f64,
+    /// Additional delay of each datagram.
+    latency: Duration,
     /// The time at which an observer first declared a member down, keyed by (observer, member).
     deaths: BTreeMap<(usize, NodeId), Duration>,
     by_id: BTreeMap<NodeId, usize>,
@@ -56,6 +58,7 @@ impl World {
             sequence: 0,
             rng: StdRng::seed_from_u64(seed),
             loss_rate: 0.0,
+            latency: Duration::ZERO,
             deaths: BTreeMap::new(),
             by_id: (0..nodes).map(|n| (id(n), n)).collect(),
         };
@@ -124,7 +127,7 @@ impl World {
             let lost = self.rng.random_bool(self.loss_rate) || address(to) != out.address;
             if !lost && self.hosts[to].partition == self.hosts[n].partition {
                 self.sequence += 1;
-                let arrival = self.now + Duration::from_micros(self.rng.random_range(200..2_000));
+                let arrival = self.now + self.latency + Duration::from_micros(self.rng.random_range(200..2_000));
                 self.queue.insert((arrival, self.sequence), (to, id(n), out.bytes));
             }
         }
@@ -160,6 +163,7 @@ impl World {
                 held.push(((host.paused_until, key.1), (to, from, bytes)));
             } else if host.running {
                 host.core.handle(clock, Input::Datagram(from, bytes));
+                host.core.set_round_trip(from, 2 * self.latency);
                 self.flush(to);
             }
         }
@@ -484,4 +488,69 @@ proptest! {
         world.run(ms(500));
         prop_assert!(world.hosts[0].core.members().contains_key(&id(2)));
     }
+}
+
+#[test]
+fn distant_members_are_suspected_only_when_they_fail() {
+    for rtt_ms in [160, 300, 600] {
+        let mut world = World::new(5, rtt_ms);
+        world.latency = ms(rtt_ms / 2);
+        world.run(ms(60_000));
+        assert!(world.all_alive());
+        assert!(world.hosts.iter().all(|host| host.core.counters().probes_failed == 0), "at {rtt_ms} ms");
+        let killed_at = world.now;
+        world.kill(4);
+        world.run(ms(30_000));
+        assert!(median(world.detection_times(4, killed_at)) < ms(3_000 + 20 * rtt_ms));
+    }
+}
+
+/// Twelve nodes, of which all but the first three are quiet and anchored at the first.
+fn quiet_world(seed: u64) -> World {
+    let mut world = World::joined(12, seed);
+    let nodes: Vec<_> = (3..12).map(|n| QuietNode { node: id(n), anchors: vec![id(0)] }).collect();
+    let now = world.clock();
+    for (n, host) in world.hosts.iter_mut().enumerate() {
+        host.core.handle(now, Input::SetQuiet(QuietNodes::new(id(n), nodes.clone())));
+    }
+    world.run(ms(5_000 + 400 * seed));
+    world
+}
+
+#[test]
+fn quiet_node_sends_a_datagram_a_second_and_survives_loss_and_pauses() {
+    let mut world = quiet_world(1);
+    let before = world.hosts[5].core.counters().datagrams_out;
+    world.run(ms(60_000));
+    let sent = world.hosts[5].core.counters().datagrams_out - before;
+    assert!((20..=60).contains(&sent), "{sent} datagrams in a minute");
+    world.loss_rate = 0.05;
+    for paused in [5, 6, 7] {
+        world.pause(paused, ms(2_000));
+        world.run(ms(20_000));
+    }
+    assert_eq!(world.deaths, BTreeMap::new());
+}
+
+#[test]
+fn deaths_among_quiet_nodes_are_detected_everywhere() {
+    for (seed, (victims, limit_ms)) in
+        (0..8).zip([(&[5][..], 7_000), (&[1], 4_000), (&[0], 4_000), (&[0, 5], 9_000)].repeat(2))
+    {
+        let mut world = quiet_world(seed);
+        victims.iter().for_each(|victim| world.kill(*victim));
+        world.run(ms(limit_ms));
+        assert_eq!(world.deaths.len(), victims.len() * (12 - victims.len()), "seed {seed}");
+    }
+}
+
+#[test]
+fn quiet_node_detects_a_death_that_nobody_reports() {
+    let mut world = quiet_world(1);
+    // Only this node lists the member, which never answers.
+    let now = world.clock();
+    world.hosts.iter_mut().take(11).for_each(|host| host.core.handle(now, Input::Remove(id(99))));
+    world.hosts[11].core.preload(now, [(id(99), address(99), WALL_MS)].into_iter());
+    world.run_until(ms(600_000), |world| !world.deaths.is_empty());
+    assert_eq!(world.deaths.keys().collect::<Vec<_>>(), [&(11, id(99))]);
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
+use fabric::membership::Contact;
 use fabric::rpc::{Kind, Refusal, Rpc};
 use fabric::{records, wire};
 use futures_util::future::join_all;
@@ -35,7 +36,10 @@ pub(crate) async fn serve(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusa
 
 /// How far this host's clock is ahead of its peers', in milliseconds. `None` if no peer responds.
 pub async fn clock_ahead_ms(cluster: &Cluster) -> Option<i64> {
-    let others = cluster.membership().active().into_keys().filter(|node| *node != cluster.me());
+    // Skip peers that would cost a node behind NAT a new connection.
+    let quiet = cluster.gossip().quiet_nodes();
+    let is_near = |node: &NodeId| *node != cluster.me() && !matches!(quiet.contact(*node), Contact::Via(_));
+    let others = cluster.membership().active().into_keys().filter(is_near);
     let offsets = join_all(others.take(PEERS_MAX).map(|node| measure_offset(cluster, node))).await;
     median(offsets.into_iter().flatten().collect())
 }

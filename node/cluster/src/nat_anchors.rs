@@ -8,6 +8,7 @@ use std::time::Duration;
 use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::NodeId;
 use fabric::limits::{ANCHORS_MAX, RELAYED_REPORTED_MAX};
+use fabric::membership::{QuietNode, QuietNodes, State};
 use fabric::model::NatInfo;
 use fabric::transport::data::DataPath;
 
@@ -16,6 +17,10 @@ use crate::host::Host;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The feature level from which anchors monitor their quiet nodes.
+const QUIET_LEVEL: u32 = 5;
+/// A quiet node keeps its connection to the leader open with one packet per this many polls.
+const POLLS_PER_KEEPALIVE: u64 = 5;
 
 /// Tries to connect to one more anchor. `attempt` selects the candidate. Voters are preferred, and the order differs
 /// per node to spread the load.
@@ -45,10 +50,38 @@ fn relayed_peers(cluster: &Cluster) -> Vec<(NodeId, NodeId)> {
     relays.into_iter().take(RELAYED_REPORTED_MAX).collect()
 }
 
+/// Selects the nodes that probe and gossip at a lower rate. They need a voting anchor, since only such a node can
+/// confirm their public address.
+fn quiet_nodes(cluster: &Cluster, behind_nat: &BTreeMap<NodeId, NatInfo>) -> QuietNodes {
+    if behind_nat.is_empty() || cluster.ledger().read(|state| state.settings.feature_level < QUIET_LEVEL) {
+        return QuietNodes::default();
+    }
+    let (status, members) = (cluster.ledger().status(), cluster.membership().members().borrow().clone());
+    let votes = |node: &NodeId| status.voters.contains(node) || status.witnesses.contains(node);
+    let is_alive = |node: &NodeId| *node == cluster.me() || members.get(node).is_some_and(|it| it.state == State::Alive);
+    let nodes = behind_nat.iter().filter(|(node, _)| !votes(node)).map(|(node, nat)| QuietNode {
+        node: *node,
+        anchors: nat.anchors.iter().copied().filter(is_alive).collect(),
+    });
+    QuietNodes::new(cluster.me(), nodes.filter(|it| it.anchors.iter().any(votes)).collect())
+}
+
+async fn set_quiet_nodes(cluster: &Cluster, nodes: QuietNodes) {
+    let old = cluster.gossip().quiet_nodes();
+    if nodes == old {
+        return;
+    }
+    if let (None, Some(anchor)) = (old.own_anchor(), nodes.own_anchor()) {
+        tracing::info!(anchor = %anchor.short(), "reduced probes and gossip behind NAT");
+    }
+    cluster.gossip().set_quiet_nodes(nodes.clone());
+    cluster.membership().set_quiet_nodes(nodes).await;
+}
+
 /// Runs until the node stops.
 pub(crate) async fn run(cluster: Cluster, host: Arc<dyn Host>) {
     let (mut anchors, mut attempt) = (Vec::<DataPath>::new(), 0);
-    loop {
+    for poll in 0_u64.. {
         let supplements = cluster.gossip().supplements();
         let others = supplements.behind_nat().filter(|(node, _)| *node != cluster.me());
         let mut behind_nat: BTreeMap<NodeId, NatInfo> = others.map(|(node, it)| (node, it.clone())).compact_collect();
@@ -65,6 +98,12 @@ pub(crate) async fn run(cluster: Cluster, host: Arc<dyn Host>) {
         let anchors = anchors.iter().map(DataPath::peer).collect();
         let own = public.map(|address| NatInfo { address, anchors, relayed: relayed_peers(&cluster) });
         behind_nat.extend(own.clone().map(|own| (cluster.me(), own)));
+        let quiet = quiet_nodes(&cluster, &behind_nat);
+        // Clock synchronization calls the leader too rarely to keep the connection open.
+        if quiet.own_anchor().is_some() && poll.is_multiple_of(POLLS_PER_KEEPALIVE) {
+            cluster.ledger().status().leader.into_iter().for_each(|leader| cluster.transport().keep_open(leader));
+        }
+        set_quiet_nodes(&cluster, quiet).await;
         cluster.transport().set_nat_nodes(behind_nat, &cluster.ledger().status().witnesses);
         if cluster.advertise().set_nat(own) {
             tracing::info!(?public, "NAT status changed");

@@ -23,6 +23,8 @@ const PEERS_PER_CHECK: usize = 3;
 /// Delay before the first check. A clone that started simultaneously is active by then.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// A check costs two handshakes per peer, so a quiet node behind NAT checks less often, and through one peer.
+const QUIET_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Check interval while this node is unreachable, and once after startup or a rejoin.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Minimum pause between checks.
@@ -110,6 +112,7 @@ pub(crate) async fn watch(cluster: Cluster) {
     let detector = cluster.clone_detector().clone();
     let (mut rejoins, mut address_changes) = (cluster.membership().rejoins(), cluster.advertise().subscribe());
     let (mut delay, mut cursor, mut misses) = (INITIAL_DELAY, 0_usize, 0);
+    let is_quiet = || cluster.gossip().quiet_nodes().own_anchor().is_some();
     loop {
         let fanout = tokio::select! {
             biased;
@@ -118,7 +121,7 @@ pub(crate) async fn watch(cluster: Cluster) {
             _ = detector.wait_until_replaced() => return cluster.transport().close().await,
             changed = rejoins.changed() => if changed.is_err() { return } else { PEERS_MAX },
             changed = address_changes.changed() => if changed.is_err() { return } else { PEERS_PER_CHECK },
-            () = sleep(delay) => if cursor == 0 { PEERS_MAX } else { PEERS_PER_CHECK },
+            () = sleep(delay) => if cursor == 0 { PEERS_MAX } else if is_quiet() { 1 } else { PEERS_PER_CHECK },
         };
         let mut members: Vec<_> = cluster.membership().active().into_iter().collect();
         // Probes are not relayed, so they would not reach peers behind NAT.
@@ -152,7 +155,8 @@ pub(crate) async fn watch(cluster: Cluster) {
         if cluster.advertise().set_reachable(misses < MISSES_MAX) {
             log_reachability(&cluster, misses == 0);
         }
-        delay = if misses == 0 && fanout != PEERS_MAX { CHECK_INTERVAL } else { RECHECK_INTERVAL };
+        let interval = if is_quiet() { QUIET_CHECK_INTERVAL } else { CHECK_INTERVAL };
+        delay = if misses == 0 && fanout != PEERS_MAX { interval } else { RECHECK_INTERVAL };
         sleep(COOLDOWN).await;
     }
 }
