@@ -1,8 +1,8 @@
 //! Super-frames carry network frames in QUIC datagrams (RFC 9221).
 //!
-//! A frame from a TAP device holds up to 64 KiB of TCP data. It is split into chunks at segment boundaries and
-//! reassembled without copying. If chunks are lost, the segments in the others are still delivered, using the headers
-//! in the first chunk. On lossy paths each segment is sent with its own headers.
+//! A frame from a TAP device holds up to 64 KiB of TCP data. It is split into chunks of equal size, which the kernel
+//! sends in batches, and reassembled without copying. If chunks are lost, the data in the others is still delivered,
+//! using the headers in the first chunk. On lossy paths each segment is sent with its own headers.
 //!
 //! ```text
 //! kind (1) | network (3) | epoch (8) | number (2) | index (1) | chunks (1) | chunk
@@ -18,7 +18,7 @@ use thiserror::Error;
 
 use crate::frame;
 use crate::limits::{ASSEMBLIES_MAX, ASSEMBLY_TIMEOUT, CHUNK_COPY_THRESHOLD, FRAME_BYTES_MAX};
-use crate::vnet::{VNET_BYTES, Vnet};
+use crate::vnet::{GsoLayout, VNET_BYTES, Vnet};
 
 pub const CHUNK_HEADER_BYTES: usize = 16;
 const KIND_FRAME: u8 = 1;
@@ -80,45 +80,35 @@ pub enum SplitError {
     Malformed,
 }
 
-/// Splits `frame`, which starts with its [`Vnet`], into ranges of at most `bytes_max`. A GSO frame is split between TCP
-/// segments, or anywhere if not even one segment fits. `dont_fragment` forbids splitting a single segment or a non-GSO
-/// frame.
+/// Splits `frame`, which starts with its [`Vnet`], into ranges of at most `bytes_max`. With `dont_fragment`, each packet
+/// that the frame stands for must fit into that size.
 pub fn split(frame: &[u8], bytes_max: usize, dont_fragment: bool) -> Result<Vec<Range<usize>>, SplitError> {
     let (vnet, inner) = Vnet::parse(frame).ok_or(SplitError::Malformed)?;
     if frame.len() > FRAME_BYTES_MAX || !vnet.is_valid(inner, inner.len()) {
         return Err(SplitError::Malformed);
     }
-    if frame.len() <= bytes_max {
-        return Ok(std::iter::once(0..frame.len()).collect());
-    }
-    let (head, step) = match vnet.gso_layout(inner, inner.len()) {
-        Some(gso) => {
-            let head = VNET_BYTES + gso.header_bytes;
-            let step = bytes_max.saturating_sub(head) / gso.segment_bytes * gso.segment_bytes;
-            if step > 0 || dont_fragment { (head, step) } else { (0, bytes_max) }
-        }
-        None if dont_fragment => return Err(SplitError::TooBig),
-        None => (0, bytes_max),
-    };
-    if step == 0 || (frame.len() - head).div_ceil(step) > usize::from(u8::MAX) {
+    let fits = |gso: GsoLayout| VNET_BYTES + gso.header_bytes + gso.segment_bytes <= bytes_max;
+    let is_forbidden =
+        dont_fragment && frame.len() > bytes_max && !vnet.gso_layout(inner, inner.len()).is_some_and(fits);
+    if is_forbidden || frame.len() > bytes_max * usize::from(u8::MAX) {
         return Err(SplitError::TooBig);
     }
-    // The first chunk also contains the headers.
-    let starts = std::iter::once(0).chain((head + step..frame.len()).step_by(step));
-    Ok(starts.map(|start| start..(start.max(head) + step).min(frame.len())).collect())
+    Ok((0..frame.len()).step_by(bytes_max).map(|start| start..(start + bytes_max).min(frame.len())).collect())
 }
 
-/// Splits a GSO frame into single-segment frames. Returns `None` for other frames.
-pub fn split_into_segments(frame: &[u8]) -> Option<Vec<Vec<u8>>> {
+/// Splits a GSO frame into standalone frames of at most `bytes_max`, between segments unless these are too long.
+/// Returns `None` for other frames.
+pub fn split_into_segments(frame: &[u8], bytes_max: usize) -> Option<Vec<Vec<u8>>> {
     let (vnet, inner) = Vnet::parse(frame)?;
     let gso = vnet.gso_layout(inner, inner.len())?;
     let (head, payload) = inner.split_at(gso.header_bytes);
-    let starts = (0..payload.len()).step_by(gso.segment_bytes);
+    let space = bytes_max.checked_sub(VNET_BYTES + head.len()).filter(|space| *space > 0)?;
+    let step = if space < gso.segment_bytes { space } else { space - space % gso.segment_bytes };
     let part = |start: usize| {
-        let part = start..(start + gso.segment_bytes).min(payload.len());
+        let part = start..(start + step).min(payload.len());
         gso.build_frame(head, part.clone(), &[&payload[part]])
     };
-    Some(starts.map(part).collect())
+    Some((0..payload.len()).step_by(step).map(part).collect())
 }
 
 /// The outcome of receiving a frame.
@@ -227,6 +217,11 @@ impl Assembler {
         }
     }
 
+    /// Whether no frame is incomplete.
+    pub fn is_idle(&self) -> bool {
+        self.pending.is_empty()
+    }
+
     /// When [`Assembler::expire`] has to be called next.
     pub fn deadline(&self) -> Option<Duration> {
         self.pending.iter().map(|assembly| assembly.updated_at + ASSEMBLY_TIMEOUT).min()
@@ -253,20 +248,18 @@ impl Assembly {
         let length = frame::declared_length(inner)?;
         let gso = vnet.gso_layout(inner, length).filter(|_| vnet.is_valid(inner, length))?;
         let (head, payload) = inner.split_at(gso.header_bytes);
-        // Every chunk has the same payload size as the first, except possibly the last.
-        let step = payload.len();
-        if step == 0 || step % gso.segment_bytes != 0 || gso.payload_bytes.div_ceil(step) != self.chunks.len() {
-            return None;
-        }
-        let ranges = (0..gso.payload_bytes).step_by(step).map(|start| start..(start + step).min(gso.payload_bytes));
-        let chunks = self.chunks.iter().enumerate().map(|(at, chunk)| match at {
-            0 => Some(payload),
-            _ => chunk.as_deref(),
-        });
-        let chunks: Vec<(Range<usize>, Option<&[u8]>)> = ranges.zip(chunks).collect();
-        if chunks.iter().any(|(range, chunk)| chunk.is_some_and(|chunk| chunk.len() != range.len())) {
-            return None;
-        }
+        let locate = |step: usize| {
+            let starts = (payload.len()..gso.payload_bytes).step_by(step.max(1));
+            if payload.is_empty() || starts.len() + 1 != self.chunks.len() {
+                return None;
+            }
+            let ranges = starts.map(|start| start..(start + step).min(gso.payload_bytes));
+            let rest = ranges.zip(self.chunks[1..].iter().map(Option::as_deref));
+            let chunks: Vec<_> = std::iter::once((0..payload.len(), Some(payload))).chain(rest).collect();
+            chunks.iter().all(|(range, chunk)| chunk.is_none_or(|chunk| chunk.len() == range.len())).then_some(chunks)
+        };
+        // All chunks but the last have the size of the first. Release 0.4 may send equal payloads instead.
+        let chunks = locate(first.len()).or_else(|| locate(payload.len()))?;
         let runs = chunks.chunk_by(|(_, one), (_, other)| one.is_some() == other.is_some());
         let part = |run: &[(Range<usize>, Option<&[u8]>)]| {
             let payload: Vec<&[u8]> = run.iter().filter_map(|(_, chunk)| *chunk).collect();

@@ -8,7 +8,10 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 
+use futures_util::task::AtomicWaker;
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use nix::sys::uio::writev;
@@ -69,6 +72,10 @@ fn remedy(errno: Errno) -> Option<&'static str> {
 #[derive(Debug)]
 pub struct Tap {
     file: AsyncFd<OwnedFd>,
+    /// Set by a write. The kernel queues its replies, such as TCP acknowledgements, before the write returns, so the
+    /// reader can fetch them without waiting for epoll.
+    expects_reply: AtomicBool,
+    reader: AtomicWaker,
 }
 
 impl Tap {
@@ -120,17 +127,27 @@ impl Tap {
         unsafe { ioctl::siocsiftxqlen(socket.as_raw_fd(), &request) }?;
         // SAFETY: an `OwnedFd` keeps its descriptor until it is dropped, and `Tap` never replaces it.
         let file = unsafe { AsyncFd::register_with_interest(file.into(), Interest::READABLE) }?;
-        Ok(Tap { file })
+        Ok(Tap { file, expects_reply: AtomicBool::new(false), reader: AtomicWaker::new() })
     }
 
     /// Reads the next frame with its header and returns the length. `buffer` must hold `FRAME_BYTES_MAX`, or frames may
-    /// be truncated.
+    /// be truncated. Only one task may read at a time.
     pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        std::future::poll_fn(|context| self.poll_read(context, buffer)).await
+    }
+
+    fn poll_read(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        if self.expects_reply.swap(false, Ordering::Relaxed)
+            && let Ok(length) = read(self.file.get_ref().as_fd(), buffer)
+        {
+            return Poll::Ready(Ok(length));
+        }
+        self.reader.register(context.waker());
         loop {
-            let mut ready = self.file.readable().await?;
+            let mut ready = ready!(self.file.poll_read_ready(context))?;
             let attempt = ready.try_io(|file| read(file.get_ref().as_fd(), buffer).map_err(io::Error::from));
             if let Ok(result) = attempt {
-                return result;
+                return Poll::Ready(result);
             }
         }
     }
@@ -141,7 +158,10 @@ impl Tap {
     /// # Errors
     /// Fails if the device is gone or the kernel rejects the frame as invalid.
     pub fn write(&self, chunks: &[IoSlice<'_>]) -> io::Result<()> {
-        match writev(self.file.get_ref().as_fd(), chunks) {
+        let written = writev(self.file.get_ref().as_fd(), chunks);
+        self.expects_reply.store(true, Ordering::Relaxed);
+        self.reader.wake();
+        match written {
             Ok(_) | Err(Errno::EAGAIN | Errno::ENOBUFS | Errno::EIO) => Ok(()),
             Err(errno) => Err(errno.into()),
         }

@@ -72,6 +72,11 @@ impl Vnet {
             && gso_ok
     }
 
+    /// Whether the checksum field covers only the pseudo header so far.
+    pub fn needs_checksum(&self) -> bool {
+        self.flags & NEEDS_CSUM != 0
+    }
+
     pub fn is_gso(&self) -> bool {
         self.gso_type != GSO_NONE
     }
@@ -125,8 +130,8 @@ pub struct GsoLayout {
 }
 
 impl GsoLayout {
-    /// Builds a standalone frame, with a vnet header, from part of a GSO frame. `part` is a data range that starts at a
-    /// segment boundary, `head` holds the original headers, and `payload` holds the range's data.
+    /// Builds a standalone frame, with a vnet header, from part of a GSO frame. `part` is a range of its data,
+    /// `head` holds the original headers, and `payload` holds the range's data.
     pub fn build_frame(&self, head: &[u8], part: Range<usize>, payload: &[&[u8]]) -> Vec<u8> {
         let length = part.len();
         let mut vnet = Vnet { header_bytes: self.header_bytes as u16, ..self.vnet };

@@ -69,7 +69,7 @@ impl InterfaceV1 {
     }
 }
 
-/// The default network MTU. With tunnel headers, a frame fits in one datagram on a 1,500-byte path.
+/// The default network MTU. Between nodes, TCP segments are clamped a little lower, to fit one datagram each.
 pub const MTU: u16 = 1_400;
 
 records!(NetworkRecordV1 = (24, 1));

@@ -2,12 +2,13 @@
 //! the queue is empty, callers send directly, because waking the task would dominate the cost of a small packet.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use fabric::ids::NodeId;
 use fabric::model::{Mac, Vni};
-use fabric::transport::data::{DataError, DataPath};
+use fabric::transport::data::{DataError, DataPath, PathState};
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -18,14 +19,12 @@ use crate::directory::Tenant;
 use crate::drops::Reason;
 use crate::frame::{Frame, HEADER_BYTES, Packet};
 use crate::limits::{
-    LANE_BYTES_MAX, LANE_IDLE_TIMEOUT, LANE_REFRESH_INTERVAL, LANE_RETRY, LANE_SHARE_BYTES, LANE_WAIT_MAX,
+    LANE_BYTES_MAX, LANE_IDLE_TIMEOUT, LANE_REFRESH_INTERVAL, LANE_RETRY, LANE_SCALE_MAX, LANE_SCALE_RTT,
+    LANE_SHARE_BYTES, LANE_WAIT_MAX,
 };
 use crate::replies;
 use crate::superframe::{self, CHUNK_HEADER_BYTES, ChunkHeader, SplitError};
 use crate::vnet::{VNET_BYTES, Vnet};
-
-/// The path's packet loss is checked once per this many frames.
-const LOSS_CHECK_FRAMES: u16 = 64;
 
 /// A frame to be sent.
 pub(super) struct Outgoing {
@@ -53,9 +52,17 @@ impl Outgoing {
     }
 
     /// Bytes charged against the queue limits for this frame.
-    fn queue_bytes(&self) -> u32 {
-        self.bytes.len().min(LANE_SHARE_BYTES) as u32
+    fn queue_bytes(&self, lane: &Lane) -> u32 {
+        (self.bytes.len().min(LANE_SHARE_BYTES) as u32).div_ceil(lane.0.scale.load(Ordering::Relaxed))
     }
+}
+
+/// The factor by which a path needs a larger queue than a LAN. Congestion control moves the bottleneck's queue into the
+/// lane, where TCP needs room for a few windows, as it does in a router.
+fn queue_scale(path: &PathState) -> u32 {
+    let by_rtt = path.min_rtt.div_duration_f32(LANE_SCALE_RTT) as u64;
+    let by_window = 1 + 3 * path.window_bytes / LANE_SHARE_BYTES as u64;
+    by_rtt.min(by_window).clamp(1, LANE_SCALE_MAX.into()) as u32
 }
 
 /// Queue space reserved from the tenant's share and from the total.
@@ -69,6 +76,8 @@ struct Shared {
     queue: StdMutex<Queue>,
     /// Bytes that may still be queued.
     capacity: Arc<Semaphore>,
+    /// Divides the bytes that a frame is charged; see [`queue_scale`].
+    scale: AtomicU32,
     frame_queued: Notify,
     /// Locked while a frame is sent, so that frames leave in order.
     sender: Mutex<Sender>,
@@ -89,7 +98,7 @@ impl Lane {
     fn new() -> Self {
         let capacity = Arc::new(Semaphore::new(LANE_BYTES_MAX));
         let (queue, sender) = Default::default();
-        Lane(Arc::new(Shared { queue, capacity, frame_queued: Notify::new(), sender }))
+        Lane(Arc::new(Shared { queue, capacity, scale: AtomicU32::new(1), frame_queued: Notify::new(), sender }))
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -186,7 +195,7 @@ fn get_or_create(plane: &Plane, to: NodeId) -> Lane {
 pub(super) async fn push(plane: &Plane, to: NodeId, frame: Outgoing) -> bool {
     let lane = get_or_create(plane, to);
     let Some(frame) = lane.send_now(frame).await else { return true };
-    match lane.reserve(frame.tenant(), frame.queue_bytes()).await {
+    match lane.reserve(frame.tenant(), frame.queue_bytes(&lane)).await {
         None => false,
         // `enqueue` fails if the lane has just been closed and removed. Retrying creates a new lane.
         Some(permits) => lane.enqueue(frame, permits).map_or_else(|frame| try_push(plane, to, frame), |()| true),
@@ -196,7 +205,7 @@ pub(super) async fn push(plane: &Plane, to: NodeId, frame: Outgoing) -> bool {
 /// As [`push`], but without waiting.
 pub(super) fn try_push(plane: &Plane, to: NodeId, frame: Outgoing) -> bool {
     let lane = get_or_create(plane, to);
-    let permits = lane.try_reserve(frame.tenant(), frame.queue_bytes());
+    let permits = lane.try_reserve(frame.tenant(), frame.queue_bytes(&lane));
     permits.is_some_and(|permits| lane.enqueue(frame, permits).is_ok())
 }
 
@@ -206,8 +215,6 @@ struct Sender {
     /// The connection in use, and when it was selected.
     current: Option<(DataPath, Instant)>,
     loss: LossTracker,
-    /// Send segments individually because the path is lossy.
-    per_segment: bool,
     frame_number: u16,
 }
 
@@ -222,11 +229,12 @@ impl Sender {
 
     async fn send(&mut self, frame: &Outgoing) {
         let Some((path, _)) = &self.current else { return frame.port.count_drop(Reason::Unreachable) };
-        if self.frame_number.is_multiple_of(LOSS_CHECK_FRAMES) {
+        let per_segment = Vnet::parse(&frame.bytes).is_some_and(|(vnet, _)| vnet.is_gso()) && {
             let state = path.state();
-            self.per_segment = self.loss.update(state.sent_packets, state.lost_packets);
-        }
-        if let Err(error) = send(path, frame, self.per_segment, &mut self.frame_number).await {
+            self.loss.update(state.sent_packets, state.lost_packets)
+                && !must_not_split(&frame.bytes, frame.port.network.mtu)
+        };
+        if let Err(error) = send(path, frame, per_segment, &mut self.frame_number).await {
             error.report(frame);
         }
     }
@@ -246,6 +254,9 @@ async fn run(plane: Plane, to: NodeId, lane: Lane) {
         let mut sender = lane.0.sender.lock().await;
         if sender.path().is_none() {
             sender.current = connect(&plane, to).await.map(|path| (path, Instant::now()));
+        }
+        if let Some((path, _)) = &sender.current {
+            lane.0.scale.store(queue_scale(&path.state()), Ordering::Relaxed);
         }
         let Some((frame, _permits)) = lane.pop() else { continue };
         sender.send(&frame).await;
@@ -307,7 +318,8 @@ impl SendError {
 
 /// Sends a frame whole or, if `per_segment`, one segment at a time.
 async fn send(path: &DataPath, frame: &Outgoing, per_segment: bool, number: &mut u16) -> Result<(), SendError> {
-    let segments = if per_segment { superframe::split_into_segments(&frame.bytes) } else { None };
+    let chunk_bytes = || path.datagram_bytes().saturating_sub(CHUNK_HEADER_BYTES);
+    let segments = if per_segment { superframe::split_into_segments(&frame.bytes, chunk_bytes()) } else { None };
     match segments {
         None => send_one(path, frame, &frame.bytes, number).await,
         Some(segments) => {

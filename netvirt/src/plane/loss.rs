@@ -1,35 +1,34 @@
 //! Decides whether a path is so lossy that TCP segments should be sent individually.
 //!
-//! A large GSO frame is normally sent as about 43 datagrams, and losing any of them damages the frame. At 0.1 % packet
-//! loss, this affects 4 % of frames. Sending each segment with its own headers costs more CPU, but a loss then affects
-//! only that segment.
+//! A large GSO frame is normally sent as about 47 datagrams. Losing one delays the others, and losing the first loses
+//! them all. Sending each segment with its own headers costs more CPU, but a loss then affects only that segment.
 
-/// A path counts as lossy above this many lost packets per 100,000, until the rate falls to `RECOVERY_THRESHOLD`.
-const LOSSY_THRESHOLD: u64 = 50;
-const RECOVERY_THRESHOLD: u64 = 20;
-/// Minimum sample size for measuring such small loss rates.
-const PACKETS_MIN: u64 = 20_000;
+/// Each lost packet makes the path count as lossy for this many more packets, so above 0.05 % it stays lossy.
+const PACKETS_PER_LOSS: u64 = 2_000;
+/// A path recovers after at most this many packets without a loss.
+const PACKETS_MAX: u64 = 20_000;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LossTracker {
-    /// The connection's cumulative sent and lost packet counts at the last evaluation.
+    /// The connection's cumulative sent and lost packet counts at the last update.
     sent: u64,
     lost: u64,
-    lossy: bool,
+    /// The value of `sent` at which the path recovers.
+    lossy_until: u64,
 }
 
 impl LossTracker {
     /// Takes the connection's cumulative packet counts and returns whether segments should be sent individually.
     pub(crate) fn update(&mut self, sent: u64, lost: u64) -> bool {
-        let (packets, newly_lost) = (sent.saturating_sub(self.sent), lost.saturating_sub(self.lost));
         if sent < self.sent {
-            *self = LossTracker { sent, lost, lossy: false }; // another connection
-        } else if packets >= PACKETS_MIN {
-            let loss_rate = newly_lost * 100_000 / packets;
-            let lossy = loss_rate > if self.lossy { RECOVERY_THRESHOLD } else { LOSSY_THRESHOLD };
-            *self = LossTracker { sent, lost, lossy };
+            *self = LossTracker::default(); // another connection
         }
-        self.lossy
+        // Losses that are reported together count once: they are a queue overflow, which damages few frames.
+        if lost > self.lost {
+            self.lossy_until = (self.lossy_until.max(sent) + PACKETS_PER_LOSS).min(sent + PACKETS_MAX);
+        }
+        (self.sent, self.lost) = (sent, lost);
+        sent < self.lossy_until
     }
 }
 
@@ -38,14 +37,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lossy_state_has_hysteresis() {
+    fn path_is_lossy_from_the_first_loss_until_losses_stop() {
         let mut tracker = LossTracker::default();
-        assert!(!tracker.update(10_000, 100), "too few to say");
-        assert!(tracker.update(30_000, 100));
-        assert!(tracker.update(60_000, 110), "0.03 % is too much still");
-        assert!(!tracker.update(90_000, 112));
-        assert!(!tracker.update(120_000, 124), "0.04 % is not enough yet");
-        assert!(tracker.update(150_000, 150));
-        assert!(!tracker.update(100, 50), "a new connection");
+        assert!(!tracker.update(50, 0) && tracker.update(100, 30));
+        assert!(!tracker.update(100 + PACKETS_PER_LOSS, 30));
+        assert!((31..=100).all(|lost| tracker.update(lost * 1_000, lost)));
+        assert!(tracker.update(99_999 + PACKETS_MAX, 100) && !tracker.update(100_000 + PACKETS_MAX, 100));
+        assert!(tracker.update(200_000, 101) && !tracker.update(10, 0), "a new connection");
     }
 }

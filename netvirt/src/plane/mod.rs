@@ -13,6 +13,7 @@
 mod fair_queue;
 mod lane;
 mod loss;
+mod mss;
 mod receive;
 mod token_bucket;
 
@@ -253,6 +254,7 @@ impl Plane {
     /// the target node is full.
     pub async fn send(&self, vni: Vni, bytes: Bytes) {
         let Some(port) = self.port(vni) else { return };
+        let bytes = mss::clamp(&bytes).map_or(bytes, Bytes::from);
         let Some((_, frame)) = Vnet::parse(&bytes) else { return port.count_drop(Reason::Malformed) };
         match forward::decide_outbound(&port.network, self.0.me, frame) {
             OutboundAction::Local => {}

@@ -16,7 +16,7 @@ use crate::drops::Reason;
 use crate::forward::{self, FrameOrigin, InboundAction};
 use crate::limits::{INBOX_BURST, INBOX_BYTES_MAX, INBOX_SHARE_BYTES};
 use crate::superframe::{Assembler, ChunkHeader, Reassembled};
-use crate::vnet::VNET_BYTES;
+use crate::vnet::{VNET_BYTES, Vnet};
 
 /// The receiver of one connection's datagrams.
 pub(super) struct PeerReceiver {
@@ -26,12 +26,16 @@ pub(super) struct PeerReceiver {
     assembled: Vec<Reassembled>,
     /// Reassembled frames that await validation and delivery.
     queue: FairQueue<Tenant, Reassembled>,
+    /// When the current burst of datagrams began. The clock is read once per burst, and only for reassembly.
+    burst_time: Option<Duration>,
+    /// Whether a datagram was handled since the last [`DatagramHandler::on_idle`].
+    is_in_burst: bool,
 }
 
 impl PeerReceiver {
     pub(super) fn new(plane: Plane, peer: NodeId) -> Self {
         let (assembler, assembled, waiting) = Default::default();
-        PeerReceiver { plane, peer, assembler, assembled, queue: waiting }
+        PeerReceiver { plane, peer, assembler, assembled, queue: waiting, burst_time: None, is_in_burst: false }
     }
 
     /// Moves reassembled frames into the per-tenant queues.
@@ -106,12 +110,24 @@ impl DatagramHandler for PeerReceiver {
         let Some((header, chunk)) = ChunkHeader::parse(&datagram) else {
             return self.plane.count_unattributed(Reason::Malformed);
         };
-        let now = self.plane.0.clock.boottime();
+        // A lone packet has nothing to be fair to, so it skips the queue.
+        let is_first = !std::mem::replace(&mut self.is_in_burst, true);
+        if is_first && header.chunk_count == 1 && self.queue.is_empty() && self.assembler.is_idle() {
+            return match Vnet::parse(&chunk).is_some_and(|(vnet, frame)| vnet.is_valid(frame, frame.len())) {
+                true => self.check_and_deliver(header, &[&chunk]),
+                false => self.count_drop(header, Reason::Incomplete),
+            };
+        }
+        let now = *self.burst_time.get_or_insert_with(|| self.plane.0.clock.boottime());
         self.assembler.push(now, header, chunk, &mut self.assembled);
         self.enqueue_assembled();
     }
 
     fn on_idle(&mut self) -> Option<Duration> {
+        (self.burst_time, self.is_in_burst) = (None, false);
+        if self.queue.is_empty() && self.assembler.is_idle() {
+            return None;
+        }
         let now = self.plane.0.clock.boottime();
         self.assembler.expire(now, &mut self.assembled);
         self.enqueue_assembled();

@@ -81,14 +81,12 @@ fn small_frame_is_a_single_chunk() {
 }
 
 #[test]
-fn gso_splits_at_segments_and_reassembles_out_of_order() {
+fn gso_splits_evenly_and_reassembles_out_of_order() {
     for v6 in [false, true] {
         for segment in [100, 536, 1_200] {
             let frame = gso_frame(v6, &[5; 20_000], segment);
             let mut chunked = chunks(&frame, 1);
-            let head = frame.len() - 20_000;
-            assert_eq!((chunked[0].1.len() - head) % usize::from(segment), 0);
-            assert_eq!(chunked[1].1.len(), chunked[0].1.len() - head);
+            assert!(chunked.iter().rev().skip(1).all(|(_, chunk)| chunk.len() == CHUNK_BYTES));
             chunked.reverse();
             assert_eq!(expect_whole(&push_all(&mut Assembler::default(), 0, chunked)), frame);
         }
@@ -115,12 +113,28 @@ fn unsplittable_frames_are_rejected() {
 }
 
 #[test]
-fn segments_around_a_lost_chunk_are_delivered() {
+fn data_around_a_lost_chunk_is_delivered() {
+    let payload: Vec<u8> = (0..10_000u32).map(|n| (n % 251) as u8).collect();
+    let frame = gso_frame(false, &payload, 1_348);
+    let (mut assembler, mut chunked, head) = (Assembler::default(), chunks(&frame, 1), frame.len() - payload.len());
+    chunked.remove(3);
+    let mut out = push_all(&mut assembler, 0, chunked);
+    assembler.finish(&mut out);
+    let [Reassembled::Parts(_, parts)] = &out[..] else { panic!("no parts: {out:?}") };
+    let delivered: Vec<&[u8]> = parts.iter().map(|part| &part[head..]).collect();
+    assert_eq!(delivered, [&frame[head..3 * CHUNK_BYTES], &frame[4 * CHUNK_BYTES..]]);
+    let sequence = |frame: &[u8]| u32::from_be_bytes(frame[head - 28..head - 24].try_into().unwrap());
+    assert_eq!(sequence(&parts[1]).wrapping_sub(sequence(&frame)) as usize, 4 * CHUNK_BYTES - head);
+}
+
+#[test]
+fn segments_around_a_lost_chunk_of_release_0_4_are_delivered() {
     for v6 in [false, true] {
         let payload: Vec<u8> = (0..10_000u32).map(|n| (n % 251) as u8).collect();
         let frame = gso_frame(v6, &payload, 1_000);
-        let chunked = chunks(&frame, 1);
-        assert_eq!(chunked.len(), 10);
+        let (first, rest) = frame.split_at(frame.len() - 9_000);
+        let chunked = std::iter::once(first).chain(rest.chunks(1_000)).map(Bytes::copy_from_slice);
+        let chunked: Vec<_> = (0..10).map(|at| header(1, at, 10)).zip(chunked).collect();
         let mut assembler = Assembler::default();
         let remaining = chunked.into_iter().enumerate().filter(|(at, _)| ![3, 8].contains(at)).map(|(_, chunk)| chunk);
         assert_eq!(push_all(&mut assembler, 5, remaining), []);
@@ -201,7 +215,7 @@ fn oversized_reassembly_is_dropped() {
 #[test]
 fn gso_frame_splits_into_standalone_segments() {
     let payload: Vec<u8> = (0..2_500u32).map(|n| n as u8).collect();
-    let frames = split_into_segments(&gso_frame(true, &payload, 1_000)).unwrap();
+    let frames = split_into_segments(&gso_frame(true, &payload, 1_000), CHUNK_BYTES).unwrap();
     let head = frames[0].len() - 1_000;
     assert_eq!(frames.iter().map(Vec::len).collect::<Vec<_>>(), [head + 1_000, head + 1_000, head + 500]);
     assert_eq!(frames.iter().flat_map(|frame| frame[head..].to_vec()).collect::<Vec<_>>(), payload);
@@ -209,7 +223,9 @@ fn gso_frame_splits_into_standalone_segments() {
         let (vnet, inner) = Vnet::parse(frame).unwrap();
         assert!(!vnet.is_gso() && vnet.is_valid(inner, inner.len()));
     }
-    assert_eq!(split_into_segments(&plain_frame(500)), None);
+    assert_eq!(split_into_segments(&plain_frame(500), CHUNK_BYTES), None);
+    let shortened = split_into_segments(&gso_frame(true, &payload, 1_000), head + 900).unwrap();
+    assert_eq!(shortened.iter().map(|frame| frame.len() - head).collect::<Vec<_>>(), [900, 900, 700]);
 }
 
 /// Chunks of a GSO frame with a wrong count or wrong lengths, as a hostile peer may send them.
