@@ -1,4 +1,4 @@
-//! Benchmarks traffic between nodes behind NAT, and compares the VPN gateway with wireguard-go.
+//! Benchmarks traffic between daemons on a LAN and behind NAT, and compares the VPN gateway with wireguard-go.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,16 +8,17 @@ use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::routers::{Nat, Routers, shell};
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, CommandOutput, poll};
+use smartnode_tests::{Cluster, CommandOutput, external_files, poll};
 
 use crate::ProgressLog;
 use crate::idle::pause;
 
 const ROUNDS: usize = 5;
-const IPERF_ARGS: &str = "--time 3 --json --client";
-/// Time until direct connection attempts have backed off.
-const SETTLE_TIME: Duration = Duration::from_secs(80);
-const SAMPLE_WINDOW: Duration = Duration::from_secs(60);
+const IPERF_ARGS: &str = "--time 2 --json --client";
+/// Time until the connections that joining opened have closed.
+const SETTLE_TIME: Duration = Duration::from_secs(25);
+/// Includes each periodic check at least once.
+const SAMPLE_WINDOW: Duration = Duration::from_secs(61);
 
 fn parse_gbps(reply: CommandOutput) -> Result<f64> {
     Ok(reply.ok().json()["end"]["sum_received"]["bits_per_second"].as_f64().context("missing rate in iperf3 output")?
@@ -32,20 +33,46 @@ fn nat_cluster(tag: &str, nat: Nat) -> (Cluster, [Routers; 2]) {
     (cluster, routers)
 }
 
-/// Waits until the path between the workers is `path` ("direct" or "relayed"), then measures TCP throughput between
-/// their machines in Gbit/s.
-fn measure_streams(cluster: &Cluster, path: &str) -> Result<Vec<f64>> {
+/// Creates a machine on each of the last two nodes, and waits until their path is `path` ("direct" or "relayed").
+fn connect_machines(cluster: &Cluster, path: &str) {
+    let last = cluster.lab.hosts().len();
     cluster.pack_tools("default");
-    cluster.create_http_server("one", "machine create --node n2");
-    cluster.create_http_server("two", "machine create --node n3");
+    cluster.create_http_server("one", &format!("machine create --node n{}", last - 1));
+    cluster.create_http_server("two", &format!("machine create --node n{last}"));
     wait_eq(path, || {
         cluster.fetch("one", "two");
         let network = cluster.get(0, "/v1/tenants/default/networks/default").unwrap_or_default();
         network["nodes"][0]["paths"][0]["way"].as_str().unwrap_or_default().to_owned()
     });
-    (0..ROUNDS)
-        .map(|_| parse_gbps(cluster.exec(0, "one", &words(&format!("/usr/bin/iperf3 {IPERF_ARGS} two")))))
-        .collect()
+}
+
+/// TCP throughput between the machines of each cluster in Gbit/s, in alternating rounds.
+fn measure_streams(clusters: [&Cluster; 2]) -> Result<[Vec<f64>; 2]> {
+    let mut samples = [Vec::new(), Vec::new()];
+    for _ in 0..ROUNDS {
+        for (cluster, samples) in clusters.iter().zip(&mut samples) {
+            samples.push(parse_gbps(cluster.exec(0, "one", &words(&format!("/usr/bin/iperf3 {IPERF_ARGS} two"))))?);
+        }
+    }
+    Ok(samples)
+}
+
+/// Needs the binary of release 0.4; see `scripts/setup releases`.
+pub(crate) fn bench_lan_stream(log: &ProgressLog) -> Result<Vec<Row>> {
+    let [mut current, mut released] = ["bstream", "bstream4"].map(|tag| Cluster::with_hosts(2, tag));
+    let binary = released.path("smartnode-0.4");
+    external_files::unpack_release("0673b402", &binary);
+    (0..2).for_each(|at| released.lab.host_mut(at).binary = binary.clone());
+    for cluster in [&mut current, &mut released] {
+        cluster.form_with_workers();
+        connect_machines(cluster, "direct");
+    }
+    let [ours, theirs] = measure_streams([&current, &released])?;
+    log.info(&format!("{ours:.2?} Gbit/s, release 0.4 {theirs:.2?}"));
+    let title = "Overlay TCP throughput, relative to release 0.4 (one stream; veth, no delay or loss)";
+    let mut row = Row::new("overlay-stream", title, "x", &[Goal::at_least(Statistic::Median, 1.0)]);
+    row.ours = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs).collect();
+    Ok(vec![row])
 }
 
 fn sent_bytes(cluster: &Cluster, at: usize) -> Result<f64> {
@@ -53,41 +80,34 @@ fn sent_bytes(cluster: &Cluster, at: usize) -> Result<f64> {
     link[0]["stats64"]["tx"]["bytes"].as_f64().context("missing byte count in ip output")
 }
 
-fn measure_nat(log: &ProgressLog) -> Result<[Row; 3]> {
-    let mut idle = Row::new(
-        "nat-idle",
-        "Outbound traffic of an idle worker behind NAT (3-node cluster)",
-        "KB/s",
-        &[Goal::at_most(Statistic::Max, 1.0)],
-    );
-    let mut relayed = Row::new(
-        "nat-relayed",
-        "Relayed TCP throughput between machines behind two NAT routers (one stream)",
-        "Gbit/s",
-        &[],
-    );
-    let mut share = Row::new(
-        "nat-share",
-        "Relayed TCP throughput, relative to the direct path",
-        "x",
-        &[Goal::at_least(Statistic::Median, 0.5)],
-    );
-    let (cluster, routers) = nat_cluster("brelay", Nat::Symmetric);
+pub(crate) fn bench_idle(_: &ProgressLog) -> Result<Vec<Row>> {
+    let title = "Outbound traffic of an idle worker behind NAT (3-node cluster; veth, no delay or loss)";
+    let mut idle = Row::new("nat-idle", title, "KB/s", &[Goal::at_most(Statistic::Max, 1.0)]);
+    let (cluster, _routers) = nat_cluster("bquiet", Nat::Symmetric);
     pause("the cluster settles", SETTLE_TIME);
     let before = [sent_bytes(&cluster, 1)?, sent_bytes(&cluster, 2)?];
     pause("traffic is sampled", SAMPLE_WINDOW);
     for (at, before) in (1..).zip(before) {
         idle.ours.push((sent_bytes(&cluster, at)? - before) / SAMPLE_WINDOW.as_secs_f64() / 1e3);
     }
-    relayed.ours = measure_streams(&cluster, "relayed")?;
-    drop((cluster, routers));
-    let (cluster, _routers) = nat_cluster("bpunch", Nat::PortRestricted);
-    let direct = measure_streams(&cluster, "direct")?;
-    log.info(&format!("idle {:.2?} KB/s, relayed {:.2?} and direct {direct:.2?} Gbit/s", idle.ours, relayed.ours));
-    share.ours = relayed.ours.iter().zip(&direct).map(|(relayed, direct)| relayed / direct).collect();
-    relayed.add_peer("the direct path between the routers", Ok(direct));
+    Ok(vec![idle])
+}
+
+pub(crate) fn bench_relay(log: &ProgressLog) -> Result<Vec<Row>> {
+    let (symmetric, _routers) = nat_cluster("brelay", Nat::Symmetric);
+    let (punched, _routers) = nat_cluster("bpunch", Nat::PortRestricted);
+    connect_machines(&symmetric, "relayed");
+    connect_machines(&punched, "direct");
+    let [ours, direct] = measure_streams([&symmetric, &punched])?;
+    log.info(&format!("relayed {ours:.2?} and direct {direct:.2?} Gbit/s"));
+    let title = "Relayed TCP throughput, relative to the direct path (veth, no delay or loss)";
+    let mut share = Row::new("nat-share", title, "x", &[Goal::at_least(Statistic::Median, 0.6)]);
+    share.ours = ours.iter().zip(&direct).map(|(relayed, direct)| relayed / direct).collect();
     share.add_note("The relay shares CPU cores with both endpoints");
-    Ok([idle, relayed, share])
+    let title = "Relayed TCP throughput between machines behind two NAT routers (one stream; veth, no delay or loss)";
+    let mut relayed = Row { ours, ..Row::new("nat-relayed", title, "Gbit/s", &[]) };
+    relayed.add_peer("the direct path between the routers", Ok(direct));
+    Ok(vec![relayed, share])
 }
 
 /// Measures download throughput from `server` to the second host.
@@ -119,10 +139,10 @@ fn measure_wireguard_go(cluster: &Cluster) -> Result<Vec<f64>> {
     measured
 }
 
-pub(crate) fn bench_nat_and_vpn(log: &ProgressLog) -> Result<Vec<Row>> {
+pub(crate) fn bench_vpn(_: &ProgressLog) -> Result<Vec<Row>> {
     let mut row = Row::new(
         "vpn",
-        "VPN download throughput, from a machine on the gateway to a wireguard-go client",
+        "VPN download throughput, from a machine on the gateway to a wireguard-go client (veth, no delay or loss)",
         "Gbit/s",
         &[],
     );
@@ -135,6 +155,5 @@ pub(crate) fn bench_nat_and_vpn(log: &ProgressLog) -> Result<Vec<Row>> {
     row.ours = measure_downloads(&cluster, "10.9.0.7")?;
     drop(tunnel);
     row.add_peer("wireguard-go at both ends", measure_wireguard_go(&cluster));
-    drop(cluster);
-    Ok(measure_nat(log)?.into_iter().chain([row]).collect())
+    Ok(vec![row])
 }

@@ -2,7 +2,7 @@
 //! alternately.
 
 mod ours;
-mod peers;
+pub(crate) mod peers;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -19,6 +19,9 @@ pub(crate) use ours::measure_bare_stream;
 
 /// Number of times that each tunnel is measured.
 const ROUNDS: usize = 5;
+const ECHO_ROUNDS: usize = 9;
+/// Ends the title of each row.
+const LINK_NAME: &str = ", on veth with no delay or loss";
 /// Duration of a TCP stream, in seconds.
 const TCP_SECONDS: &str = "4";
 const UDP_SECONDS: &str = "2";
@@ -355,5 +358,22 @@ pub(crate) fn bench_overlay(log: &ProgressLog) -> Result<Vec<Row>> {
     let mut flooded = Row::new("overlay-flooded", flooded, "x", &[Goal::at_least(Statistic::Median, 0.4)]);
     flooded.ours = flood_ratios(&underlay, log)?;
     rows.push(flooded);
+    rows.iter_mut().filter(|row| row.id != "overlay-idle").for_each(|row| row.what += LINK_NAME);
     Ok(rows)
+}
+
+/// Compares the round-trip time with nebula's.
+pub(crate) fn bench_echo(log: &ProgressLog) -> Result<Vec<Row>> {
+    let underlay = Underlay::new()?;
+    let (tunnel, _) = ours::set_up_tunnels(&underlay)?;
+    let nebula = peers::start_nebula(&underlay, peers::NEBULA)?;
+    let title = format!("Overlay round-trip time, relative to nebula{LINK_NAME}");
+    let mut row = Row::new("overlay-echo-ratio", &title, "x", &[Goal::at_most(Statistic::Median, 1.25)]);
+    for _ in 0..ECHO_ROUNDS {
+        let (ours, theirs) = (tunnel.median_rtt_us()?, nebula.median_rtt_us()?);
+        log.info(&format!("{ours:.0} us, nebula {theirs:.0} us"));
+        row.ours.push(ours / theirs);
+    }
+    row.add_note("smartnode connects two machines through their bridges and firewalls, and nebula the two hosts");
+    Ok(vec![row])
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use fabric::identity::{CaKey, Credentials, NodeKey, Trust};
 use fabric::ids::MachineId;
 use fabric::limits::CERTIFICATE_TTL;
-use fabric::model::{Mac, Role, Vni};
+use fabric::model::{MTU, Mac, Role, Vni};
 use fabric::rpc::Kind;
 use fabric::seams::Clock;
 use fabric::seams::real::{KernelClock, KernelEntropy, seams};
@@ -27,8 +27,6 @@ use super::{ADDRESSES, DataPlane, Tunnel, Underlay};
 /// Port of the nodes.
 const PORT: u16 = 7420;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// MTU inside the overlay. The rest of the link's 1500 bytes holds the IPv6, UDP, QUIC and overlay headers.
-const MTU: u16 = 1_350;
 
 /// A kind of stream that is read to its end and discarded.
 const DISCARD_STREAM: Kind = 999;

@@ -23,11 +23,10 @@ pub(crate) const SOCAT: &str = "socat (unencrypted)";
 /// Sets up all peer tunnels. A failure affects only that tunnel's entry.
 pub(crate) fn set_up_tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
     let [nebula, wireguard, boringtun, tinc] = ENCRYPTED_PEERS;
-    let go = WireGuard { program: "wireguard-go --foreground", subnet: 45, port: 51820 };
     let boring = WireGuard { program: "boringtun-cli --foreground --disable-drop-privileges", subnet: 48, port: 51821 };
     vec![
         (nebula, self::start_nebula(underlay, nebula)),
-        (wireguard, go.start(underlay, wireguard)),
+        (wireguard, WIREGUARD_GO.start(underlay, wireguard)),
         (boringtun, boring.start(underlay, boringtun)),
         (tinc, self::start_tinc(underlay, tinc)),
         ("kernel VXLAN (unencrypted)", start_vxlan(underlay)),
@@ -74,42 +73,50 @@ fn start_socat(underlay: &Underlay) -> Result<Tunnel> {
 }
 
 /// An implementation of WireGuard that is configured by `wg`.
-struct WireGuard {
+pub(crate) struct WireGuard {
     program: &'static str,
     /// Second octet of the tunnel's addresses.
     subnet: u8,
     port: u16,
 }
 
+pub(crate) const WIREGUARD_GO: WireGuard = WireGuard { program: "wireguard-go --foreground", subnet: 45, port: 51820 };
+
 impl WireGuard {
     fn start(&self, underlay: &Underlay, name: &'static str) -> Result<Tunnel> {
+        let (subnet, daemons) = (self.subnet, self.connect(&underlay.names, ADDRESSES)?);
+        wait_reachable(tunnel(underlay, name, &format!("10.{subnet}.0.2"), DataPlane::Processes(daemons)))
+    }
+
+    /// Starts a daemon on each host. Their addresses in the tunnel end in 1 and 2.
+    pub(crate) fn connect(&self, hosts: &[String; 2], addresses: [&str; 2]) -> Result<Vec<Process>> {
         let Self { program, subnet, port } = self;
         let mut keys = Vec::new();
-        for _ in &underlay.names {
+        for _ in hosts {
             let private = run(Command::new("wg").arg("genkey")).context("wg is not installed")?;
             let public = run_with_stdin(Command::new("wg").arg("pubkey"), &private)?;
             keys.push((private, public.trim().to_owned()));
         }
         let mut daemons = Vec::new();
-        for (n, host) in underlay.names.iter().enumerate() {
+        for (n, host) in hosts.iter().enumerate() {
             // The interface name must be unique across hosts, because it also names the control socket in a shared
             // directory.
             let interface = format!("wg{}{subnet}{n}", std::process::id() % 100_000);
             daemons.push(spawn_quiet(&mut command_on(host, &format!("{program} {interface}")))?);
             let socket = format!("/var/run/wireguard/{interface}.sock");
-            until(&format!("{name} is ready"), || Path::new(&socket).exists().then_some(()));
-            let (peer, other) = (&keys[1 - n].1, ADDRESSES[1 - n]);
+            until(&format!("{program} is ready"), || Path::new(&socket).exists().then_some(()));
+            let (peer, other) = (&keys[1 - n].1, addresses[1 - n]);
             let peer = format!("peer {peer} endpoint {other}:{port} allowed-ips 10.{subnet}.0.0/24");
             let set = format!("wg set {interface} private-key /dev/stdin listen-port {port} {peer}");
             run_with_stdin(&mut command_on(host, &set), &keys[n].0)?;
             ip(&format!("-n {host} addr add 10.{subnet}.0.{}/24 dev {interface}", n + 1))?;
             ip(&format!("-n {host} link set {interface} mtu 1420 up"))?;
         }
-        wait_reachable(tunnel(underlay, name, &format!("10.{subnet}.0.2"), DataPlane::Processes(daemons)))
+        Ok(daemons)
     }
 }
 
-fn start_nebula(underlay: &Underlay, name: &'static str) -> Result<Tunnel> {
+pub(super) fn start_nebula(underlay: &Underlay, name: &'static str) -> Result<Tunnel> {
     let directory = tempfile::tempdir()?.keep();
     let at = |file: &str| directory.join(file).display().to_string();
     let cert = |arguments: &str| {
