@@ -1,6 +1,7 @@
-//! The overlay beside wireguard-go. Each has its own pair of hosts and its own link, and both run at the same time.
+//! The overlay beside wireguard-go. Each has its own pair of hosts and its own link. They take turns, because
+//! together they would compete for the CPU.
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use smartnode_tests::Cluster;
 use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::slow_link::{Conditions, SlowLink};
@@ -46,11 +47,7 @@ pub(crate) fn bench(log: &ProgressLog, name: &str, link: Conditions) -> Result<V
                 // iperf3 fails if the link loses the one datagram that starts a UDP test.
                 send().or_else(|error| if id == "udp" { send() } else { Err(error) })
             };
-            let (own, peer) = std::thread::scope(|scope| {
-                let peer = scope.spawn(|| measure(&theirs));
-                (measure(&ours), peer.join())
-            });
-            let (own, peer) = (own?, peer.map_err(|_| anyhow!("failed to measure wireguard-go"))??);
+            let (own, peer) = (measure(&ours)?, measure(&theirs)?);
             log.info(&format!("{load} from n{}: {own:.1} Mbit/s, wireguard-go {peer:.1}", from + 1));
             rate.ours.push(own);
             peer_rates.push(peer);

@@ -15,8 +15,8 @@ use super::delivery::{PACKET_BYTES, Round, Sample};
 /// Larger than TCP's initial window, so that a tunnel stays ahead of a slow start inside it.
 pub(super) const INITIAL_BYTES: u64 = 16 * PACKET_BYTES;
 const MIN_BYTES: u64 = 4 * PACKET_BYTES;
-/// The queue target of a very fast connection. It covers delayed acknowledgements and scheduling delays.
-const TARGET_MIN: Duration = Duration::from_millis(25);
+/// The queue target of a very fast connection. It covers scheduling delays.
+const TARGET_MIN: Duration = Duration::from_millis(20);
 /// A very slow connection adds this to its target, plus a quarter of the round trip.
 const TARGET_BONUS: Duration = Duration::from_millis(50);
 /// The rate above which the bonus fades, in bytes per second.
@@ -37,7 +37,7 @@ const BASE_AGE_MAX: Duration = Duration::from_secs(2);
 /// A drain lasts one round trip plus this time, which allows for offsets between the nodes' clocks.
 const DRAIN_MARGIN: Duration = Duration::from_millis(60);
 /// The share of its rate that a connection keeps during a drain.
-const DRAIN_GAIN: f64 = 0.7;
+const DRAIN_GAIN: f64 = 0.8;
 
 #[derive(Clone)]
 struct Drain {

@@ -22,6 +22,8 @@ const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 /// Ethernet, IP and UDP headers.
 const HEADER_BYTES: usize = 42;
 const DATAGRAM_BYTES: usize = 1_150;
+/// The receiver answers each datagram, as tunnelled TCP does.
+const INNER_ACK_BYTES: usize = 110;
 static PAYLOAD: [u8; 1 << 16] = [0; 1 << 16];
 
 #[derive(Debug, Clone, Copy)]
@@ -99,7 +101,11 @@ impl Flow {
 
     fn read(&mut self) -> usize {
         let Some(receiver) = self.connections.get_mut(1) else { return 0 };
-        let mut bytes = std::iter::from_fn(|| receiver.datagrams().recv()).map(|datagram| datagram.len()).sum();
+        let mut bytes = 0;
+        while let Some(datagram) = receiver.datagrams().recv() {
+            bytes += datagram.len();
+            receiver.datagrams().send(datagram.slice(..INNER_ACK_BYTES), true).unwrap();
+        }
         self.streams[1] = self.streams[1].or_else(|| receiver.streams().accept(Dir::Uni));
         if let Some(id) = self.streams[1] {
             let mut stream = receiver.recv_stream(id);
