@@ -72,14 +72,14 @@ test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 	./scripts/test-api
 
 bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
-	@./scripts/setup packages peers browser virtual
+	@./scripts/setup packages peers browser virtual releases
 	cargo build --release --locked -p smartnode
 	cargo build --profile swarm --locked -p smartnode-sim
 	cargo bench --locked -p smartnode-tests --bench fabric -- $(ROW) $(if $(RECORD),--record)
 
 bench-overlay: ## benchmark overlay networks against other tunnels; RECORD=1 writes docs/figures.md
 	@./scripts/setup packages tunnels
-	cargo bench --locked -p smartnode-tests --bench fabric -- overlay $(if $(RECORD),--record)
+	cargo bench --locked -p smartnode-tests --bench fabric -- overlay overlay-echo $(if $(RECORD),--record)
 
 build: ## build an optimized, stripped binary and a separate debug symbol file
 	@./scripts/setup compiler

@@ -191,6 +191,10 @@ pub const KERNEL_BYTES_MAX: usize = 64;
 pub const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of nearby members that are tried as relays at once. One additional member is tried with them.
 pub const NEARBY_RELAYS_MAX: usize = 2;
+/// Maximum channels that a node relays. Further pairs of nodes get a slower tunnel.
+pub const RELAY_CHANNELS_MAX: usize = 1_024;
+/// Maximum channels that one node may allocate on a relay.
+pub const RELAY_CHANNELS_PER_NODE_MAX: usize = 64;
 /// Maximum queued relay packets in each direction.
 pub const RELAY_PACKETS_MAX: usize = 1_024;
 /// Maximum datagrams read from an overlay connection before yielding, about a millisecond of work. This deliberately
@@ -216,9 +220,13 @@ pub const JOINS_MAX: usize = 64;
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a join request or response.
 pub const JOIN_BYTES_MAX: usize = 256 * 1024;
-/// Flow control window per stream.
-pub const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Flow control window per connection.
+/// Flow control window per stream. A packet that is lost twice holds it for three round trips, which is 7 MiB at
+/// 100 Mbit/s and 160 ms.
+pub const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+/// Receive window of an authenticated connection that carries long streams. Each stream whose reader stalls holds up to
+/// [`STREAM_WINDOW_BYTES`] of it.
+pub const STREAMING_WINDOW_BYTES: u32 = 8 * STREAM_WINDOW_BYTES;
+/// Send buffer of every connection, and receive window of the other connections.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
 /// A database file preallocates headroom equal to the disk size divided by this number.

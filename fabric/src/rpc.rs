@@ -215,6 +215,10 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub trait Rpc: Send + Sync {
     /// Sends `body` (at most `FRAME_BYTES_MAX`) and waits up to `timeout` for the response.
     async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError>;
+    /// The measured round-trip time to a connected peer.
+    fn round_trip_to(&self, _: NodeId) -> Option<Duration> {
+        None
+    }
 }
 
 /// Serves one kind of request.

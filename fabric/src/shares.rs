@@ -10,6 +10,22 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::model::Name;
+
+/// The CPU load of a tenant's machines on one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TenantLoad {
+    /// A restricted top-level tenant, or `None` for all unrestricted tenants together.
+    pub tenant: Option<Name>,
+    /// In thousandths of a core.
+    pub guaranteed_millis: u64,
+    /// Whether the machines have recently done more than idle.
+    pub is_active: bool,
+}
+
+/// Measures the tenants' loads since its previous call.
+pub type LoadSource = Box<dyn FnMut() -> Vec<TenantLoad> + Send>;
+
 /// A pool of slots, with the number held by each owner.
 #[derive(Debug)]
 pub struct Shares<K: Ord> {
@@ -40,10 +56,15 @@ impl<K: Ord> Shares<K> {
 impl<K: Ord + Clone> Shares<K> {
     /// Takes a slot if `owner` is entitled to one.
     pub fn try_acquire(self: &Arc<Self>, owner: &K) -> Option<Share<K>> {
+        self.try_acquire_within(owner, self.per_owner_max)
+    }
+
+    /// Like [`Self::try_acquire`], for an owner with a limit of its own.
+    pub fn try_acquire_within(self: &Arc<Self>, owner: &K, limit: usize) -> Option<Share<K>> {
         let mut taken = self.taken();
         let held = taken.get(owner).copied().unwrap_or(0);
         let free = self.capacity - taken.values().sum::<usize>();
-        (held < free.min(self.per_owner_max)).then(|| {
+        (held < free.min(limit)).then(|| {
             taken.insert(owner.clone(), held + 1);
             Share { pool: self.clone(), owner: owner.clone() }
         })

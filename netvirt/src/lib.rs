@@ -8,6 +8,7 @@
 //! This package never reads Raft state. Callers supply port mappings, network endpoints and connect functions; entering
 //! a machine's network namespace is the runtime's job.
 
+pub mod budget;
 pub mod directory;
 pub mod dns;
 pub mod drops;
@@ -23,8 +24,9 @@ pub mod replies;
 pub mod superframe;
 pub mod switch;
 pub mod tap;
+pub mod traffic_threads;
 pub mod udp_proxy;
 pub mod vnet;
 pub mod vpn;
 
-pub use proxy::{Proxy, ProxyError};
+pub use proxy::ProxyError;

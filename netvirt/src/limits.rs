@@ -63,6 +63,10 @@ pub const CHUNK_COPY_THRESHOLD: usize = 512;
 pub const LANE_BYTES_MAX: usize = 256 * 1024;
 /// One tenant's maximum share of a peer's send queue.
 pub const LANE_SHARE_BYTES: usize = 128 * 1024;
+/// On a long path, a lane and its shares grow by their size for each such part of the round trip.
+pub const LANE_SCALE_RTT: Duration = Duration::from_millis(5);
+/// The largest factor by which a lane grows.
+pub const LANE_SCALE_MAX: u32 = 32;
 /// Receive queue size per peer.
 pub const INBOX_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// One tenant's maximum share of a peer's receive queue.

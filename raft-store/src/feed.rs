@@ -7,6 +7,7 @@
 
 mod ingress;
 mod networks;
+mod ports;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +27,11 @@ use crate::limits::FEATURE_LEVEL;
 use crate::snapshot::{self, SnapshotEnd};
 use crate::state::{RoleRecord, Settings, SettingsExtension, State, TimeCorrection};
 
-pub use ingress::{IngressRoute, IngressRouteV1, IngressView, LoginV1};
+pub use ingress::{IngressRoute, IngressRouteV1, IngressView, LoginV1, RouteOptionsV1};
 pub use networks::{Neighbour, NeighbourV1, NetworkExtras, NetworkExtrasV1, NetworkView};
+pub(crate) use ports::port_owners;
+use ports::{IngressListenersV1, PORT_OWNERS_LEVEL};
+pub use ports::{PortOwner, PortOwnerV1};
 pub use services::{NetworkService, NetworkServiceV1};
 
 /// File with the newest view.
@@ -120,6 +124,10 @@ pub struct FeedView {
     pub networks: Vec<NetworkView>,
     /// The published ports of all machines, on whichever node they run.
     pub published_ports: Vec<PublishedPort>,
+    /// The tenants of the machines in `published_ports`.
+    pub port_owners: Vec<PortOwner>,
+    /// The ports of all ingress nodes.
+    pub ingress_listeners: Vec<(NodeId, u16)>,
     /// Volumes of which the node holds any part, and volumes of its machines.
     pub volumes: Vec<VolumeRecord>,
     /// Limits and restrictions for the tenants of `machines`. Tenants that have none are omitted.
@@ -198,6 +206,8 @@ impl FeedView {
             placement_revision: state.placement_revision(node),
             networks: vnis.into_iter().filter_map(|vni| NetworkView::from_state(state, vni)).collect(),
             published_ports: published_ports(state),
+            port_owners: port_owners(state),
+            ingress_listeners: ports::ingress_listeners(state),
             volumes: volumes_for_node(state, node, &machines),
             machines,
             members,
@@ -242,6 +252,12 @@ impl FeedView {
             });
         }
         self.bounds.values().for_each(|bounds| out.extend(wire::encode(bounds)));
+        if self.feature_level >= PORT_OWNERS_LEVEL {
+            self.port_owners.iter().for_each(|owner| out.extend(wire::encode(owner)));
+            if !self.ingress_listeners.is_empty() {
+                out.extend(wire::encode(&IngressListenersV1(self.ingress_listeners.clone())));
+            }
+        }
         // The head format predates volumes, so it has no volume count.
         for volume in &self.volumes {
             out.extend_from_slice(&extension::encode(volume));
@@ -261,6 +277,7 @@ impl FeedView {
         let (mut machines, mut networks) = (Vec::<MachineRecord>::new(), Vec::<NetworkView>::new());
         let (mut published, mut volumes, mut bounds) = (Vec::new(), Vec::new(), Vec::<TenantBounds>::new());
         let (mut witnesses, mut time_corrections, mut roles) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut port_owners, mut ingress_listeners) = (Vec::new(), Vec::new());
         for frame in frames {
             let frame = frame?;
             let kind = wire::verify(frame)?.0.kind;
@@ -281,6 +298,8 @@ impl FeedView {
                     published.extend(batch.into_iter().map(|port| PublishedPort { kind: PortKind::Proxy, ..port }));
                 }
                 TenantBounds::TYPE => bounds.push(wire::decode(frame)?),
+                PortOwner::TYPE => port_owners.push(wire::decode::<PortOwner>(frame)?),
+                IngressListenersV1::TYPE => ingress_listeners = wire::decode::<IngressListenersV1>(frame)?.0,
                 VolumeRecord::TYPE => volumes.push(wire::decode::<VolumeRecord>(frame)?),
                 // An extension frame belongs to the preceding record. Volumes are encoded last, so it belongs to the
                 // last volume if one has been read, and to the last machine otherwise.
@@ -306,6 +325,8 @@ impl FeedView {
             machines,
             networks,
             published_ports: published,
+            port_owners,
+            ingress_listeners,
             volumes,
             bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).collect(),
             members: head.members,

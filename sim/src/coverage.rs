@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 121] = [
+pub const SITUATIONS: [&str; 124] = [
     "balanced",
     "ca-retired",
     "ca-rotated",
@@ -87,6 +87,7 @@ pub const SITUATIONS: [&str; 121] = [
     "revoked-token-refused",
     "rot-refused",
     "rotted",
+    "route-options",
     "service-replaced",
     "slow-disks",
     "snapshot-installed",
@@ -135,6 +136,8 @@ pub const SITUATIONS: [&str; 121] = [
     "volume-source-killed-in-sync",
     "voter-replaced",
     "waiver-returned",
+    "wildcard-kept",
+    "wildcard-refused",
     "worker",
 ];
 

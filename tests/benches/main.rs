@@ -24,9 +24,12 @@ mod nodes;
 mod noisy_neighbour;
 mod overlay;
 mod peers;
+mod ports;
 mod resource_sharing;
 mod simulator;
 mod slow_hosts;
+mod slow_links;
+mod tenant_loads;
 mod tenants;
 mod volumes;
 
@@ -38,6 +41,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use smartnode_tests::poll;
 use smartnode_tests::report::{self, Results, Row, Summary};
+use smartnode_tests::slow_link::Conditions;
 
 /// Prints progress lines with the elapsed time.
 pub struct ProgressLog(Instant);
@@ -73,13 +77,19 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("drain", moves::bench_drain),
     ("copy", volumes::bench_idle_sync),
     ("pgbench", volumes::bench_postgres),
-    ("door", ingress::bench_requests),
+    ("ingress", ingress::bench_requests),
+    ("ports", ports::bench_ports),
     ("app", apps::bench_runtimes),
     ("app-many", apps::bench_idle_apps),
     ("deploy", tenants::bench_deployments),
     ("token", tenants::bench_tokens),
     ("console", console::bench_console),
     ("neighbour", noisy_neighbour::bench_noisy_neighbour),
+    ("neighbour-cpu", tenant_loads::bench_cpu),
+    ("neighbour-port", tenant_loads::bench_port),
+    ("neighbour-api", tenant_loads::bench_api),
+    ("neighbour-disk", tenant_loads::bench_direct_writes),
+    ("neighbour-buffered", tenant_loads::bench_buffered_writes),
     ("full", full_cluster::bench_simulated_day),
     ("idle", idle::bench_idle_nodes),
     ("busy", idle::bench_false_deaths),
@@ -87,7 +97,16 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("simulator", simulator::bench_speed),
     ("crowd", simulator::bench_membership),
     ("overlay", overlay::bench_overlay),
-    ("reach", nat_and_vpn::bench_nat_and_vpn),
+    ("wan-near", |log| slow_links::overlay::bench(log, "wan-near", Conditions::wan(40, 0.1))),
+    ("wan-far", |log| slow_links::overlay::bench(log, "wan-far", Conditions::wan(160, 0.0))),
+    ("wan-lossy", |log| slow_links::overlay::bench(log, "wan-lossy", Conditions::wan(160, 1.0))),
+    ("wan-transfers", slow_links::transfers::bench),
+    ("wan-queue", slow_links::deep_queue::bench),
+    ("overlay-echo", overlay::bench_echo),
+    ("overlay-stream", nat_and_vpn::bench_lan_stream),
+    ("reach", nat_and_vpn::bench_vpn),
+    ("reach-idle", nat_and_vpn::bench_idle),
+    ("reach-relay", nat_and_vpn::bench_relay),
 ];
 
 /// Path of the committed results in the repository.
@@ -98,6 +117,8 @@ const FIGURES_PATH: &str = "docs/figures.md";
 fn main() -> ExitCode {
     smartnode_tests::enable_benchmark_mode();
     let (flags, rows): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
+    // Release 0.4 called this benchmark `door`.
+    let rows: Vec<String> = rows.into_iter().map(|row| if row == "door" { "ingress".into() } else { row }).collect();
     match run(&rows, flags.iter().any(|flag| flag == "--record")) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -19,12 +19,12 @@ const SCREENSHOTS_VAR: &str = "SMARTNODE_WRITE_SCREENS";
 const LAYOUTS_VAR: &str = "SMARTNODE_LAYOUT_SCREENS";
 /// A checkout whose console files the browser loads instead of the embedded ones, so that edits need no build.
 const CHECKOUT_VAR: &str = "SMARTNODE_CONSOLE_CHECKOUT";
-/// Chromium flags. The tests run as root, where Chromium's sandbox is unavailable. DNS resolves only `wiki.test` (to
+/// Chromium flags. The tests run as root, where Chromium's sandbox is unavailable. DNS resolves only test names (to
 /// loopback), and background requests are disabled.
 const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --no-proxy-server \
     --disable-background-networking --disable-component-update --disable-sync --disable-crash-reporter \
     --disable-dev-shm-usage --remote-debugging-pipe \
-    --host-resolver-rules='MAP wiki.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'";
+    --host-resolver-rules='MAP wiki.test 127.0.0.1, MAP *.localhost 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'";
 
 /// A browser. Its methods act on the current tab.
 pub struct Browser {
@@ -64,7 +64,9 @@ fn page_error(event: &Value) -> Option<String> {
         "Log.entryAdded" => params["entry"]["source"] == "security",
         "Network.requestWillBeSent" => {
             params["request"]["url"].as_str()?.split_once("://").is_some_and(|(scheme, rest)| {
-                scheme != "file" && !rest.starts_with("127.0.0.1:") && !rest.starts_with("wiki.test/")
+                let host = rest.split('/').next().unwrap_or_default();
+                let is_loopback = host.starts_with("127.0.0.1:") || host == "wiki.test" || host.ends_with(".localhost");
+                scheme != "file" && !is_loopback
             })
         }
         _ => false,

@@ -296,7 +296,7 @@ const HEADLINES: [&str; 13] = [
     "move",
     "move-live",
     "pgbench-ratio",
-    "door-ratio",
+    "ingress-ratio",
     "idle-memory",
     "overlay-tcp-ratio",
 ];

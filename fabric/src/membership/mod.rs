@@ -18,8 +18,8 @@ mod core;
 mod health;
 mod identity;
 pub mod link;
-mod round_trips;
 mod quiet;
+mod round_trips;
 mod timing;
 
 #[cfg(test)]

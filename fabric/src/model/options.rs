@@ -7,8 +7,10 @@ mod constraint;
 mod domain;
 mod health;
 mod history;
+mod host_name;
 mod image;
 mod inline_file;
+mod route;
 mod secret;
 mod syntax;
 
@@ -27,9 +29,11 @@ pub use constraint::{Constraint, check_constraints};
 pub use domain::Domain;
 pub use health::*;
 pub use history::{AbandonedDisk, LeaseWaiver, MachineHistory, PastMove};
+pub use host_name::{host_matches, is_exact_host, is_wildcard, parse_host, unicode_host, wildcard_of};
 pub use image::ImageConfig;
 use inline_file::exceeds_level_3_limit;
 pub use inline_file::{InlineFile, check_files};
+pub use route::{BackendProtocol, Redirect, RouteOptions, has_path_prefix, normalize_route};
 pub use secret::{SECRET_BYTES_MAX, SecretRef, check_secrets, default_secret_mount};
 pub use syntax::*;
 
@@ -271,6 +275,8 @@ impl MachineOptions {
             _ if !self.cpu_model.is_empty() || self.windows => 5,
             _ if !self.constraints.is_empty() || !self.preferences.is_empty() => 5,
             _ if self.has_subpaths() => 5,
+            _ if self.domains.iter().any(|domain| is_wildcard(domain)) => 5,
+            _ if self.domains.iter().any(|route| route.contains(' ')) => 5,
             _ if self.unset_env.len() > crate::limits::ENV_MAX_LEVEL_4 => 5,
             _ if self.has_per_replica_volumes() || self.engine || self.is_vm() => 4,
             _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || exceeds_level_3_limit(&self.files) => 4,
@@ -327,10 +333,7 @@ impl MachineOptions {
         }
         check_list("ulimits", &self.ulimits, reason!(UlimitSyntax), |text| Ulimit::parse(text).is_some())?;
         check_list("hosts", &self.hosts, "NAME:ADDRESS", |text| HostEntry::parse(text).is_some())?;
-        let expected = reason!(RouteSyntax);
-        check_list("domains", &self.domains, expected, |text| {
-            Domain::parse(text).is_some_and(|domain| domain.to_string() == text)
-        })?;
+        route::check_routes(&self.domains)?;
         let expected = reason!(TmpfsSyntax);
         check_list("tmpfs", &self.tmpfs, expected, |text| TmpfsMount::parse(text).is_some())?;
         check_files(&self.files)?;

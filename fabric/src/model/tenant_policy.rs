@@ -8,6 +8,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Name, Publish, Subnet};
 
+/// The default of [`BoundV1::Connections`].
+pub const CONNECTIONS_DEFAULT: u64 = 16_384;
+
 /// A kind of per-tenant resource limit. Discriminants are persisted in the Raft log, so do not reorder the variants.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[rkyv(derive(PartialEq, Eq, PartialOrd, Ord))]
@@ -43,13 +46,15 @@ pub enum BoundV1 {
     Requests,
     /// External traffic in bytes per second, per node and direction.
     TrafficBytes,
+    /// Open connections to published ports, per node.
+    Connections,
 }
 pub type Bound = BoundV1;
 
 impl BoundV1 {
     /// All bounds in variant order, with names and default limits. Ledger replicas must agree on these, so changing a
     /// limit needs a new feature level.
-    pub const ALL: [(Bound, &'static str, Option<u64>); 17] = [
+    pub const ALL: [(Bound, &'static str, Option<u64>); 18] = [
         (Bound::Services, "services", Some(200)),
         (Bound::Networks, "networks", Some(32)),
         (Bound::Addresses, "addresses", Some(4_000)),
@@ -67,6 +72,7 @@ impl BoundV1 {
         (Bound::NodeDiskBytes, "node_disk_bytes", Some(50 << 30)),
         (Bound::Requests, "requests", Some(200)),
         (Bound::TrafficBytes, "traffic_bytes", None),
+        (Bound::Connections, "connections", Some(CONNECTIONS_DEFAULT)),
     ];
     /// Number of bounds at the start of [`Self::ALL`] whose usage is computed from the ledger. Each node enforces the
     /// others locally.

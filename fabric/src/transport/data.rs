@@ -50,6 +50,10 @@ impl From<SendDatagramError> for DataError {
 pub struct PathState {
     /// Smoothed round-trip time.
     pub rtt: Duration,
+    /// The shortest round-trip time since the connection began.
+    pub min_rtt: Duration,
+    /// The congestion window.
+    pub window_bytes: u64,
     /// Current maximum datagram size.
     pub datagram_bytes: usize,
     /// Packets sent since the connection began.
@@ -101,6 +105,8 @@ impl DataPath {
         let datagram_bytes = self.datagram_bytes();
         PathState {
             rtt: stats.path.rtt,
+            min_rtt: stats.path.min_rtt,
+            window_bytes: stats.path.cwnd,
             datagram_bytes,
             sent_packets: stats.path.sent_packets,
             lost_packets: stats.path.lost_packets,

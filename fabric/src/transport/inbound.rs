@@ -129,7 +129,7 @@ pub(super) async fn serve(shared: Arc<Shared>, link: Arc<Link>, mut send: SendSt
             respond(&mut send, result.as_deref(), RESPONSE_WRITE_TIMEOUT).await;
         }
         Tag::Stream => {
-            let request = StreamRequest::new(&link, inbound.kind, inbound.body, send, recv);
+            let request = StreamRequest::new(&link, &shared.transfer_limit, inbound.kind, inbound.body, send, recv);
             match acquire_stream_permit(&link) {
                 Ok(_permit) => StreamRouter::serve(&shared.streams, request).await,
                 Err(refusal) => request.refuse(refusal).await,

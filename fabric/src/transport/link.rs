@@ -11,10 +11,13 @@ use quinn::{Connection, VarInt};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use super::congestion::Congestion;
 use super::mtu_probe::MtuProbe;
 use super::protocols::Class;
 use super::{close_reason, request, socket};
-use crate::limits::{ACK_TIMEOUT, IDLE_TIMEOUT, PEER_STREAMS_MAX, PUBLISHED_STREAMS_MAX, STREAMS_OPEN_MAX};
+use crate::limits::{
+    ACK_TIMEOUT, IDLE_TIMEOUT, PEER_STREAMS_MAX, PUBLISHED_STREAMS_MAX, STREAMING_WINDOW_BYTES, STREAMS_OPEN_MAX,
+};
 use crate::model::Name;
 use crate::rpc::Peer;
 use crate::shares::Shares;
@@ -84,6 +87,9 @@ impl Link {
             connection.set_max_concurrent_bi_streams(VarInt::from_u32(0));
             connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         }
+        if matches!(class, Class::Bulk | Class::Session | Class::Published) {
+            connection.set_receive_window(VarInt::from_u32(STREAMING_WINDOW_BYTES));
+        }
         let streams_max = if class == Class::Published { PUBLISHED_STREAMS_MAX } else { STREAMS_OPEN_MAX };
         if class == Class::Published {
             // Set the QUIC limit above `streams_max`, so that excess streams get an error response instead of blocking.
@@ -127,6 +133,10 @@ impl Link {
         self.connection.close_reason().is_none()
     }
 
+    pub(super) fn loss_ppm(&self) -> u32 {
+        self.connection.congestion_state().into_any().downcast_ref().map_or(0, Congestion::loss_ppm)
+    }
+
     pub(super) fn is_used(&self) -> bool {
         self.use_count.load(Ordering::Relaxed) > 0
     }
@@ -149,6 +159,14 @@ impl Link {
     pub(super) fn send_keepalive(&self) {
         if self.connection.datagram_send_buffer_space() > 0 {
             let _ = self.connection.send_datagram(Bytes::from_static(&[KEEPALIVE]));
+        }
+    }
+
+    /// Sends a datagram as it is. Drops it if the send buffer is full, since it would evict queued datagrams.
+    pub(super) fn send_if_space(&self, datagram: Bytes) {
+        self.touch();
+        if self.connection.datagram_send_buffer_space() >= datagram.len() {
+            let _ = self.connection.send_datagram(datagram);
         }
     }
 

@@ -23,7 +23,9 @@
 mod accept;
 mod admission;
 mod browser_cert;
+mod channel;
 mod close_reason;
+mod congestion;
 mod custom_cert;
 pub mod data;
 mod dial;
@@ -43,8 +45,10 @@ mod serving;
 mod shared;
 mod socket;
 mod stream;
+mod timer;
 mod tls;
 mod unpooled;
+mod write_pacer;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -124,6 +128,8 @@ pub struct PeerConnection {
     pub dialled: bool,
     /// Smoothed round-trip time.
     pub rtt: Duration,
+    /// Lost packets per million that this node has sent recently.
+    pub loss_ppm: u32,
     /// The node that relays its packets; none for a direct connection.
     pub relay: Option<NodeId>,
 }
@@ -153,10 +159,10 @@ impl Transport {
         handlers: Handlers,
     ) -> Result<Self, TransportError> {
         let certificate = Arc::new(tls::NodeCertificate::new(credentials));
-        let server = tls::server_config(seams.clock.clone(), trust.clone(), certificate.clone());
+        let server = || tls::server_config(seams.clock.clone(), trust.clone(), certificate.clone());
         let bind_error = |source| TransportError::Bind { listen: config.listen, source };
         let (relay, socket, relay_queue) = seams.udp.bind(config.listen).and_then(Relay::wrap).map_err(bind_error)?;
-        let endpoint = endpoint::from_socket(seams, socket, &credentials.key, Some(server)).map_err(bind_error)?;
+        let endpoint = endpoint::from_socket(seams, socket, &credentials.key, Some(server())).map_err(bind_error)?;
         let (datagrams, received) = mpsc::channel(DATAGRAMS_RECEIVED_MAX);
         let me = Peer { id: credentials.id(), role: credentials.role() };
         let Handlers { router, streams, join, renew, data } = handlers;
@@ -165,6 +171,7 @@ impl Transport {
             seams: seams.clone(),
             endpoint,
             clients: endpoint::ClientConfigs::new(seams, &trust, &certificate),
+            data_server: endpoint::datagram_server_config(seams, &credentials.key, server()),
             trust,
             certificate,
             key: credentials.key.clone(),
@@ -182,6 +189,7 @@ impl Transport {
             self_removed: watch::Sender::new(false),
             relay,
             nat: Mutex::default(),
+            transfer_limit: Arc::default(),
         });
         crate::task::spawn(relay::run(Arc::downgrade(&shared), relay_queue));
         crate::task::spawn(accept::run(shared.clone()));
@@ -251,6 +259,12 @@ impl Transport {
         (nat.nodes, nat.witnesses) = (nodes, witnesses.iter().copied().collect());
     }
 
+    /// Restarts the idle timeout of the control connection to a peer, if one is open. Far cheaper than a handshake.
+    pub fn keep_open(&self, peer: NodeId) {
+        let link = self.shared.pool().live_link(peer, Class::Control);
+        link.iter().for_each(|link| link.send_keepalive());
+    }
+
     /// The receiver of peers' datagrams. Only the first call returns it.
     pub fn take_datagram_receiver(&self) -> Option<Datagrams> {
         self.datagram_receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -314,7 +328,7 @@ impl Transport {
             let (send, mut recv) =
                 request::open_and_send(&link.connection, Tag::Stream, kind, header, deadline).await?;
             request::read_response(&mut recv, deadline, 0, false).await?;
-            Ok(Stream::new(send, recv, Some(in_use)))
+            Ok(Stream::new(send, recv, write_pacer::WritePacer::new(&link, &self.shared.transfer_limit), Some(in_use)))
         };
         self.with_link(to, class, timeout, deadline, attempt).await
     }
@@ -409,10 +423,16 @@ impl Transport {
             class: link.class,
             dialled: link.dialled,
             rtt: link.connection.rtt(),
+            loss_ppm: link.loss_ppm(),
             relay: link.is_relayed().then(|| self.shared.relay.relay_for(link.peer.id)).flatten(),
         };
         let links = self.shared.pool().links();
         links.into_iter().filter(|link| link.is_live()).map(describe).collect()
+    }
+
+    /// Limits the total rate at which this node writes to [`Class::Bulk`] streams. Zero removes the limit.
+    pub fn set_transfer_rate(&self, bytes_per_s: u64) {
+        self.shared.transfer_limit.set(bytes_per_s, Instant::now());
     }
 
     /// Round-trip times to the peers that are connected now.
@@ -462,6 +482,11 @@ impl Transport {
 
 #[async_trait]
 impl Rpc for Transport {
+    fn round_trip_to(&self, node: NodeId) -> Option<Duration> {
+        let link = self.shared.pool().live_link(node, Class::Control)?;
+        Some(link.connection.rtt())
+    }
+
     async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
         self.check_size(to, &body, FRAME_BYTES_MAX)?;
         let deadline = Instant::now() + timeout;

@@ -15,6 +15,7 @@ use super::pool::Pool;
 use super::socket::Relay;
 use super::stream::StreamRouter;
 use super::tls::NodeCertificate;
+use super::write_pacer::RateLimit;
 use crate::identity::{NodeKey, SharedTrust};
 use crate::ids::NodeId;
 use crate::rpc::{Peer, Router};
@@ -28,6 +29,7 @@ pub(super) struct Shared {
     pub(super) trust: SharedTrust,
     pub(super) certificate: Arc<NodeCertificate>,
     pub(super) clients: ClientConfigs,
+    pub(super) data_server: Arc<quinn::ServerConfig>,
     pub(super) key: NodeKey,
     pub(super) router: Router,
     pub(super) streams: StreamRouter,
@@ -46,6 +48,7 @@ pub(super) struct Shared {
     pub(super) self_removed: watch::Sender<bool>,
     pub(super) relay: Arc<Relay>,
     pub(super) nat: Mutex<NatState>,
+    pub(super) transfer_limit: Arc<RateLimit>,
 }
 
 impl Shared {

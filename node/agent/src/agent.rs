@@ -65,6 +65,8 @@ pub struct Agent {
     pub(crate) over_budget: Mutex<BTreeSet<MachineId>>,
     /// Restart backoff of machines that lost their supervisor.
     pub(crate) restart_backoffs: watch::Sender<Retries>,
+    /// The CPU time that each tenant may use for proxied connections between nodes.
+    tunnel_budgets: Arc<netvirt::budget::Budgets>,
     /// Cached autoscaling metrics.
     pub(crate) scaling_metrics: Readings,
 }
@@ -78,7 +80,10 @@ impl Agent {
         let cluster = requests.cluster().clone();
         let disk_space = watch::Sender::new(DiskSpaceState::at_start(host.disk(), host.has_reserve()));
         images.bind_disk_space(disk_space.subscribe());
+        let tunnel_budgets = netvirt::budget::Budgets::for_tunnel();
+        tunnel_budgets.watch_machines(runtime.load_source());
         Arc::new_cyclic(|this| Agent {
+            tunnel_budgets,
             this: this.clone(),
             hooks: OnceLock::new(),
             incoming_bytes: IncomingBytes::default(),
@@ -126,6 +131,10 @@ impl Agent {
 
     pub fn runtime(&self) -> &Arc<dyn Runtime> {
         &self.runtime
+    }
+
+    pub fn tunnel_budgets(&self) -> &Arc<netvirt::budget::Budgets> {
+        &self.tunnel_budgets
     }
 
     pub fn layers(&self) -> &Arc<dyn Layers> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::ids::{Digest, MachineId};
 use fabric::model::{Domain, MachineRecord};
 use fabric::rpc::Refusal;
 use smartnode_cluster::is_unready;
@@ -32,6 +32,11 @@ impl Agent {
     pub async fn connect_port(&self, machine: MachineId, port: u16) -> Result<PortStream, Refusal> {
         let port = resolve_port(self, machine, port).await?;
         Ok(self.runtime.connect(machine, port).await?)
+    }
+
+    /// The port to which domains route by default, for machines of this image.
+    pub async fn exposed_port(&self, image: Digest) -> Result<u16, Refusal> {
+        Ok(pick_web_port(&self.images.ensure_image(image).await?.config.exposed_ports))
     }
 
     /// As [`Self::connect_port`], once the machine is ready.
@@ -66,7 +71,7 @@ pub(crate) async fn resolve_port(agent: &Agent, machine: MachineId, port: u16) -
     }
     let image = agent.cluster.ledger().read(|state| state.machines.get(&machine).map(|record| record.image));
     let image = image.ok_or_else(|| Refusal::new("not-found", "machine not found on this node"))?;
-    Ok(pick_web_port(&agent.images.ensure_image(image).await?.config.exposed_ports))
+    agent.exposed_port(image).await
 }
 
 /// Whether one of the machine's domains routes to this port, in which case any node's ingress may connect to it.

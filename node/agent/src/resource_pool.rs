@@ -83,7 +83,7 @@ pub(crate) async fn run(agent: Arc<Agent>) {
 }
 
 /// Returns the top-level tenant that the machine's usage is charged to, and whether the tenant is restricted.
-fn share_owner(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
+pub(crate) fn share_owner(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
     let tenant = cluster.ledger().read(|state| state.machines.get(&machine).map(|it| it.tenant.clone()))?;
     Some(cluster.ledger().bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.root, bounds.is_restricted)))
 }

@@ -16,6 +16,7 @@ use smartnode_cluster::{
 use smartnode_runtime::{LogLine, LogQuery, LogSource};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::sessions;
 use crate::agent::Agent;
@@ -30,7 +31,11 @@ pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     streams.on(LOGS_STREAM, move |request| serve_logs(handle.clone(), request));
     for kind in [CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, DATAGRAMS_STREAM] {
         let handle = starting.clone();
-        streams.on(kind, move |request| serve_connect(handle.clone(), request));
+        streams.on(kind, move |request| {
+            let _runtime = netvirt::traffic_threads::enter();
+            let task = AbortOnDropHandle::new(netvirt::budget::spawn(serve_connect(handle.clone(), request)));
+            async move { drop(task.await) }
+        });
     }
 }
 
@@ -101,6 +106,9 @@ async fn serve_connect(starting: Starting<Agent>, request: StreamRequest) {
             }
             _ => agent.connect_port(header.machine, header.port).await?,
         };
+        let owner = crate::resource_pool::share_owner(&agent.cluster, header.machine);
+        let payer = owner.and_then(|(tenant, is_restricted)| is_restricted.then_some(tenant));
+        agent.tunnel_budgets().account(payer.as_ref()).charge_task();
         Ok::<_, Refusal>((port, share))
     };
     let prepared = prepared.await;

@@ -31,8 +31,9 @@ use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 
 use super::types::{
-    BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, LeaveCluster, MachineChange, MoveMachine,
-    PutCertificate, Recovery, RestoreBackup, ServiceView, Volume, VolumeBackup, VolumeBackups, VolumeChange,
+    AcmeDnsZone, BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, LeaveCluster, MachineChange,
+    MoveMachine, PutCertificate, Recovery, RestoreBackup, ServiceView, Volume, VolumeBackup, VolumeBackups,
+    VolumeChange,
 };
 
 pub use access::*;
@@ -186,6 +187,11 @@ pub trait IngressBackend: Send + Sync {
         upload: PutCertificate,
     ) -> Result<Certificate>;
     async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()>;
+    /// The certificate that serves a domain, or is pending for it.
+    async fn certificate(&self, read: &Read, tenant: &Name, domain: &str) -> Result<Certificate>;
+    async fn acme_dns(&self, read: &Read) -> Result<AcmeDnsZone>;
+    async fn set_acme_dns(&self, write: &Write, zone: AcmeDnsZone) -> Result<AcmeDnsZone>;
+    async fn delete_acme_dns(&self, write: &Write) -> Result<()>;
 }
 
 #[async_trait]

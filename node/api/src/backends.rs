@@ -43,6 +43,8 @@ pub struct Backends {
     pub tenant_policy: Arc<dyn TenantPolicyBackend>,
     pub usage: Arc<dyn UsageBackend>,
     pub volume: Arc<dyn VolumeBackend>,
+    /// The CPU time that each tenant may spend on requests.
+    pub budgets: Arc<netvirt::budget::Budgets>,
     /// Increases on every change that a client could be waiting for: ledger entries, membership and operation phases.
     pub changes: watch::Receiver<u64>,
 }

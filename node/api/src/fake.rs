@@ -42,9 +42,9 @@ use crate::failure::Failure;
 use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
 use crate::types::{
-    BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, DomainMachine, LeaveCluster, MachineChange,
-    MachineMove, MoveMachine, PutCertificate, Recovery, RestoreBackup, Secret, Volume, VolumeBackup, VolumeBackups,
-    VolumeChange,
+    AcmeDnsZone, BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, DomainMachine, LeaveCluster,
+    MachineChange, MachineMove, MoveMachine, PutCertificate, Recovery, RestoreBackup, Secret, Volume, VolumeBackup,
+    VolumeBackups, VolumeChange,
 };
 
 pub const OPERATOR_TOKEN: &str = "operator-token";
@@ -140,6 +140,7 @@ impl Fake {
             tenant_policy: self.clone(),
             usage: self.clone(),
             volume: self.clone(),
+            budgets: netvirt::budget::Budgets::for_api(),
             changes: self.changes.subscribe(),
         })
     }
@@ -505,7 +506,16 @@ impl IngressBackend for Fake {
         let (path, machine, domain) = (String::new(), "web".to_owned(), "shop.example.org".to_owned());
         let machines = vec![DomainMachine { path, machine, node: Some("n1".into()), port: None, ready: true }];
         let url = format!("http://{domain}");
-        let domain = Domain { login: false, domain, url, machines, certificate: None, requests_per_second: Some(1.5) };
+        let domain = Domain {
+            login: false,
+            unicode: None,
+            routes: vec![],
+            domain,
+            url,
+            machines,
+            certificate: None,
+            requests_per_second: Some(1.5),
+        };
         Ok(paginate(std::iter::once((domain.domain.clone(), domain)), query))
     }
     async fn list_certificates(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<Certificate>> {
@@ -513,13 +523,26 @@ impl IngressBackend for Fake {
     }
     async fn put_certificate(&self, _: &Write, _: &Name, domain: &str, _: PutCertificate) -> Result<Certificate> {
         let domain = domain.to_owned();
-        let certificate = Certificate { domain, given: true, until_ms: Some(9), error: None, revision: 1 };
+        let certificate = Certificate { domain, given: true, until_ms: Some(9), revision: 1, ..Default::default() };
         self.state.lock().unwrap().certificates.insert(certificate.domain.clone(), certificate.clone());
         Ok(certificate)
     }
     async fn delete_certificate(&self, _: &Write, _: &Name, domain: &str) -> Result<()> {
         let deleted = self.state.lock().unwrap().certificates.remove(domain);
         deleted.map(drop).ok_or_else(|| Failure::not_found("certificate", domain))
+    }
+    async fn certificate(&self, _: &Read, _: &Name, domain: &str) -> Result<Certificate> {
+        let found = self.state.lock().unwrap().certificates.get(domain).cloned();
+        found.ok_or_else(|| Failure::not_found("certificate", domain))
+    }
+    async fn acme_dns(&self, _: &Read) -> Result<AcmeDnsZone> {
+        Ok(AcmeDnsZone { zone: "acme.example.org".into(), nameserver: None, port: Some(53), records: vec![] })
+    }
+    async fn set_acme_dns(&self, _: &Write, zone: AcmeDnsZone) -> Result<AcmeDnsZone> {
+        Ok(zone)
+    }
+    async fn delete_acme_dns(&self, _: &Write) -> Result<()> {
+        Ok(())
     }
 }
 

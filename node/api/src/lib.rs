@@ -32,6 +32,7 @@ mod sessions;
 mod shared;
 #[cfg(test)]
 mod tests;
+mod time_budget;
 mod waiting;
 
 #[cfg(test)]

@@ -174,8 +174,8 @@ fn parameter_bounds(path: &str, name: &str) -> Value {
         "key" if path.contains("/apps/") => json!({ "pattern": "^[A-Za-z0-9_]+$", "maxLength": 255 }),
         "digest" => json!({ "pattern": "^[0-9a-f]{64}$" }),
         "tenant" | "name" => self::name_schema(),
-        // A host name or a single-level wildcard.
-        "domain" => json!({ "pattern": "^([*][.])?[a-z0-9]([a-z0-9.-]*[a-z0-9])?$", "maxLength": 255 }),
+        // A host name or a single-level wildcard, which may be international.
+        "domain" => json!({ "pattern": r"^([*][.])?([A-Za-z0-9.-]|[^\x00-\x7f])+$", "maxLength": 255 }),
         "id" if path.starts_with("/v1/tokens") || path.starts_with("/v1/api-tokens") => {
             json!({ "pattern": "^[0-9a-fA-F]{16}$" })
         }
@@ -342,8 +342,11 @@ fn service_bounds() -> Vec<(&'static str, Value)> {
     ]
 }
 
-fn certificate_bounds() -> [(&'static str, Value); 2] {
+fn certificate_bounds() -> [(&'static str, Value); 5] {
     [
+        ("AcmeDnsZone.zone", json!({ "minLength": 3, "maxLength": 200 })),
+        ("AcmeDnsZone.nameserver", json!({ "minLength": 3, "maxLength": 200 })),
+        ("AcmeDnsZone.port", json!({ "minimum": 1, "maximum": u16::MAX })),
         ("GiveCertificate.chain", json!({ "minLength": 1, "maxLength": 32 << 10 })),
         ("GiveCertificate.key", json!({ "minLength": 1, "maxLength": 8 << 10 })),
     ]

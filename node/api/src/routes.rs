@@ -98,7 +98,9 @@ routes! {
     "/v1/tenants/{tenant}/archives" => post(images::import);
     "/v1/tenants/{tenant}/budget" => put(usage::set_budget), delete(usage::delete_budget);
     "/v1/tenants/{tenant}/certificates" => get(ingress::list_certificates);
-    "/v1/tenants/{tenant}/certificates/{domain}" => put(ingress::put_certificate), delete(ingress::delete_certificate);
+    "/v1/tenants/{tenant}/certificates/{domain}" =>
+        get(ingress::get_certificate), put(ingress::put_certificate), delete(ingress::delete_certificate);
+    "/v1/acme-dns" => get(ingress::get_acme_dns), put(ingress::set_acme_dns), delete(ingress::delete_acme_dns);
     "/v1/tenants/{tenant}/chunks" => post(chunks::list_missing);
     "/v1/tenants/{tenant}/chunks/{digest}" => put(chunks::put);
     "/v1/tenants/{tenant}/domains" => get(ingress::list);

@@ -174,6 +174,11 @@ fn worker_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
 }
 
+/// Sets up the log of a helper process.
+pub fn log_to_stderr(format: LogFormat) {
+    init_logging(format, None);
+}
+
 /// Sets up the log. It goes to stderr or, in the background, to a file. `SMARTNODE_LOG` sets the filter (`debug`,
 /// `info,openraft=debug`), and also turns off the suppression of repeated lines.
 fn init_logging(format: LogFormat, file: Option<LogFile>) {

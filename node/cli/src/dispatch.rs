@@ -6,7 +6,6 @@ use smartnode_settings::error::{CliError, Exit};
 use super::commands::{Cli, Command};
 use super::daemon::Daemon;
 use super::flags::Output;
-use super::ingress::CertificateCommand;
 use super::machine::MachineCommand;
 use super::member::MemberCommand;
 use super::network::NetworkCommand;
@@ -136,7 +135,7 @@ pub(crate) fn supports_idempotency_key(command: &Command) -> bool {
             !matches!(command, List(_) | Inspect(_) | Add(_) | Upgrade(_) | Balance(BalanceArgs { auto: None }))
         }
         Command::Image(command) => command.supports_idempotency_key(),
-        Command::Certificate(command) => !matches!(command, CertificateCommand::List),
+        Command::Certificate(command) => command.is_write(),
         Command::Run(run) => run.is_one_request(),
         Command::Network(command) => {
             use NetworkCommand::{Inspect, List, Trace};
@@ -213,7 +212,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Disk(disk) => disk::run(session, disk).await,
         Command::Ingress(command) => ingress::run(session, command).await,
         Command::Domain(command) => super::domain::run(session, command).await,
-        Command::Certificate(certificate) => ingress::run_certificate(session, certificate).await,
+        Command::Certificate(certificate) => super::certificate::run(session, certificate).await,
         Command::Network(network) => network::run(session, network).await,
         Command::Ca(command) => super::ca::run(session, command).await,
         Command::Secret(secret) => secret::run(session, secret).await,

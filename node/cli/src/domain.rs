@@ -49,7 +49,8 @@ impl Row for OwnedDomain {
             DomainProof::Http => ("no", "HTTP"),
         };
         let lapsed = self.lapsed_ms.map(|since| format!(", lapsed {}", human::age(now_ms, since))).unwrap_or_default();
-        vec![self.name.clone(), subdomains.to_owned(), format!("{proof}{lapsed}"), human::age(now_ms, self.created_ms)]
+        let name = super::certificate::format_host(&self.name);
+        vec![name, subdomains.to_owned(), format!("{proof}{lapsed}"), human::age(now_ms, self.created_ms)]
     }
 }
 

@@ -1,18 +1,12 @@
-//! The `ingress` commands (`list`, `update`) and the `certificate` commands (`add`, `list`, `delete`).
-#![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
+//! The `ingress` commands.
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-use clap::{Args, Subcommand};
-use fabric::human;
-use serde_json::json;
+use clap::Subcommand;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{Certificate, Domain, DomainMachine, IngressLogin, PutCertificate, SetIngressLogin};
-use smartnode_settings::config::text;
-use smartnode_settings::error::{CliError, Exit};
+use smartnode_api_types::types::{Domain, DomainMachine, DomainRoute, IngressLogin, SetIngressLogin};
+use smartnode_settings::error::CliError;
 
+use super::certificate::{format_host, format_validity};
 use super::flags::ListArgs;
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
@@ -40,34 +34,6 @@ pub enum IngressCommand {
     },
 }
 
-#[derive(Debug, Subcommand)]
-#[command(defer = true)]
-pub enum CertificateCommand {
-    /// Add or replace a domain's TLS certificate
-    Add(AddCertificateArgs),
-    /// List certificates
-    #[command(visible_alias = "ls")]
-    List,
-    /// Delete a domain's certificate
-    #[command(visible_alias = "rm")]
-    Delete {
-        /// Domain name, such as example.org
-        domain: String,
-    },
-}
-
-#[derive(Debug, Args)]
-pub struct AddCertificateArgs {
-    /// Domain name, or a wildcard such as *.example.org
-    domain: String,
-    /// PEM file with the certificate chain
-    #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
-    cert: PathBuf,
-    /// PEM file with the private key
-    #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
-    key: PathBuf,
-}
-
 /// Formats a domain's machines with their paths: `web, web-2, /api api`. Long lists are truncated.
 fn format_upstreams(machines: &[DomainMachine]) -> String {
     let name = |machine: &DomainMachine| match machine.path.as_str() {
@@ -81,41 +47,33 @@ fn format_upstreams(machines: &[DomainMachine]) -> String {
     names.join(", ")
 }
 
-/// Formats a certificate's source (uploaded or ACME) and its remaining validity.
-fn format_validity(certificate: &Certificate, now_ms: u64) -> String {
-    let from = if certificate.given { "uploaded" } else { "ACME" };
-    match certificate.until_ms {
-        None => "pending".to_owned(),
-        Some(until_ms) if until_ms <= now_ms => format!("{from}, expired"),
-        Some(until_ms) => format!("{from}, {} left", human::duration(Duration::from_millis(until_ms - now_ms))),
-    }
+/// Formats the options of a domain's routes: `sticky, /api protocol=h2c`. Header values are too long for a table.
+fn format_options(routes: &[DomainRoute]) -> String {
+    let summary = |route: &DomainRoute| {
+        let (options, more) =
+            route.options.split_once("header=").map_or((&route.options[..], ""), |it| (it.0, "headers"));
+        format!("{} {options}{more}", route.path).trim().to_owned()
+    };
+    let mut summaries: Vec<String> = routes.iter().filter(|route| !route.options.is_empty()).map(summary).collect();
+    summaries.dedup();
+    if summaries.is_empty() { "-".to_owned() } else { summaries.join(", ") }
 }
 
 impl Row for Domain {
-    const COLUMNS: &'static [&'static str] = &["domain", "upstreams", "ready", "certificate", "requests/s"];
+    const COLUMNS: &'static [&'static str] = &["domain", "upstreams", "ready", "certificate", "requests/s", "options"];
     fn name(&self) -> String {
         self.domain.clone()
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let ready = self.machines.iter().filter(|machine| machine.ready).count();
         vec![
-            format!("{}{}", self.domain, if self.login { " (members)" } else { "" }),
+            format!("{}{}", format_host(&self.domain), if self.login { " (members)" } else { "" }),
             format_upstreams(&self.machines),
             format!("{ready}/{}", self.machines.len()),
             self.certificate.as_ref().map_or_else(|| "none".into(), |certificate| format_validity(certificate, now_ms)),
             self.requests_per_second.map_or_else(|| "-".into(), |rate| format!("{rate:.1}")),
+            format_options(&self.routes),
         ]
-    }
-}
-
-impl Row for Certificate {
-    const COLUMNS: &'static [&'static str] = &["domain", "certificate", "error"];
-    fn name(&self) -> String {
-        self.domain.clone()
-    }
-    fn cells(&self, now_ms: u64) -> Vec<String> {
-        let problem = self.error.clone().unwrap_or_else(|| "-".into());
-        vec![self.domain.clone(), format_validity(self, now_ms), problem]
     }
 }
 
@@ -137,38 +95,10 @@ pub(crate) async fn run(session: &mut Session, command: IngressCommand) -> Resul
     )
 }
 
-pub(crate) async fn run_certificate(session: &mut Session, command: CertificateCommand) -> Result<(), CliError> {
-    let output = session.global.output;
-    let path =
-        |session: &Session, domain: &str| session.tenant_path(&format!("certificates/{}", encode_segment(domain)));
-    match command {
-        CertificateCommand::Add(AddCertificateArgs { domain, cert, key }) => {
-            let body = PutCertificate { chain: read_pem_file(&cert)?, key: read_pem_file(&key)? };
-            let domain = domain.to_ascii_lowercase();
-            let added: Certificate = session.write(Method::PUT, &path(session, &domain), &body).await?;
-            output::print_object(output, &added, &added.domain, || format!("{}\n", added.domain))
-        }
-        CertificateCommand::List => {
-            let path = session.tenant_path("certificates");
-            let all = list_all::<Certificate>(session, &path, &list_query(&ListArgs::default())).await?;
-            output::print_list(output, &all)
-        }
-        CertificateCommand::Delete { domain } => {
-            let domain = domain.to_ascii_lowercase();
-            session.confirm(&format!("Delete the certificate for {domain}"))?;
-            session.write_no_response(Method::DELETE, &path(session, &domain), &json!({})).await?;
-            session.report_done(&format!("certificate for {domain} deleted"))
-        }
-    }
-}
-
-fn read_pem_file(path: &Path) -> Result<String, CliError> {
-    std::fs::read_to_string(path)
-        .map_err(|error| CliError::new(Exit::Usage, format!("failed to read {}: {error}", path.display())))
-}
-
 #[cfg(test)]
 mod tests {
+    use smartnode_api_types::types::Certificate;
+
     use super::*;
 
     #[test]
@@ -178,18 +108,19 @@ mod tests {
             DomainMachine { path, machine, node: None, port: None, ready }
         };
         let (domain, hour) = ("shop.example.org".to_owned(), 3_600_000);
-        let certificate =
-            Certificate { domain: domain.clone(), given: false, until_ms: Some(3 * hour), error: None, revision: 1 };
+        let certificate = Certificate { domain: domain.clone(), until_ms: Some(3 * hour), ..Certificate::default() };
         let machines = vec![machine("", "web", true), machine("", "web-2", false), machine("/api", "api", true)];
         let mut row = Domain {
             login: false,
+            unicode: None,
+            routes: vec![],
             domain,
             url: String::new(),
             machines,
             certificate: Some(certificate),
             requests_per_second: Some(12.34),
         };
-        let cells = ["shop.example.org", "web, web-2, /api api", "2/3", "ACME, 1h 0m left", "12.3"];
+        let cells = ["shop.example.org", "web, web-2, /api api", "2/3", "ACME, 1h 0m left", "12.3", "-"];
         assert_eq!(row.cells(2 * hour), cells);
         assert_eq!(row.cells(3 * hour)[3], "ACME, expired");
         row.machines.extend([machine("/b", "b", true), machine("/c", "c", true)]);

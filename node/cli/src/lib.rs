@@ -13,6 +13,7 @@ mod argv;
 mod audit;
 mod backup;
 mod ca;
+mod certificate;
 mod cluster;
 mod commands;
 mod compose;
@@ -95,7 +96,7 @@ use clap::{CommandFactory, FromArgMatches};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 pub use self::commands::{Cli, Command};
-pub use self::daemon::{Daemon, OpenBackup, RestoreFn};
+pub use self::daemon::{Daemon, OpenBackup, RestoreFn, log_to_stderr};
 use self::dispatch::{block_on, dispatch};
 
 /// Parses the arguments, including `argv[0]`.

@@ -200,6 +200,10 @@ fn ingress_commands_parse() {
         "door list -o json",
         "certificate add *.example.org --cert chain.pem --key key.pem --dry-run",
         "certificate list",
+        "certificate inspect *.example.org",
+        "certificate dns",
+        "certificate dns --zone acme.example.org --nameserver ns.example.org --port 5353",
+        "certificate dns --zone off --yes",
         "certificate delete *.example.org --yes",
     ] {
         parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));

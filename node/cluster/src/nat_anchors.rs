@@ -58,11 +58,12 @@ fn quiet_nodes(cluster: &Cluster, behind_nat: &BTreeMap<NodeId, NatInfo>) -> Qui
     }
     let (status, members) = (cluster.ledger().status(), cluster.membership().members().borrow().clone());
     let votes = |node: &NodeId| status.voters.contains(node) || status.witnesses.contains(node);
-    let is_alive = |node: &NodeId| *node == cluster.me() || members.get(node).is_some_and(|it| it.state == State::Alive);
-    let nodes = behind_nat.iter().filter(|(node, _)| !votes(node)).map(|(node, nat)| QuietNode {
-        node: *node,
-        anchors: nat.anchors.iter().copied().filter(is_alive).collect(),
-    });
+    let is_alive =
+        |node: &NodeId| *node == cluster.me() || members.get(node).is_some_and(|it| it.state == State::Alive);
+    let nodes = behind_nat
+        .iter()
+        .filter(|(node, _)| !votes(node))
+        .map(|(node, nat)| QuietNode { node: *node, anchors: nat.anchors.iter().copied().filter(is_alive).collect() });
     QuietNodes::new(cluster.me(), nodes.filter(|it| it.anchors.iter().any(votes)).collect())
 }
 

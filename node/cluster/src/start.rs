@@ -27,6 +27,8 @@ pub struct NodeConfig {
     pub labels: Option<Labels>,
     /// Host ports that the daemon uses itself, and that machines therefore cannot publish.
     pub reserved_ports: BTreeSet<u16>,
+    /// Limit for outgoing transfers in bytes per second; zero for none.
+    pub transfer_rate: u64,
     /// Ledger entries between snapshots, or `None` for the default. The simulator uses a small value.
     pub snapshot_every: Option<u64>,
 }

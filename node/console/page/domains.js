@@ -1,26 +1,22 @@
 // Domains: where front doors lead them, their certificates, and which ones the tenant owns.
-import { S, T, cli, items, one } from './state.js';
-import { h, acts, age, joined, listing, note, opens, section, state, table, to } from './parts.js';
+import { T, cli, items, one } from './state.js';
+import { acts, age, joined, listing, opens, section, state, table, to } from './parts.js';
+import { certificateSections, certificateState, hostName } from './certificates.js';
 import { simple } from './form.js';
 import { domainLink } from './links.js';
-
-function certificateState(c) {
-  if (!c) return note('none');
-  if (c.trouble) return h('span.text', state(c.until_ms > S.now ? 'warn' : 'bad', 'error'), ` ${c.trouble}`);
-  return !c.until_ms ? state('busy', 'pending') : c.until_ms < S.now ? state('bad', 'expired') : state('ok', 'valid for ', age(c.until_ms));
-}
+import { routesSection } from './routes.js';
 
 export function domains() {
-  const certificates = items(T('certificates')) || [], owned = items(T('owned-domains')) || [];
+  const owned = items(T('owned-domains')) || [];
   return listing('Domains', { path: T('domains'), list: items(T('domains'), 10e3), line: cli('ingress', 'list'), acts: [opens('Add domain', 'member', ['domain-add']), opens('Upload certificate', 'member', ['certificate-add'])],
     none: ['No routes yet', 'The ingress routes HTTP and HTTPS requests to machines by domain.', cli('service', 'update', 'web', '--domain', 'shop.example.org')],
     heads: ['Domain', 'State', '#Requests', '~Certificate', '~Machines', 'Access'],
     row: (d, ready = d.machines.filter((m) => m.ready).length) => [domainLink(d.domain), state(ready ? 'ok' : 'warn', `${ready}/${d.machines.length} ready`), `${+(d.requests_per_second || 0).toFixed(1)}/s`,
       certificateState(d.certificate), joined(d.machines.slice(0, 5).map((m) => to('machines', m.machine))), opens(d.login ? 'Members only' : 'Public', 'member', ['door-login', d.domain])] },
-  certificates.length > 0 && section('Certificates', null, table('Certificates', ['Domain', '~State', 'Source', ''], certificates,
-    (c) => [c.domain, certificateState(c), c.given ? 'uploaded' : 'ACME', acts(opens('Delete', 'member', ['certificate-delete', c.domain]))])),
+  routesSection(items(T('domains'))),
+  certificateSections(),
   owned.length > 0 && section('Owned domains', null, table('Owned domains', ['Domain', 'Verification', 'Age', ''], owned,
-    (d) => [d.name, d.lapsed_ms ? state('warn', 'failing for ', age(d.lapsed_ms)) : d.proof, age(d.created_ms), acts(opens('Release domain', 'admin', ['domain-remove', d.name]))])));
+    (d) => [hostName(d.name, d.unicode), d.lapsed_ms ? state('warn', 'failing for ', age(d.lapsed_ms)) : d.proof, age(d.created_ms), acts(opens('Release domain', 'admin', ['domain-remove', d.name]))])));
 }
 
 const domain = { id: 'domain', label: 'Domain', needed: true };
@@ -30,8 +26,4 @@ export const forms = {
   'domain-remove': (name) => simple(`Release ${name}`, ['domains'], 'admin', ['DELETE', one('owned-domains', name)], cli('domain', 'remove', name), { intro: 'Machines that use this domain keep running.' }),
   'door-login': (name) => ({ title: `Access to ${name}`, up: ['domains'], role: 'member', button: 'Save', fields: [{ id: 'login', label: 'Access', list: [['members', 'Members only (login required)'], ['none', 'Public']] }],
     request: (v) => ['PUT', one('domains', name, '/login'), { login: v.login }], line: (v) => cli('ingress', 'update', name, '--login', v.login) }),
-  'certificate-add': () => ({ title: 'Upload certificate', up: ['domains'], button: 'Upload',
-    fields: [domain, { id: 'chain', label: 'Certificate', needed: true, area: 6, help: 'PEM, including intermediate certificates' }, { id: 'key', label: 'Private key', needed: true, area: 6, help: 'PEM' }],
-    request: (v) => ['PUT', one('certificates', v.domain), { chain: v.chain, key: v.key }], line: (v) => cli('certificate', 'add', v.domain, '--cert', 'chain.pem', '--key', 'key.pem') }),
-  'certificate-delete': (name) => simple(`Delete certificate for ${name}`, ['domains'], 'member', ['DELETE', one('certificates', name)], cli('certificate', 'delete', name)),
 };

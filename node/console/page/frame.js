@@ -8,7 +8,9 @@ import { machineList } from './machines.js';
 import { search } from './search.js';
 import * as alarms from './alarms.js';
 import * as apps from './apps.js';
+import * as certificates from './certificates.js';
 import * as domains from './domains.js';
+import * as routes from './routes.js';
 import * as images from './images.js';
 import * as machine from './machine.js';
 import * as networks from './networks.js';
@@ -35,8 +37,8 @@ const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   networks: ['Networks', networks.networks], domains: ['Domains', domains.domains, 'certificate'], images: ['Images', images.images], secrets: ['Secrets', secrets.secrets],
   nodes: ['Nodes', nodes.nodesPage, 'node'], alerts: ['Alerts', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
   tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
-export const FORMS = new Map([alarms, apps, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
-  backups, lifecycle, maintenance, registries, secretForms, tenantPolicy].flatMap((part) => Object.entries(part.forms)));
+export const FORMS = new Map([alarms, apps, certificates, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
+  backups, lifecycle, maintenance, registries, routes, secretForms, tenantPolicy].flatMap((part) => Object.entries(part.forms)));
 export const pages = () => [...PAGES].filter(([kind]) => kind !== 'nodes' || seesCluster());
 
 function view() {

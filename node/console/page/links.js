@@ -13,10 +13,12 @@ export function externalLink(url, label = url) {
 
 /** @param {string} route `HOST[/PATH][=PORT]`, where the port is the machine's. */
 export function domainLink(route) {
-  const [address] = route.split('=');
+  const [address] = route.split(/[= ]/);
   const [host] = address.split('/');
-  const origin = items(T('domains'))?.find((it) => it.domain === host)?.url || `http://${host}`;
-  return externalLink(origin + address.slice(host.length), address);
+  const domain = items(T('domains'))?.find((it) => it.domain === host);
+  const path = address.slice(host.length);
+  const label = domain?.unicode ? `${domain.unicode}${path} (${host})` : address;
+  return externalLink((domain?.url || `http://${host}`) + path, label);
 }
 
 /** @type {(app: {url?: string}) => unknown} */

@@ -113,7 +113,7 @@ export function table(name, heads, list, row = (cellsOfRow) => cellsOfRow) {
 
 // A page that is one table. `none` is what an empty one says.
 export function listing(title, { path, list, heads, row, none, line, acts: buttons }, ...more) {
-  const found = list?.filter((item) => matches('domain' in item ? item.domain : item.name));
+  const found = list?.filter((item) => matches('domain' in item ? `${item.domain} ${item.unicode || ''}` : item.name));
   return page(title, { acts: buttons }, (list?.length > 10 || S.find) && h('div.line.tools', { key: 'tools' }, find('Filter by name')),
     h('section', { key: 'list' }, !list ? missing(path) : list.length ? [table(title, heads, found, row), command(line)] : empty(...none)), ...more);
 }

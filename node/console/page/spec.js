@@ -3,6 +3,7 @@ import { S, T, items } from './state.js';
 import { link } from './parts.js';
 import { env, envText, exact, familiar, millis, named, port, portText, size, split, words } from './words.js';
 import { placementFields } from './placement.js';
+import { routeList } from './routes.js';
 
 const each = (flag, list) => list.map((value) => [flag, value]);
 const NEW = { image: '', cpu_millis: 100, memory_bytes: 64 << 20 };
@@ -23,8 +24,8 @@ export function fields(had) {
     { id: 'memory', label: 'Memory', help: 'Guaranteed memory', ...value(exact(spec.memory_bytes)), flag: (v) => ['--memory', exact(size(v))], put: (v) => ({ memory_bytes: size(v) }) },
     { id: 'publish', label: 'Ports', help: 'Published on every node. Example: 8080:80', ...value((spec.publish || []).map(portText).join(' ')),
       flag: (v) => (v ? each('--publish', words(v)) : ['--set', 'publish=null']), put: (v) => ({ publish: words(v).map(port) }) },
-    { id: 'domains', label: 'Domains', help: 'Example: shop.example.org=8080', ...value((spec.domains || []).join(' ')),
-      flag: (v) => each('--domain', words(v || 'none')), put: (v) => ({ domains: words(v) }) },
+    { id: 'domains', label: 'Domains', help: 'One per line. Example: shop.example.org=8080 sticky', area: 2, ...value((spec.domains || []).join('\n')),
+      flag: (v) => each('--domain', routeList(v.trim() || 'none')), put: (v) => ({ domains: routeList(v) }) },
     { id: 'env', label: 'Variables', help: 'KEY=value, one per line', area: 5, ...value(envText(spec.env)),
       flag: (v) => variables(v).map(([k, to]) => (to == null ? ['--remove-env', k] : ['--env', `${k}=${to}`])), put: (v) => ({ env: Object.fromEntries(variables(v)) }) },
     ...placementFields(had),

@@ -6,6 +6,7 @@ import { capital, words } from './words.js';
 
 const LIMIT_LABELS = new Map([
   ['addresses', 'Network addresses'],
+  ['connections', 'Connections per node'],
   ['image_bytes', 'Image storage'],
   ['ledger_bytes', 'Configuration size'],
   ['machine_disk_bytes', 'Disk per machine'],

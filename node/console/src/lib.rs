@@ -25,12 +25,12 @@ macro_rules! files {
 
 /// JavaScript modules fetched on the initial page load.
 const MODULES: &[(&str, &[u8])] = files!(
-    "alarms.js" "api.js" "app.js" "apps.js" "ca.js" "dom.js" "domains.js" "events.js" "files.js" "form.js" "frame.js" "images.js"
+    "alarms.js" "api.js" "app.js" "apps.js" "ca.js" "certificates.js" "dom.js" "domains.js" "events.js" "files.js" "form.js" "frame.js" "images.js"
     "live.js" "log.js" "machine.js" "machines.js" "networks.js" "nodes.js" "overview.js" "palette.js" "parts.js" "people.js"
     "plots.js" "projects.js" "search.js" "secrets.js" "send.js" "services.js" "spec.js" "state.js" "usage.js"
     "volumes.js" "words.js"
     "axes.js" "backups.js" "bill.js" "diff.js" "follow-ups.js" "lifecycle.js" "links.js" "maintenance.js" "menu.js"
-    "placement.js" "registries.js" "secret-forms.js" "tenant-policy.js" "versions.js" "yaml.js"
+    "placement.js" "registries.js" "routes.js" "secret-forms.js" "tenant-policy.js" "versions.js" "yaml.js"
     "all-tenants.js" "tenant-delete.js" "tenant-switcher.js"
 );
 /// Other files fetched on the initial page load.

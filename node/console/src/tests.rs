@@ -63,6 +63,7 @@ fn diffs_links_secrets_and_bills_show_the_right_values() {
 #[test]
 fn input_is_parsed_and_copied_text_is_quoted() {
     run(include_str!("../tests/words.js"));
+    run(include_str!("../tests/routes.js"));
 }
 
 #[test]

@@ -36,7 +36,13 @@ mod tests {
     fn targets(ready: &[bool]) -> Vec<Target> {
         let target = |(index, is_ready): (usize, &bool)| {
             let port = MachinePort { machine: MachineId([index as u8; 16]), node: NodeId::default(), port: None };
-            Target { endpoint: port, is_ready: *is_ready, share: [0, 100], load: Arc::default(), options: Arc::default() }
+            Target {
+                endpoint: port,
+                is_ready: *is_ready,
+                share: [0, 100],
+                load: Arc::default(),
+                options: Arc::default(),
+            }
         };
         ready.iter().enumerate().map(target).collect()
     }

@@ -1,6 +1,10 @@
 //! Tests an ingress on loopback with simple in-memory machines.
 
 mod acme;
+mod both_paths;
+mod differential;
+mod routes;
+mod scripted;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -96,7 +100,7 @@ async fn run_machine(mut stream: DuplexStream, number: usize, behavior: Behavior
             }
             Behavior::Responds => {
                 let rest =
-                    if request.contains("trailer:") { read_head(&mut stream).await.unwrap() } else { String::new() };
+                    if request.contains("Trailer:") { read_head(&mut stream).await.unwrap() } else { String::new() };
                 let request = request + &rest;
                 let body = format!("{number}\n{}", request.to_lowercase());
                 let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -131,10 +135,10 @@ fn world_with_proxies(behaviors: &[Behavior], proxies: &[&str]) -> Fixture {
     let machines = Arc::new(FakeMachines { behaviors: shared, connections, woken, started });
     let target = |number: usize| {
         let endpoint = MachinePort { machine: MachineId([number as u8; 16]), node: NodeId::default(), port: None };
-        Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default() }
+        Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default(), options: Arc::default() }
     };
     let targets = (0..behaviors.len()).map(target).collect();
-    let vhost = VirtualHost { paths: [(String::new(), targets)].into(), ..VirtualHost::default() };
+    let vhost = VirtualHost { name: HOST.into(), paths: [(String::new(), targets)].into(), ..VirtualHost::default() };
     let table = Table { hosts: [(HOST.to_owned(), vhost)].into(), https_port: None };
     let (tables, table_rx) = watch::channel(Arc::new(table));
     let trusted = proxies.iter().map(|proxy| proxy.parse().unwrap()).collect();
@@ -311,8 +315,11 @@ async fn protocol_upgrade_is_proxied() {
     let address = client.local_addr().unwrap().ip();
     let others: Vec<_> = std::iter::from_fn(|| world.ingress.clients.admit(address)).collect();
     assert_eq!(others.len(), CLIENT_CONNECTIONS_MAX - 1, "it counts as a connection of its client");
-    world.ingress.stop().await;
-    assert_eq!(client.read(&mut echo).await.unwrap_or(0), 0, "it closes with the ingress");
+    assert!(futures_util::FutureExt::now_or_never(world.ingress.drain()).is_none());
+    client.write_all(b"again").await.unwrap();
+    client.read_exact(&mut echo).await.expect("the connection continues while the ingress drains");
+    drop(client);
+    world.ingress.drain().await;
 }
 
 /// Sets the HTTPS port, installs a certificate for the domain and returns it.
@@ -370,6 +377,8 @@ async fn https_serves_domain_certificate_and_http_redirects() {
     });
     let mut client = TcpStream::connect(world.http.address).await.unwrap();
     let response = send(&mut client, &get(HOST, "/a?b")).await;
+    assert!(response.contains(&format!("location: https://{HOST}/a?b")), "behind a port forward: {response}");
+    let response = send(&mut client, &get(&format!("{HOST}:8080"), "/a?b")).await;
     let location = format!("location: https://{HOST}:{}/a?b", https.address.port());
     assert!(response.starts_with("HTTP/1.1 301") && response.to_lowercase().contains(&location), "{response}");
     let response = send(&mut client, &get(HOST, "/.well-known/acme-challenge/token")).await;

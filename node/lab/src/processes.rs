@@ -77,7 +77,8 @@ pub fn kill_machines(data_dir: &Path) {
 /// unmounts everything at or below the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
     let deadline = Instant::now() + KILL_TIMEOUT;
-    let pids = || [supervisors_of(data_dir), proxies_of(data_dir), find_processes("smartnode-nursery", data_dir)].concat();
+    let pids =
+        || [supervisors_of(data_dir), proxies_of(data_dir), find_processes("smartnode-nursery", data_dir)].concat();
     loop {
         pids().into_iter().for_each(kill);
         let groups = machine_cgroups(data_dir);

@@ -16,7 +16,9 @@ pub use handle::{Network, NetworkParts};
 pub use overlay::driver::Overlay;
 pub use overlay::guests::GuestConnection;
 pub use overlay::{HostSwitches, Switch, Switches};
-pub use publish::{Connect, HostPorts, ListenAddr, OpenPort, Ports};
+pub use publish::ListenAddr;
+pub use publish::ports::Ports;
+pub use smartnode_proxy::PortTable;
 pub use wiring::register;
 
 #[doc(hidden)]

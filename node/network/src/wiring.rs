@@ -16,7 +16,8 @@ use smartnode_cluster::{
 };
 
 use crate::handle::Network;
-use crate::publish::{self, Ports, conflicts};
+use crate::publish::ports::Ports;
+use crate::publish::{self, conflicts};
 use crate::vpn;
 
 /// Registers the RPCs that other nodes call.
@@ -39,9 +40,10 @@ impl Network {
     pub fn tasks(self: &Arc<Self>, ports: Arc<dyn Ports>, reserved_ports: BTreeSet<u16>) -> Vec<BoxFuture<()>> {
         let mut tasks: Vec<BoxFuture<()>> =
             vec![self.overlay_task(), Box::pin(publish::driver::run(self.clone(), ports, reserved_ports))];
-        // Simulated hosts have no sockets for VPN clients.
+        // Simulated hosts have no sockets for VPN clients, and no nftables.
         if self.cluster.seams().disk.instance_id().is_some() {
             tasks.push(Box::pin(vpn::run(self.cluster.clone(), self.overlay.clone())));
+            tasks.push(Box::pin(publish::kernel::driver::run(self.clone())));
         }
         tasks
     }

@@ -13,8 +13,9 @@ pub mod cgroup;
 mod client_ip;
 mod confine;
 pub mod container;
-mod fd_passing;
+pub mod fd_passing;
 pub mod files;
+mod governor;
 mod kernel_tables;
 mod lease;
 pub mod limits;
@@ -52,7 +53,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use cgroup::{BurstLimits, Pool, TenantCpuUsage};
+pub use governor::TenantThrottle;
 use lease::LEASE_EXPIRED;
+pub use process::Process;
 pub use secrets::{SecretFiles, SecretFilesV1};
 
 /// Epoch of a VM that was started to receive a migrating guest. Such a VM has no networks and no volumes.
@@ -444,6 +447,16 @@ pub trait Runtime: Send + Sync + Debug {
     /// Limits the resources that restricted tenants use beyond their guarantees. The CPU limit is reset whenever an
     /// unrestricted machine starts or exits.
     fn set_burst_limits(&self, _limits: &BurstLimits) {}
+
+    /// The disk traffic and current restrictions of the restricted tenants that have machines here.
+    fn tenant_throttles(&self) -> Vec<TenantThrottle> {
+        Vec::new()
+    }
+
+    /// Measures which tenants' machines are active. `None` if the runtime cannot tell.
+    fn load_source(&self) -> Option<fabric::shares::LoadSource> {
+        None
+    }
 
     /// Number of processes and threads in a machine.
     fn process_count(&self, _id: MachineId) -> u64 {

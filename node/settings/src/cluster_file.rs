@@ -61,6 +61,9 @@ pub struct SavedOptionsExtension {
     /// Bytes of memory reserved for the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_memory: Option<u64>,
+    /// Limit for outgoing transfers in bytes per second; zero for none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transfer_rate: Option<u64>,
     /// The HTTP and HTTPS ports of the ingress.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "front_door")]

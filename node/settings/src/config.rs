@@ -136,6 +136,9 @@ pub struct NodeArgs {
         env = env_name("SMARTNODE_RESERVED_MEMORY", "SMARTNODE_KEEP_MEMORY"),
         value_name = "SIZE", value_parser = units::parse_size)]
     pub keep_memory: Option<u64>,
+    /// Limit the moves, volume copies and images that this node sends to a total rate, such as 20Mbit [default: off]
+    #[arg(long, env = "SMARTNODE_TRANSFER_RATE", value_name = "RATE", value_parser = units::parse_bit_rate)]
+    pub transfer_rate: Option<u64>,
     /// Route HTTP and HTTPS requests by domain to machines on any node; uses ports 80,443 unless others are given
     /// [default: off]
     #[arg(long, alias = "front-door", env = env_name("SMARTNODE_INGRESS", "SMARTNODE_FRONT_DOOR"),
@@ -191,6 +194,8 @@ pub struct ConfigFile {
         deserialize_with = "size"
     )]
     reserved_memory: Option<u64>,
+    #[serde(default, alias = "transfer-rate", deserialize_with = "bit_rate")]
+    transfer_rate: Option<u64>,
     #[serde(alias = "front-door", alias = "front_door")]
     ingress: Option<IngressPorts>,
     #[serde(alias = "acme-directory")]
@@ -210,6 +215,11 @@ fn duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<
 fn size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let text = String::deserialize(deserializer)?;
     units::parse_size(&text).map(Some).map_err(serde::de::Error::custom)
+}
+
+fn bit_rate<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    units::parse_bit_rate(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
 /// A node's resolved options.
@@ -241,6 +251,8 @@ pub struct NodeOptions {
     pub core_millis: u32,
     /// Bytes of memory reserved for the host.
     pub reserved_memory: u64,
+    /// Limit for outgoing transfers in bytes per second; zero for none.
+    pub transfer_rate: u64,
     /// The HTTP and HTTPS ports of the ingress.
     pub ingress: IngressPorts,
     /// The ACME server that issues domain certificates.
@@ -415,6 +427,7 @@ impl NodeOptions {
                 reboot_absence_ms: reboot_absence.or(extension.reboot_absence_ms),
                 core_millis: core_millis.or(extension.core_millis),
                 keep_memory: flags.keep_memory.or(file.reserved_memory).or(extension.keep_memory),
+                transfer_rate: flags.transfer_rate.or(file.transfer_rate).or(extension.transfer_rate),
                 admin_tls: admin_tls.or(extension.admin_tls),
                 ingress: flags.ingress.or(file.ingress).or(extension.ingress),
                 acme_directory: flags.acme_directory.or(file.acme_directory).or(extension.acme_directory),
@@ -442,6 +455,7 @@ impl NodeOptions {
             reboot_absence: saved.extension.reboot_absence_ms.map_or(REBOOT_ABSENCE, Duration::from_millis),
             core_millis: saved.extension.core_millis.unwrap_or(1000),
             reserved_memory: saved.extension.keep_memory.unwrap_or(0),
+            transfer_rate: saved.extension.transfer_rate.unwrap_or(0),
             ingress: saved.extension.ingress.unwrap_or_default(),
             acme,
             trusted_proxies,

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use fabric::limits::RESERVED_PORTS;
-use fabric::model::{Domain, VolumeMount};
+use fabric::model::{Domain, VolumeMount, normalize_route};
 use smartnode_api_types::types::{Attachment, Protocol, Publish};
 use thiserror::Error;
 
@@ -16,11 +16,11 @@ use crate::config::{ADMIN_PORT, FABRIC_PORT};
 #[error("invalid value {value:?}: expected {what}")]
 pub struct ParseValueError {
     value: String,
-    what: &'static str,
+    what: String,
 }
 
 fn parse_error(text: &str, what: &'static str) -> ParseValueError {
-    ParseValueError { value: text.chars().take(80).collect(), what }
+    ParseValueError { value: text.chars().take(80).collect(), what: what.to_owned() }
 }
 
 /// Splits `1.5GiB` into the number in thousandths (1500) and the unit. Allows at most three decimals, so that nothing
@@ -54,6 +54,21 @@ pub fn parse_size(text: &str) -> Result<u64, ParseValueError> {
         return Err(invalid());
     }
     u64::try_from(scaled / 1000).map_err(|_| invalid())
+}
+
+/// Parses a network rate (`20Mbit`, `1.5Gbit/s`) into bytes per second. `off` is zero.
+pub fn parse_bit_rate(text: &str) -> Result<u64, ParseValueError> {
+    if text == "off" {
+        return Ok(0);
+    }
+    let invalid = || parse_error(text, "a rate such as 20Mbit, from 1Mbit to 1000Gbit, or \"off\"");
+    let (thousandths, unit) = number_and_unit(text).ok_or_else(invalid)?;
+    let kilobits = match unit.trim().to_ascii_lowercase().as_str() {
+        "mbit" | "mbit/s" => thousandths,
+        "gbit" | "gbit/s" => thousandths * 1000,
+        _ => return Err(invalid()),
+    };
+    if (1_000..=1_000_000_000).contains(&kilobits) { Ok(kilobits as u64 * 125) } else { Err(invalid()) }
 }
 
 /// Parses a core count (`0.5`, `2`, `500m`) with at most three decimals into millicores.
@@ -110,11 +125,15 @@ pub fn parse_key_value(text: &str) -> Result<(String, String), ParseValueError> 
 /// Parses an ingress route: `shop.example.org`, `shop.example.org/api` or `shop.example.org=8080`.
 ///
 /// # Errors
-/// For an invalid host name or path, or a port outside 1 to 65535.
+/// For an invalid host name, path or option, or a port outside 1 to 65535.
 pub fn parse_domain(text: &str) -> Result<String, ParseValueError> {
     let invalid =
         || parse_error(text, "a domain such as shop.example.org, shop.example.org/api or shop.example.org=8080");
-    Domain::parse(text).map(|domain| domain.to_string()).ok_or_else(invalid)
+    Domain::parse(text).ok_or_else(invalid)?;
+    normalize_route(text).map(|route| route.to_string()).map_err(|error| ParseValueError {
+        value: error.value.trim_matches('"').replace("\\\"", "\""),
+        what: error.rule.to_string(),
+    })
 }
 
 fn parse_port(text: &str) -> Option<u16> {
@@ -253,6 +272,14 @@ pub fn parse_peer(text: &str) -> Result<String, ParseValueError> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn bit_rates_need_a_unit_and_have_limits() {
+        assert_eq!(["off", "1Mbit", "1.5gbit/s"].map(parse_bit_rate), [Ok(0), Ok(125_000), Ok(187_500_000)]);
+        for text in ["", "20", "20MB", "0Mbit", "0.9Mbit", "-1Mbit", "1001Gbit", "999999999999999Gbit"] {
+            assert!(parse_bit_rate(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn parses_common_notations() {

@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use fabric::compact::{CompactCollect, CompactSort};
 use fabric::model::{MachineState, Name};
+use fabric::transport::Class;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -32,6 +33,19 @@ impl StatusBackend for Telemetry {
     async fn metrics(&self) -> Result<String, Failure> {
         Ok(render_metrics(self).await)
     }
+}
+
+fn register_throttles(registry: &mut Registry, throttles: &[smartnode_runtime::TenantThrottle]) {
+    let [traffic, limits, yielding]: [LabelledGauge; 3] = Default::default();
+    for throttle in throttles {
+        let labels = vec![("tenant", throttle.tenant.to_string())];
+        traffic.get_or_create(&labels).set(throttle.disk_bytes as i64);
+        limits.get_or_create(&labels).set(throttle.disk_limit.unwrap_or(0) as i64);
+        yielding.get_or_create(&labels).set(throttle.yields_cpu.into());
+    }
+    registry.register("tenant_disk_io_bytes", "Bytes that a tenant has read and written", traffic);
+    registry.register("tenant_disk_limit_bytes_per_second", "A tenant's current disk limit; 0 if none", limits);
+    registry.register("tenant_cpu_yielding", "1 while other tenants' machines preempt this tenant's", yielding);
 }
 
 /// Whether this node is ready: it is not stopping, its ledger has not halted, and the ledger's records have arrived.
@@ -190,11 +204,28 @@ async fn render_metrics(telemetry: &Telemetry) -> String {
     registry.register("alerts", "Active alerts in the cluster", by_kind.clone());
     registry.register("unwell", "Alias of smartnode_alerts", by_kind);
     registry.register("alert_firing", "1 for each active alert", firing_series(&alerts));
+    add_link_metrics(&mut registry, cluster);
+    register_throttles(&mut registry, &runtime.tenant_throttles());
     smartnode_agent::add_metrics(&mut registry, cluster, &observed);
-    telemetry.ingress.metrics().register(&mut registry);
-    let mut text = String::new();
+    let mut text = telemetry.ingress.proxy_metrics().await.unwrap_or_default();
+    if text.is_empty() {
+        telemetry.ingress.metrics().register(&mut registry);
+    }
+    telemetry.agent.tunnel_budgets().encode_metrics(&mut text);
     if encode(&mut text, &registry).is_err() {
         tracing::warn!("failed to encode metrics");
     }
     text.trim_end().trim_end_matches("# EOF").to_owned()
+}
+
+/// Uses only control connections, because the others cause some loss themselves while they probe for bandwidth.
+fn add_link_metrics(registry: &mut Registry, cluster: &Cluster) {
+    let (rtt, loss) = (LabelledGauge::default(), LabelledGauge::default());
+    for link in cluster.transport().peers().iter().filter(|link| link.class == Class::Control) {
+        let labels = vec![("peer", cluster.node_name(link.peer.id))];
+        rtt.get_or_create(&labels).set(link.rtt.as_micros() as i64);
+        loss.get_or_create(&labels).set(link.loss_ppm.into());
+    }
+    registry.register("peer_rtt_us", "Round-trip time to a connected node", rtt);
+    registry.register("peer_loss_ppm", "Lost packets per million recently sent to a connected node", loss);
 }

@@ -33,7 +33,8 @@ pub(crate) fn domain_view(record: &DomainRecord) -> OwnedDomain {
         OwnershipProof::Dns => DomainProof::Dns,
         OwnershipProof::Http => DomainProof::Http,
     };
-    OwnedDomain { name: record.host.clone(), proof, created_ms: record.created_ms, lapsed_ms: record.lapsed_ms }
+    let (name, unicode) = (record.host.clone(), fabric::model::unicode_host(&record.host));
+    OwnedDomain { name, unicode, proof, created_ms: record.created_ms, lapsed_ms: record.lapsed_ms }
 }
 
 /// The result of looking up an ownership proof.

@@ -51,11 +51,15 @@ fn check_no_login(state: &State, caller: &Caller, tenant: &Name, host: &str) -> 
         serving_tenants.insert(state.domain_of(host).map_or(tenant, |owner| &owner.tenant).clone());
     }
     let mut visible = serving_tenants.iter().filter(|server| can_see(state, caller, server));
-    match visible.find_map(|server| state.domain_login(server, host)?.tenant.as_ref()) {
-        Some(other) => {
+    match visible.find_map(|server| state.domain_login(server, host)) {
+        Some(PolicyKey { name, .. }) if name != host => {
+            Err(Failure::new("conflict", format!("domain {host} still requires the login of {name}"))
+                .hint(format!("give the domain its own route: --domain {host}")))
+        }
+        Some(PolicyKey { tenant: Some(other), .. }) => {
             Err(wrong_tenant_error(state, caller, &format!("domain {host} still requires a login, set in"), other))
         }
-        None => Ok(()),
+        _ => Ok(()),
     }
 }
 
@@ -142,7 +146,9 @@ impl Tenancy {
 
 /// Refuses limits that nodes enforce only for top-level tenants.
 pub(crate) fn check_subtenant_limits(limits: &[(Bound, Option<u64>)]) -> Result<()> {
-    for (bound, field) in [(Bound::Requests, "requests"), (Bound::NodeDiskBytes, "node_disk_bytes")] {
+    for (bound, field) in
+        [(Bound::Requests, "requests"), (Bound::Connections, "connections"), (Bound::NodeDiskBytes, "node_disk_bytes")]
+    {
         if limits.iter().any(|(named, limit)| *named == bound && limit.is_some()) {
             return Err(no_effect_error(field, "this limit applies only to top-level tenants"));
         }

@@ -38,6 +38,11 @@ impl TenantPolicyBackend for Tenancy {
         })
     }
 
+    fn payer(&self, tenant: &Name) -> Option<Name> {
+        let bounds = self.requests.cluster().ledger().bounds_of(tenant)?;
+        bounds.is_restricted.then_some(bounds.root)
+    }
+
     fn limit_scope(&self, tenant: &Name) -> LimitScope {
         self.requests.limit_scope(tenant)
     }

@@ -87,6 +87,12 @@ pub enum TenantPolicyCommandV1 {
 pub type TenantPolicyCommand = TenantPolicyCommandV1;
 
 impl TenantPolicyCommandV1 {
+    /// Whether the command sets a limit that feature level 4 cannot decode.
+    pub(crate) fn sets_level_5_limit(&self) -> bool {
+        let (Self::Create { change, .. } | Self::Change { change, .. }) = self else { return false };
+        change.limits.iter().any(|(bound, _)| *bound > Bound::TrafficBytes)
+    }
+
     /// The command's name in the audit log.
     pub fn verb(&self) -> &'static str {
         match self {

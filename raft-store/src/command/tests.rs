@@ -322,6 +322,18 @@ fn image_commands_keep_their_encoding() {
 }
 
 #[test]
+fn dns_challenge_commands_keep_their_encoding() {
+    let zone = AcmeZone { zone: "acme.a.example".into(), nameserver: "ns.a.example".into(), port: 53 };
+    let commands = [
+        Command::Ingress { command: Box::new(IngressCommand::Zone(Some(Box::new(zone)))) },
+        certificate_command("default", "*.a.example", CertificateCommand::DnsChallenge("value".into())),
+        certificate_command("default", "*.a.example", CertificateCommand::Retry),
+    ];
+    let digests = commands.map(|command| Digest::of(&encode_envelope(command)).short());
+    assert_eq!(digests.join(" "), "efc8fd7c2d 80c69a1805 9d7293ce05");
+}
+
+#[test]
 fn lease_waiver_command_keeps_its_encoding() {
     let command = Command::SetLeaseWaiver { machine: MachineId([1; 16]), epoch: 2, returned: Some(7) };
     assert_eq!(Digest::of(&encode_envelope(command)).short(), "ca0d15f836");

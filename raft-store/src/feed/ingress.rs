@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::ids::{Digest, MachineId, NodeId};
-use fabric::model::{Desired, Domain, Name, ServiceMember, ServiceRecord};
+use fabric::model::{Desired, Domain, Name, ServiceMember, ServiceRecord, wildcard_of};
 use fabric::records;
 use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -12,7 +12,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Frames;
 use crate::command::{AcmeAccount, PolicyKind};
 use crate::snapshot::CaKeys;
-use crate::state::{CertificateRecord, State};
+use crate::state::{AcmeDns, CertificateRecord, State};
 
 /// Routes a host name and path to a machine, or to a service that currently has no machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -46,7 +46,16 @@ const ROUTES_PER_FRAME: usize = 512;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoginV1(pub Name, pub String);
 
-records!(IngressRoutesV1 = (132, 1), LoginV1 = (580, 1));
+/// Route options, stored once for the routes that have them. Requires feature level 5.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RouteOptionsV1 {
+    /// See [`fabric::model::RouteOptions`].
+    pub text: String,
+    /// Indexes into [`IngressView::routes`].
+    pub routes: Vec<u32>,
+}
+
+records!(IngressRoutesV1 = (132, 1), RouteOptionsV1 = (760, 1), LoginV1 = (580, 1));
 
 /// Whether the service gets machines without a request having to wake it. While such a service has no machine, it keeps
 /// its routes and requests wait.
@@ -63,31 +72,61 @@ fn placeholder_id(service: &ServiceRecord) -> MachineId {
     id
 }
 
-/// A service's routes while it has no machine.
-fn placeholder_routes(service: &ServiceRecord, machine: MachineId) -> impl Iterator<Item = IngressRoute> + '_ {
+/// Separates routes from their options.
+fn group_options(entries: impl Iterator<Item = (IngressRoute, String)>) -> (Vec<IngressRoute>, Vec<RouteOptionsV1>) {
+    let (mut routes, mut groups) = (Vec::new(), Vec::<RouteOptionsV1>::new());
+    let mut positions: BTreeMap<String, usize> = BTreeMap::new();
+    for (route, text) in entries {
+        if !text.is_empty() {
+            let at = positions.entry(text.clone()).or_insert(groups.len());
+            if groups.get(*at).is_none_or(|group| group.routes.len() == ROUTES_PER_FRAME) {
+                *at = groups.len();
+                groups.push(RouteOptionsV1 { text, routes: Vec::new() });
+            }
+            groups[*at].routes.push(routes.len() as u32);
+        }
+        routes.push(route);
+    }
+    (routes, groups)
+}
+
+/// A service's routes, with their options, while it has no machine.
+fn placeholder_routes(
+    service: &ServiceRecord,
+    machine: MachineId,
+) -> impl Iterator<Item = (IngressRoute, String)> + '_ {
     let domains = service.spec.machine.options.domains.iter().filter_map(|text| Domain::parse(text));
-    domains.map(move |Domain { host, path, port }| IngressRoute {
-        host,
-        path,
-        port,
-        tenant: service.tenant.clone(),
-        machine,
-        node: None,
-        share: service.spec.options.share.unwrap_or([0, 100]),
+    domains.map(move |Domain { host, path, port, options }| {
+        let route = IngressRoute {
+            host,
+            path,
+            port,
+            tenant: service.tenant.clone(),
+            machine,
+            node: None,
+            share: service.spec.options.share.unwrap_or([0, 100]),
+        };
+        (route, options)
     })
 }
 
 /// The hosts that require a login, each with the tenant that serves it, sorted.
 fn required_logins(state: &State, routes: &[IngressRoute]) -> Vec<LoginV1> {
+    let logins: Vec<_> =
+        state.policies_of(PolicyKind::IngressLogin).map(|it| (it, wildcard_of(&it.key.name))).collect();
     let mut by_host: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for login in state.policies_of(PolicyKind::IngressLogin) {
-        by_host.entry(&login.key.name).or_default().push(login);
+    for (login, wildcard) in &logins {
+        // A protected name may have no route except for a wildcard.
+        for host in wildcard.iter().chain([&login.key.name]) {
+            by_host.entry(host).or_default().push(*login);
+        }
     }
     let mut required = BTreeSet::new();
     for route in routes {
-        if by_host.get(route.host.as_str()).into_iter().flatten().any(|login| state.login_applies(login, &route.tenant))
-        {
-            required.insert((route.tenant.clone(), route.host.clone()));
+        for login in by_host.get(route.host.as_str()).into_iter().flatten() {
+            if state.login_applies(login, &route.tenant) {
+                required.insert((route.tenant.clone(), login.key.name.clone()));
+            }
         }
     }
     required.into_iter().map(|(tenant, host)| LoginV1(tenant, host)).collect()
@@ -100,12 +139,15 @@ pub struct IngressView {
     pub at: (u64, u64),
     /// Machine routes in machine order, followed by service routes.
     pub routes: Vec<IngressRoute>,
+    pub options: Vec<RouteOptionsV1>,
     /// Certificates in the order of tenants and domains. Workers get them without keys.
     pub certificates: Vec<Arc<CertificateRecord>>,
     /// Accounts for ordering certificates. Workers get them without keys.
     pub accounts: Vec<AcmeAccount>,
     /// Hosts behind a login, sorted.
     pub logins: Vec<LoginV1>,
+    /// Requires feature level 5.
+    pub acme_dns: Option<Box<AcmeDns>>,
 }
 
 impl IngressView {
@@ -116,14 +158,17 @@ impl IngressView {
             let owner = machine.placement.filter(|_| is_active);
             let share = state.service_of(machine.id).and_then(|service| service.spec.options.share);
             let domains = machine.spec.options.domains.iter().filter_map(|text| Domain::parse(text));
-            domains.map(move |Domain { host, path, port }| IngressRoute {
-                host,
-                path,
-                port,
-                tenant: machine.tenant.clone(),
-                machine: machine.id,
-                node: owner.map(|placement| placement.node),
-                share: share.unwrap_or([0, 100]),
+            domains.map(move |Domain { host, path, port, options }| {
+                let route = IngressRoute {
+                    host,
+                    path,
+                    port,
+                    tenant: machine.tenant.clone(),
+                    machine: machine.id,
+                    node: owner.map(|placement| placement.node),
+                    share: share.unwrap_or([0, 100]),
+                };
+                (route, options)
             })
         });
         let is_active_member = |(id, member): (&MachineId, &ServiceMember)| {
@@ -147,37 +192,49 @@ impl IngressView {
             CaKeys::With => account.clone(),
             CaKeys::Without => AcmeAccount { credentials: None, ..account.clone() },
         };
-        let routes: Vec<IngressRoute> = routes.chain(asleep).chain(pending).collect();
+        let allowed = state.login_exception_filter();
+        let (routes, options) = group_options(routes.chain(asleep).chain(pending).map(|(route, options)| {
+            let options = allowed(&route.tenant, &route.host, options);
+            (route, options)
+        }));
         IngressView {
             at,
             logins: required_logins(state, &routes),
             routes,
+            options,
             certificates: state.certificates.values().map(certificate).collect(),
+            acme_dns: state.settings.extension.acme_dns.clone(),
             accounts: state.acme_accounts.values().map(account).collect(),
         }
     }
 
     /// Whether both have the same records, apart from `at`.
     pub(crate) fn has_same_records(&self, other: &Self) -> bool {
-        (&self.routes, &self.certificates, &self.accounts, &self.logins)
-            == (&other.routes, &other.certificates, &other.accounts, &other.logins)
+        self.options == other.options
+            && self.acme_dns == other.acme_dns
+            && (&self.routes, &self.certificates, &self.accounts, &self.logins)
+                == (&other.routes, &other.certificates, &other.accounts, &other.logins)
     }
 
     /// Encodes the view as a sequence of frames. `at` is omitted, so that an unchanged view encodes to the same bytes.
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let routes = self.routes.chunks(ROUTES_PER_FRAME).map(|batch| wire::encode(&IngressRoutesV1(batch.to_vec())));
+        let routes = routes.chain(self.options.iter().map(wire::encode));
         let certificates = self.certificates.iter().map(|record| wire::encode(&**record));
         let (accounts, logins) = (self.accounts.iter().map(wire::encode), self.logins.iter().map(wire::encode));
+        let accounts = accounts.chain(self.acme_dns.as_deref().map(wire::encode));
         routes.chain(certificates).chain(accounts).chain(logins).collect::<Vec<_>>().concat()
     }
 
-    pub(crate) fn decode(at: (u64, u64), bytes: &[u8]) -> Result<Self, WireError> {
+    pub fn decode(at: (u64, u64), bytes: &[u8]) -> Result<Self, WireError> {
         let mut view = IngressView { at, ..IngressView::default() };
         for frame in Frames(bytes) {
             let frame = frame?;
             match wire::verify(frame)?.0.kind {
                 IngressRoutesV1::TYPE => view.routes.extend(wire::decode::<IngressRoutesV1>(frame)?.0),
+                RouteOptionsV1::TYPE => view.options.push(wire::decode(frame)?),
                 LoginV1::TYPE => view.logins.push(wire::decode(frame)?),
+                AcmeDns::TYPE => view.acme_dns = Some(Box::new(wire::decode(frame)?)),
                 AcmeAccount::TYPE => view.accounts.push(wire::decode(frame)?),
                 _ => view.certificates.push(Arc::new(wire::decode(frame)?)),
             }
@@ -199,7 +256,7 @@ mod tests {
     fn view_has_routes_and_omits_keys_for_workers() {
         let mut world = World::new();
         world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
-        let domains = vec!["a.example/api=8080".to_owned()];
+        let domains = vec!["a.example/api=8080 sticky".to_owned()];
         let options = MachineOptions { domains, ..MachineOptions::default() };
         world.run(1, MachineSpec { options: options.clone(), ..spec(GIB) }, 2);
         world.create(2, MachineSpec { options, ..spec(GIB) });
@@ -210,6 +267,7 @@ mod tests {
         let summary = |route: &IngressRoute| (route.host.clone(), route.path.clone(), route.port, route.node);
         let expected = |node| ("a.example".to_owned(), "/api".to_owned(), Some(8080), node);
         assert_eq!(view.routes.iter().map(summary).collect::<Vec<_>>(), [expected(Some(node_id(2))), expected(None)]);
+        assert_eq!(view.options, [RouteOptionsV1 { text: "sticky".into(), routes: vec![0, 1] }]);
         assert_eq!(IngressView::decode((1, 9), &view.encode()), Ok(view.clone()));
 
         let worker_view = IngressView::from_state(&world.state, (1, 9), CaKeys::Without);

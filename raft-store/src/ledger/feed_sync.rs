@@ -76,6 +76,17 @@ impl Ledger {
         }
     }
 
+    /// The tenants that publish ports. Empty on a node without a replica below feature level 5.
+    pub fn port_owners(&self) -> Vec<feed::PortOwner> {
+        let (feed_view, is_worker) = (self.inner.view.borrow().clone(), self.inner.shared.is_worker());
+        let machine = self.inner.shared.read();
+        if machine.position() >= feed_view.at && !is_worker {
+            feed::port_owners(&machine.state)
+        } else {
+            feed_view.port_owners.clone()
+        }
+    }
+
     /// The bounds of a tenant that has machines on this node; `None` if it has no tenant policy.
     pub fn bounds_of(&self, tenant: &fabric::model::Name) -> Option<fabric::model::TenantBounds> {
         let feed_view = self.inner.view.borrow().clone();

@@ -74,7 +74,9 @@ impl Inner {
             };
         }
         let target = self.leader_target()?;
-        let response = self.rpc.call(target, READ_INDEX, wire::encode(&EmptyV1), READ_INDEX_TIMEOUT).await;
+        // The leader may need the whole timeout for its own round of heartbeats.
+        let time_limit = READ_INDEX_TIMEOUT + self.rpc.round_trip_to(target).unwrap_or_default();
+        let response = self.rpc.call(target, READ_INDEX, wire::encode(&EmptyV1), time_limit).await;
         let response = response.and_then(|bytes| {
             wire::decode::<ReadIndexV1>(&bytes)
                 .map_err(|error| CallError::Malformed { node: target, cause: error.to_string() })

@@ -18,7 +18,9 @@ pub const INHERITED_LOGIN_LEVEL: u32 = 5;
 impl State {
     /// The tenants whose machines or services use a host name, directly or by a wildcard. Scans all specs.
     pub fn tenants_serving(&self, host: &str) -> BTreeSet<Name> {
-        let users = self.all_specs().filter(|(_, spec)| domain_hosts(&spec.options.domains).any(|used| host_matches(&used, host)));
+        let users = self
+            .all_specs()
+            .filter(|(_, spec)| domain_hosts(&spec.options.domains).any(|used| host_matches(&used, host)));
         users.map(|(tenant, _)| tenant.clone()).compact_collect()
     }
 

@@ -382,6 +382,11 @@ impl State {
         self.index.scale_to_zero.get(host).into_iter().flatten().filter_map(|key| self.services.get(key))
     }
 
+    /// The machines that have a route at `host`.
+    pub(super) fn machines_at<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a MachineRecord> + use<'a> {
+        self.index.domains.get(host).into_iter().flatten().filter_map(|id| self.machines.get(id))
+    }
+
     /// The machines that have domains, sorted by id.
     pub fn machines_with_domains(&self) -> impl Iterator<Item = &MachineRecord> + '_ {
         let machines: BTreeSet<&MachineId> = self.index.domains.values().flatten().collect();
@@ -395,6 +400,7 @@ impl State {
                 .field("domains", host)
                 .hint(reason!(ChooseDomain)));
         }
+        self.check_wildcard_use(tenant, spec)?;
         let Some((port, other)) = self.find_port_conflict(id, tenant, spec) else { return Ok(()) };
         let by = match self.machines.get(&other).filter(|other| other.tenant == *tenant) {
             Some(other) => reason!(NamedMachine, other.name),

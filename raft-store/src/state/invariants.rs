@@ -164,7 +164,9 @@ impl State {
                 return Err(Invariant::PublishedPorts
                     .violated(format!("I3: machines {:?} and {other:?} both publish port {port}", machine.id)));
             }
-            if let Some(host) = self.find_domain_conflict(&machine.tenant, &machine.spec) {
+            let overlap = super::domains::domain_hosts(&machine.spec.options.domains)
+                .find(|host| self.overlaps_foreign_machine(&machine.tenant, host));
+            if let Some(host) = self.find_domain_conflict(&machine.tenant, &machine.spec).or(overlap) {
                 return Err(Invariant::PublishedPorts
                     .violated(format!("domain {host} is used by tenant {} and another tenant", machine.tenant)));
             }

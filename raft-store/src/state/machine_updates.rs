@@ -13,6 +13,7 @@ use fabric::rpc::Refusal;
 
 use super::index::reserved_nodes;
 use super::placement::{unsettled_move, unsettled_move_error};
+use super::routes::RouteChange;
 use super::volumes::with_required_lease;
 use super::{State, units};
 use crate::codes;
@@ -39,6 +40,7 @@ impl State {
         }
         self.check_quota(&machine.tenant, &spec.resources, Some(&machine.spec.resources))?;
         self.check_ports(id, &machine.tenant, &spec)?;
+        self.check_ingress_routes(RouteChange { tenant: &machine.tenant, name: &machine.name, spec: &spec })?;
         self.check_new_constraints(&machine, &spec)?;
         self.check_growth(&machine, &spec.resources)?;
         self.check_volume_changes(&machine, &spec)?;

@@ -8,6 +8,7 @@ use fabric::rpc::Refusal;
 
 use super::nodes::patch_labels;
 use super::placement::clear_failures;
+use super::routes::RouteChange;
 use super::volumes::with_required_lease;
 use super::{State, check_name, check_revision};
 use crate::codes;
@@ -76,6 +77,7 @@ impl State {
             self.check_no_service(tenant, name)?;
         }
         let image = self.image_of(tenant, &spec.image)?.digest;
+        self.check_ingress_routes(RouteChange { tenant, name, spec })?;
         let spec = self.pin_secret_versions(tenant, spec)?;
         self.add_machine((id, tenant, name), &spec, image, desired, QuotaCheck::Enforce)
     }

@@ -13,6 +13,7 @@
 
 mod access;
 mod acme;
+mod acme_dns;
 mod alerts;
 mod audit;
 mod authorize;
@@ -47,6 +48,7 @@ mod records;
 mod resources;
 mod roles;
 mod rotation;
+mod routes;
 mod secrets;
 mod service_tokens;
 mod services;
@@ -64,6 +66,7 @@ pub(crate) mod usage_gaps;
 mod violation;
 mod volume_origins;
 mod volumes;
+mod wildcards;
 
 use std::sync::Arc;
 
@@ -77,6 +80,7 @@ use fabric::rpc::Refusal;
 use imbl::{OrdMap, Vector};
 
 pub use access::*;
+pub use acme_dns::{AcmeDns, AcmeDnsV1, DnsChallengeV1};
 pub use alerts::*;
 pub use certificates::*;
 pub use connectivity::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};

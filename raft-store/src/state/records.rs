@@ -59,6 +59,9 @@ pub struct SettingsExtension {
     /// One record for each node that has ever been promoted or demoted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<RoleRecord>,
+    /// `None` disables DNS-01 challenges.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_dns: Option<Box<super::AcmeDns>>,
 }
 
 /// A node's current role change and its last demotion.

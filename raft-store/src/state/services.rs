@@ -25,6 +25,7 @@ use fabric::model::{
 use fabric::reason;
 use fabric::rpc::Refusal;
 
+use super::routes::RouteChange;
 use super::service_tokens::issue_token_if_enabled;
 use super::{State, check_name, check_revision};
 use crate::codes;
@@ -143,6 +144,7 @@ impl State {
                 .hint(reason!(CreateNetwork)));
         }
         self.check_ports(MachineId::default(), tenant, &spec.machine)?;
+        self.check_ingress_routes(RouteChange { tenant, name, spec: &spec.machine })?;
         spec.machine = self.pin_secret_versions(tenant, &spec.machine)?.into_owned();
         Ok(spec)
     }
@@ -221,6 +223,7 @@ impl State {
                 // An old template does not reserve its secrets, ports or domains, so check them again.
                 self.pin_secret_versions(tenant, &restored.spec.machine)?;
                 self.check_ports(MachineId::default(), tenant, &restored.spec.machine)?;
+                self.check_ingress_routes(RouteChange { tenant, name, spec: &restored.spec.machine })?;
                 restored
             }
             ServiceChange::Resume => with_update_resumed(service, now_ms),

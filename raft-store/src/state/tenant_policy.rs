@@ -207,6 +207,7 @@ impl State {
             return refuse(codes::EXISTS, reason!(IsGrantedToTenant, owner.tenant), hint);
         }
         if self.settings.extension.ingress_ports.values().flatten().any(|ingress_port| *ingress_port == port.host_port)
+            || self.settings.extension.acme_dns.as_ref().is_some_and(|dns| dns.port == port.host_port)
         {
             return refuse(codes::DENIED, reason!(IsIngressPort), reason!(UseDomain));
         }

@@ -12,6 +12,7 @@ pub mod constraints;
 pub mod converged;
 pub mod deployments;
 pub mod disruption_budget;
+pub mod domains;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod garbage;
@@ -27,6 +28,7 @@ pub mod needed_images;
 pub mod one_owner;
 pub mod own_disk;
 pub mod roles;
+pub mod routes;
 pub mod same_state;
 pub mod services;
 pub mod sink_delivery;

@@ -41,6 +41,8 @@ fn service_spec(image: &Name, version: u64) -> Box<ServiceSpecUpdate> {
     let mut machine = MachineSpec { resources, ..MachineSpec::new(image.clone()) };
     machine.labels.insert("version".to_owned(), version.to_string());
     machine.options.constraints = vec![format!("labels.{LABEL}==yes")];
+    // Old and new machines share this route with different options during an update.
+    machine.options.domains = vec![format!("constrained.example timeout={}s", version + 1)];
     let update = UpdatePolicy { monitor_ms: 500, drain_ms: 0, ..UpdatePolicy::default() };
     let spec = ServiceSpec { replicas: REPLICAS, update, ..ServiceSpec::new(machine) };
     Box::new(ServiceSpecUpdate { spec, pull: false })

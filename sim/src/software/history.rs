@@ -106,7 +106,9 @@ pub async fn is_up_to_date(ledger: &Ledger) -> bool {
 fn check_state(state: &State) -> Option<String> {
     capacity::check(state)
         .or_else(|| crate::invariants::constraints::check(state))
+        .or_else(|| crate::invariants::routes::check(state))
         .or_else(|| addresses::check(state))
+        .or_else(|| crate::invariants::domains::check(state))
         .or_else(|| state.check_invariants().err().map(|violation| violation.to_string()))
 }
 

@@ -414,6 +414,7 @@ impl Nodes {
             zone: None,
             labels: None,
             reserved_ports: BTreeSet::new(),
+            transfer_rate: if boot.seed.is_multiple_of(4) { 1 << 20 } else { 0 },
             snapshot_every,
         };
         let node = Node::start(boot.seams.clone(), parts, config).await?;
@@ -458,6 +459,8 @@ impl Nodes {
                 tokio::join!(
                     rotations.run(boot, node, budget, roster),
                     role_changes::run(boot, node, budget, roster),
+                    super::routes::run(boot, ledger, budget, roster),
+                    super::domains::run(boot, ledger, budget, roster),
                     super::constraints::run(boot, ledger, budget, roster)
                 );
             }

@@ -227,6 +227,7 @@ fn is_operator_owned(record: &MachineRecord) -> bool {
         && !database::owns(&record.tenant)
         && !stationary::owns(&record.tenant)
         && !super::constraints::owns(&record.tenant)
+        && !super::domains::owns(&record.tenant)
 }
 
 fn has_volume(record: &MachineRecord) -> bool {

@@ -121,7 +121,7 @@ fn fuzz_frame(input: &[u8]) -> bool {
     let origin = FrameOrigin { peer: sender, epoch: header.epoch, forwarded: header.forwarded };
     let _ = forward::decide_outbound(&network, sender, ethernet);
     let _ = forward::decide_inbound(&network, NodeId([2; 32]), origin, ethernet, ethernet.len());
-    superframe::split_into_segments(&packet);
+    superframe::split_into_segments(&packet, 128);
     let (mut assembler, mut arrived) = (Assembler::default(), Vec::new());
     assembler.push(Duration::ZERO, header, packet.clone(), &mut arrived);
     let ranges = superframe::split(&packet, 128, false).unwrap_or_default();

@@ -51,9 +51,12 @@ fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Resul
     let mut stream =
         cluster.in_network(None, || TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1))))?;
     stream.set_read_timeout(Some(deadline()))?;
-    stream.write_all(text)?;
     let mut response = String::new();
-    stream.read_to_string(&mut response)?;
+    let (sent, received) = (stream.write_all(text), stream.read_to_string(&mut response));
+    // The kernel also forwards the server's reset, which follows the response.
+    if (sent.is_err() || received.is_err()) && !cluster.is_forwarded_by_kernel(host, stream.local_addr()?) {
+        sent.and(received)?;
+    }
     Ok(response)
 }
 

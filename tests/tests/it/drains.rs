@@ -15,8 +15,9 @@ pub(crate) fn pack_image(cluster: &Cluster) {
 
 /// Creates a service that takes `start_s` seconds to listen.
 pub(crate) fn create_service(cluster: &Cluster, flags: &str, start_s: u32) {
+    let network = if flags.contains("--network") { "" } else { "--network none" };
     let line = format!(
-        "service create {flags} --image counter --network none --cpu 0.05 --health-tcp 80 --health-interval 1s \
+        "service create {flags} --image counter {network} --cpu 0.05 --health-tcp 80 --health-interval 1s \
          --health-start-period 2m --update-monitor 100ms --wait -- /bin/sh -c"
     );
     let binary = smartnode();
@@ -66,7 +67,8 @@ fn drain_loses_no_request_and_names_what_it_waits_for() {
     let cluster = Cluster::new(2, "drains");
     pack_image(&cluster);
     cluster.run_ok("node cordon n1");
-    create_service(&cluster, "web --replicas 2 --publish 8080:80", 1);
+    // The kernel forwards the first port, and the proxy the second.
+    create_service(&cluster, "web --replicas 2 --network default --publish 8080:80", 1);
     create_service(&cluster, "solo --publish 8081:80", 1);
     create_job(&cluster, "until [ -e /done ]; do /bin/sleep 0.2; done");
     create_service(&cluster, "db --update-order stop-first", 0);

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use fabric::testing::scaled;
@@ -11,6 +12,7 @@ use smartnode_lab::processes;
 use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::guests::{BOOT_TIMEOUT, tiny_disk};
 use smartnode_tests::machines::owner;
+use smartnode_tests::ports::{exchange_line, expect_closed};
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
@@ -36,6 +38,18 @@ fn send_and_expect(cluster: &Cluster, line: &str, input: &[u8], expected: &[u8])
     }
     child.kill().unwrap();
     child.wait().unwrap();
+}
+
+/// Connects to the guest through the kernel of its node, and through the proxy of the first node.
+fn connect_to_echo_port(cluster: &Cluster, owner: usize) -> [TcpStream; 2] {
+    [owner, 0].map(|at| {
+        let connect = || {
+            let stream = cluster.connect_from_outside((cluster.lab.host(at).address, 7007).into()).ok()?;
+            let is_in_kernel = cluster.is_forwarded_by_kernel(at, stream.local_addr().ok()?);
+            (exchange_line(&stream, "echo").ok()? == "echo" && is_in_kernel == (at == owner)).then_some(stream)
+        };
+        poll::until("the guest responds at its published port", connect).0
+    })
 }
 
 fn check_screen(cluster: &Cluster) {
@@ -206,7 +220,7 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
     let image = cluster.convert_tiny_disk("tiny.vmdk", "-O vmdk");
     cluster.run_ok("node cordon n1");
     cluster.run_ok(&format!(
-        "machine create db --image {image} {SMALL_VM_FLAGS} --exclusive --copies 1 --every 1s -p 8080:80"
+        "machine create db --image {image} {SMALL_VM_FLAGS} --exclusive --copies 1 --every 1s -p 8080:80 -p 7007:7"
     ));
     cluster.run_ok("node uncordon n1");
     let boot_id = cluster.exec_in_guest(0, "db", READ_BOOT_ID);
@@ -224,7 +238,9 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
 
     for at in [second, first] {
         let before = line_count(&cluster, 0);
+        let connections = connect_to_echo_port(&cluster, node_of(&cluster));
         cluster.run_ok(&move_to(at));
+        connections.iter().for_each(expect_closed);
         assert_eq!((node_of(&cluster), cluster.exec_in_guest(0, "db", READ_BOOT_ID)), (at, boot_id.clone()));
         poll::within("the guest writes on the destination", scaled(BOOT_TIMEOUT), || {
             (line_count(&cluster, 0) > before).then_some(())

@@ -109,6 +109,7 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
     assert!(curl("/a?b", &["-H", "Accept: text/html", "-L"]).contains("action='/.smartnode/login?back=%2Fa%3Fb'"));
 
     cluster.cli(0, &words("member add ben --role viewer")).ok();
+    check_bearer_tokens(&cluster, &curl);
     let log_in = |flags: &str| {
         let created = cluster.cli(0, &words(&format!("token create --api {flags} -o json"))).ok().json();
         curl(
@@ -143,4 +144,16 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
     assert!(curl("/", &[]).starts_with("HTTP/1.1 401"));
     cluster.cli(0, &["door", "update", HOST, "--login", "none"]).ok();
     poll::until("no login is required", || curl("/", &[]).contains(" 200 ").then_some(()));
+}
+
+fn check_bearer_tokens(cluster: &Cluster, curl: &dyn Fn(&str, &[&str]) -> String) {
+    let [member, operator] = ["--member ben", "--role operator"].map(|flags| {
+        let created = cluster.cli(0, &words(&format!("token create --api {flags} -o json"))).ok().json();
+        format!("Authorization: Bearer {}", created["token"].as_str().unwrap())
+    });
+    let get = |header: &str| curl("/", &["-H", header]).to_lowercase();
+    assert!(get(&member).starts_with("http/1.1 401"));
+    cluster.cli(0, &["machine", "update", "wiki", "--domain", &format!("{HOST}=80 bearer")]).ok();
+    poll::until("the route accepts tokens", || get(&member).contains("x-forwarded-user: ben\r").then_some(()));
+    assert!(!get(&member).contains("authorization") && get(&operator).contains("www-authenticate: bearer"));
 }

@@ -111,7 +111,10 @@ fn reference_lists_every_metric() {
     ];
     let node_metrics = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix));
     let api_metrics = names_in(&sources, ("node/api", "registry.register(\"", "\""));
+    let budgets = names_in(&sources, ("netvirt/src/budget.rs", "Self::new(\"", "\""));
+    let budget_metrics = budgets.iter().flat_map(|kind| ["cpu", "throttled"].map(|it| format!("{kind}_{it}_seconds")));
     let metrics: Names = node_metrics
+        .chain(budget_metrics)
         .map(|name| format!("smartnode_{name}"))
         .chain(api_metrics.into_iter().map(|name| format!("smartnode_http_{name}")))
         .collect();

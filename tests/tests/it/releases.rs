@@ -393,7 +393,9 @@ fn expect_traffic(cluster: &Cluster) {
         wait_eq(&server, || responder(cluster.fetch_on(2, &format!("http://{host}:808{to}/"))));
         let request = format!("-s --noproxy * --max-time 2 -H Host:{server}.example.test http://{host}/");
         wait_eq(&server, || responder(cluster.run_on(2, "curl", &words(&request)).stdout));
-        wait_eq(&server, || responder(cluster.fetch(&format!("web{from}"), &format!("http://{server}.default.internal/"))));
+        wait_eq(&server, || {
+            responder(cluster.fetch(&format!("web{from}"), &format!("http://{server}.default.internal/")))
+        });
     }
 }
 

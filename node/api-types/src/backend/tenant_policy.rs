@@ -69,6 +69,8 @@ pub trait TenantPolicyBackend: Send + Sync {
     /// A tenant's policy, according to the local replica.
     fn tenant_policy(&self, tenant: &Name) -> TenantPolicy;
     fn limit_scope(&self, tenant: &Name) -> LimitScope;
+    /// The top-level tenant that is charged for a restricted tenant's requests. `None` if the tenant is unrestricted.
+    fn payer(&self, tenant: &Name) -> Option<Name>;
     /// Applies the tenant's rate limit to a request made with a service token, by delaying or rejecting it.
     async fn throttle_service_request(&self, tenant: &Name) -> Result<()>;
     /// Changes a tenant's quota and policy in one ledger entry. If `new` is `Some(parent)`, also creates the tenant.

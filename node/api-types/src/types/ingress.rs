@@ -8,11 +8,17 @@ use serde::{Deserialize, Serialize};
 pub struct Domain {
     /// Domain name, without a path.
     pub domain: String,
+    /// The display form of an international name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unicode: Option<String>,
     /// The address for browsers, with the ingress port unless it is the default.
     #[serde(default)]
     pub url: String,
     /// The target machines, sorted by path and name.
     pub machines: Vec<DomainMachine>,
+    /// The routes that services and standalone machines declare, sorted by path and name.
+    #[serde(default)]
+    pub routes: Vec<DomainRoute>,
     /// The certificate. Without one, the ingress serves an untrusted certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Certificate>,
@@ -22,6 +28,20 @@ pub struct Domain {
     /// Recent request rate across all ingress nodes. Absent if no ingress is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<f64>,
+}
+
+/// A route in the spec of a service or a standalone machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DomainRoute {
+    /// Path prefix. Empty for the default route.
+    pub path: String,
+    /// `service` or `machine`.
+    pub kind: String,
+    /// Name of the service or machine.
+    pub name: String,
+    /// The options as in the spec's `domains`, such as `timeout=5m sticky`.
+    pub options: String,
 }
 
 /// A machine that a domain routes to.
@@ -43,11 +63,14 @@ pub struct DomainMachine {
 }
 
 /// The certificate of a domain, without its key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Certificate {
     /// The domain, or a wildcard such as `*.example.org`.
     pub domain: String,
+    /// The display form of an international name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unicode: Option<String>,
     /// Whether the certificate was uploaded. Otherwise the ingress orders and renews it.
     pub given: bool,
     /// Expiry time. Absent until a certificate is issued.
@@ -57,8 +80,45 @@ pub struct Certificate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
     pub error: Option<String>,
-    /// Revision, as in the ETag.
+    /// Why the certificate has not been issued or renewed yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<String>,
+    /// The CNAME record for DNS validation, if the cluster has a zone for it. Only wildcards require the record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_record: Option<DnsRecord>,
+    /// Revision, as in the ETag. 0 before the first order.
     pub revision: u64,
+}
+
+/// A record to create at a DNS provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DnsRecord {
+    /// Fully qualified name, with a final dot.
+    pub name: String,
+    /// `CNAME`, `NS`, `A` or `AAAA`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// A fully qualified name or an address.
+    pub value: String,
+}
+
+/// The zone in which ingress nodes answer ACME DNS-01 challenges.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AcmeDnsZone {
+    /// An otherwise unused subdomain, such as `acme.example.org`.
+    pub zone: String,
+    /// A name outside the zone that resolves to the ingress nodes. Default: `ns-` followed by the zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nameserver: Option<String>,
+    /// The UDP and TCP port on the ingress nodes. Default: 53.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// The records that delegate the zone. Ignored in requests.
+    #[serde(default)]
+    pub records: Vec<DnsRecord>,
 }
 
 /// A request to upload a certificate.

@@ -259,7 +259,9 @@ pub struct MachineSpec {
     /// volume as the root disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
-    /// Ingress routes to the machine: `HOST[/PATH][=PORT]`, such as `shop.example.org/api=8080`.
+    /// Ingress routes to the machine: `HOST[/PATH][=PORT]`, such as `shop.example.org/api=8080`. Options follow,
+    /// separated by spaces: `protocol=http|https|h2c|h2`, `timeout=5m`, `sticky`, `redirect=HOST`, `strip-prefix`,
+    /// `header="NAME: VALUE"`, `compress`, and behind a login `bearer`, `open=/PATH` and `preflight`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,
     /// The tenant's key-value store to expose at `/run/smartnode/kv.sock`. An app's store is named after the app.
@@ -305,8 +307,8 @@ pub struct MachineSpec {
 }
 
 /// Normalizes a domain. Invalid input is returned unchanged, and the ledger's checks reject it.
-fn normalize_domain(input: String) -> String {
-    model::Domain::parse(&input).map_or(input, |domain| domain.to_string())
+pub(super) fn normalize_domain(input: String) -> String {
+    model::normalize_route(&input).map_or(input, |domain| domain.to_string())
 }
 
 fn cpu_millis() -> u32 {

@@ -255,7 +255,10 @@ impl UpdateService {
     pub fn applied_to(&self, spec: &ServiceSpec) -> serde_json::Result<ServiceSpec> {
         let mut merged = serde_json::to_value(spec)?;
         apply_merge_patch(&mut merged, &Value::Object(self.spec.clone().into_iter().compact_collect()));
-        deserialize_value(merged)
+        let mut spec: ServiceSpec = deserialize_value(merged)?;
+        // Another spelling of the same route is not a change.
+        spec.machine.domains = spec.machine.domains.into_iter().map(super::machine::normalize_domain).collect();
+        Ok(spec)
     }
 }
 

@@ -56,6 +56,9 @@ pub enum DomainProof {
 pub struct OwnedDomain {
     /// Domain name.
     pub name: String,
+    /// The display form of an international name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unicode: Option<String>,
     /// How ownership was established.
     pub proof: DomainProof,
     /// When the domain was claimed.

@@ -60,7 +60,9 @@ impl UpdateMachine {
             merged["labels"] = serde_json::to_value(labels)?;
         }
         apply_merge_patch(&mut merged, &Value::Object(self.spec.clone().into_iter().compact_collect()));
-        deserialize_value(merged)
+        let mut spec: MachineSpec = deserialize_value(merged)?;
+        spec.domains = spec.domains.into_iter().map(super::machine::normalize_domain).collect();
+        Ok(spec)
     }
 }
 

@@ -8,6 +8,10 @@ impl TenantPolicyBackend for Fake {
     fn tenant_policy(&self, _: &Name) -> TenantPolicy {
         TenantPolicy::default()
     }
+    fn payer(&self, _: &Name) -> Option<Name> {
+        None
+    }
+
     fn limit_scope(&self, tenant: &Name) -> LimitScope {
         LimitScope { name: tenant.clone(), per_second: None }
     }
@@ -30,7 +34,13 @@ impl TenantPolicyBackend for Fake {
         Ok(paginate(std::iter::empty(), query))
     }
     async fn claim_domain(&self, _: &Write, _: &Name, host: &str) -> Result<OwnedDomain> {
-        Ok(OwnedDomain { name: host.to_owned(), proof: DomainProof::Granted, created_ms: 1, lapsed_ms: None })
+        Ok(OwnedDomain {
+            unicode: None,
+            name: host.to_owned(),
+            proof: DomainProof::Granted,
+            created_ms: 1,
+            lapsed_ms: None,
+        })
     }
     async fn release_domain(&self, _: &Write, _: &Name, _: &str) -> Result<()> {
         Ok(())

@@ -41,7 +41,9 @@ pub(crate) async fn readyz(State(shared): State<ApiState>) -> ApiResult<&'static
     (status = 200, description = "OpenMetrics", body = str, content_type = "application/openmetrics-text"))))]
 pub(crate) async fn metrics_text(State(shared): State<ApiState>, read: Read) -> ApiResult<impl IntoResponse> {
     rights::check_cluster_read(&read.caller)?;
-    let text = shared.metrics.encode(&shared.backends.status.metrics().await?);
+    let mut node_metrics = shared.backends.status.metrics().await?;
+    shared.backends.budgets.encode_metrics(&mut node_metrics);
+    let text = shared.metrics.encode(&node_metrics);
     Ok(([(CONTENT_TYPE, metrics::OPENMETRICS)], text))
 }
 

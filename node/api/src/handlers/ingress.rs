@@ -10,9 +10,10 @@ use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::{ApiResult, WithEtag};
+use crate::rights;
 #[cfg(test)]
 use crate::schema;
-use crate::types::{Certificate, Domain, List, PutCertificate};
+use crate::types::{AcmeDnsZone, Certificate, Domain, List, PutCertificate};
 
 /// List the domains that route to a tenant's machines, sorted by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
@@ -71,6 +72,49 @@ pub(crate) async fn delete_certificate(
 ) -> ApiResult<StatusCode> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
     shared.backends.ingress.delete_certificate(&write, &tenant, &domain).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Get the certificate that serves a domain, or the reason why it is pending.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
+    params(ReadParams, ("tenant" = String, Path), ("domain" = String, Path)),
+    responses((status = 200, body = schema::Certificate))))]
+pub(crate) async fn get_certificate(
+    State(shared): State<ApiState>,
+    read: Read,
+    PathParams((tenant, domain)): PathParams<ResourcePath>,
+) -> ApiResult<WithEtag<Certificate>> {
+    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
+    let certificate = shared.backends.ingress.certificate(&read, &tenant, &domain).await?;
+    Ok(WithEtag::ok(certificate.revision, certificate))
+}
+
+/// Get the zone for DNS validation of certificates, with the records that delegate it.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/acme-dns", tag = "domains", params(ReadParams),
+    responses((status = 200, body = schema::AcmeDnsZone))))]
+pub(crate) async fn get_acme_dns(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<AcmeDnsZone>> {
+    rights::require_operator(&read.caller)?;
+    Ok(Json(shared.backends.ingress.acme_dns(&read).await?))
+}
+
+/// Set the zone for DNS validation. All ingress nodes then answer DNS queries for it. Operators only.
+#[cfg_attr(test, utoipa::path(put, path = "/v1/acme-dns", tag = "domains", request_body = schema::AcmeDnsZone,
+    params(WriteParams), responses((status = 200, body = schema::AcmeDnsZone))))]
+pub(crate) async fn set_acme_dns(
+    State(shared): State<ApiState>,
+    write: Write,
+    JsonBody(zone): JsonBody<AcmeDnsZone>,
+) -> ApiResult<Json<AcmeDnsZone>> {
+    rights::require_operator(&write.caller)?;
+    Ok(Json(shared.backends.ingress.set_acme_dns(&write, zone).await?))
+}
+
+/// Disable DNS validation. Wildcard certificates are no longer renewed. Operators only.
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/acme-dns", tag = "domains", params(WriteParams),
+    responses((status = 204, description = "Disabled"))))]
+pub(crate) async fn delete_acme_dns(State(shared): State<ApiState>, write: Write) -> ApiResult<StatusCode> {
+    rights::require_operator(&write.caller)?;
+    shared.backends.ingress.delete_acme_dns(&write).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -113,7 +113,7 @@ pub(crate) async fn set_ingress_login(
     JsonBody(request): JsonBody<SetIngressLogin>,
 ) -> ApiResult<Json<SetIngressLogin>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    let parsed = Domain::parse(&domain).filter(|domain| domain.path.is_empty() && domain.port.is_none());
+    let parsed = Domain::parse(&domain).filter(|it| it.path.is_empty() && it.port.is_none() && it.options.is_empty());
     let parsed = parsed.ok_or_else(|| Failure::invalid("domain", &domain, "a single host name without a path"))?;
     shared.backends.login.set_ingress_login(&write, &tenant, &parsed.host, request.login).await?;
     Ok(Json(request))

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use fabric::model::Domain;
+use fabric::model::is_wildcard;
 
 use super::images::stream_while_authorized;
 use super::{ApiState, ResourcePath};
@@ -23,10 +23,8 @@ use crate::schema;
 use crate::types::{DedicateNode, Dedication, DeniedRequest, List, OwnedDomain, parse_name};
 
 fn parse_host(text: &str) -> Result<String> {
-    let domain = Domain::parse(text).filter(|domain| domain.path.is_empty() && domain.port.is_none());
-    domain
-        .map(|domain| domain.host)
-        .ok_or_else(|| Failure::invalid("domain", text, "an ASCII domain name such as example.org"))
+    let host = fabric::model::parse_host(text.strip_suffix('/').unwrap_or(text)).filter(|host| !is_wildcard(host));
+    host.ok_or_else(|| Failure::invalid("domain", text, "a name such as example.org, which includes its subdomains"))
 }
 
 /// List the domains that a tenant owns, sorted by name.

@@ -137,6 +137,10 @@ pub struct DeployArgs {
     #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
     /// Route this domain and path to the app; replaces the current list (repeatable) [default: unchanged]
+    ///
+    /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
+    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress; behind a login: bearer,
+    /// open=/PATH, preflight
     #[arg(long = "domain", value_name = "HOST[/PATH]", value_parser = parse_domain)]
     pub domains: Vec<String>,
     /// Number of instances, or a range for autoscaling; 0..10 scales to zero while the ingress receives no requests
@@ -174,7 +178,9 @@ fn example_parser() -> PossibleValuesParser {
 /// Parses a domain for an app, and appends the port of the app.
 fn parse_domain(text: &str) -> Result<String, ArgError> {
     match Domain::parse(text) {
-        Some(Domain { host, path, port: None }) => Ok(Domain { host, path, port: Some(APP_PORT) }.to_string()),
+        Some(domain) if domain.port.is_none() => {
+            Ok(units::parse_domain(&Domain { port: Some(APP_PORT), ..domain }.to_string())?)
+        }
         _ => Err(ArgError::Expected("a domain with an optional path, such as shop.example.org or example.org/shop")),
     }
 }

@@ -64,6 +64,10 @@ pub struct MachineFlags {
     pub publish: Vec<Ports>,
     /// Route HTTP requests for this domain to the machine through the ingress; PORT defaults to the image's exposed
     /// port (repeatable)
+    ///
+    /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
+    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress; behind a login: bearer,
+    /// open=/PATH, preflight
     #[arg(long = "domain", value_name = "HOST[/PATH][=PORT]", value_parser = units::parse_domain)]
     pub domains: Vec<String>,
     /// Connect to a network, optionally with fixed addresses, or "none"; the first network has the default route

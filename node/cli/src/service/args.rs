@@ -347,6 +347,10 @@ pub struct UpdateServiceArgs {
     #[arg(short, long, value_name = "[IP:]HOST:PORT[/udp]", value_parser = ports_or_none)]
     publish: Vec<OrNone<Ports>>,
     /// Replace the routed domains; "none" removes them (repeatable)
+    ///
+    /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
+    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress; behind a login: bearer,
+    /// open=/PATH, preflight
     #[arg(long = "domain", value_name = "HOST[/PATH][=PORT]", value_parser = domain_or_none)]
     domains: Vec<OrNone<String>>,
     #[command(flatten)]

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::names::sanitize;
-use super::{host_access, is_default};
+use super::{host_access, is_default, routes};
 use crate::error::{Diagnostic, Level};
 use crate::files::Files;
 use crate::load::Project;
@@ -276,7 +276,7 @@ impl ServiceContext<'_> {
             health: self.health_check(),
             networks: self.networks(),
             publish: self.published_ports(diagnostics),
-            domains: self.domains(),
+            domains: routes::read(service, &self.key_path("x-domains"), diagnostics),
             hosts: self.extra_hosts(diagnostics),
             ulimits: self.ulimits(),
             devices: service.items("devices").iter().filter_map(device_entry).collect(),
@@ -533,20 +533,6 @@ impl ServiceContext<'_> {
                 }
             }
         }
-    }
-
-    /// The domains of a service, from `x-domains` and the label `domain`. Compose files have no key for domains, but
-    /// allow keys that begin with `x-`.
-    fn domains(&self) -> Vec<String> {
-        let mut domains = self.service.texts_of("x-domains");
-        let labels = self.service.entries("labels").filter(|(key, _)| key.as_str() == "domain");
-        let others = labels.filter_map(|(_, node)| node.text()).chain(self.service.text_of("x-domains"));
-        for domain in others {
-            if !domains.iter().any(|existing| existing == domain) {
-                domains.push(domain.to_owned());
-            }
-        }
-        domains
     }
 
     fn labels(&self, aliases: BTreeSet<String>, diagnostics: &mut Vec<Diagnostic>) -> BTreeMap<String, String> {

@@ -11,6 +11,7 @@ mod memory_cost;
 mod mount_error;
 mod mounts;
 pub mod names;
+mod routes;
 mod volume_options;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -184,8 +184,21 @@ fn expect_map(location: &Location, value: Value) -> Result<Map> {
     }
 }
 
+/// Turns unquoted numbers into text, so that a header value such as `1.10` is not sent to the cluster as `1.1`.
+fn keep_number_spelling(node: &mut Node) {
+    match &mut node.value {
+        Value::Plain(text) if text.parse::<f64>().is_ok() => node.value = Value::Text(std::mem::take(text)),
+        Value::List(items) => items.iter_mut().for_each(keep_number_spelling),
+        Value::Map(map) => map.values_mut().for_each(keep_number_spelling),
+        _ => {}
+    }
+}
+
 fn normalize_keys(keys: &[Key], map: Map, context: &ParseContext<'_>) -> Result<Map> {
-    let each = |(name, node): (String, Node)| {
+    let each = |(name, mut node): (String, Node)| {
+        if name == "x-domains" {
+            keep_number_spelling(&mut node);
+        }
         let definition = keys.iter().find(|key| key.0 == name);
         let node = match definition {
             Some((_, shape, _)) => normalize(shape, node, context).map_err(|error| error.within(&name))?,

@@ -368,7 +368,7 @@ services:
     hostname: front
     ports: ['127.0.0.1:8080:80', '81:81', '[::1]:53:53/udp', '81:81/udp', '82:82/proxy']
     x-autoheal: true
-    x-domains: [a.example/api=8080, b.example]
+    x-domains: [a.example/api=8080, b.example sticky, {domain: c.example, headers: {X-Price: '5 $$'}}]
     networks: {front: , back: {priority: 5, ipv4_address: 10.5.0.7}}
     healthcheck: {test: curl localhost, interval: 90s, retries: 3}
     volumes: ['data:/data', 'data:/again:ro', /cache, {type: volume, source: data, target: /in, read_only: true, volume: {subpath: a/b}}]
@@ -414,4 +414,19 @@ services:
     assert_eq!(builds, ["cron shop-web", "tool shop-tool", "user shop-tool", "web shop-web"]);
     let cron = plan.services.iter().find(|service| service.key == "cron").unwrap();
     assert_eq!((cron.machine.image.as_str(), cron.pull), ("shop-web", Pull::Never));
+}
+
+#[test]
+fn long_route_syntax_becomes_options_and_unknown_keys_are_refused() {
+    let plan = |route: &str| plan_for(&format!("services: {{web: {{image: web, x-domains: [{route}]}}}}"));
+    let valid = plan(r#"{domain: a/b, strip_prefix: true, open: /b/c, headers: {Server: , X: [1.10, 'a"b']}}"#);
+    let expected = r#"a/b header="Server: " header="X: 1.10" header="X: a\"b" open="/b/c" strip-prefix="true""#;
+    assert_eq!(valid.services[0].machine.domains, [expected]);
+    for (route, message) in [
+        ("{domain: a, stiky: true}", "unknown key \"stiky\""),
+        ("{sticky: true}", "missing key `domain`"),
+        ("{domain: a, headers: [b]}", "expected a mapping"),
+    ] {
+        assert!(messages(&plan(route), Level::Refused)[0].contains(message), "{route}");
+    }
 }

@@ -224,7 +224,8 @@ async fn send_http1(
         return Err(ExchangeFailure::Unsent);
     }
     let (request, progress) = message.next_attempt(hop);
-    let response = message.await_response(pin!(sender.http.try_send_request(request)), &progress, hop.timeout()).await?;
+    let response =
+        message.await_response(pin!(sender.http.try_send_request(request)), &progress, hop.timeout()).await?;
     Ok((
         response,
         Lease::Http1(PooledConnection { pool: pool.clone(), endpoint: hop.target.endpoint, sender, progress }),

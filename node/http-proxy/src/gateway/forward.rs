@@ -100,7 +100,11 @@ impl Gateway {
             let pinned = pinned.and_then(|target| choose(std::slice::from_ref(target), &failed, request_number));
             let Some(target) = pinned.or_else(|| choose(targets, &failed, request_number)) else {
                 if Instant::now() >= deadline {
-                    return Err(if lost_connections > 0 { StatusCode::BAD_GATEWAY } else { StatusCode::SERVICE_UNAVAILABLE });
+                    return Err(if lost_connections > 0 {
+                        StatusCode::BAD_GATEWAY
+                    } else {
+                        StatusCode::SERVICE_UNAVAILABLE
+                    });
                 }
                 failed.clear();
                 self.watch_readiness(targets);

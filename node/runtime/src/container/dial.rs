@@ -102,11 +102,7 @@ impl Destination {
     }
 
     /// Connects with the client's address as the source. If that fails, connects without preserving it.
-    async fn dial(
-        &self,
-        to: SocketAddr,
-        client: Option<SocketAddr>,
-    ) -> Result<io::Result<TcpStream>, RuntimeError> {
+    async fn dial(&self, to: SocketAddr, client: Option<SocketAddr>) -> Result<io::Result<TcpStream>, RuntimeError> {
         let Some(client) = client else { return self.dial_as(to, None, CONNECT_TIMEOUT).await };
         let failure = |dialled: &io::Result<TcpStream>| dialled.as_ref().err().map(io::Error::kind);
         let mut dialled = self.dial_as(to, Some(client), CLIENT_IP_CONNECT_TIMEOUT).await?;

@@ -9,6 +9,7 @@ mod client;
 mod connections;
 mod datagrams;
 mod dial;
+mod dialer;
 mod disk_usage;
 mod entry;
 mod exec;
@@ -39,11 +40,13 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use self::client::{ClientError, send_request};
+use self::dial::Destination;
+pub use self::dialer::MachineDialer;
 use self::entry::Shared;
 use self::fork_server::ForkServer;
 use self::reply_routing::{FallbackPorts, UdpReplyRules};
 use super::cgroup::Host;
+use super::governor::Governor;
 use super::limits::{CONTROL_TIMEOUT, GRACE_MAX, KILL_TIMEOUT, START_TIMEOUT};
 use super::log::{LogChunk, Selection};
 use super::process::Process;
@@ -54,7 +57,7 @@ use super::record::{
 use super::session::{self, Session};
 use super::{
     DualTimestamp, Duplex, INCOMING_EPOCH, Launch, Limits, LogLine, LogQuery, MachineNetworks, Meters, Monitor,
-    ObservedMachine, QuarantinedDisk, Runtime, RuntimeError, SecretFiles, client_ip, kernel_tables,
+    ObservedMachine, QuarantinedDisk, Runtime, RuntimeError, SecretFiles, kernel_tables,
 };
 
 #[derive(Debug, Clone)]
@@ -75,6 +78,7 @@ pub struct ContainerRuntime {
     shared: Arc<Shared>,
     exe: PathBuf,
     fork_server: Arc<ForkServer>,
+    governor: Arc<Governor>,
     networks: Arc<dyn MachineNetworks>,
     fallback_ports: Arc<FallbackPorts>,
     udp_rules: Arc<UdpReplyRules>,
@@ -103,12 +107,22 @@ impl ContainerRuntime {
             return Err(RuntimeError::Unsupported(missing));
         }
         let host = Host::detect().map_err(|error| RuntimeError::Unsupported(error.to_string()))?;
-        let shared = Shared::new(data, format!("smartnode-{}", config.node.short()), host);
+        let prefix = format!("smartnode-{}", config.node.short());
+        let governor = Arc::new(Governor::new(host.clone(), &prefix, &data));
+        let shared = Shared::new(data, prefix, host);
         create(&shared.machines_dir())?;
         create(&shared.quarantine_dir())?;
         kernel_tables::raise_host_limits();
         let (fork_server, fallback_ports, udp_rules) = (Arc::default(), Arc::default(), Arc::default());
-        Ok(ContainerRuntime { shared, exe, fork_server, networks: config.networks, fallback_ports, udp_rules })
+        Ok(ContainerRuntime {
+            shared,
+            exe,
+            governor,
+            fork_server,
+            networks: config.networks,
+            fallback_ports,
+            udp_rules,
+        })
     }
 
     /// Prepares `dir` as the machine's directory for this launch.
@@ -248,14 +262,7 @@ impl ContainerRuntime {
         if !self.shared.last_status(id)?.up {
             return Err(self.shared.wrong_state_error(id, "start the machine first"));
         }
-        send_request(&self.shared.dir(id), request, limit).await.map_err(|error| match error {
-            ClientError::Refused(reason) => RuntimeError::Supervisor { id, reason },
-            ClientError::Unsupported => RuntimeError::Outdated { id, what },
-            ClientError::Timeout => RuntimeError::Timeout { id, what, after: limit },
-            ClientError::Gone(source) => {
-                RuntimeError::Io { what: format!("send the {what} request because machine {id:?} has exited"), source }
-            }
-        })
+        client::call(id, &self.shared.dir(id), request, what, limit).await
     }
 
     /// Stops the machine and waits until its supervisor has exited and been cleaned up. Succeeds if the machine is
@@ -491,7 +498,17 @@ impl Runtime for ContainerRuntime {
     }
 
     fn limit_pool(&self, memory_bytes: u64) -> Option<crate::Pool> {
-        self.shared.host.cap_and_measure_pool(&self.shared.prefix, memory_bytes)
+        let pool = self.shared.host.cap_and_measure_pool(&self.shared.prefix, memory_bytes);
+        self.governor.reconcile(&self.exe, pool.as_ref().is_some_and(|pool| !pool.tenants.is_empty()));
+        pool
+    }
+
+    fn tenant_throttles(&self) -> Vec<crate::TenantThrottle> {
+        self.governor.report()
+    }
+
+    fn load_source(&self) -> Option<fabric::shares::LoadSource> {
+        crate::cgroup::load_source(&self.shared.prefix)
     }
 
     fn set_burst_limits(&self, limits: &crate::BurstLimits) {
@@ -545,7 +562,9 @@ impl Runtime for ContainerRuntime {
         if up.is_empty() {
             return Vec::new();
         }
-        let read = move |name: String| name.parse().ok().map(|id| (id, meters::collect(&*shared.group(id))));
+        let read = move |name: String| {
+            name.parse().ok().map(|id| (id, meters::collect(&*shared.group(id), shared.vm_info(id).is_some())))
+        };
         tokio::task::spawn_blocking(move || up.into_iter().filter_map(read).collect()).await.unwrap_or_default()
     }
 
@@ -580,11 +599,11 @@ impl Runtime for ContainerRuntime {
     }
 
     async fn connect(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.connect_tcp(id, port, None).await
+        self.connect_client(id, PortKind::Tcp, port, None).await
     }
 
     async fn connect_udp(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.connect_udp(id, port, None).await
+        self.connect_client(id, PortKind::Udp, port, None).await
     }
 
     async fn connect_client(
@@ -594,15 +613,19 @@ impl Runtime for ContainerRuntime {
         port: u16,
         client: Option<SocketAddr>,
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.shared.adopt().await?;
-        // Machines started by an earlier version lack the routing needed to preserve client addresses, and VMs do not
-        // support it.
-        let is_prepared = self.shared.last_status(id)?.line.preserves_client_ip && self.shared.vm_info(id).is_none();
-        let client = client.filter(|_| is_prepared).and_then(client_ip::routable);
-        match kind {
-            PortKind::Tcp | PortKind::Proxy => self.connect_tcp(id, port, client).await,
-            PortKind::Udp => self.connect_udp(id, port, client).await,
-        }
+        self.running_process(id).await?;
+        let vm = self.shared.vm_info(id);
+        let machine = Destination {
+            id,
+            dir: self.shared.dir(id),
+            status: self.shared.watch(id)?,
+            is_vm: vm.is_some(),
+            guest_address: vm.and_then(|(_, address)| address),
+            namespaces: None,
+            fallback_ports: self.fallback_ports.clone(),
+            udp_rules: self.udp_rules.clone(),
+        };
+        machine.connect(kind, port, client).await
     }
 
     async fn is_in_use(&self, id: MachineId) -> Option<bool> {

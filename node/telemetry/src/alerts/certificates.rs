@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fabric::compact::CompactCollect;
 use fabric::human;
-use fabric::model::{Domain, Name};
+use fabric::model::{Domain, Name, host_matches};
 use raft_store::state::{CertificateRecord, State};
 use smartnode_api_types::types::AlertKind;
 
@@ -48,12 +48,8 @@ pub(crate) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
             domains.map(move |domain| (tenant, domain.host))
         })
         .compact_collect();
-    let covers = |certificate: &str, host: &str| match certificate.strip_prefix("*.") {
-        Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest == parent),
-        None => host == certificate,
-    };
     let is_used = |record: &CertificateRecord| {
-        hosts.iter().any(|(host_tenant, host)| **host_tenant == record.tenant && covers(&record.domain, host))
+        hosts.iter().any(|(host_tenant, host)| **host_tenant == record.tenant && host_matches(&record.domain, host))
     };
     let alert = |record: &CertificateRecord| {
         let (code, reason) = certificate_problem(record, now_ms).filter(|_| is_used(record))?;

@@ -41,6 +41,20 @@ impl Ledger {
             }
         })
     }
+
+    /// Returns a view that includes every acknowledged write, or `None` if no majority is reachable. Each `attempt`
+    /// queries another member.
+    pub fn current_ingress_view(&self, attempt: usize) -> BoxFuture<'_, Option<IngressView>> {
+        Box::pin(async move {
+            self.linearizable().await.ok()?;
+            if self.inner.raft_role() != LedgerRole::Spare {
+                return Some(self.inner.local_ingress_view());
+            }
+            // A member that lags behind this node's feed does not return its view.
+            let known = IngressView { at: self.inner.view.borrow().at, ..IngressView::default() };
+            self.inner.fetch_ingress_view(&known, attempt).await.filter(|view| view.at >= known.at)
+        })
+    }
 }
 
 impl Inner {

@@ -35,6 +35,7 @@ mod reasons;
 mod restores;
 mod roles;
 mod rotation;
+mod routes;
 mod secrets;
 mod service_lifecycle;
 mod services;
@@ -44,6 +45,7 @@ mod surge;
 mod tenant_policy;
 mod tenants;
 mod volumes;
+mod wildcards;
 
 use std::net::IpAddr;
 

@@ -186,7 +186,7 @@ fn group_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {
 
 fn domains() -> impl Strategy<Value = Vec<String>> {
     let one = |domain: &str| Just(vec![domain.to_owned()]);
-    prop_oneof![4 => Just(vec![]), 1 => one("a.example"), 1 => one("b.example/x=80")]
+    prop_oneof![4 => Just(vec![]), 1 => one("a.example"), 1 => one("b.example/x=80"), 1 => prop_oneof![one("*.a.example"), one("x.a.example")]]
 }
 
 fn any_spec() -> impl Strategy<Value = Box<MachineSpec>> {

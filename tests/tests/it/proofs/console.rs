@@ -121,6 +121,7 @@ const FORMS: &[(&str, &[(&str, &str)])] = &[
     ("service-change/web", &[("Replicas", "2"), ("Memory", "32m")]),
     ("service-rollback/web", &[]),
     ("app-traffic/hello", &[("Version 1", "90"), ("Version 2", "10")]),
+    ("route-change/service/hello/hello.example", &[("Response headers", "X-Note: it's \"new\"")]),
     ("app-delete/hello", &[("Type", "hello")]),
     ("node-cordon/n2", &[]),
     ("node-drain/n2", &[]),

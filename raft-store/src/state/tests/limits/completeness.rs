@@ -12,9 +12,9 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("Command", "Forget ForgetLost Place Confirm Failed Ended Release Takeover UseDisk"),
     ("Command", "MoveBegin MoveSwitch MoveAbort MoveMeasured SetLeaseWaiver"),
     ("AccessCommand", "RemoveMember RevokeToken"),
-    ("CertificateCommand", "Delete Issued"),
+    ("CertificateCommand", "Delete Issued DnsChallenge Retry"),
     ("DeployAction", "Claim End Cancel"),
-    ("IngressCommand", "Account"),
+    ("IngressCommand", "Account Zone"),
     ("GroupAction", "Restore"),
     ("PolicyCommand", "Delete Test UpdateStatus SetGateway Report"),
     ("SecretCommand", "Delete Rotate Reseal"),
@@ -103,7 +103,7 @@ fn every_limit_has_a_case() {
         (cases::all(&world()), read_source("../fabric/src/model"), read_source("src/state/resources.rs"));
     let (bounds, resources) = (member_names(&model, "enum BoundV1"), member_names(&resources, "enum Resource"));
     assert_eq!(bounds[..Bound::LEDGER_BOUND_COUNT], resources[..Bound::LEDGER_BOUND_COUNT]);
-    let on_nodes = ["MachineDiskBytes", "NodeDiskBytes", "Requests", "TrafficBytes"];
+    let on_nodes = ["MachineDiskBytes", "NodeDiskBytes", "Requests", "TrafficBytes", "Connections"];
     assert_eq!(bounds[Bound::LEDGER_BOUND_COUNT..], on_nodes, "a limit that nodes enforce needs a cluster test");
     for limit in resources.into_iter().chain(member_names(&model, "enum LimitV1")) {
         assert!(all_caps().iter().any(|cap| cap.resource() == limit), "{limit} is not limited");
