@@ -86,16 +86,8 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
     cluster.wait_alive(0, 2);
     cluster.cli(0, &["door", "update", HOST, "--login", "members"]).ok();
     cluster.cli(0, &words("image from-host perl /usr/bin/perl")).ok();
-    cluster
-        .cli(
-            0,
-            &[
-                &words(&format!("machine create wiki --image perl --domain {HOST}=80 --wait -- /usr/bin/perl -e"))[..],
-                &[ECHO_SERVER],
-            ]
-            .concat(),
-        )
-        .ok();
+    let create = format!("machine create wiki --image perl --domain {HOST}=80 --wait -- /usr/bin/perl -e");
+    cluster.cli(0, &[&words(&create)[..], &[ECHO_SERVER]].concat()).ok();
     let jar = cluster.path("jar").display().to_string();
     let curl = |path: &str, extra: &[&str]| {
         let head = format!(
