@@ -165,6 +165,8 @@ fn ten_restarts_and_an_upgrade_fail_no_request() {
     cluster.lab.host_mut(0).binary = upgraded.clone();
     restart(&mut cluster, 0, Signal::SIGTERM, &clients);
     poll::until("keep-alive clients move to the new proxy", || (clients.closed_by_server() >= 3).then_some(()));
+    // The new proxy needs the daemon to verify the session once.
+    clients.expect_progress("after the handover");
     // The draining proxy keeps its connections through the next restart too.
     restart(&mut cluster, 0, Signal::SIGKILL, &clients);
     assert!(wait_proxies(&cluster, 0, 2).contains(&original[0]));
