@@ -65,7 +65,7 @@ pub(crate) fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Pro
 
 /// Starts nginx as a proxy in front of the origin on the same host. `pem` contains a certificate and its key.
 ///
-/// Both proxies get buffers as large as those of the ingress. With their defaults, large responses are slower.
+/// Both proxies get buffers as large as those of the ingress.
 pub(crate) fn start_nginx_proxy(cluster: &Cluster, Ports { http, https }: Ports, pem: &str) -> Result<Process> {
     let http = format!(
         "upstream origin {{ server 127.0.0.1:{ORIGIN_PORT}; keepalive 64; keepalive_requests 1000000000; }}\n\
