@@ -11,8 +11,9 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use smartnode_tests::{poll, smartnode};
 
+/// One step of the app demo copies the unoptimized binary to every node, which takes minutes on a busy host.
 fn timeout_arg() -> String {
-    format!("{}s", deadline().as_secs())
+    format!("{}s", 3 * deadline().as_secs())
 }
 
 /// Finds a demo's namespaces, directory and processes by the pid in their names.
