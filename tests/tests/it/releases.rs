@@ -462,12 +462,15 @@ fn volume_copies_of_release_0_4_fail_over_during_and_after_an_upgrade() {
         restart_with(&mut cluster, at, &new);
         cluster.wait_members(3);
     }
-    let second = expect_failover(&mut cluster, first, &["old"]);
+    // A primary on release 0.4 moves the copies off a restarting node, one volume at a time. Until it has finished, no
+    // node may have both.
+    append_and_copy(&cluster, first, "mixed");
+    let second = expect_failover(&mut cluster, first, &["old", "mixed"]);
 
     cluster.lab.host_mut(first).binary = new;
     cluster.start(first);
     cluster.wait_ready(first);
     wait_feature_level(&cluster, second);
     append_and_copy(&cluster, second, "new");
-    expect_failover(&mut cluster, second, &["old", "new"]);
+    expect_failover(&mut cluster, second, &["old", "mixed", "new"]);
 }
