@@ -106,18 +106,23 @@ fn ssh_adds_hosts_and_upgrade_stops_at_first_failure() {
     };
     upgrade("n2=root@10.77.0.3").expect_failure("does not run node n2");
     let before = servers[0].binary_size();
-    [0, 100, 0].into_iter().zip(&servers).for_each(|(code, server)| server.fake_apt_get(code));
-    let stopped = upgrade("n2 n3 n4");
-    stopped.expect_failure("the mirror says 100");
-    stopped.expect_failure("stopped at n3");
-    assert_eq!(cluster.get(0, "/v1/nodes/n3").expect("a node")["cordoned"], false, "the update precedes the drain");
-    assert_eq!([servers[0].binary_size(), servers[2].binary_size()], [before + 1, before]);
-    assert!(!servers[2].bin_dir.join("calls").exists());
+    [0, 100, 100].into_iter().zip(&servers).for_each(|(code, server)| server.fake_apt_get(code));
+    upgrade("n2").ok();
     assert_eq!(cluster.inspect(0, "web").map(|web| owner(&web)), Some(Some(1)), "the machine is moved back");
+    let stopped = upgrade("n3 n4");
+    stopped.expect_failure("the mirror says 100");
+    // The order depends on which node is the leader.
+    let (failed, skipped) =
+        if servers[1].bin_dir.join("calls").exists() { ("n3", &servers[2]) } else { ("n4", &servers[1]) };
+    stopped.expect_failure(&format!("stopped at {failed}"));
+    let node = cluster.get(0, &format!("/v1/nodes/{failed}")).expect("a node");
+    assert_eq!(node["cordoned"], false, "the update precedes the drain");
+    assert_eq!([servers[0].binary_size(), skipped.binary_size()], [before + 1, before]);
+    assert!(!skipped.bin_dir.join("calls").exists());
 
-    servers[1].fake_apt_get(0);
-    stopped.expect_failure("smartnode node uncordon n3");
-    cluster.run_ok("node uncordon n3");
+    servers.iter().for_each(|server| server.fake_apt_get(0));
+    stopped.expect_failure(&format!("smartnode node uncordon {failed}"));
+    cluster.run_ok(&format!("node uncordon {failed}"));
     upgrade("n3 n4").ok();
     for (at, server) in (1..).zip(&servers) {
         assert_eq!(server.binary_size(), before + 1);

@@ -38,7 +38,9 @@ fn truncate(image: &PathBuf) {
 }
 
 fn shell(cluster: &Cluster, at: usize, machine: &str, script: &str) -> String {
-    cluster.exec(at, machine, &["/bin/sh", "-c", script]).ok().stdout
+    // On an overloaded host, a late lease renewal can freeze the machine briefly.
+    let run = || Some(cluster.exec(at, machine, &["/bin/sh", "-c", script])).filter(|it| !it.stderr.contains("frozen"));
+    poll::until("the machine is not frozen", run).0.ok().stdout
 }
 
 /// Starts unpinned machines on n3, with their copies on n2. Each has the volume NAME at /data, and those in `with_wal`

@@ -83,9 +83,9 @@ fn stall_feed(cluster: &mut Cluster, worker: usize, machine: &str) -> usize {
         let revision = written.json()["revision"].as_u64();
         let is_applied =
             || cluster.cli_stale(worker, &["status", "-o", "json"]).ok().json()["applied"].as_u64() >= revision;
-        // A working feed delivers within 100 ms. Thirty checks take longer, so if none sees the write, the feed has
-        // stalled.
-        if !(0..30).any(|_| is_applied()) {
+        // A working feed delivers within 100 ms. Checking for too long would let the worker switch to the leader.
+        let started = std::time::Instant::now();
+        if !(0..).take_while(|_| started.elapsed() < Duration::from_secs(1)).any(|_| is_applied()) {
             return leader;
         }
         // The feed still works, so it comes from the leader. Force an election and try again.

@@ -14,7 +14,7 @@ use smartnode_settings::error::{CliError, Exit};
 pub(crate) const NODES: usize = 3;
 /// Kept short, because the polling interval limits the precision of the demo's measurements.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the node holds a long-poll request.
 const LONG_POLL_MS: u64 = 2_000;
 /// Log lines shown when a daemon fails to start.
