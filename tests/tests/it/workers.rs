@@ -84,7 +84,7 @@ fn stall_feed(cluster: &mut Cluster, worker: usize, machine: &str) -> usize {
         let is_applied =
             || cluster.cli_stale(worker, &["status", "-o", "json"]).ok().json()["applied"].as_u64() >= revision;
         // A working feed delivers within 100 ms. Checking for too long would let the worker switch to the leader.
-        let started = std::time::Instant::now();
+        let started = tokio::time::Instant::now();
         if !(0..).take_while(|_| started.elapsed() < Duration::from_secs(1)).any(|_| is_applied()) {
             return leader;
         }
