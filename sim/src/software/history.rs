@@ -45,6 +45,8 @@ const READ_EVERY: u64 = 5;
 const READ_BACK_COUNT: usize = 20;
 /// Number of registers, which all clients share.
 const REGISTER_COUNT: u64 = 2;
+/// Entries between checks of the ledger's index. Rebuilding it is expensive, and a wrong count or key persists.
+const INDEX_CHECK_EVERY: u64 = 8;
 
 #[derive(Debug, Default)]
 struct HistoryState {
@@ -93,7 +95,7 @@ fn register_name(number: u64) -> Name {
 /// Whether this node has a complete ledger replica. A node outside the Raft group (a spare, which includes every
 /// worker) has only the records that concern it.
 pub fn is_full_replica(ledger: &Ledger) -> bool {
-    ledger.status().role != LedgerRole::Spare
+    ledger.raft_role() != LedgerRole::Spare
 }
 
 /// Whether this replica is complete and has all writes that were acknowledged before now.
@@ -103,13 +105,14 @@ pub async fn is_up_to_date(ledger: &Ledger) -> bool {
 
 /// Returns the first violation in a state. The simulator's rules come first because the ledger's self-check gives less
 /// detail.
-fn check_state(state: &State) -> Option<String> {
+fn check_state(state: &State, with_index: bool) -> Option<String> {
+    let self_check = || if with_index { state.check_invariants() } else { state.check_records() };
     capacity::check(state)
         .or_else(|| crate::invariants::constraints::check(state))
         .or_else(|| crate::invariants::routes::check(state))
         .or_else(|| addresses::check(state))
         .or_else(|| crate::invariants::domains::check(state))
-        .or_else(|| state.check_invariants().err().map(|violation| violation.to_string()))
+        .or_else(|| self_check().err().map(|violation| violation.to_string()))
 }
 
 fn register_value(ledger: &Ledger, register: &Name) -> Option<u64> {
@@ -169,7 +172,8 @@ impl History {
             }
             let is_new = self.inner().same_state.is_new(entry.index);
             let violation = self.inner().same_state.check_entry(boot.host, entry.index, &description);
-            let invalid = (is_new && is_full_replica(ledger)).then(|| ledger.read(check_state));
+            let check = |state: &State| check_state(state, entry.index.is_multiple_of(INDEX_CHECK_EVERY));
+            let invalid = (is_new && is_full_replica(ledger)).then(|| ledger.read(check));
             violation.into_iter().chain(invalid.flatten()).for_each(|violation| boot.recorder.violation(&violation));
             self.compare_digest(boot, ledger);
         }
@@ -213,10 +217,10 @@ impl History {
 
     /// Compares the state digests of full replicas every `DIGEST_EVERY` indexes.
     fn compare_digest(&self, boot: &Boot, ledger: &Ledger) {
-        let status = ledger.status();
-        if !is_full_replica(ledger) || !status.applied.is_multiple_of(DIGEST_EVERY) {
+        if !ledger.read_at(|index, _| index.is_multiple_of(DIGEST_EVERY)) || !is_full_replica(ledger) {
             return;
         }
+        let status = ledger.status();
         let sample = ledger.read_at(|index, state| {
             let digest = (index == status.applied).then(|| state.digest())?;
             Some((state.settings.epoch, index, digest))
@@ -428,7 +432,7 @@ impl History {
         violations.extend(missing.map(|host| format!("I9: {host} has no ledger")));
         for (host, ledger) in &replicas {
             let (lost, broken) =
-                ledger.read(|state| (acknowledged::check(state, inner.acknowledged.iter()), check_state(state)));
+                ledger.read(|state| (acknowledged::check(state, inner.acknowledged.iter()), check_state(state, true)));
             violations.extend(lost.map(|lost| format!("I2: {host} {lost}")));
             violations.extend(broken);
         }

@@ -17,11 +17,12 @@ fn replay_prints_a_filtered_timeline() {
 
 #[test]
 fn replay_filters_by_machine_and_rejects_unknown_names() {
-    let arguments = "replay 2 --seconds 30 --nodes 3 --faults none";
+    let arguments = "replay 2 --seconds 40 --nodes 1 --faults none";
     let (code, timeline, stderr) = spawn_sim(arguments).finish();
     assert_eq!(code, Some(0), "{stderr}");
-    let created = timeline.lines().find(|line| line.contains("create-machine default/m")).expect("machines are made");
-    let name = created.split("default/").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+    let mut accepted = timeline.lines().filter(|line| line.contains(": Ok("));
+    let created = accepted.find_map(|line| line.split("operator create-machine ").nth(1)).expect("no machine");
+    let name = created.split(' ').next().unwrap();
     let (_, one, _) = spawn_sim(&format!("{arguments} --machine {name}")).finish();
     assert!(one.contains("started in epoch 1"), "{one}");
     assert!(!one.contains("boot 1 started"), "{one}");

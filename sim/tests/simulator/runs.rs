@@ -1,6 +1,7 @@
 //! Runs the simulator's binary: one process per seed, as determinism requires.
 
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub(crate) struct Run {
     arguments: String,
@@ -22,6 +23,21 @@ pub(crate) fn spawn_sim(arguments: &str) -> Run {
         .spawn()
         .expect("the simulator starts");
     Run { arguments: arguments.to_owned(), child }
+}
+
+/// Runs the simulator once per command line, two at a time, and asserts that every run succeeds. The simulator's tests
+/// run one after another, so a test with a single process would leave a core idle.
+pub(crate) fn expect_all_succeed(commands: &[String]) {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        while let Some(arguments) = commands.get(next.fetch_add(1, Ordering::Relaxed)) {
+            spawn_sim(arguments).expect_success();
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(work);
+        work();
+    });
 }
 
 impl Run {

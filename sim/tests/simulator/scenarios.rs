@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::runs::spawn_sim;
+use crate::runs::{expect_all_succeed, spawn_sim};
 
 fn shipped_scenarios() -> Vec<PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
@@ -14,38 +14,27 @@ fn shipped_scenarios() -> Vec<PathBuf> {
     scripts
 }
 
-/// Checks every sixth scenario, starting at index `first`. Sharded because the full set takes minutes. Without
-/// `TEST_ALL_ENV`, each shard runs only its first scenario.
+/// Checks every second scenario, starting at index `first`. Sharded because the full set takes minutes. Without
+/// `TEST_ALL_ENV`, each shard runs only its first three scenarios.
 fn check_shard(first: usize) {
-    let mut scripts: Vec<PathBuf> = shipped_scenarios().into_iter().skip(first).step_by(6).collect();
-    assert!(scripts.len() >= 2, "{} scenarios", scripts.len());
+    let scripts = shipped_scenarios().into_iter().skip(first).step_by(2);
+    let mut commands: Vec<String> = scripts.map(|path| format!("scenario {} --check", path.display())).collect();
+    assert!(commands.len() >= 6, "{} scenarios", commands.len());
     if std::env::var_os(fabric::limits::TEST_ALL_ENV).is_none() {
-        scripts.truncate(1);
+        commands.truncate(3);
     }
-    for batch in scripts.chunks(2) {
-        let runs: Vec<_> =
-            batch.iter().map(|path| spawn_sim(&format!("scenario {} --check", path.display()))).collect();
-        runs.into_iter().for_each(|run| drop(run.expect_success()));
-    }
+    expect_all_succeed(&commands);
 }
 
-macro_rules! scenario_shards {
-    ($($name:ident from $first:literal),*) => {
-        $(#[test]
-        fn $name() {
-            check_shard($first);
-        })*
-    };
+#[test]
+fn scenario_shard_0() {
+    check_shard(0);
 }
 
-scenario_shards!(
-    scenario_shard_0 from 0,
-    scenario_shard_1 from 1,
-    scenario_shard_2 from 2,
-    scenario_shard_3 from 3,
-    scenario_shard_4 from 4,
-    scenario_shard_5 from 5
-);
+#[test]
+fn scenario_shard_1() {
+    check_shard(1);
+}
 
 fn write(path: &Path, script: &[u8]) {
     #[expect(clippy::disallowed_methods, reason = "a file of the test")]

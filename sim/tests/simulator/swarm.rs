@@ -1,6 +1,6 @@
 //! Tests for the `swarm` command (multi-seed runs): seeds that must pass, and the output for seeds that fail.
 
-use crate::runs::spawn_sim;
+use crate::runs::{expect_all_succeed, spawn_sim};
 
 #[test]
 fn pings_survive_a_swarm() {
@@ -28,12 +28,14 @@ fn whole_nodes_survive_a_swarm() {
 /// parameters (five nodes, one minute) have found the most bugs.
 #[test]
 fn regression_seeds_pass() {
+    let mut commands = Vec::new();
     for line in include_str!("../seeds.txt").lines().filter(|line| !line.starts_with('#')) {
         let [seed, nodes, seconds, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
             panic!("{line:?}: expected a seed, nodes, seconds and what it has found");
         };
-        spawn_sim(&format!("swarm --from {seed} --seeds 1 --nodes {nodes} --seconds {seconds}")).expect_success();
+        commands.push(format!("swarm --from {seed} --seeds 1 --nodes {nodes} --seconds {seconds}"));
     }
+    expect_all_succeed(&commands);
 }
 
 #[test]
