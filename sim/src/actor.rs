@@ -12,6 +12,7 @@ use crate::invariants::migrated_disks::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
 use crate::kernel::{FakeRuntime, RunningMachine};
 use crate::layers::FakeLayers;
+use crate::net::Net;
 use crate::power::PowerSupply;
 use crate::scenario::{Expectation, HostRoles, MoveKill};
 
@@ -126,6 +127,7 @@ pub struct CheckContext<'a> {
     pub roles: HostRoles<'a>,
     /// The host that the script's `leader` last resolved to.
     pub last_leader: Option<HostId>,
+    pub net: &'a Net,
 }
 
 /// The software under test. One value serves all hosts. Between boots it keeps only observer state, such as which

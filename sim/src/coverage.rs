@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 124] = [
+pub const SITUATIONS: [&str; 126] = [
     "balanced",
     "ca-retired",
     "ca-rotated",
@@ -37,6 +37,8 @@ pub const SITUATIONS: [&str; 124] = [
     "destination-ends-in-stop",
     "destination-ends-in-switch",
     "destination-ends-in-sync",
+    "dnat-only",
+    "dnat-shared",
     "exits",
     "fades",
     "failed-starts",

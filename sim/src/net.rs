@@ -33,6 +33,8 @@ use crate::trace::{PacketOutcome, Trace};
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
 /// Maximum queueing delay on a host's uplink, in microseconds. Packets that would wait longer are dropped.
 const UPLINK_QUEUE_US: u64 = 50_000;
+/// The first bytes of every packet in a relay channel.
+const CHANNEL_PREFIX: [u8; 2] = [0xc0, 0x53];
 
 /// The address of a host: 10.x.y.z, from its number.
 pub fn address(host: HostId) -> IpAddr {
@@ -102,6 +104,8 @@ struct Links {
     uplink_free_us: BTreeMap<HostId, u64>,
     ports: BTreeMap<SocketAddr, Port>,
     routers: Routers,
+    /// When a relay channel's packet last passed each host's NAT router on the way in.
+    relayed_us: BTreeMap<HostId, u64>,
     packet_sequence: u64,
     counts: PacketCounts,
     rng: StdRng,
@@ -133,6 +137,7 @@ impl Net {
             uplink_free_us: BTreeMap::new(),
             ports: BTreeMap::new(),
             routers: Routers::default(),
+            relayed_us: BTreeMap::new(),
             packet_sequence: 0,
             counts: PacketCounts::default(),
             rng,
@@ -162,6 +167,11 @@ impl Net {
     /// Puts a host behind NAT permanently.
     pub fn enable_nat(&self, host: HostId) {
         self.links().routers.enable_nat(address(host));
+    }
+
+    /// Whether a relay has forwarded a packet over a channel to this host behind NAT since the given time.
+    pub fn has_relayed_to(&self, host: HostId, since_us: u64) -> bool {
+        self.links().relayed_us.get(&host).is_some_and(|at_us| *at_us >= since_us)
     }
 
     /// Drops all packets to and from a host.
@@ -208,8 +218,12 @@ impl Links {
     fn send(&mut self, now_us: u64, from: (HostId, SocketAddr), transmit: &Transmit<'_>) {
         let (host, source) = from;
         let Some((source, destination)) = self.routers.translate(now_us, source, transmit.destination) else { return };
+        let is_relayed = destination != transmit.destination && transmit.contents.starts_with(&CHANNEL_PREFIX);
         let transmit = &Transmit { destination, ..transmit.clone() };
         let Some(to) = host_of(transmit.destination.ip()) else { return };
+        if is_relayed {
+            self.relayed_us.insert(to, now_us);
+        }
         let outcome = self.decide_outcome(now_us, host, to, transmit);
         self.trace.packet(now_us, host, to, outcome, transmit.contents);
         let arrivals = match outcome {

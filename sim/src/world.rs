@@ -321,7 +321,8 @@ impl World {
         let hosts: Vec<HostId> = self.hosts.iter().map(Host::id).collect();
         let (up, leader) = (self.up_hosts(), self.leader());
         let roles = HostRoles { hosts: &hosts, leader };
-        let context = CheckContext { now_us: self.now_us, up: &up, roles, last_leader: self.last_leader };
+        let context =
+            CheckContext { now_us: self.now_us, up: &up, roles, last_leader: self.last_leader, net: &self.env.net };
         self.observe(|software| software.check_expectation(expectation, &context))
     }
 

@@ -18,6 +18,7 @@ pub(crate) mod fixtures;
 pub mod garbage;
 pub mod good_copies;
 pub mod isolated;
+pub mod kernel_ports;
 pub mod last_copies;
 pub mod lease_waivers;
 pub mod linearizable;

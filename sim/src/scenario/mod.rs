@@ -129,6 +129,8 @@ pub enum Expectation {
     Volumes,
     /// The Raft term is at most this value, which bounds the number of elections.
     Term(u64),
+    /// These hosts behind NAT were recently sent packets over a relay channel.
+    Relayed(HostGroup),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -237,6 +237,7 @@ fn parse_expectation(tokens: &mut Tokens<'_>, nodes: u64) -> Result<Expectation,
         "leader" => Ok(Expectation::Leader(tokens.eat("other"))),
         "machines" => Ok(Expectation::Machines),
         "volumes" => Ok(Expectation::Volumes),
+        "relayed" => Ok(Expectation::Relayed(tokens.parse_group(nodes)?)),
         "term" => Ok(Expectation::Term(tokens.parse_number("a term")?)),
         "voters" => {
             let voters = tokens.parse_number("a number of voters")?;
@@ -256,7 +257,7 @@ fn parse_expectation(tokens: &mut Tokens<'_>, nodes: u64) -> Result<Expectation,
         }
         other => Err(tokens.error(format!(
             "invalid condition {other:?}: expected one of leader, machines, volumes, term, voters, writes, no \
-             writes, sees, misses"
+             writes, sees, misses, relayed"
         ))),
     }
 }

@@ -21,10 +21,13 @@ use crate::software::roster::Roster;
 /// Each also names the tenant's image and its only machine.
 const TENANTS: [&str; 2] = ["domains-a", "domains-b"];
 const OWNED_HOST: &str = "shop.example.org";
-const DOMAINS: [&str; 5] = ["*.example.org", "*.example.org/api", OWNED_HOST, "www.example.org", "*.eu.example.org"];
+const WILDCARD: &str = "*.example.org";
+const DOMAINS: [&str; 5] = [WILDCARD, "*.example.org/api", OWNED_HOST, "www.example.org", "*.eu.example.org"];
 const OWNERSHIP_CHANCE: f64 = 0.1;
 /// Low, so that one tenant usually holds a domain while the other requests one.
 const DELETE_CHANCE: f64 = 0.3;
+/// Probability of requesting a domain that overlaps the other tenant's. Few random pairs do.
+const OVERLAP_CHANCE: f64 = 0.4;
 const PAUSE_MS: std::ops::Range<u64> = 200..1_500;
 
 pub fn owns(tenant: &Name) -> bool {
@@ -57,7 +60,13 @@ fn next_command(state: &State, rng: &mut StdRng) -> Option<Command> {
         });
     }
     let mut spec = Box::new(MachineSpec::new(name.clone()));
-    spec.options.domains = vec![(*DOMAINS.choose(rng)?).to_owned()];
+    let rival = state.machines.values().find(|it| owns(&it.tenant)).and_then(|it| it.spec.options.domains.first());
+    let domain: &str = match rival.filter(|_| rng.random_bool(OVERLAP_CHANCE)) {
+        Some(held) if held.starts_with('*') => OWNED_HOST,
+        Some(_) => WILDCARD,
+        None => DOMAINS.choose(rng).copied()?,
+    };
+    spec.options.domains = vec![domain.to_owned()];
     Some(Command::CreateMachine { id: MachineId(rng.random()), tenant, name, spec, desired: Desired::Stopped })
 }
 

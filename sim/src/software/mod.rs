@@ -16,6 +16,7 @@ pub mod greedy_tenant;
 mod guests;
 mod handles;
 pub mod history;
+pub mod kernel_ports;
 pub mod ledger;
 pub mod move_kills;
 pub mod node;

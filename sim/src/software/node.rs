@@ -76,6 +76,8 @@ const DISK_VERIFIED_AFTER: Duration = Duration::from_secs(3);
 const SNAPSHOT_EVERY: std::ops::Range<u64> = 100..400;
 /// A daemon exit within this time after a disk failure counts as caused by that failure.
 const DISK_FAILURE_WINDOW: Duration = Duration::from_secs(2);
+/// How far `expect relayed` looks back.
+const RELAYED_WITHIN_US: u64 = 10_000_000;
 const BOOTSTRAP_HOST: HostId = HostId(1);
 
 /// A host of fixed size that is never busy, but whose disk can become full.
@@ -243,7 +245,7 @@ impl Nodes {
         expectation: &Expectation,
         context: &CheckContext<'_>,
     ) -> Result<Option<String>, StepError> {
-        let CheckContext { now_us, up, roles, last_leader } = *context;
+        let CheckContext { now_us, up, roles, last_leader, net } = *context;
         Ok(match expectation {
             Expectation::Leader(other) => match roles.leader {
                 _ if *other && last_leader.is_none() => {
@@ -284,6 +286,11 @@ impl Nodes {
                 wrong
                     .next()
                     .map(|(one, other)| format!("{one} {} {other}", if *expected { "does not see" } else { "sees" }))
+            }
+            Expectation::Relayed(group) => {
+                let since_us = now_us.saturating_sub(RELAYED_WITHIN_US);
+                let missing = roles.resolve(group, None)?.into_iter().find(|host| !net.has_relayed_to(*host, since_us));
+                missing.map(|host| format!("{host} has no active relay channel"))
             }
             Expectation::Machines => {
                 let ledger = self.history.first_full_replica(up).ok_or(StepError::NoLedger)?;
@@ -476,6 +483,7 @@ impl Nodes {
                 self.fuzzer.run(boot, node),
                 self.confirm_disk(boot),
                 self.clocks.watch(boot, ledger, &self.roster),
+                super::kernel_ports::run(boot, ledger, &self.roster),
                 database,
                 stationary,
                 rotations,
