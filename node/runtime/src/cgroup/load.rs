@@ -23,6 +23,8 @@ pub(crate) struct Load {
     pub used_millis: u64,
     pub disk_bytes: u64,
     pub disk_operations: u64,
+    /// Unfinished writeback of a restricted tenant.
+    pub backlog_bytes: u64,
     pub uses_cpu: bool,
     pub uses_disk: bool,
 }
@@ -34,6 +36,7 @@ struct Counters {
     cpu_micros: u64,
     disk_bytes: u64,
     disk_operations: u64,
+    backlog_bytes: u64,
     cpu_activity: Activity,
     disk_activity: Activity,
 }
@@ -82,6 +85,7 @@ impl LoadMeter {
                 used_millis,
                 disk_bytes: new.disk_bytes.saturating_sub(old.disk_bytes),
                 disk_operations,
+                backlog_bytes: new.backlog_bytes,
                 uses_cpu: new.cpu_activity.observe(now, used_millis >= ACTIVE_MILLICORES),
                 uses_disk: new.disk_activity.observe(now, disk_operations > 0),
             });
@@ -101,7 +105,8 @@ impl LoadMeter {
             if tenant.is_some() {
                 at = all.len();
                 let guaranteed_millis = self.host.guaranteed_millis(&group).unwrap_or(0);
-                all.push(Counters { tenant, guaranteed_millis, ..Counters::default() });
+                let backlog_bytes = self.disk.as_ref().map_or(0, |disk| disk.backlog_bytes(name.as_ref()));
+                all.push(Counters { tenant, guaranteed_millis, backlog_bytes, ..Counters::default() });
             }
             let usage = self.disk.as_ref().map(|disk| disk.usage(name.as_ref())).unwrap_or_default();
             all[at].cpu_micros += self.host.cpu_micros(&times.join(name)).unwrap_or(0);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use fabric::model::Name;
 use nix::sys::stat::{major, minor};
 
-use super::{Host, tenant_group, write};
+use super::{Host, read_field, tenant_group, write};
 
 /// A limit allows one operation for this many bytes.
 pub(crate) const BYTES_PER_OPERATION: u64 = 4 << 10;
@@ -85,15 +85,34 @@ impl Disk {
         Some(self.sum(&tenant_group(tenant), file, &[key])).filter(|limit| *limit > 0)
     }
 
-    /// Limits a tenant's reads and writes to this many bytes per second each. Ignores errors, since the group may have
-    /// been removed with its last machine.
+    /// Bytes of a group's page cache that are on their way to a disk. Always 0 on cgroup v1, which does not delay them.
+    pub(crate) fn backlog_bytes(&self, group: &Path) -> u64 {
+        read_field(&self.pool.join(group).join("memory.stat"), "file_writeback").unwrap_or(0)
+    }
+
+    /// Sets the limit on write operations to at most twice what writes of this size need for `limit` bytes per second.
+    ///
+    /// Writeback submits many megabytes in one request, which the kernel splits after the byte limit. Only the
+    /// operation limit keeps the parts from reaching the disk all at once.
+    pub(crate) fn pace_writes(&self, tenant: &Name, limit: u64, request_bytes: u64) {
+        let bytes_per_operation = (request_bytes.next_power_of_two() / 2).max(BYTES_PER_OPERATION);
+        let (group, operations) = (tenant_group(tenant), limit / bytes_per_operation);
+        if !self.is_v1 && self.sum(&group, "io.max", &["wiops"]) != operations {
+            let _ = write(&self.pool.join(group).join("io.max"), format!("{} wiops={operations}", self.device));
+        }
+    }
+
+    /// Limits a tenant's reads and writes to this many bytes per second each. On cgroup v2, also call
+    /// [`Disk::pace_writes`]. Ignores errors, since the group may have been removed with its last machine.
     pub(crate) fn set_limit(&self, tenant: &Name, limit: Option<u64>) {
         let (group, device) = (self.pool.join(tenant_group(tenant)), &self.device);
         let unlimited = if self.is_v1 { "0" } else { "max" };
         let [bytes, operations] =
             [1, BYTES_PER_OPERATION].map(|unit| limit.map_or(unlimited.to_owned(), |it| (it / unit).to_string()));
         if !self.is_v1 {
-            let rule = format!("{device} rbps={bytes} wbps={bytes} riops={operations} wiops={operations}");
+            // Raising `wiops` even briefly would release the writes that `pace_writes` holds back.
+            let pace = if limit.is_some() { "" } else { " wiops=max" };
+            let rule = format!("{device} rbps={bytes} wbps={bytes} riops={operations}{pace}");
             let _ = write(&group.join("io.max"), rule);
             return;
         }
@@ -129,6 +148,11 @@ mod tests {
                 disk.set_limit(&acme, limit);
                 assert_eq!(disk.limit(&acme), limit);
             }
+        }
+        let disk = Disk { device: "8:1".into(), pool: pool.path().to_owned(), is_v1: false };
+        for (request_bytes, rule) in [(1 << 20, "8:1 wiops=16"), (512, "8:1 wiops=2048")] {
+            disk.pace_writes(&acme, 8 << 20, request_bytes);
+            assert_eq!(fs::read_to_string(group.join("io.max")).unwrap(), rule);
         }
     }
 }

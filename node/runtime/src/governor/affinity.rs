@@ -12,7 +12,7 @@ use crate::sys;
 
 /// A thread with a shorter slice preempts one with a longer slice. The kernel threads behind other tenants' volumes
 /// need that, because `cpu.idle` ranks a tenant only among machines. The default slice is at most 3 ms.
-const LONG_SLICE: Duration = Duration::from_millis(8);
+pub(super) const LONG_SLICE: Duration = Duration::from_millis(8);
 /// A thread that starts during a pass inherits the old affinity, so passes repeat up to this many times.
 const PASSES_MAX: usize = 8;
 

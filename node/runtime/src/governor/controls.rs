@@ -47,9 +47,13 @@ impl Controls {
         self.host.set_yields_cpu(&self.prefix, tenant, yields);
     }
 
-    pub(super) fn set_disk_limit(&self, tenant: &Name, disk_limit: Option<u64>) {
+    pub(super) fn set_disk_limit(&self, tenant: &Name, disk_limit: Option<u64>, request_bytes: u64) {
+        let Some(disk) = &self.disk else { return };
+        if let Some(limit) = disk_limit {
+            disk.pace_writes(tenant, limit, request_bytes);
+        }
         // Each write restarts the kernel's accounting period.
-        if let Some(disk) = self.disk.as_ref().filter(|disk| disk.limit(tenant) != disk_limit) {
+        if disk.limit(tenant) != disk_limit {
             disk.set_limit(tenant, disk_limit);
         }
     }

@@ -17,6 +17,10 @@ const FLOOR_BYTES_PER_CORE: u64 = 16 << 20;
 const BURST_BYTES: u64 = 64 << 20;
 /// A limit grows by 1/N in each sample in which the tenant uses it and the disk stays fast.
 const GROWTH_DIVISOR: u64 = 32;
+/// A limit grows only after this long without a slow write. It takes a hundred probe writes to estimate a p99.
+const GROWTH_DELAY: Duration = Duration::from_secs(5);
+/// The kernel splits requests into parts of about this size.
+const REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// How long requests from before a limit may keep the disk slow.
 const DRAIN_TIME: Duration = Duration::from_secs(20);
 /// A limit ends after this long, so that a disk with occasional slow writes of its own cannot sustain it.
@@ -48,6 +52,10 @@ pub(super) struct Tenant {
     pub yields_cpu: bool,
     /// In bytes per second.
     pub disk_limit: Option<u64>,
+    /// A moving average of the size of disk requests.
+    pub request_bytes: u64,
+    /// The limit, whether or not a neighbour is active. Finding it again would cost a returning neighbour seconds.
+    learned_limit: Option<u64>,
     limit_age: Duration,
     cooldown: Duration,
     /// A leaky bucket of disk traffic. Rates alone would mislead, since writeback submits seconds of work at once.
@@ -62,6 +70,8 @@ pub(super) struct Policy {
     /// The sum of the guarantees of the tenants that yield the CPU.
     pub yielding_millis: u64,
     previous_latency: Latency,
+    /// How long the disk has been contended without a slow write.
+    fast_for: Duration,
 }
 
 impl Policy {
@@ -82,14 +92,20 @@ impl Policy {
         // A neighbour that is stuck behind the heavy user's queue submits nothing, and would look idle.
         has_disk_neighbour |= self.is_disk_contended && sample.latency == Latency::MostSlow && self.is_queue_draining();
         self.is_disk_contended = has_disk_neighbour && self.tenants.iter().any(Tenant::is_heavy);
+        let is_fast = self.is_disk_contended && sample.latency == Latency::Normal;
+        self.fast_for = if is_fast { self.fast_for + sample.elapsed } else { Duration::ZERO };
         self.yielding_millis = 0;
         for tenant in &mut self.tenants {
             let Some(load) = load_of(tenant) else { continue };
             tenant.decide_cpu(load, sample, has_cpu_neighbour);
             self.yielding_millis += if tenant.yields_cpu { load.guaranteed_millis } else { 0 };
-            tenant.limit_age = tenant.disk_limit.map_or(Duration::ZERO, |_| tenant.limit_age + sample.elapsed);
-            tenant.disk_limit =
-                tenant.next_disk_limit(load, sample, self.previous_latency).filter(|_| has_disk_neighbour);
+            tenant.limit_age = tenant.learned_limit.map_or(Duration::ZERO, |_| tenant.limit_age + sample.elapsed);
+            if !tenant.is_heavy() || tenant.limit_age >= LIMIT_LIFETIME {
+                tenant.learned_limit = None;
+            } else if has_disk_neighbour {
+                tenant.learned_limit = tenant.next_disk_limit(load, sample, self.previous_latency, self.fast_for);
+            }
+            tenant.disk_limit = tenant.learned_limit.filter(|_| has_disk_neighbour);
         }
         self.previous_latency = sample.latency;
     }
@@ -106,6 +122,8 @@ impl Policy {
                 name,
                 yields_cpu: false,
                 disk_limit: None,
+                request_bytes: 0,
+                learned_limit: None,
                 limit_age,
                 cooldown,
                 excess_bytes: 0,
@@ -138,7 +156,12 @@ impl Tenant {
     fn count_disk_traffic(&mut self, load: &Load, elapsed: Duration) {
         // A tenant that is held at the floor must not appear to have calmed down.
         let leak_rate = disk_floor(load) / if self.disk_limit.is_some() { 2 } else { 1 };
-        let leaked = leak_rate * elapsed.as_millis() as u64 / 1_000;
+        // The counters omit the later parts of split requests, so they can stand still while a backlog drains.
+        let has_backlog = self.disk_limit.is_some() && load.backlog_bytes > REQUEST_BYTES_MAX;
+        let leaked = if has_backlog { 0 } else { leak_rate * elapsed.as_millis() as u64 / 1_000 };
+        if let Some(size) = load.disk_bytes.checked_div(load.disk_operations) {
+            self.request_bytes = ((3 * self.request_bytes + size) / 4).min(REQUEST_BYTES_MAX);
+        }
         self.excess_bytes = (self.excess_bytes + disk_cost(load)).saturating_sub(leaked).min(2 * BURST_BYTES);
     }
 
@@ -146,14 +169,14 @@ impl Tenant {
         self.excess_bytes > BURST_BYTES
     }
 
-    fn next_disk_limit(&self, load: &Load, sample: Sample<'_>, previous: Latency) -> Option<u64> {
+    fn next_disk_limit(&self, load: &Load, sample: Sample<'_>, previous: Latency, fast_for: Duration) -> Option<u64> {
         let rate = disk_cost(load) * 1_000 / (sample.elapsed.as_millis() as u64).max(1);
-        let limit = match self.disk_limit {
-            _ if !self.is_heavy() || self.limit_age >= LIMIT_LIFETIME => return None,
+        let limit = match self.learned_limit {
             None if [previous, sample.latency] == [Latency::MostSlow; 2] => rate / 2,
             None => return None,
-            Some(limit) if sample.latency != Latency::Normal => limit / 2,
-            Some(limit) if rate >= limit / 2 => limit + limit / GROWTH_DIVISOR,
+            Some(limit) if sample.latency == Latency::MostSlow => limit / 4,
+            Some(limit) if sample.latency == Latency::SomeSlow => limit / 2,
+            Some(limit) if fast_for >= GROWTH_DELAY && rate >= limit / 2 => limit + limit / GROWTH_DIVISOR,
             Some(limit) => limit,
         };
         Some(limit.max(disk_floor(load)))
@@ -173,6 +196,7 @@ mod tests {
             used_millis,
             disk_bytes: disk_mib << 20,
             disk_operations: disk_mib,
+            backlog_bytes: 0,
             uses_cpu: used_millis > 0,
             uses_disk: disk_mib > 0,
         }
@@ -211,17 +235,28 @@ mod tests {
     #[test]
     fn disk_limit_falls_to_the_floor_and_recovers() {
         let mut policy = Policy::default();
-        assert_eq!(limits(&mut policy, 200, 1, &[MostSlow; 5]), [None, Some(100), Some(50), Some(25), Some(12)]);
+        assert_eq!(limits(&mut policy, 200, 1, &[MostSlow; 3]), [None, Some(100), Some(25)]);
+        assert_eq!(limits(&mut policy, 200, 1, &[SomeSlow]), [Some(12)]);
         assert_eq!(limits(&mut policy, 200, 1, &[SomeSlow; 100]), [Some(10); 100]);
+        assert_eq!(limits(&mut policy, 200, 1, &[Normal; 4]), [Some(10); 4]);
         assert_eq!(limits(&mut policy, 200, 1, &[Normal; 23])[22], Some(20));
         assert_eq!(limits(&mut policy, 0, 1, &[Normal; 13])[11..], [Some(20), None]);
     }
 
     #[test]
-    fn disk_limit_ends_when_the_neighbour_goes_idle() {
+    fn disk_limit_pauses_while_the_neighbour_is_idle() {
         let mut policy = Policy::default();
         assert_eq!(limits(&mut policy, 200, 1, &[MostSlow; 2])[1], Some(100));
-        assert_eq!(limits(&mut policy, 200, 0, &[MostSlow, SomeSlow]), [Some(50), None]);
+        assert_eq!(limits(&mut policy, 200, 0, &[MostSlow, SomeSlow]), [Some(25), None]);
+        assert_eq!(limits(&mut policy, 200, 1, &[Normal]), [Some(25)]);
+    }
+
+    #[test]
+    fn disk_limit_lasts_while_a_backlog_drains() {
+        let mut policy = Policy::default();
+        limits(&mut policy, 200, 1, &[MostSlow; 2]);
+        let loads = [Load { backlog_bytes: 200 << 20, ..load("a", 0, 0) }, load("b", 0, 1)];
+        assert!((0..60).all(|_| second(&mut policy, &loads, Normal).disk_limit.is_some()));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::signal::{SigSet, Signal};
 
+use super::affinity::LONG_SLICE;
 use super::controls::Controls;
 use super::policy::{Policy, Sample};
 use super::probe::Probe;
@@ -33,6 +34,8 @@ pub(crate) fn main(prefix: &str, data_dir: &Path) -> i32 {
     // A signal to all of the node's processes must not prevent the cleanup.
     let _ = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]).thread_block();
     let Ok(mut probe) = Probe::start(data_dir) else { return 1 };
+    // Machines should preempt the sampling and scanning. The probe's thread keeps the default slice.
+    let _ = crate::sys::set_time_slice(nix::unistd::gettid(), LONG_SLICE);
     let controls = Controls::new(host.clone(), prefix, data_dir);
     // Recent kernels count disk traffic on cgroup v1 only once a rule has been written.
     controls.reset();
@@ -52,7 +55,7 @@ pub(crate) fn main(prefix: &str, data_dir: &Path) -> i32 {
             controls.set_yields_cpu(&tenant.name, tenant.yields_cpu, policy.yielding_millis);
             let limit =
                 if is_calibrating && tenant.is_heavy() { Some(FIRST_CONTENTION_LIMIT) } else { tenant.disk_limit };
-            controls.set_disk_limit(&tenant.name, limit.filter(|_| !is_suspended));
+            controls.set_disk_limit(&tenant.name, limit.filter(|_| !is_suspended), tenant.request_bytes);
         }
         if policy.is_disk_contended || (now >= calibrate_at && loads.iter().any(|load| load.uses_disk)) {
             probe.start_round();

@@ -52,7 +52,13 @@ impl Waiters {
 pub(super) fn scan(is_limited: &dyn Fn(&str) -> bool) -> Vec<Waiter> {
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut found = Vec::new();
+    // Most entries are kernel threads or not processes at all, and reading them would take milliseconds.
+    let kernel_threads = fs::read_to_string("/proc/2/task/2/children").unwrap_or_default();
+    let is_user_process = |name: &str| name.parse::<u32>().is_ok() && !kernel_threads.split(' ').any(|it| it == name);
     for process in entries(Path::new("/proc")) {
+        if !process.file_name().and_then(|name| name.to_str()).is_some_and(is_user_process) {
+            continue;
+        }
         found.extend(entries(&process.join("task")).filter_map(|thread| inspect(thread, is_limited)));
     }
     found
