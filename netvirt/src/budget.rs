@@ -41,7 +41,7 @@ struct Allowance {
 
 impl Allowance {
     const PROXY: Self = Allowance { host_percent: 5, guarantee_percent: 50, burst: Duration::from_millis(500) };
-    const API: Self = Allowance { host_percent: 1, guarantee_percent: 5, burst: Duration::from_secs(2) };
+    const API: Self = Allowance { host_percent: 1, guarantee_percent: 5, burst: Duration::from_secs(1) };
 
     fn millicores(self, cores: u64, guaranteed_millis: u64) -> u64 {
         let of_host = cores.max(1) * 10 * self.host_percent;
