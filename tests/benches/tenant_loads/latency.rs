@@ -106,8 +106,10 @@ pub(super) fn compare(cluster: &Cluster, schedule: Schedule, case: &Case<'_>) ->
         work = (case.load)(unmeasured + window)? / (unmeasured + window).as_secs_f64();
         ensure!(work > 0.0, "the neighbour did no work");
         beside.push(start..start + window);
-        // Queries that the load has delayed must not count as running alone.
-        sleep_until(Instant::now() + settle / 4 + window);
+        // Queries that the load has delayed must not count as running alone. Their backlog grows with the time that
+        // the load took to end.
+        let overrun = (start + window).elapsed().unwrap_or_default();
+        sleep_until(Instant::now() + overrun + settle / 4 + window);
         alone.push(SystemTime::now() - window..SystemTime::now());
     }
     let title = format!("Database median and p99 beside a tenant that {}, relative to running alone", case.activity);

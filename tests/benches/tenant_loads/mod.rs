@@ -199,7 +199,7 @@ pub(crate) fn bench_direct_writes(log: &ProgressLog) -> Result<Vec<Row>> {
 pub(crate) fn bench_buffered_writes(log: &ProgressLog) -> Result<Vec<Row>> {
     const NAME: &str = "neighbour-buffered";
     if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
-        let [warm_up, settle, window] = [15, 6, 5].map(Duration::from_secs);
+        let [warm_up, settle, window] = [10, 6, 5].map(Duration::from_secs);
         let schedule = Schedule { rate: 30, rounds: 3, warm_up, settle, window };
         let row = measure_disk(log, schedule, NAME, "saturates the disk with buffered writes (cgroup v2)", "")?;
         log.info(&format!("{ROWS_MARKER}{}", serde_json::to_string(&row)?));
@@ -211,5 +211,6 @@ pub(crate) fn bench_buffered_writes(log: &ProgressLog) -> Result<Vec<Row>> {
     let json = console.lines().find_map(|line| Some(line.split_once(ROWS_MARKER)?.1));
     let mut row: Row = serde_json::from_str(json.with_context(|| format!("the guest failed: {console}"))?)?;
     row.add_note("In an emulated guest with Debian 12's kernel, and journaled ext4 on a disk of 40 MB/s");
+    row.add_note("Most of the neighbour's writes stay in the page cache until an unmeasured sync ends the round");
     Ok(vec![row])
 }
