@@ -37,7 +37,7 @@ pub enum ProxyError {
 
 /// Listens on a host port, even if its previous listener has only just closed.
 pub fn listen(address: SocketAddr) -> Result<TcpListener, ProxyError> {
-    try_listen(address).map_err(|source| listen_error(address, source))
+    try_bind(address).and_then(|socket| socket.listen(BACKLOG)).map_err(|source| listen_error(address, source))
 }
 
 /// Like [`listen`], for a socket that is passed to another process.
@@ -45,7 +45,12 @@ pub fn bind(address: SocketAddr) -> Result<std::net::TcpListener, ProxyError> {
     listen(address)?.into_std().map_err(|source| listen_error(address, source))
 }
 
-fn try_listen(address: SocketAddr) -> io::Result<TcpListener> {
+/// Whether [`listen`] would succeed. No client can connect during the check.
+pub fn is_free(address: SocketAddr) -> bool {
+    try_bind(address).is_ok()
+}
+
+fn try_bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let (socket, address) = match TcpSocket::new_v6() {
         _ if address.is_ipv4() => (TcpSocket::new_v4()?, address),
         // IPv6 is disabled on this host, so fall back to IPv4.
@@ -59,7 +64,7 @@ fn try_listen(address: SocketAddr) -> io::Result<TcpListener> {
     // Accepted connections inherit TCP keepalive, which frees the slots of clients that have vanished.
     socket.set_keepalive(true)?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    Ok(socket)
 }
 
 pub(crate) fn listen_error(address: SocketAddr, source: io::Error) -> ProxyError {
@@ -249,7 +254,9 @@ mod tests {
         let address = first.local_addr().unwrap();
         let error = bind(address).unwrap_err();
         assert_eq!(error.to_string(), format!("port {} is already in use on this host (127.0.0.1)", address.port()));
+        assert!(!is_free(address));
         drop(first);
+        assert!(is_free(address));
         bind(address).unwrap();
         assert!(matches!(bind("192.0.2.1:9".parse().unwrap()), Err(ProxyError::NotLocal(_))));
     }

@@ -21,7 +21,7 @@ pub(crate) struct PortProgress {
     /// The ledger index up to which published ports have been reconciled.
     pub index: u64,
     /// Machines with a port that is still being retried, because another socket of this daemon may not have released it
-    /// yet.
+    /// yet, or because the kernel does not count its connections yet.
     pub retrying_machines: BTreeSet<MachineId>,
 }
 
@@ -44,8 +44,10 @@ pub struct Network {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) overlay: Overlay,
     pub(crate) port_errors: watch::Sender<BTreeMap<MachineId, String>>,
-    /// The published ports that are bound. Valid once `port_progress` has an index.
+    /// The published ports that are bound, or are about to be. Valid once `port_progress` has an index.
     pub(crate) open_ports: watch::Sender<Vec<(PortKind, SocketAddr)>>,
+    /// The open ports that the last pass over the kernel's rules covered. `None` before the first pass.
+    pub(crate) counted_ports: watch::Sender<Option<Vec<(PortKind, SocketAddr)>>>,
     pub(crate) port_progress: watch::Sender<PortProgress>,
     pub(crate) kernel_targets: watch::Sender<Vec<KernelTarget>>,
 }
@@ -67,6 +69,7 @@ impl Network {
             overlay,
             port_errors,
             open_ports: watch::Sender::default(),
+            counted_ports: watch::Sender::default(),
             port_progress,
         })
     }

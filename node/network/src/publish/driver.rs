@@ -8,6 +8,7 @@ use fabric::events::NewEvent;
 use fabric::human::with_causes;
 use fabric::ids::MachineId;
 use fabric::model::{Name, PortKind};
+use netvirt::limits::EXACT_CONNECTION_LIMIT_MAX;
 use raft_store::feed::PortOwner;
 use smartnode_cluster::{sleep_or_shutdown, unready_machines};
 use smartnode_proxy::PortTable;
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::ports::Ports;
 use super::table::{self, Balancing};
-use super::{PortRoutes, Target, port_routes};
+use super::{ListenAddr, PortRoutes, Target, port_routes};
 use crate::handle::{Network, PortProgress};
 
 /// Retry interval for a port that could not be opened.
@@ -50,7 +51,7 @@ pub(crate) async fn run(network: Arc<Network>, ports: Arc<dyn Ports>, reserved: 
         }
         current = wanted;
         ports.set_table(build_table(&network, &current, &owners).await);
-        let retrying_machines = open_ports(&network, &*ports, &current, &reserved, &recently_changed);
+        let retrying_machines = open_ports(&network, &*ports, &current, &owners, &reserved, &recently_changed);
         let next_pass = Instant::now() + if retrying_machines.is_empty() { POLL_INTERVAL } else { RETRY_DELAY };
         network.port_progress.send_replace(PortProgress { index, retrying_machines });
         loop {
@@ -89,6 +90,7 @@ fn open_ports(
     network: &Network,
     ports: &dyn Ports,
     routes: &PortRoutes,
+    owners: &[PortOwner],
     reserved: &BTreeSet<u16>,
     recently_changed: &BTreeMap<u16, Instant>,
 ) -> BTreeSet<MachineId> {
@@ -100,6 +102,11 @@ fn open_ports(
             fail(&format!("port {port} is reserved for the daemon"));
             continue;
         }
+        if awaits_counter(network, listen, targets, owners) {
+            open.push(*listen);
+            retrying.extend(targets.iter().map(|it| it.machine));
+            continue;
+        }
         match ports.open(*listen) {
             Ok(()) => open.push(*listen),
             Err(_) if recently_changed.contains_key(&port) => retrying.extend(targets.iter().map(|it| it.machine)),
@@ -109,6 +116,20 @@ fn open_ports(
     report_closed(network, closed);
     network.open_ports.send_if_modified(|current| std::mem::replace(current, open) != *current);
     retrying
+}
+
+/// Whether a new port must stay closed until the kernel counts its connections. Earlier connections would never count
+/// there, so the proxy and the kernel could each admit the whole limit. Approximate limits do not justify the delay.
+fn awaits_counter(network: &Network, listen: &ListenAddr, targets: &[Target], owners: &[PortOwner]) -> bool {
+    let has_exact_limit = |owner: &PortOwner| {
+        owner.connections.is_some_and(|limit| limit <= EXACT_CONNECTION_LIMIT_MAX)
+            && targets.iter().any(|it| owner.machines.binary_search(&it.machine).is_ok())
+    };
+    listen.0 == PortKind::Tcp
+        && network.counted_ports.borrow().as_ref().is_some_and(|counted| !counted.contains(listen))
+        && owners.iter().any(has_exact_limit)
+        // The rules must not capture the port of another process.
+        && netvirt::proxy::is_free(listen.1)
 }
 
 /// Ports that were not published before.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::machines::{Grant, Guest, LocalMachine, forwardable_ports, guest_address};
 use super::plan::{Backend, Facts, KernelTarget, NodeAddress, plan};
 use crate::handle::Network;
-use crate::publish::ListenAddr;
+use crate::publish::{ListenAddr, port_routes};
 
 /// Interval for polling sockets and the readiness of remote machines. It is shorter while a machine starts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,9 +60,12 @@ async fn reconcile(network: Arc<Network>) {
     loop {
         runs.mark_unchanged();
         let view = views.borrow_and_update().clone();
-        let listeners = open.borrow_and_update().clone();
+        let mut listeners = open.borrow_and_update().clone();
         let warned = std::mem::take(&mut reconciler.failures);
         reconciler.pass(&view, &listeners).await;
+        let routes = port_routes(&view.published_ports);
+        listeners.retain(|listen| routes.contains_key(listen));
+        reconciler.network.counted_ports.send_replace(Some(listeners));
         for reason in reconciler.failures.iter().filter(|reason| !warned.contains(reason)) {
             tracing::warn!(%reason, "failed to configure published ports in the kernel; using the proxy");
         }
