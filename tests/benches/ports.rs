@@ -21,7 +21,7 @@ const IPERF_PORT: u16 = 5201;
 const ROUND_DURATION: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const PEER: &str = "DNAT to a bridge";
-const LINK: &str = "veth LAN without delay or loss";
+pub(crate) const LINK: &str = "veth LAN without delay or loss";
 
 struct Measurement {
     id: &'static str,
@@ -86,7 +86,7 @@ fn latency(host: IpAddr) -> Result<f64> {
     Ok(Summary::of(&micros).median)
 }
 
-fn connection_rate(host: IpAddr) -> Result<f64> {
+pub(crate) fn connection_rate(host: IpAddr) -> Result<f64> {
     let (start, mut count) = (Instant::now(), 0.0);
     while start.elapsed() < ROUND_DURATION {
         let (mut stream, mut response) = (connect(host)?, String::with_capacity(1_024));
