@@ -258,15 +258,15 @@ async fn begin_order(
     revision: Option<u64>,
 ) -> Result<(), Refusal> {
     let (thumbprint, timeout_ms) = (thumbprint.to_owned(), ORDER_TIMEOUT.as_millis() as u64);
-    let begun = subject.submit(cluster, CertificateCommand::Order { thumbprint, timeout_ms }, revision).await;
-    if let Err(refusal) = &begun
+    let result = subject.submit(cluster, CertificateCommand::Order { thumbprint, timeout_ms }, revision).await;
+    if let Err(refusal) = &result
         && refusal.code == codes::LIMIT
     {
         // Record the failure, so that the tenant sees the reason and all nodes back off.
         let (reason, back_off_ms) = (refusal.message.clone(), LIMIT_RETRY_DELAY.as_millis() as u64);
         subject.submit(cluster, CertificateCommand::Fail { reason, back_off_ms }, None).await?;
     }
-    begun
+    result
 }
 
 /// The credentials that the ledger stores for an ACME server, unless they equal `rejected`.

@@ -200,7 +200,7 @@ impl Server {
                 state.listeners.iter().for_each(|open| state.update_route(open));
             }
             INGRESS_TABLE => self.http.clone().set_table(&message.body)?,
-            // The descriptor is missing if this process is at its limit, which is no reason to restart it.
+            // The descriptor is missing if this process is at its limit, which does not require a restart.
             PING => drop(message.take_descriptor().map(dup2_stderr)),
             DRAIN => self.drain(&mut state),
             _ => return Err(message.unexpected()),

@@ -157,7 +157,7 @@ async fn trickling_a_request_does_not_extend_its_deadline() {
     }
 }
 
-/// Sends a body that nobody reads, until the ingress closes the connection.
+/// Sends a body that is never read, until the ingress closes the connection.
 async fn assert_bounded_and_closed(mut machine: DuplexStream) {
     let sent = timeout(4 * CLIENT_STALL_TIMEOUT, machine.write_all(&vec![0; 8 << 20])).await;
     assert!(matches!(sent, Ok(Err(_))), "{sent:?}");
@@ -189,6 +189,33 @@ async fn http2_client_that_stalls_flow_control_is_closed_but_a_quiet_stream_is_n
     let free: Vec<_> = std::iter::from_fn(|| conn.client.admit_request()).collect();
     assert_eq!(free.len(), CLIENT_REQUESTS_MAX - 1, "an open response counts as a request");
     assert_bounded_and_closed(machine).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn draining_sends_goaway_and_finishes_open_http2_streams() {
+    let (mut ingress, (near, far)) = (Scripted::new(), tokio::io::duplex(STREAM_BUFFER_BYTES));
+    let served = tokio::spawn(ingress.admit().serve(Box::new(far)));
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(near));
+    let (mut sender, driver) = handshake.await.unwrap();
+    tokio::spawn(driver);
+    let mut request = || sender.send_request(hyper::Request::get("http://a/").body(Empty::<Bytes>::new()).unwrap());
+    let (download, mut first) = (request(), ingress.accept().await);
+    first.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nold").await.unwrap();
+    let mut download = download.await.unwrap().into_body();
+    assert_eq!(download.frame().await.unwrap().unwrap().into_data().unwrap(), "old");
+
+    // This request crosses the GOAWAY frame.
+    let crossing = request();
+    ingress.proxy.drain().await;
+    let mut second = ingress.accept().await;
+    second.write_all(OK).await.unwrap();
+    crossing.await.unwrap().into_body().collect().await.unwrap();
+
+    assert!(timeout(5 * CLIENT_STALL_TIMEOUT, download.frame()).await.is_err(), "a quiet stream stays open");
+    assert!(request().await.is_err(), "later requests need a connection to the next proxy");
+    first.write_all(b"new").await.unwrap();
+    assert_eq!(download.collect().await.unwrap().to_bytes(), "new");
+    timeout(CLIENT_STALL_TIMEOUT / 2, served).await.unwrap().unwrap();
 }
 
 #[tokio::test]
