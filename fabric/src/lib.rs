@@ -27,5 +27,6 @@ pub mod shares;
 pub mod task;
 pub mod testing;
 pub mod token;
+pub mod traffic_threads;
 pub mod transport;
 pub mod wire;

@@ -224,7 +224,7 @@ pub const JOIN_BYTES_MAX: usize = 256 * 1024;
 /// 100 Mbit/s and 160 ms.
 pub const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Receive window of an authenticated connection that carries long streams. Each stream whose reader stalls holds up to
-/// [`STREAM_WINDOW_BYTES`] of it.
+/// [`STREAM_WINDOW_BYTES`] of it. Streams to published ports have adaptive windows instead, if the peer supports them.
 pub const STREAMING_WINDOW_BYTES: u32 = 8 * STREAM_WINDOW_BYTES;
 /// Send buffer of every connection, and receive window of the other connections.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;

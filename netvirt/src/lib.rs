@@ -24,7 +24,6 @@ pub mod replies;
 pub mod superframe;
 pub mod switch;
 pub mod tap;
-pub mod traffic_threads;
 pub mod udp_proxy;
 pub mod vnet;
 pub mod vpn;

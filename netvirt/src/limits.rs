@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Listen backlog per port.
 pub const BACKLOG: u32 = 4_096;
+/// The kernel scans all connections of a counter for each new one, so larger limits are split over several counters.
+pub const EXACT_CONNECTION_LIMIT_MAX: u64 = 1_024;
 /// Maximum copy buffer size per connection and direction.
 pub const COPY_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Initial copy buffer size per connection and direction.

@@ -25,6 +25,7 @@ mod noisy_neighbour;
 mod overlay;
 mod peers;
 mod ports;
+mod remote_ports;
 mod resource_sharing;
 mod simulator;
 mod slow_hosts;
@@ -79,6 +80,7 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("pgbench", volumes::bench_postgres),
     ("ingress", ingress::bench_requests),
     ("ports", ports::bench_ports),
+    ("remote-ports", remote_ports::bench_remote_ports),
     ("app", apps::bench_runtimes),
     ("app-many", apps::bench_idle_apps),
     ("deploy", tenants::bench_deployments),

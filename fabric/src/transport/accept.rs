@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::close_reason::{self, CLOSE_REFUSED};
 use super::dial::{install, verify_peer};
-use super::endpoint::DATA_INITIAL_ID_BYTES;
+use super::endpoint::{DATA_INITIAL_ID_BYTES, PUBLISHED_INITIAL_ID_BYTES};
 use super::handshake_limit::HandshakePermit;
 use super::link::Link;
 use super::protocols::{Alpn, Class};
@@ -51,8 +51,11 @@ pub(super) async fn run(shared: Arc<Shared>) {
 
 async fn complete_handshake(shared: &Shared, incoming: Incoming) -> Option<(Connection, Alpn)> {
     let from = incoming.remote_address();
-    let is_data = incoming.orig_dst_cid().len() == DATA_INITIAL_ID_BYTES;
-    let connecting = if is_data { incoming.accept_with(shared.data_server.clone()) } else { incoming.accept() };
+    let id_bytes = incoming.orig_dst_cid().len();
+    let connecting = match id_bytes {
+        DATA_INITIAL_ID_BYTES => incoming.accept_with(shared.data_server.clone()),
+        _ => crate::traffic_threads::enter_if(id_bytes == PUBLISHED_INITIAL_ID_BYTES, || incoming.accept()),
+    };
     let connection = match timeout(HANDSHAKE_TIMEOUT, async { connecting?.await }).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {

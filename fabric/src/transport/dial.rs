@@ -210,7 +210,8 @@ pub(super) async fn handshake(
     address: SocketAddr,
 ) -> Result<Connection, DialError> {
     let config = shared.clients.get(alpn);
-    let connecting = shared.endpoint.connect_with(config, address, &server_name(to));
+    let connect = || shared.endpoint.connect_with(config, address, &server_name(to));
+    let connecting = crate::traffic_threads::enter_if(matches!(alpn, Alpn::Published), connect);
     connecting?.await.map_err(DialError::Handshake)
 }
 

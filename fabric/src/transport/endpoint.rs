@@ -16,9 +16,11 @@ use crate::identity::{NodeKey, SharedTrust};
 use crate::limits::*;
 use crate::seams::{Clock, Entropy, Seams, random_bytes};
 
-/// Length of the first connection id of a data connection; others have 16 bytes. The accepting side must choose its
+/// Length of the first connection id of a data connection; the default is 16. The accepting side must choose its
 /// settings before it knows the ALPN protocol.
 pub(super) const DATA_INITIAL_ID_BYTES: usize = 17;
+/// The same for a connection to published ports, which runs on the traffic threads.
+pub(super) const PUBLISHED_INITIAL_ID_BYTES: usize = 18;
 /// Packets that a data connection may leave unacknowledged. QUIC's default of one would put the sending of an
 /// acknowledgement before the delivery of every other frame.
 const DATA_ACK_THRESHOLD: u32 = 9;
@@ -132,11 +134,15 @@ impl ClientConfigs {
     pub(super) fn new(seams: &Seams, trust: &SharedTrust, certificate: &Arc<NodeCertificate>) -> Self {
         let tls = |alpn| tls::client_config(seams.clock.clone(), trust.clone(), certificate.clone(), alpn);
         let client = |alpn| client_config(seams, tls(alpn));
+        let (mut published, entropy) = (client(Alpn::Published), seams.entropy.clone());
+        published.initial_dst_cid_provider(Arc::new(move || {
+            ConnectionId::new(&random_bytes::<PUBLISHED_INITIAL_ID_BYTES>(&*entropy))
+        }));
         ClientConfigs {
             control: client(Alpn::Control),
             bulk: client(Alpn::Bulk),
             session: client(Alpn::Session),
-            published: client(Alpn::Published),
+            published,
             data: datagram_client_config(seams, tls(Alpn::Data)),
             renew: client(Alpn::Renew),
         }

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::congestion::Congestion;
+use super::credit::Credits;
 use super::mtu_probe::MtuProbe;
 use super::protocols::Class;
 use super::{close_reason, request, socket};
@@ -53,6 +54,8 @@ pub(super) struct Link {
     /// This connection's memory budget for request bodies. It stops a peer from exhausting the node's budget by
     /// announcing large bodies that it never sends.
     pub(super) memory: Arc<Semaphore>,
+    /// Only for [`Class::Published`].
+    pub(super) credits: Option<Arc<Credits>>,
 }
 
 impl fmt::Debug for Link {
@@ -96,6 +99,7 @@ impl Link {
             connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams_max as u32 + PEER_STREAMS_MAX));
         }
         Link {
+            credits: (class == Class::Published).then(|| Credits::new(connection.clone())),
             connection,
             peer,
             class,

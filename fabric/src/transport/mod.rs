@@ -26,6 +26,7 @@ mod browser_cert;
 mod channel;
 mod close_reason;
 mod congestion;
+mod credit;
 mod custom_cert;
 pub mod data;
 mod dial;
@@ -328,7 +329,8 @@ impl Transport {
             let (send, mut recv) =
                 request::open_and_send(&link.connection, Tag::Stream, kind, header, deadline).await?;
             request::read_response(&mut recv, deadline, 0, false).await?;
-            Ok(Stream::new(send, recv, write_pacer::WritePacer::new(&link, &self.shared.transfer_limit), Some(in_use)))
+            let pacer = write_pacer::WritePacer::new(&link, &self.shared.transfer_limit);
+            Ok(Stream::new(send, recv, pacer, link.credits.clone(), Some(in_use)))
         };
         self.with_link(to, class, timeout, deadline, attempt).await
     }

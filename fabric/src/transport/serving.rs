@@ -28,7 +28,9 @@ pub(super) fn install(shared: &Arc<Shared>, link: Link) {
     match installed {
         Ok(waiting) => {
             waiting.iter().for_each(|datagram| link.send_datagram(datagram));
-            tokio::spawn(run(shared.clone(), link));
+            crate::traffic_threads::enter_if(link.class == Class::Published, || {
+                tokio::spawn(run(shared.clone(), link))
+            });
         }
         Err(pool::InstallError::Removed) => link.close(CLOSE_REFUSED, "removed from the cluster, or shutting down"),
         Err(pool::InstallError::Full) => link.close(CLOSE_REFUSED, "this node has too many connections"),
@@ -54,6 +56,9 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
     let keep_alive = link.keep_alive::<ConnectionError>();
     tokio::pin!(keep_alive);
     let mut last_report = None;
+    if let Some(credits) = link.credits.clone() {
+        crate::task::spawn(credits.send_grants());
+    }
     loop {
         // Yield periodically, so that a flooding peer cannot starve other tasks.
         tokio::task::coop::consume_budget().await;
@@ -68,7 +73,10 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
             },
             stream = link.connection.accept_uni() => match stream {
                 Ok(recv) => {
-                    tokio::spawn(inbound::receive_message(shared.clone(), link.clone(), recv));
+                    match link.credits.clone() {
+                        Some(credits) => crate::task::spawn(credits.receive_grants(recv)),
+                        None => crate::task::spawn(inbound::receive_message(shared.clone(), link.clone(), recv)),
+                    };
                 }
                 Err(reason) => return reason,
             },

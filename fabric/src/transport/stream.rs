@@ -6,11 +6,12 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use quinn::{RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::credit::{Credits, ReadCredit, WriteCredit};
 use super::link::{Link, LinkGuard};
 use super::protocols::Class;
 use super::write_pacer::{RateLimit, WritePacer};
@@ -24,6 +25,7 @@ use crate::shares::Shares;
 #[derive(Debug)]
 pub struct StreamReader {
     recv: RecvStream,
+    credit: Option<ReadCredit>,
     _in_use: Option<Arc<LinkGuard>>,
 }
 
@@ -33,6 +35,7 @@ pub struct StreamReader {
 pub struct StreamWriter {
     send: SendStream,
     pacer: WritePacer,
+    credit: Option<WriteCredit>,
     finished: bool,
     _in_use: Option<Arc<LinkGuard>>,
 }
@@ -47,10 +50,17 @@ pub struct Stream {
 crate::declare_send_sync!(Stream);
 
 impl Stream {
-    pub(super) fn new(send: SendStream, recv: RecvStream, pacer: WritePacer, in_use: Option<LinkGuard>) -> Self {
+    pub(super) fn new(
+        send: SendStream,
+        recv: RecvStream,
+        pacer: WritePacer,
+        credits: Option<Arc<Credits>>,
+        in_use: Option<LinkGuard>,
+    ) -> Self {
+        let (read_credit, write_credit) = credits.map(|credits| credits.register(send.id().into())).unzip();
         let in_use = in_use.map(Arc::new);
-        let writer = StreamWriter { send, pacer, finished: false, _in_use: in_use.clone() };
-        Stream { reader: StreamReader { recv, _in_use: in_use }, writer }
+        let writer = StreamWriter { send, pacer, credit: write_credit, finished: false, _in_use: in_use.clone() };
+        Stream { reader: StreamReader { recv, credit: read_credit, _in_use: in_use }, writer }
     }
 }
 
@@ -96,14 +106,23 @@ impl Drop for StreamWriter {
 
 impl AsyncRead for StreamReader {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        AsyncRead::poll_read(Pin::new(&mut self.recv), cx, buffer)
+        let space = buffer.remaining();
+        ready!(AsyncRead::poll_read(Pin::new(&mut self.recv), cx, buffer))?;
+        if let Some(credit) = &mut self.credit {
+            credit.record(space - buffer.remaining());
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for StreamWriter {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let StreamWriter { send, pacer, .. } = &mut *self;
-        pacer.poll_write(cx, send, bytes)
+        let StreamWriter { send, pacer, credit, .. } = &mut *self;
+        let Some(credit) = credit else { return pacer.poll_write(cx, send, bytes) };
+        let allowed = ready!(credit.poll_available(cx, send)).min(bytes.len());
+        let written = ready!(pacer.poll_write(cx, send, &bytes[..allowed]))?;
+        credit.record(written);
+        Poll::Ready(Ok(written))
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         AsyncWrite::poll_flush(Pin::new(&mut self.send), cx)
@@ -142,6 +161,7 @@ pub struct StreamRequest {
     pub header: Vec<u8>,
     /// The connection's per-tenant stream slots. A handler that serves a tenant should acquire one.
     pub shares: Arc<Shares<Option<Name>>>,
+    credits: Option<Arc<Credits>>,
     halves: Option<(SendStream, RecvStream, WritePacer)>,
 }
 
@@ -155,14 +175,15 @@ impl StreamRequest {
         recv: RecvStream,
     ) -> Self {
         let (peer, class, shares) = (link.peer, link.class, link.shares.clone());
-        StreamRequest { peer, class, kind, header, shares, halves: Some((send, recv, WritePacer::new(link, limit))) }
+        let halves = Some((send, recv, WritePacer::new(link, limit)));
+        StreamRequest { peer, class, kind, header, shares, credits: link.credits.clone(), halves }
     }
 
     /// Opens the stream.
     pub async fn accept(mut self) -> io::Result<Stream> {
         let (mut send, recv, pacer) = self.halves.take().ok_or(io::ErrorKind::NotConnected)?;
         request::write_response(&mut send, Ok(&[])).await.map_err(io::Error::from)?;
-        Ok(Stream::new(send, recv, pacer, None))
+        Ok(Stream::new(send, recv, pacer, self.credits.take(), None))
     }
 
     pub async fn refuse(mut self, refusal: Refusal) {

@@ -2,6 +2,7 @@
 
 mod data;
 mod idle;
+mod stalled;
 mod unpooled;
 
 use std::sync::RwLock;

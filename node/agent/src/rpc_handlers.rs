@@ -32,7 +32,7 @@ pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     for kind in [CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, DATAGRAMS_STREAM] {
         let handle = starting.clone();
         streams.on(kind, move |request| {
-            let _runtime = netvirt::traffic_threads::enter();
+            let _runtime = fabric::traffic_threads::enter();
             let task = AbortOnDropHandle::new(netvirt::budget::spawn(serve_connect(handle.clone(), request)));
             async move { drop(task.await) }
         });

@@ -97,7 +97,7 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         .map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
 
     let me = smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
-    netvirt::traffic_threads::enable();
+    fabric::traffic_threads::enable();
     let proxy = Manager::adopt(options.data_dir.clone()).await;
     let parts = build_host_services(&options, host, me, seams.clock.clone(), proxy.handle())?;
     let config = NodeConfig {

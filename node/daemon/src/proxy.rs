@@ -36,7 +36,7 @@ pub fn dispatch(args: &[OsString], init_logging: fn(LogFormat)) -> Option<i32> {
     let run = || {
         smartnode_runtime::supervisor::detach()?;
         nix::sys::prctl::set_name(c"smartnode-proxy")?;
-        let threads = netvirt::traffic_threads::count();
+        let threads = fabric::traffic_threads::count();
         let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
         let runtime = builder.worker_threads(threads).enable_all().build()?;
         let context = Context::new(data_dir.into(), node);

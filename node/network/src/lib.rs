@@ -21,6 +21,12 @@ pub use publish::ports::Ports;
 pub use smartnode_proxy::PortTable;
 pub use wiring::register;
 
+/// For the simulator, which has no nftables and so calls the planner itself.
+#[doc(hidden)]
+pub mod kernel_ports {
+    pub use crate::publish::kernel::plan::{Backend, Facts, KernelTarget, NodeAddress, plan};
+}
+
 #[doc(hidden)]
 pub mod messages {
     pub use crate::publish::conflicts::{PortConflictRequestV1, PortConflictResponseV1};

@@ -64,6 +64,11 @@ impl Ledger {
         self.inner.staleness()
     }
 
+    /// [`LedgerStatus::role`], without the cost of the other fields.
+    pub fn raft_role(&self) -> LedgerRole {
+        self.inner.raft_role()
+    }
+
     pub fn status(&self) -> LedgerStatus {
         self.inner.status()
     }

@@ -278,7 +278,7 @@ impl State {
         // match an index rebuilt from a snapshot.
         let added_or_removed = changed_records(&before.tenants, &self.tenants).filter_map(|(old, new)| old.xor(new));
         for name in added_or_removed.map(|tenant| tenant.name.clone()).collect::<Vec<_>>() {
-            let remaining = self.tally(&name);
+            let Some(&remaining) = self.index.tallies.get(&name) else { continue };
             self.adjust_tallies(before.self_and_ancestors(&name), remaining, Tally::minus);
             self.adjust_tallies(self.self_and_ancestors(&name), remaining, Tally::plus);
         }

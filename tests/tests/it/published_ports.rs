@@ -165,8 +165,9 @@ fn check_limit(cluster: &Cluster) {
     cluster.wait_for_dnat(0, "tcp . 8001");
     for host in [0, 1] {
         let open = |number: u16| connect(cluster, address(cluster, host, 8001 + number % 2)).ok();
-        let flood = || Some((0..60).filter_map(open).collect::<Vec<_>>()).filter(|held| held.len() == 20);
-        let (held, _) = poll::until("exactly 20 connections are accepted", flood);
+        let flood = || Some((0..60).filter_map(open).collect::<Vec<_>>()).filter(|held| held.len() >= 20);
+        let (held, _) = poll::until("20 connections are accepted", flood);
+        assert_eq!(held.len(), 20);
         assert!(cluster.fetch_on(1, &format!("http://{}/", address(cluster, host, 8080))).starts_with("web "));
         held.iter().for_each(|stream| assert!(reply(stream).ends_with(CLIENT_IP)));
         drop(held);

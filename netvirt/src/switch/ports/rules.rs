@@ -16,10 +16,9 @@ use fabric::model::PortKind;
 
 use super::script::{PORT, Script, VERSIONS, Version, port_key};
 use super::table::{ConnectionLimit, HostPort, Listen, PortTable};
+use crate::limits::EXACT_CONNECTION_LIMIT_MAX;
 use crate::switch::host_names::{PORT_LINK_TAG, VETH_PREFIX};
 
-/// The kernel scans all connections of a counter for each new one, so larger limits are split over several counters.
-const EXACT_LIMIT_MAX: u64 = 1_024;
 const CONNECTIONS_PER_COUNTER: u64 = 512;
 /// Higher limits exceed any conntrack table, and are not enforced.
 const LIMIT_MAX: u64 = 1 << 22;
@@ -134,7 +133,8 @@ impl PortRules<'_> {
         let Some(ConnectionLimit { owner, connections }) = limit.filter(|it| it.connections <= LIMIT_MAX) else {
             return;
         };
-        let counters = if *connections > EXACT_LIMIT_MAX { connections / CONNECTIONS_PER_COUNTER } else { 1 };
+        let counters =
+            if *connections > EXACT_CONNECTION_LIMIT_MAX { connections / CONNECTIONS_PER_COUNTER } else { 1 };
         // A counter keeps the limit that it was created with, so a new limit needs new keys.
         let Digest([a, b, c, d, ..]) = Digest::of(format!("{owner} {} {connections}", kind as u8).as_bytes());
         let key = |count: u64| format!("numgen random mod {count} offset {}", u32::from_le_bytes([a, b, c, d]) / 2);

@@ -1,4 +1,4 @@
-//! Connects to machines from a process other than the daemon. It only observes supervisors and never changes a machine.
+//! Connects to machines from the daemon or the proxy. It only observes supervisors and never changes a machine.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -74,7 +74,7 @@ impl MachineDialer {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn find(self: &Arc<Self>, id: MachineId) -> BoxFuture<io::Result<Arc<Destination>>> {
+    pub(super) fn find(self: &Arc<Self>, id: MachineId) -> BoxFuture<io::Result<Arc<Destination>>> {
         let (dialer, slot) = (self.clone(), self.machines().entry(id).or_default().clone());
         Box::pin(async move {
             let observe = || async { timeout(CONTROL_TIMEOUT, dialer.clone().observe(id)).await? };

@@ -136,11 +136,11 @@ impl Shared {
         self.set_launch(launch);
     }
 
-    /// A virtual machine's monitor binary and guest address. `None` for other machines.
-    pub(crate) fn vm_info(&self, id: MachineId) -> Option<(String, Option<std::net::IpAddr>)> {
+    /// A virtual machine's monitor binary. `None` for other machines.
+    pub(crate) fn vm_monitor(&self, id: MachineId) -> Option<String> {
         let entries = self.entries();
         let launch = entries.get(&id)?.launch.as_ref().filter(|launch| launch.spec.options.is_vm())?;
-        Some((launch.command.first()?.clone(), launch.spec.options.guest_address()))
+        launch.command.first().cloned()
     }
 
     /// Drops a machine whose directory is gone.

@@ -40,11 +40,9 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use self::dial::Destination;
 pub use self::dialer::MachineDialer;
 use self::entry::Shared;
 use self::fork_server::ForkServer;
-use self::reply_routing::{FallbackPorts, UdpReplyRules};
 use super::cgroup::Host;
 use super::governor::Governor;
 use super::limits::{CONTROL_TIMEOUT, GRACE_MAX, KILL_TIMEOUT, START_TIMEOUT};
@@ -80,8 +78,7 @@ pub struct ContainerRuntime {
     fork_server: Arc<ForkServer>,
     governor: Arc<Governor>,
     networks: Arc<dyn MachineNetworks>,
-    fallback_ports: Arc<FallbackPorts>,
-    udp_rules: Arc<UdpReplyRules>,
+    dialer: Arc<MachineDialer>,
 }
 
 /// Wraps an I/O error with the failed operation.
@@ -109,20 +106,12 @@ impl ContainerRuntime {
         let host = Host::detect().map_err(|error| RuntimeError::Unsupported(error.to_string()))?;
         let prefix = format!("smartnode-{}", config.node.short());
         let governor = Arc::new(Governor::new(host.clone(), &prefix, &data));
+        let dialer = MachineDialer::new(data.clone());
         let shared = Shared::new(data, prefix, host);
         create(&shared.machines_dir())?;
         create(&shared.quarantine_dir())?;
         kernel_tables::raise_host_limits();
-        let (fork_server, fallback_ports, udp_rules) = (Arc::default(), Arc::default(), Arc::default());
-        Ok(ContainerRuntime {
-            shared,
-            exe,
-            governor,
-            fork_server,
-            networks: config.networks,
-            fallback_ports,
-            udp_rules,
-        })
+        Ok(ContainerRuntime { shared, exe, governor, fork_server: Arc::default(), networks: config.networks, dialer })
     }
 
     /// Prepares `dir` as the machine's directory for this launch.
@@ -455,7 +444,7 @@ impl Runtime for ContainerRuntime {
             Err(RuntimeError::NotFound(_)) => return Ok(()),
             Err(error) => return Err(error),
         }
-        if record::is_unused(&self.shared.dir(id)) || self.shared.vm_info(id).is_some() {
+        if record::is_unused(&self.shared.dir(id)) || self.shared.vm_monitor(id).is_some() {
             // Nothing is worth quarantining here. An unused disk is empty, and each failed start would add another. A
             // virtual machine keeps its data in volumes.
             return self.destroy(id).await;
@@ -563,7 +552,7 @@ impl Runtime for ContainerRuntime {
             return Vec::new();
         }
         let read = move |name: String| {
-            name.parse().ok().map(|id| (id, meters::collect(&*shared.group(id), shared.vm_info(id).is_some())))
+            name.parse().ok().map(|id| (id, meters::collect(&*shared.group(id), shared.vm_monitor(id).is_some())))
         };
         tokio::task::spawn_blocking(move || up.into_iter().filter_map(read).collect()).await.unwrap_or_default()
     }
@@ -614,23 +603,13 @@ impl Runtime for ContainerRuntime {
         client: Option<SocketAddr>,
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
         self.running_process(id).await?;
-        let vm = self.shared.vm_info(id);
-        let machine = Destination {
-            id,
-            dir: self.shared.dir(id),
-            status: self.shared.watch(id)?,
-            is_vm: vm.is_some(),
-            guest_address: vm.and_then(|(_, address)| address),
-            namespaces: None,
-            fallback_ports: self.fallback_ports.clone(),
-            udp_rules: self.udp_rules.clone(),
-        };
+        let machine = self.dialer.find(id).await.map_err(|source| RuntimeError::Connect { id, port, source })?;
         machine.connect(kind, port, client).await
     }
 
     async fn is_in_use(&self, id: MachineId) -> Option<bool> {
         // Unknown for a VM, whose connections are visible only to the guest kernel.
-        let pid = self.shared.last_status(id).ok()?.line.pid.filter(|_| self.shared.vm_info(id).is_none())?;
+        let pid = self.shared.last_status(id).ok()?.line.pid.filter(|_| self.shared.vm_monitor(id).is_none())?;
         connections::has_open_clients(pid).ok()
     }
 

@@ -32,7 +32,7 @@ impl ContainerRuntime {
         let dir = self.shared.dir(id);
         self.shared.adopt().await?;
         let guest_request =
-            self.shared.vm_info(id).map(|(monitor, _)| guests::translate_request(id, monitor, request)).transpose()?;
+            self.shared.vm_monitor(id).map(|monitor| guests::translate_request(id, monitor, request)).transpose()?;
         match guest_request.as_ref().unwrap_or(request) {
             session::Request::Exec(program) => {
                 let process = self.running_process(id).await?;

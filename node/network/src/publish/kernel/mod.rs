@@ -5,6 +5,6 @@
 
 pub(crate) mod driver;
 mod machines;
-mod plan;
+pub(crate) mod plan;
 
 pub(crate) use plan::KernelTarget;

@@ -12,7 +12,7 @@ use crate::publish::{ListenAddr, port_routes};
 
 /// A machine that gets its turns at a port from the kernel, so the proxy prefers the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct KernelTarget {
+pub struct KernelTarget {
     pub listen: ListenAddr,
     pub machine: MachineId,
     pub is_ipv6: bool,
@@ -20,21 +20,21 @@ pub(crate) struct KernelTarget {
 
 /// A port of a local machine that accepts clients at its link's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Backend {
+pub struct Backend {
     pub machine: MachineId,
     pub kind: PortKind,
     pub address: SocketAddr,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct NodeAddress {
+pub struct NodeAddress {
     pub node: NodeId,
     pub ip: IpAddr,
     /// Whether only the node's own gossip claims the address.
     pub is_gossiped: bool,
 }
 
-pub(super) struct Facts<'a> {
+pub struct Facts<'a> {
     pub me: NodeId,
     pub view: &'a FeedView,
     /// The ports on which this node listens. Another process may hold the others.
@@ -46,7 +46,7 @@ pub(super) struct Facts<'a> {
 }
 
 /// The returned table has no links.
-pub(super) fn plan(facts: &Facts<'_>) -> (PortTable, Vec<KernelTarget>) {
+pub fn plan(facts: &Facts<'_>) -> (PortTable, Vec<KernelTarget>) {
     let (mut ports, mut kernel_targets, mut reach) = (Vec::new(), Vec::new(), reachable_nodes(facts));
     for (listen, mut targets) in port_routes(&facts.view.published_ports) {
         let owns =
