@@ -462,8 +462,8 @@ fn volume_copies_of_release_0_4_fail_over_during_and_after_an_upgrade() {
         restart_with(&mut cluster, at, &new);
         cluster.wait_members(3);
     }
-    // A primary on release 0.4 moves the copies off a restarting node, one volume at a time. Until it has finished, no
-    // node may have both.
+    // A primary on release 0.4 moves the copies off a restarting node, one volume at a time. Until it has finished, the
+    // two copies can be on different nodes.
     append_and_copy(&cluster, first, "mixed");
     let second = expect_failover(&mut cluster, first, &["old", "mixed"]);
 

@@ -309,8 +309,13 @@ impl ContainerRuntime {
     async fn running_process(&self, id: MachineId) -> Result<Process, RuntimeError> {
         self.shared.adopt().await?;
         let status = self.shared.last_status(id)?;
-        let pid = status.line.pid.filter(|_| status.up && status.line.display_state() == MachineState::Running);
-        pid.and_then(Process::from_pid).ok_or_else(|| self.shared.wrong_state_error(id, "start the machine first"))
+        let state = status.line.display_state();
+        let pid = status.line.pid.filter(|_| status.up && state == MachineState::Running);
+        let hint = match state {
+            MachineState::Frozen => "retry when its move has finished or its node has renewed the lease",
+            _ => "start the machine first",
+        };
+        pid.and_then(Process::from_pid).ok_or_else(|| self.shared.wrong_state_error(id, hint))
     }
 }
 
