@@ -118,13 +118,14 @@ impl Lane {
         Some((own, self.0.capacity.clone().try_acquire_many_owned(bytes).ok()?))
     }
 
-    /// Reserves queue space, waiting briefly unless the tenant's last wait timed out.
+    /// Reserves queue space, waiting briefly on a short path unless the tenant's last wait timed out.
     async fn reserve(&self, tenant: Tenant, bytes: u32) -> Option<Permits> {
         if let Some(permits) = self.try_reserve(tenant, bytes) {
             return Some(permits);
         }
         let (own, stuck) = self.tenant_capacity(tenant);
-        if stuck {
+        // A long path keeps its lane full for seconds. Waiting would stall the network's frames to all other peers.
+        if stuck || self.0.scale.load(Ordering::Relaxed) > 1 {
             return None;
         }
         let both = async {
