@@ -8,6 +8,7 @@
 //! the daemon dies, and the daemon does the same when the governor dies.
 
 mod affinity;
+mod catch_up;
 mod controls;
 mod policy;
 mod probe;

@@ -9,6 +9,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::signal::{SigSet, Signal};
 
 use super::affinity::LONG_SLICE;
+use super::catch_up::CatchUp;
 use super::controls::Controls;
 use super::policy::{Policy, Sample};
 use super::probe::Probe;
@@ -48,14 +49,15 @@ pub(crate) fn main(prefix: &str, data_dir: &Path) -> i32 {
         let idle_before = std::mem::replace(&mut idle_micros, cgroup::idle_micros().unwrap_or(0));
         let idle_millis = idle_micros.saturating_sub(idle_before) / (elapsed.as_millis() as u64).max(1);
         policy.observe(Sample { elapsed, loads: &loads, idle_millis, latency: probe.latency() });
-        let is_suspended = inversion.must_suspend(now, &controls, &policy);
+        let factor = inversion.limit_factor(now, &controls, &policy);
         let is_calibrating =
             policy.is_disk_contended && now - *first_contended_at.get_or_insert(now) < FIRST_CONTENTION_TIME;
         for tenant in &policy.tenants {
             controls.set_yields_cpu(&tenant.name, tenant.yields_cpu, policy.yielding_millis);
             let limit =
                 if is_calibrating && tenant.is_heavy() { Some(FIRST_CONTENTION_LIMIT) } else { tenant.disk_limit };
-            controls.set_disk_limit(&tenant.name, limit.filter(|_| !is_suspended), tenant.request_bytes);
+            let limit = limit.zip(factor).map(|(limit, factor)| limit.saturating_mul(factor));
+            controls.set_disk_limit(&tenant.name, limit, tenant.request_bytes);
         }
         if policy.is_disk_contended || (now >= calibrate_at && loads.iter().any(|load| load.uses_disk)) {
             probe.start_round();
@@ -68,26 +70,31 @@ pub(crate) fn main(prefix: &str, data_dir: &Path) -> i32 {
     0
 }
 
-/// Suspends the disk limits while they may be holding up anything but the limited tenants.
+/// Raises the disk limits while they may be holding up anything but the limited tenants.
 #[derive(Default)]
 struct InversionCheck {
     waiters: Waiters,
     scan_at: Duration,
     is_stalled: bool,
+    catch_up: CatchUp,
 }
 
 impl InversionCheck {
-    fn must_suspend(&mut self, now: Duration, controls: &Controls, policy: &Policy) -> bool {
+    /// See [`CatchUp::factor`].
+    fn limit_factor(&mut self, now: Duration, controls: &Controls, policy: &Policy) -> Option<u64> {
         let limited = || policy.tenants.iter().filter(|tenant| tenant.disk_limit.is_some()).map(|tenant| &tenant.name);
         if limited().next().is_none() {
-            return false;
+            self.catch_up = CatchUp::default();
+            return Some(1);
         }
+        let is_disk_busy = controls.disk.as_ref().is_some_and(Disk::is_busy);
         if now >= self.scan_at {
             let found = waiters::scan(&|groups| limited().any(|it| cgroup::lists_tenant(groups, &controls.prefix, it)));
-            self.is_stalled = self.waiters.observe(now, found, controls.disk.as_ref().is_some_and(Disk::is_busy));
+            self.is_stalled = self.waiters.observe(now, found, is_disk_busy);
             self.scan_at = now + SCAN_INTERVAL;
         }
         // A process that waits for the disk cannot be frozen, and its machine would be killed when its lease expires.
-        self.is_stalled || limited().any(|tenant| controls.host.is_freezing(&controls.prefix, tenant))
+        let is_freezing = limited().any(|tenant| controls.host.is_freezing(&controls.prefix, tenant));
+        self.catch_up.factor(now, self.is_stalled, is_disk_busy).filter(|_| !is_freezing)
     }
 }
