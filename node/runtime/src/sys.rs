@@ -78,7 +78,7 @@ pub(crate) fn set_time_slice(thread: Pid, slice: Duration) -> io::Result<()> {
     check_errno(unsafe {
         libc::syscall(libc::SYS_sched_getattr, thread.as_raw(), &raw mut attr, size_of::<libc::sched_attr>(), 0)
     })?;
-    if attr.sched_policy.cast_signed() == libc::SCHED_OTHER {
+    if attr.sched_policy.cast_signed() == libc::SCHED_OTHER && attr.sched_runtime != slice.as_nanos() as u64 {
         attr.sched_runtime = slice.as_nanos() as u64;
         // SAFETY: the kernel has stored the size in `attr`, which outlives the call.
         check_errno(unsafe { libc::syscall(libc::SYS_sched_setattr, thread.as_raw(), &raw const attr, 0) })?;

@@ -13,6 +13,13 @@ use crate::sys;
 /// A thread with a shorter slice preempts one with a longer slice. The kernel threads behind other tenants' volumes
 /// need that, because `cpu.idle` ranks a tenant only among machines. The default slice is at most 3 ms.
 pub(super) const LONG_SLICE: Duration = Duration::from_millis(8);
+/// Behind a thread that never sleeps, some of those wakeups still wait for a tick, unless its slice is much longer. This
+/// is the longest that the kernel accepts.
+const BUSY_SLICE_MAX: Duration = Duration::from_millis(100);
+/// The sum of the slices of a tenant's busy threads, which bounds how long they wait for each other.
+const BUSY_ROTATION: Duration = Duration::from_millis(400);
+/// Finding the busy ones among more threads would cost too much CPU time.
+const INSPECTED_THREADS_MAX: usize = 128;
 /// A thread that starts during a pass inherits the old affinity, so passes repeat up to this many times.
 const PASSES_MAX: usize = 8;
 
@@ -48,8 +55,42 @@ impl Cores {
                 }
             }
             if !has_changed {
-                return;
+                break;
             }
         }
+        if is_confined {
+            self.lengthen_busy_slices(threads());
+        }
+    }
+
+    /// The tenant's other threads keep [`LONG_SLICE`], so they also preempt the busy ones.
+    fn lengthen_busy_slices(&self, mut threads: Vec<u32>) {
+        let pid = |id: u32| Pid::from_raw(id.cast_signed());
+        threads.retain(|id| sched_getaffinity(pid(*id)) == Ok(self.all_but_last));
+        let mut busy = if threads.len() <= INSPECTED_THREADS_MAX { threads.clone() } else { Vec::new() };
+        busy.retain(|id| is_runnable(*id));
+        for id in threads {
+            let _ = sys::set_time_slice(pid(id), if busy.contains(&id) { busy_slice(busy.len()) } else { LONG_SLICE });
+        }
+    }
+}
+
+fn busy_slice(busy_threads: usize) -> Duration {
+    (BUSY_ROTATION / busy_threads.max(1) as u32).clamp(LONG_SLICE, BUSY_SLICE_MAX)
+}
+
+#[expect(clippy::disallowed_methods, reason = "accesses /proc, not the data directory")]
+fn is_runnable(thread: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{thread}/status")).is_ok_and(|status| status.contains("\nState:\tR"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_threads_share_one_rotation() {
+        assert_eq!([1, 4, 10, 128].map(|count| busy_slice(count).as_millis()), [100, 100, 40, 8]);
+        assert!(is_runnable(nix::unistd::gettid().as_raw().cast_unsigned()) && !is_runnable(0));
     }
 }
