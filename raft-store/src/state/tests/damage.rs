@@ -67,6 +67,27 @@ fn repair_moves_the_whole_group_to_its_copies() {
 }
 
 #[test]
+fn copies_of_unused_volumes_are_promoted_together_or_not_at_all() {
+    let promote_data = |copied: &[&str], is_primary_removed: bool| {
+        let mut world = database_world(5, copied);
+        if !copied.contains(&"wal") {
+            let report = |volume, epoch| VolumeCommand::ReportCopies { volume, epoch, copies: Vec::new() };
+            send_report(&mut world, 2, "wal", report);
+        }
+        world.ok(set_desired(1, Desired::Deleted));
+        world.ok_from(2, Command::Forget { machine: machine_id(1), epoch: 1 });
+        if is_primary_removed {
+            world.ok(remove_node(2, true));
+        }
+        let command = VolumeCommand::SetPrimary { volume: volume(&world, "data").id, epoch: 1, to: node_id(3) };
+        (world.apply(Command::Volume(Box::new(command))).is_ok(), primaries(&world).map(|(node, ..)| node))
+    };
+    assert_eq!(promote_data(&["data", "wal"], false), (true, [3, 3].map(node_id)));
+    assert_eq!(promote_data(&["data"], false), (false, [2, 2].map(node_id)));
+    assert_eq!(promote_data(&["data"], true), (true, [3, 2].map(node_id)));
+}
+
+#[test]
 fn volumes_without_a_placed_machine_resume_at_once() {
     let mut world = database_world(5, &["data", "wal"]);
     report_loss(&mut world, 2, false);

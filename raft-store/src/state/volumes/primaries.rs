@@ -14,6 +14,8 @@ use crate::command::{Outcome, RestoreRetained};
 
 /// From this feature level on, error hints about a service's machine name the service.
 const SERVICE_HINTS_LEVEL: u32 = 4;
+/// From this feature level on, the copies of a placement group's unused volumes are promoted together.
+const GROUP_PROMOTION_LEVEL: u32 = 5;
 
 impl State {
     /// A machine that uses the volume and is scheduled on a node of the cluster. The volume can only move together with
@@ -58,11 +60,42 @@ impl State {
                 self.name_of(to)
             )));
         }
-        self.check_not_clone_source(volume)?;
-        let moved =
-            VolumeRecord { primary: Some(next_primary(failover_primary(volume), to, self.now_ms())), ..volume.clone() };
-        self.put_volume(moved);
-        Ok(Outcome::Done { revision: self.revision() })
+        let siblings = if is_handover { Vec::new() } else { self.siblings_to_promote(volume, primary, to)? };
+        let mut moved = Vec::new();
+        for volume in [volume].into_iter().chain(siblings) {
+            self.check_not_clone_source(volume)?;
+            let primary = Some(next_primary(failover_primary(volume), to, self.now_ms()));
+            moved.push(VolumeRecord { primary, ..volume.clone() });
+        }
+        Ok(self.put_changed_volumes(moved))
+    }
+
+    /// The volumes whose copies on `to` must be promoted along with that of `volume`. Any that stayed behind would
+    /// keep its later writes when the primary returns, so the promotion fails if one has no copy there.
+    fn siblings_to_promote(
+        &self,
+        volume: &VolumeRecord,
+        primary: VolumePrimary,
+        to: NodeId,
+    ) -> Result<Vec<&VolumeRecord>, Refusal> {
+        let mut promoted = Vec::new();
+        if self.settings.feature_level < GROUP_PROMOTION_LEVEL {
+            return Ok(promoted);
+        }
+        let can_return = !primary.lost && self.nodes.contains_key(&primary.node);
+        for sibling in self.sibling_volumes(volume) {
+            if sibling.options.outside.is_some() || self.pinning_machine(sibling).is_some() {
+                continue;
+            }
+            let holders = self.nodes_with_good_copy(sibling);
+            if holders.contains(&to) {
+                promoted.push(sibling);
+            } else if can_return && !holders.is_empty() {
+                let message = reason!(NoGoodCopy, self.name_of(to), sibling.name);
+                return Err(volume_error(codes::IN_USE, &sibling.name, message));
+            }
+        }
+        Ok(promoted)
     }
 
     /// Restores a volume from content retained on a node. Creates the volume if it does not exist.
