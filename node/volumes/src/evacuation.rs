@@ -73,17 +73,30 @@ fn volumes_to_evacuate<'a>(
     })
 }
 
+fn is_alive(cluster: &Cluster, node: NodeId) -> bool {
+    let members = cluster.membership().members();
+    node == cluster.me() || members.borrow().get(&node).is_some_and(|it| it.state == membership::State::Alive)
+}
+
 /// The nodes that are alive and not drained.
 fn available_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
-    let members = cluster.membership().members();
-    let members = members.borrow();
-    let is_alive = |node: &NodeId| {
-        *node == cluster.me() || members.get(node).is_some_and(|member| member.state == membership::State::Alive)
+    let mut nodes: BTreeSet<NodeId> =
+        cluster.ledger().read(|state| state.nodes.values().filter(|it| !it.draining).map(|it| it.id).collect());
+    nodes.retain(|node| is_alive(cluster, *node));
+    nodes
+}
+
+/// The node from which a volume leaves when `drained` has its primary or its only available copy. A live primary is
+/// preferred even if it is being drained too, because it may have later writes.
+fn source_node(volume: &VolumeRecord, drained: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Result<NodeId, Refusal> {
+    let Some(primary) = volume.primary.filter(|it| it.node != drained && !it.lost && is_alive(it.node)) else {
+        return Ok(drained);
     };
-    cluster.ledger().read(|state| {
-        let nodes = state.nodes.values().filter(|node| !node.draining && is_alive(&node.id));
-        nodes.map(|node| node.id).collect()
-    })
+    if volume.damage().is_some() {
+        return Err(Refusal::new("damaged", "the volume is damaged, and the drained node has its only good copy")
+            .hint(format!("smartnode --tenant {} volume repair {}", volume.tenant, volume.name)));
+    }
+    Ok(primary.node)
 }
 
 /// A machine without resources, so that the scheduler can place an unused volume.
@@ -178,6 +191,7 @@ pub(crate) async fn find_targets(
 async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node: NodeId) -> Result<NodeId, Refusal> {
     let cluster = &manager.cluster;
     wait_settled(cluster, volume).await?;
+    let node = source_node(volume, node, |primary| is_alive(cluster, primary))?;
     let candidates = find_targets(cluster, volume, node).await?;
     let mut volume = volume.clone();
     if volume.primary.is_some_and(|primary| primary.node != node) {
@@ -268,9 +282,14 @@ pub(crate) async fn run(manager: &Arc<VolumeManager>) {
             continue;
         }
         let orphans: Vec<(VolumeRecord, BTreeSet<NodeId>)> = cluster.ledger().read(|state| {
-            orphaned_volumes(state).map(|volume| (volume.clone(), state.nodes_with_good_copy(volume))).collect()
+            orphaned_volumes(state).map(|volume| (volume.clone(), state.resume_plan(volume).nodes)).collect()
         });
         for (volume, good) in orphans {
+            // The volumes of a placement group are promoted together.
+            if cluster.ledger().read(|state| state.volumes.get(&volume.id).and_then(|it| it.primary)) != volume.primary
+            {
+                continue;
+            }
             let Some(node) = locality::newest_copy_node(manager, volume.id, good).await else { continue };
             if let Err(refusal) = promote_copy(cluster, &volume, node).await {
                 tracing::info!(volume = %volume.name, reason = %refusal, "failed to promote a volume copy to primary");
@@ -301,7 +320,8 @@ impl VolumeManager {
             volumes_to_evacuate(state, node, selection, |other| available.contains(&other)).cloned().collect()
         });
         let moves = remaining.iter().map(|volume| {
-            let found = rank_targets_locally(cluster, volume, node);
+            let found = source_node(volume, node, |primary| is_alive(cluster, primary))
+                .and_then(|source| rank_targets_locally(cluster, volume, source));
             VolumeMove {
                 tenant: volume.tenant.to_string(),
                 volume: volume.name.to_string(),
