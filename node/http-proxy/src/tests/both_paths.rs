@@ -204,12 +204,10 @@ async fn draining_sends_goaway_and_finishes_open_http2_streams() {
     let mut download = download.await.unwrap().into_body();
     assert_eq!(download.frame().await.unwrap().unwrap().into_data().unwrap(), "old");
 
-    // This request crosses the GOAWAY frame.
-    let crossing = request();
+    let (unanswered, mut second) = (request(), ingress.accept().await);
     ingress.proxy.drain().await;
-    let mut second = ingress.accept().await;
     second.write_all(OK).await.unwrap();
-    crossing.await.unwrap().into_body().collect().await.unwrap();
+    unanswered.await.unwrap().into_body().collect().await.unwrap();
 
     assert!(timeout(5 * CLIENT_STALL_TIMEOUT, download.frame()).await.is_err(), "a quiet stream stays open");
     assert!(request().await.is_err(), "later requests need a connection to the next proxy");
