@@ -5,7 +5,7 @@
 //!
 //! Each peer has a lane: a short send queue that tenants share equally, and a task that splits frames into datagrams.
 //! When a lane fills up, reading from the TAP device pauses briefly to apply backpressure. If the lane stays full,
-//! frames for that peer are dropped so that other peers are not delayed.
+//! or its path is long, frames for that peer are dropped so that other peers are not delayed.
 //!
 //! Frames travel over the fabric's quinn connections. Running quinn-proto on dedicated threads was no faster: most of
 //! the work for a small packet is in the kernel's bridge, firewall and sockets (`make bench-overlay`).
