@@ -21,19 +21,6 @@ impl State {
     /// # Errors
     /// The first violation found.
     pub fn check_invariants(&self) -> Result<(), Violation> {
-        self.check_records()?;
-        if self.derive_index() != self.index {
-            return Err(Invariant::Index.violated(format!(
-                "index mismatch: stored {:?}, derived {:?}",
-                self.index,
-                self.derive_index()
-            )));
-        }
-        Ok(())
-    }
-
-    /// Like [`State::check_invariants`], but skips the index, which takes most of the time.
-    pub fn check_records(&self) -> Result<(), Violation> {
         self.check_names()?;
         self.check_placements()?;
         self.check_capacity()?;
@@ -49,7 +36,15 @@ impl State {
         self.check_deployments()?;
         self.check_tenant_policies()?;
         self.check_table_sizes()?;
-        self.check_reasons()
+        self.check_reasons()?;
+        if self.derive_index() != self.index {
+            return Err(Invariant::Index.violated(format!(
+                "index mismatch: stored {:?}, derived {:?}",
+                self.index,
+                self.derive_index()
+            )));
+        }
+        Ok(())
     }
 
     fn check_names(&self) -> Result<(), Violation> {

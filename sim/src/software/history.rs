@@ -45,8 +45,6 @@ const READ_EVERY: u64 = 5;
 const READ_BACK_COUNT: usize = 20;
 /// Number of registers, which all clients share.
 const REGISTER_COUNT: u64 = 2;
-/// Entries between checks of the ledger's index. Rebuilding it is expensive, and a wrong count or key persists.
-const INDEX_CHECK_EVERY: u64 = 8;
 
 #[derive(Debug, Default)]
 struct HistoryState {
@@ -105,14 +103,13 @@ pub async fn is_up_to_date(ledger: &Ledger) -> bool {
 
 /// Returns the first violation in a state. The simulator's rules come first because the ledger's self-check gives less
 /// detail.
-fn check_state(state: &State, with_index: bool) -> Option<String> {
-    let self_check = || if with_index { state.check_invariants() } else { state.check_records() };
+fn check_state(state: &State) -> Option<String> {
     capacity::check(state)
         .or_else(|| crate::invariants::constraints::check(state))
         .or_else(|| crate::invariants::routes::check(state))
         .or_else(|| addresses::check(state))
         .or_else(|| crate::invariants::domains::check(state))
-        .or_else(|| self_check().err().map(|violation| violation.to_string()))
+        .or_else(|| state.check_invariants().err().map(|violation| violation.to_string()))
 }
 
 fn register_value(ledger: &Ledger, register: &Name) -> Option<u64> {
@@ -172,8 +169,7 @@ impl History {
             }
             let is_new = self.inner().same_state.is_new(entry.index);
             let violation = self.inner().same_state.check_entry(boot.host, entry.index, &description);
-            let check = |state: &State| check_state(state, entry.index.is_multiple_of(INDEX_CHECK_EVERY));
-            let invalid = (is_new && is_full_replica(ledger)).then(|| ledger.read(check));
+            let invalid = (is_new && is_full_replica(ledger)).then(|| ledger.read(check_state));
             violation.into_iter().chain(invalid.flatten()).for_each(|violation| boot.recorder.violation(&violation));
             self.compare_digest(boot, ledger);
         }
@@ -432,7 +428,7 @@ impl History {
         violations.extend(missing.map(|host| format!("I9: {host} has no ledger")));
         for (host, ledger) in &replicas {
             let (lost, broken) =
-                ledger.read(|state| (acknowledged::check(state, inner.acknowledged.iter()), check_state(state, true)));
+                ledger.read(|state| (acknowledged::check(state, inner.acknowledged.iter()), check_state(state)));
             violations.extend(lost.map(|lost| format!("I2: {host} {lost}")));
             violations.extend(broken);
         }
