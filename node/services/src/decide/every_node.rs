@@ -34,7 +34,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         && staying().any(|it| it.facts.condition == Condition::Starting && !facts.is_overdue(&it.facts.record));
     steps.extend(stray.filter(|machine| !(must_wait && machine.is_serving())).map(ActiveMachine::removal_step));
     if facts.is_rolling() && is_done {
-        steps.push(ServiceStep::FinishUpdate { failure: None });
+        steps.extend(facts.is_rerouted().then_some(ServiceStep::FinishUpdate { failure: None }));
         return steps;
     }
     // Nodes with a replacement in progress count against the update's parallelism.

@@ -186,6 +186,14 @@ impl Facts<'_> {
         drained.map(|(machine, _)| ServiceStep::Remove { machine: *machine }).collect()
     }
 
+    /// Whether nodes have had time to stop sending new connections to draining machines. Until then, clients can still
+    /// reach the old version, so an update is not complete.
+    fn is_rerouted(&self) -> bool {
+        const REROUTE_MS: u64 = 500;
+        let mut drains = self.service.members.values().filter_map(|member| member.drain_start_ms);
+        drains.all(|since| self.now_ms.abs_diff(since) >= REROUTE_MS)
+    }
+
     fn drain_ms(&self, facts: &MachineFacts) -> u64 {
         self.service.spec.update.drain_ms_for(&facts.record.spec, facts.in_use)
     }

@@ -33,7 +33,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     }
     let settled = current.iter().filter(|machine| facts.is_settled(machine)).count();
     if facts.is_rolling() && old.is_empty() && current.len() == desired && settled == desired {
-        steps.push(ServiceStep::FinishUpdate { failure: None });
+        steps.extend(facts.is_rerouted().then_some(ServiceStep::FinishUpdate { failure: None }));
         return steps;
     }
     let settled = current.iter().filter(|machine| facts.can_replace(machine)).count();

@@ -231,6 +231,21 @@ fn update_keeps_availability_and_limits_surge() {
 }
 
 #[test]
+fn update_completes_only_after_traffic_is_rerouted() {
+    let mut world = World::new(spec(1));
+    world.settle();
+    world.start_update();
+    let is_draining = (0..30).any(|_| {
+        world.tick();
+        world.service.members.values().any(|member| member.drain_start_ms.is_some())
+    });
+    assert!(is_draining);
+    assert_eq!(world.decide(), []);
+    world.tick();
+    assert_eq!((world.service.rollout.state, world.machines.len()), (RolloutState::Done, 2));
+}
+
+#[test]
 fn exclusive_and_stop_first_updates_stop_old_machine_first() {
     let mut exclusive = spec(1);
     exclusive.machine.exclusive = true;
