@@ -496,8 +496,8 @@ pub trait Runtime: Send + Sync + Debug {
     /// Fails, leaving the deadline unchanged, if the machine is down or not exclusive, or its supervisor is too old.
     async fn shorten_lease(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError>;
 
-    /// Kills the machine and its supervisor directly, unless the kernel confirms that the machine is frozen. Does not
-    /// wait for the exit. Returns whether the machine was killed.
+    /// Kills the machine and its supervisor directly, unless the kernel confirms that the machine is frozen, or it was
+    /// thawed on a lease that is still valid. Does not wait for the exit. Returns whether the machine was killed.
     async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError>;
 
     /// Returns the machine's status with its current CPU and memory usage.

@@ -97,6 +97,7 @@ async fn expiring_lease_freezes_in_time_and_renewal_thaws() {
     let pid = world.runtime.status(id).await.unwrap().pid;
     world.runtime.renew(id, boottime() + Duration::from_secs(30), true).await.unwrap();
     world.expect_state(id, MachineState::Running).await;
+    assert!(!world.runtime.fence(id).await.unwrap(), "a fence that was decided before the renewal killed the machine");
     assert_eq!(world.runtime.status(id).await.unwrap().pid, pid);
     let count = read_heartbeats(&world, id).len();
     wait_until("it beats again", async || read_heartbeats(&world, id).len() > count).await;

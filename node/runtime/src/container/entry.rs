@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::ids::MachineId;
+use fabric::limits::LEASE_KILL_MARGIN;
 use fabric::model::{MachineState, MachineStatus, PastRun, StatusDetails};
 use fabric::seams::Clock;
 use fabric::seams::real::KernelClock;
@@ -44,6 +45,8 @@ struct Entry {
     launch: Option<LaunchRecord>,
     /// This daemon wrote the record, so it is known to be on disk.
     is_saved: bool,
+    /// See [`Shared::expect_thaw`].
+    thaw_deadline: Duration,
     status: watch::Sender<LastStatus>,
 }
 
@@ -106,7 +109,8 @@ impl Shared {
     ) -> watch::Receiver<LastStatus> {
         let sender = watch::Sender::new(status);
         let receiver = sender.subscribe();
-        self.entries().insert(id, Entry { launch: launch.0, is_saved: launch.1, status: sender });
+        self.entries()
+            .insert(id, Entry { launch: launch.0, is_saved: launch.1, thaw_deadline: Duration::ZERO, status: sender });
         self.notify_changed();
         receiver
     }
@@ -198,12 +202,24 @@ impl Shared {
     }
 
     /// Updates the cached lease deadline after the supervisor has changed it, without waking status watchers.
-    pub(crate) fn set_deadline(&self, id: MachineId, change: impl FnOnce(Duration) -> Duration) {
-        if let Some(entry) = self.entries().get(&id) {
+    pub(crate) fn set_deadline(&self, id: MachineId, change: impl Fn(Duration) -> Duration) {
+        if let Some(entry) = self.entries().get_mut(&id) {
+            entry.thaw_deadline = entry.thaw_deadline.min(change(entry.thaw_deadline));
             entry.status.send_if_modified(|status| {
-                status.line.deadline = status.line.deadline.map(change);
+                status.line.deadline = status.line.deadline.map(&change);
                 false
             });
+        }
+    }
+
+    /// Exempts a frozen machine from fencing until its new lease `deadline`. The supervisor thaws the machine before it
+    /// confirms that deadline, so the machine briefly appears to run on an expired lease.
+    pub(crate) fn expect_thaw(&self, id: MachineId, deadline: Duration) {
+        if let Some(entry) = self.entries().get_mut(&id) {
+            let frozen = entry.status.borrow().line.frozen;
+            if frozen.by_lease || frozen.by_request {
+                entry.thaw_deadline = deadline;
+            }
         }
     }
 
@@ -375,9 +391,13 @@ impl Shared {
         // would freeze the group and block its next start. Otherwise query the kernel instead of using the last status,
         // since the supervisor may have been stopped before it could report the freeze.
         let is_halted = || (held && group.processes().is_empty()) || group.is_frozen().unwrap_or(false);
-        if !up || is_halted() {
+        // The lock keeps a thaw from starting between the two checks.
+        let entries = self.entries();
+        let is_renewed = |entry: &Entry| KernelClock.boottime() + LEASE_KILL_MARGIN < entry.thaw_deadline;
+        if !up || entries.get(&id).is_some_and(is_renewed) || is_halted() {
             return Ok(false);
         }
+        drop(entries);
         self.kill(id);
         Ok(true)
     }

@@ -133,6 +133,7 @@ impl ContainerRuntime {
         written.map_err(io_error(format!("prepare {}", dir.display())))?;
         // The supervisor thaws the guest before it responds. With the old deadline, it could be fenced meanwhile.
         if let Some(deadline) = launch.lease_deadline {
+            self.shared.expect_thaw(id, deadline);
             self.shared.set_deadline(id, |held| held.max(deadline));
         }
         let volumes = self.call(id, Request::Reload, "live migration", CONTROL_TIMEOUT).await?;

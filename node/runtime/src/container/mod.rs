@@ -530,6 +530,7 @@ impl Runtime for ContainerRuntime {
     }
 
     async fn renew(&self, id: MachineId, deadline: Duration, thaw: bool) -> Result<(), RuntimeError> {
+        self.shared.expect_thaw(id, deadline);
         self.call(id, Request::Renew { deadline, thaw }, "renew", CONTROL_TIMEOUT).await?;
         self.shared.set_deadline(id, |held| held.max(deadline));
         Ok(())
