@@ -115,8 +115,12 @@ fn measure_downloads(cluster: &Cluster, server: &str) -> Result<Vec<f64>> {
     let download = |seconds: &str| {
         cluster.run_on(1, "iperf3", &words(&format!("--reverse {IPERF_ARGS} {server} --time {seconds}")))
     };
-    poll::until("the server responds", || (download("1").code == 0).then_some(()));
-    (0..ROUNDS).map(|_| parse_gbps(download("3"))).collect()
+    // With `--json`, iperf3 can exit with 0 although the server was not ready.
+    let responded = |reply: &CommandOutput| reply.code == 0 && !reply.stdout.contains("\"error\"");
+    let measure =
+        |seconds| parse_gbps(poll::until("the server responds", || Some(download(seconds)).filter(responded)));
+    measure("1")?;
+    (0..ROUNDS).map(|_| measure("3")).collect()
 }
 
 /// Baseline: download throughput with wireguard-go at both ends.
