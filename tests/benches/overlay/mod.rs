@@ -297,7 +297,7 @@ fn ratio_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
     let mut rows = vec![
         row(
             "overlay-tcp-ratio",
-            "Overlay TCP throughput on a local link, relative to the fastest encrypted alternative",
+            "Overlay TCP throughput, relative to the fastest encrypted alternative",
             "x",
             Goal::at_least(median, 2.0),
             tcp_ratios,
