@@ -1,0 +1,59 @@
+//! Connects the merge store to a running node.
+
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::membership::Membership;
+use fabric::model::{RaftRole, Role};
+use fabric::rpc::Rpc;
+use fabric::transport::Transport;
+use raft_store::ledger::{Ledger, RaftGroup};
+use raft_store::state::STORE_LEVEL;
+use tokio::time::Instant;
+
+use super::replica::StoreEnv;
+
+/// Time after startup during which a node that has not been seen yet counts as alive.
+const DISCOVERY_TIME: Duration = Duration::from_secs(10);
+
+pub(crate) struct NodeEnv {
+    pub ledger: Ledger,
+    pub transport: Transport,
+    pub membership: Membership,
+    pub started: Instant,
+}
+
+impl StoreEnv for NodeEnv {
+    fn me(&self) -> NodeId {
+        self.ledger.node()
+    }
+
+    fn rpc(&self) -> &dyn Rpc {
+        &self.transport
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.ledger.read(|state| state.settings.feature_level) >= STORE_LEVEL
+    }
+
+    fn is_replica(&self) -> bool {
+        self.ledger.raft_role() != RaftRole::Spare
+    }
+
+    fn group(&self) -> RaftGroup {
+        self.ledger.raft_group()
+    }
+
+    fn candidates(&self) -> Vec<NodeId> {
+        self.ledger.read(|state| state.nodes.values().filter(|it| it.role == Role::Voter).map(|it| it.id).collect())
+    }
+
+    fn is_alive(&self, node: NodeId) -> bool {
+        let is_active = self.membership.members().borrow().get(&node).map(|member| member.is_active());
+        is_active.unwrap_or_else(|| self.started.elapsed() < DISCOVERY_TIME)
+    }
+
+    fn confirmed_ms(&self) -> u64 {
+        self.ledger.confirmed_stamp().as_millis() as u64
+    }
+}

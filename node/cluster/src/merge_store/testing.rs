@@ -1,0 +1,187 @@
+//! Replicas of the merge store on an in-memory network and disks, for tests.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::NodeId;
+use fabric::rpc::{CallError, Kind, Rpc};
+use fabric::seams::{Disk, StorageBackend};
+use raft_store::ledger::RaftGroup;
+
+use super::replica::{MergeStore, StoreEnv};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[derive(Debug, Clone, Default)]
+struct MemoryFile(Arc<Mutex<Vec<u8>>>);
+
+impl StorageBackend for MemoryFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(lock(&self.0).len() as u64)
+    }
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let range = offset as usize..offset as usize + out.len();
+        out.copy_from_slice(lock(&self.0).get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        lock(&self.0).resize(len as usize, 0);
+        Ok(())
+    }
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let mut bytes = lock(&self.0);
+        assert_eq!(offset as usize, bytes.len(), "the store only appends");
+        bytes.extend_from_slice(data);
+        Ok(())
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct MemoryDisk(Mutex<BTreeMap<String, MemoryFile>>);
+
+impl Disk for MemoryDisk {
+    fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        Ok(lock(&self.0).get(name).map(|file| lock(&file.0).clone()))
+    }
+    /// Writes in place, so that tests can damage an open file.
+    fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        *lock(&lock(&self.0).entry(name.to_owned()).or_default().0) = content.to_vec();
+        Ok(())
+    }
+    fn remove(&self, name: &str) -> io::Result<()> {
+        lock(&self.0).remove(name);
+        Ok(())
+    }
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let file = lock(&self.0).remove(from).ok_or(io::ErrorKind::NotFound)?;
+        lock(&self.0).insert(to.to_owned(), file);
+        Ok(())
+    }
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        Ok(lock(&self.0).contains_key(name))
+    }
+    fn open_storage(&self, name: &str, _: bool) -> io::Result<Box<dyn StorageBackend>> {
+        Ok(Box::new(lock(&self.0).entry(name.to_owned()).or_default().clone()))
+    }
+}
+
+#[derive(Default)]
+struct NetworkState {
+    stores: BTreeMap<u8, MergeStore>,
+    voters: Vec<u8>,
+    isolated: Vec<u8>,
+    starts: u64,
+    bytes_sent: usize,
+    now_ms: u64,
+}
+
+/// Connects stores. Node `n` has the id `[n; 32]`.
+#[derive(Clone, Default)]
+pub struct StoreNetwork(Arc<Mutex<NetworkState>>);
+
+impl StoreNetwork {
+    /// Starts these voters on empty disks.
+    pub fn with_voters(voters: &[u8]) -> Self {
+        let network = StoreNetwork::default();
+        network.set_voters(voters);
+        voters.iter().for_each(|node| drop(network.start(*node, Arc::new(MemoryDisk::default()))));
+        network
+    }
+
+    /// Starts or restarts a node, without its background tasks.
+    pub fn start(&self, node: u8, disk: Arc<dyn Disk>) -> MergeStore {
+        let mut state = lock(&self.0);
+        state.starts += 1;
+        let store = MergeStore::new(Box::new(TestEnv { node, network: self.clone() }), disk, state.starts);
+        state.stores.insert(node, store.clone());
+        store
+    }
+
+    pub fn store(&self, node: u8) -> MergeStore {
+        lock(&self.0).stores[&node].clone()
+    }
+
+    pub fn set_voters(&self, voters: &[u8]) {
+        lock(&self.0).voters = voters.to_vec();
+    }
+
+    /// Separates these nodes from the others. An empty list heals the partition.
+    pub fn partition(&self, nodes: &[u8]) {
+        lock(&self.0).isolated = nodes.to_vec();
+    }
+
+    pub fn is_connected(&self, one: u8, other: u8) -> bool {
+        let state = lock(&self.0);
+        state.isolated.contains(&one) == state.isolated.contains(&other)
+    }
+
+    pub fn set_time(&self, now_ms: u64) {
+        lock(&self.0).now_ms = now_ms;
+    }
+
+    /// The size of all requests and responses since the last call.
+    pub fn take_bytes_sent(&self) -> usize {
+        std::mem::take(&mut lock(&self.0).bytes_sent)
+    }
+}
+
+impl MergeStore {
+    /// The store of a one-node cluster.
+    pub fn standalone(disk: Arc<dyn Disk>) -> Self {
+        StoreNetwork::with_voters(&[0]).start(0, disk)
+    }
+}
+
+struct TestEnv {
+    node: u8,
+    network: StoreNetwork,
+}
+
+#[async_trait]
+impl Rpc for TestEnv {
+    async fn call(&self, to: NodeId, _: Kind, body: Vec<u8>, _: Duration) -> Result<Vec<u8>, CallError> {
+        if !self.network.is_connected(self.node, to.0[0]) {
+            return Err(CallError::Unreachable { node: to, cause: "partitioned".to_owned() });
+        }
+        let request_bytes = body.len();
+        let response = self.network.store(to.0[0]).serve(self.me(), body).await?;
+        lock(&self.network.0).bytes_sent += request_bytes + response.len();
+        Ok(response)
+    }
+}
+
+impl StoreEnv for TestEnv {
+    fn me(&self) -> NodeId {
+        NodeId([self.node; 32])
+    }
+    fn rpc(&self) -> &dyn Rpc {
+        self
+    }
+    fn is_enabled(&self) -> bool {
+        true
+    }
+    fn is_replica(&self) -> bool {
+        lock(&self.network.0).voters.contains(&self.node)
+    }
+    fn group(&self) -> RaftGroup {
+        let voters = lock(&self.network.0).voters.iter().map(|node| NodeId([*node; 32])).collect();
+        RaftGroup { voters, standbys: Vec::new(), witnesses: 0 }
+    }
+    fn candidates(&self) -> Vec<NodeId> {
+        lock(&self.network.0).stores.keys().map(|node| NodeId([*node; 32])).collect()
+    }
+    fn is_alive(&self, _: NodeId) -> bool {
+        true
+    }
+    fn confirmed_ms(&self) -> u64 {
+        lock(&self.network.0).now_ms
+    }
+}
