@@ -3,8 +3,9 @@
 //! 1. `BackupHeader`: the cluster, the time, and the oldest version that can read the backup.
 //! 2. A ledger snapshot (`raft_store::snapshot`), including the CA's private key.
 //! 3. For each image: a `BackupChunk` per chunk not yet included, then the image record.
-//! 4. `Push` records with key-value data, then `BackupStores`, which reports any gaps.
-//! 5. `BackupEnd`: the number and digest of the preceding frames.
+//! 4. `BackupEntries` with the merge store: bills, sink queues and alert state.
+//! 5. `Push` records with key-value data, then `BackupStores`, which reports any gaps.
+//! 6. `BackupEnd`: the number and digest of the preceding frames.
 //!
 //! The node streams a backup to the client, which encrypts it. [`targets`] stores backups in the same directories and
 //! buckets as volume backups. A backup contains no machine disks and no node-local state.
@@ -83,6 +84,20 @@ pub struct BackupStoresV1 {
 }
 pub type BackupStores = BackupStoresV1;
 
+/// An entry of the merge store.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct BackupEntryV1 {
+    pub key: String,
+    pub version: u64,
+    pub expires_ms: u64,
+    pub value: Vec<u8>,
+}
+
+/// A page of the merge store.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct BackupEntriesV1(pub Vec<BackupEntryV1>);
+
+records!(BackupEntriesV1 = (792, 1));
 records!(BackupHeaderV1 = (410, 1), BackupChunkV1 = (411, 1), BackupEndV1 = (412, 1), BackupStoresV1 = (413, 1));
 
 /// Why a backup cannot be used.
@@ -196,6 +211,8 @@ pub enum BackupPart {
     Image(Box<Image>),
     /// Entries of a key-value store.
     Store(PushV1),
+    /// Entries of the merge store.
+    Entries(Vec<BackupEntryV1>),
 }
 
 /// Reads and verifies a whole backup, and passes each part after the ledger to `on_part`. The caller must not use any
@@ -233,6 +250,10 @@ pub fn read<E: From<BackupError>>(
                 let part: PushV1 = wire::decode(&frame).map_err(BackupError::from)?;
                 stores.insert(part.store.clone());
                 on_part(BackupPart::Store(part))?;
+            }
+            BackupEntriesV1::TYPE => {
+                let page: BackupEntriesV1 = wire::decode(&frame).map_err(BackupError::from)?;
+                on_part(BackupPart::Entries(page.0))?;
             }
             BackupStoresV1::TYPE => {
                 let trailer: BackupStores = wire::decode(&frame).map_err(BackupError::from)?;

@@ -28,7 +28,7 @@ pub fn missing_content(scanner: &BackupScanner) -> Option<String> {
         parts.push(format!("skipped {} because no node has the image files", count(images, "image")));
     }
     if let Some(problem) = &scanner.stores_problem {
-        parts.push(format!("the backup does not include app data in env.KV: {problem}"));
+        parts.push(format!("the backup does not include app data in env.KV, or bills: {problem}"));
     }
     (!parts.is_empty()).then(|| parts.join("; "))
 }

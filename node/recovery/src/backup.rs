@@ -15,8 +15,8 @@ use raft_store::codes;
 use raft_store::snapshot::{CaKeys, to_records};
 use raft_store::state::State;
 use smartnode_api_types::failure::Failure;
-use smartnode_backup::{BackupChunk, BackupEnd, BackupHeader, BackupStores};
-use smartnode_cluster::Requests;
+use smartnode_backup::{BackupChunk, BackupEnd, BackupEntriesV1, BackupEntryV1, BackupHeader, BackupStores};
+use smartnode_cluster::{MergeStore, Requests, STORE_LEVEL, StoreEntry};
 use smartnode_images::{ImageService, referenced_images};
 use smartnode_kv::Replica;
 use tokio::sync::mpsc;
@@ -51,7 +51,7 @@ fn has_stores(state: &State, kv: &Replica) -> bool {
         || state.services.values().any(|service| uses_kv(&service.spec.machine.options))
 }
 
-/// Backs up this node's ledger replica, all key-value stores and, optionally, image contents.
+/// Backs up this node's ledger replica, the merge store, all key-value stores and, optionally, image contents.
 ///
 /// # Errors
 /// Fails if this node has only part of the ledger.
@@ -82,10 +82,10 @@ pub(crate) async fn create(
         includes_images: include_images,
     };
     let (frames, receiver) = mpsc::channel(FRAMES_BUFFERED);
-    let image_service = backups.images.clone();
+    let (image_service, merge_store) = (backups.images.clone(), cluster.merge_store().clone());
     fabric::task::spawn(async move {
         let out = FrameSink { frames, count: 0, hash: blake3::Hasher::new() };
-        if write_backup(out, &header, &state, &image_service, kv).await.is_none() {
+        if write_backup(out, &header, &state, &image_service, &merge_store, kv).await.is_none() {
             tracing::warn!("client disconnected before the backup finished");
         }
     });
@@ -114,6 +114,7 @@ async fn write_backup(
     header: &BackupHeader,
     state: &State,
     images: &ImageService,
+    merge_store: &MergeStore,
     kv: Option<Replica>,
 ) -> Option<()> {
     out.put(wire::encode(header)).await?;
@@ -132,13 +133,36 @@ async fn write_backup(
             missing.push(image);
         }
     }
-    if let Some(kv) = kv {
-        let problem = put_stores(&mut out, &kv).await?.err().map(|refusal| refusal.message);
+    let mut problems = Vec::new();
+    if state.settings.feature_level >= STORE_LEVEL {
+        let failure = put_entries(&mut out, merge_store).await.err();
+        problems.extend(failure.map(|refusal| format!("failed to read bills and sink queues: {refusal}")));
+    }
+    if let Some(kv) = &kv {
+        problems.extend(put_stores(&mut out, kv).await?.err().map(|refusal| refusal.message));
+    }
+    if kv.is_some() || !problems.is_empty() {
+        let problem = (!problems.is_empty()).then(|| problems.join("; "));
         out.put(wire::encode(&BackupStores { problem })).await?;
     }
     let end =
         BackupEnd { frame_count: out.count, digest: Digest(*out.hash.finalize().as_bytes()), missing_images: missing };
     out.frames.send(wire::encode(&end)).await.ok()
+}
+
+/// Sends the merge store, or stops early if the receiver has been dropped. The store is read after the ledger, so it
+/// has any bill lines that the ledger has released.
+async fn put_entries(out: &mut FrameSink, store: &MergeStore) -> Result<(), Refusal> {
+    let convert =
+        |it: StoreEntry| BackupEntryV1 { key: it.key, version: it.version, expires_ms: it.expires_ms, value: it.value };
+    let mut reader = store.reader("").await?;
+    while let Some(page) = reader.next_page().await? {
+        let frame = wire::encode(&BackupEntriesV1(page.into_iter().map(convert).collect()));
+        if out.put(frame).await.is_none() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Sends the content of all key-value stores. Returns `None` if the receiver has been dropped.

@@ -17,9 +17,10 @@ use futures_util::{StreamExt, stream};
 use raft_store::ledger::newest_ca;
 use raft_store::state::State;
 use smartnode_backup as backup;
-use smartnode_backup::{Backup, BackupPart};
+use smartnode_backup::{Backup, BackupEntryV1, BackupPart};
 use smartnode_cluster::{
-    Host, MemberOptions, ThisHost, initial_address, lock_data_dir, member_options, offered_capacity,
+    Host, MemberOptions, StoreEntry, StoreRestore, ThisHost, initial_address, lock_data_dir, member_options,
+    offered_capacity,
 };
 use smartnode_kv::KvRestore;
 use smartnode_settings::cluster_file::ClusterFile;
@@ -109,13 +110,11 @@ async fn check_cluster_is_down(seams: &Seams, state: &State) -> Result<(), CliEr
     Ok(())
 }
 
-/// Restores the backup's images and key-value stores. Nodes that join later also need the images.
+/// Restores the backup's images, merge store and key-value stores. Nodes that join later also need the images.
 fn restore_parts(seams: &Seams, images: &Path, (backup, open): (&Backup, OpenBackup<'_>)) -> Result<(), CliError> {
     // An interrupted run may have left the key-value stores of another backup.
     seams.disk.remove(smartnode_kv::DB_FILE).map_err(failed)?;
-    if backup.images.is_empty() && backup.stores.is_empty() {
-        return Ok(());
-    }
+    let mut merge_store = StoreRestore::begin(&*seams.disk).map_err(failed)?;
     let store = Store::open(images).map_err(failed)?;
     let mut session = store.session();
     let now_ms = seams.clock.wall().as_millis() as u64;
@@ -125,6 +124,15 @@ fn restore_parts(seams: &Seams, images: &Path, (backup, open): (&Backup, OpenBac
         let stored = match part {
             BackupPart::Chunk(data) => session.put(&data),
             BackupPart::Image(image) => std::mem::replace(&mut session, store.session()).finish(&image),
+            BackupPart::Entries(page) => {
+                let convert = |it: BackupEntryV1| StoreEntry {
+                    key: it.key,
+                    version: it.version,
+                    expires_ms: it.expires_ms,
+                    value: it.value,
+                };
+                return merge_store.add(&page.into_iter().map(convert).collect::<Vec<_>>()).map_err(failed);
+            }
             BackupPart::Store(part) => {
                 return importer.as_ref().map_or(Ok(()), |importer| importer.add(part)).map_err(failed);
             }

@@ -14,10 +14,12 @@ use smartnode_tenancy::Tenancy;
 use smartnode_volumes::VolumeManager;
 use tokio::sync::watch;
 
+use crate::outbox::Outbox;
 use crate::state::denials::DenialLog;
 use crate::state::history::History;
 use crate::state::logs::Logs;
 use crate::state::usage::UsageMeter;
+use crate::state::watchlist::Watchlist;
 use crate::transport::SinkTransport;
 
 /// The arguments of [`Telemetry::new`].
@@ -52,6 +54,8 @@ pub struct Telemetry {
     pub(crate) conditions: watch::Sender<NodeCondition>,
     pub(crate) history: History,
     pub(crate) logs: Logs,
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) watchlist: Mutex<Watchlist>,
     pub(crate) usage: Mutex<UsageMeter>,
     pub(crate) denials: Mutex<DenialLog>,
 }

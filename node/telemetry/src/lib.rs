@@ -7,10 +7,13 @@ mod agent_hooks;
 mod alerts;
 mod audit;
 mod denials;
+mod duty;
 mod events;
 mod handle;
 mod history;
 mod logs;
+mod outbox;
+mod outbox_reads;
 mod sinks;
 mod state;
 mod status;
@@ -29,10 +32,12 @@ pub use self::alerts::local::{ALERTS_LEVEL, DowntimeTracker};
 pub use self::audit::{DIRECTORY as AUDIT_DIRECTORY, FILES as AUDIT_FILES};
 pub use self::denials::FILE as DENIALS_FILE;
 pub use self::handle::{Telemetry, TelemetryParts};
+pub use self::sinks::{SinkProgress, sink_progress};
 pub use self::state::usage::FILE as USAGE_FILE;
 pub use self::transport::formats::Message;
 pub use self::transport::target::{CommandHandler, Target};
 pub use self::transport::{Delivery, HostSinkTransport, SinkTransport};
+pub use self::usage::stored::billed_total;
 
 /// The messages between nodes, for tests of their decoders.
 #[doc(hidden)]
@@ -40,20 +45,26 @@ pub mod messages {
     pub use crate::denials::{DenialsRequestV1, DenialsResponseV1};
     pub use crate::history::{HistoryRequestV1, HistoryResponseV1};
     pub use crate::logs::retention::RetainLogsRequestV1;
+    pub use crate::outbox_reads::{OutboxRequestV1, OutboxResponseV1};
     pub use crate::usage::UnsentUsageV1;
+    pub use crate::usage::intake::UsageMessageV1;
 }
 
 /// Registers the handlers for requests of other nodes.
 pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Telemetry>) {
     denials::register(router, starting);
     history::register(router, starting);
+    outbox_reads::register(router, starting);
     usage::register(router, starting);
     logs::retention::register(router, starting);
 }
 
 impl Telemetry {
     pub fn new(parts: TelemetryParts) -> Arc<Self> {
+        let writer = u64::from_le_bytes(fabric::seams::random_bytes(&*parts.cluster.seams().entropy));
         Arc::new(Telemetry {
+            outbox: Arc::new(outbox::Outbox::new(parts.cluster.merge_store().clone(), writer)),
+            watchlist: Mutex::default(),
             denials: denials::load(&*parts.cluster.seams().disk),
             cluster: parts.cluster,
             requests: parts.requests,
@@ -80,6 +91,7 @@ impl Telemetry {
             Box::pin(alerts::local::watch_host(self.clone())),
             Box::pin(alerts::notifier::run(self.clone())),
             Box::pin(history::run_sampler(self.clone(), sender)),
+            Box::pin(usage::migration::run(self.clone())),
             Box::pin(usage::metering::run(self.clone(), readings)),
             Box::pin(usage::watch_budgets(self.clone())),
             Box::pin(sinks::sending::run(self.clone())),

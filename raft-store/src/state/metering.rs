@@ -1,4 +1,4 @@
-//! Usage totals by month, tenant and resource. Hourly records are kept only until they are delivered to sinks.
+//! The payers of deleted tenants and, below [`STORE_LEVEL`], usage totals by month, tenant and resource.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use imbl::{OrdMap, Vector};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
-use super::resources::Resource;
 use crate::codes;
 use crate::command::Topic;
 
+/// The feature level from which usage is in the merge store instead of the ledger.
+pub const STORE_LEVEL: u32 = 5;
 /// Maximum usage records per batch, chosen so that a batch fits in one log entry.
 pub const USAGE_BATCH_MAX: usize = 256;
 /// Months of usage to retain. Counts months with data rather than calendar months, so that a wrong clock cannot delete
@@ -25,8 +26,10 @@ pub const USAGE_BATCH_MAX: usize = 256;
 pub const USAGE_MONTHS_MAX: usize = 14;
 /// Records older than this, or dated in the future, count towards the current month.
 const AGE_HOURS_MAX: u64 = 366 * 24;
-/// Maximum bill lines, as `[per tenant and month, in total]`. Resources beyond these limits share an overflow line.
-pub(super) const LINES_MAX: [usize; 2] = [2_000, 300_000];
+/// Maximum bill lines per tenant and month. Further resources share an overflow line.
+pub const TENANT_LINES_MAX: usize = 2_000;
+/// Maximum bill lines in the ledger.
+const LINES_MAX: usize = 300_000;
 /// Maximum records queued for sinks.
 const UNDELIVERED_MAX: usize = 50_000;
 /// Maximum entries in [`Metering::payers`].
@@ -34,7 +37,7 @@ const PAYERS_MAX: usize = 10_000;
 /// Maximum length of a record's source and name.
 const TEXT_BYTES_MAX: usize = 300;
 /// Name of the overflow line, which collects the resources beyond the limits.
-const OVERFLOW_NAME: &str = "(others)";
+pub const OVERFLOW_NAME: &str = "(others)";
 
 /// Identifies a line of a bill.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,7 +102,7 @@ records!(AcmeOrdersV1 = (632, 1));
 pub struct Metering {
     /// Monthly totals.
     pub lines: OrdMap<BillKey, Amounts>,
-    /// The sequence number of each node's last usage batch.
+    /// The sequence number of each node's last batch that the ledger has counted.
     pub last_batches: OrdMap<NodeId, u64>,
     /// For each deleted tenant: the ancestor that is billed for usage reported after the deletion, and the deletion
     /// time.
@@ -127,7 +130,7 @@ impl Metering {
 
     fn add(&mut self, mut key: BillKey, amounts: &Amounts) {
         if !self.lines.contains_key(&key)
-            && (self.lines.len() >= LINES_MAX[1] || self.tenant_keys(key.month, &key.tenant).count() >= LINES_MAX[0])
+            && (self.lines.len() >= LINES_MAX || self.tenant_keys(key.month, &key.tenant).count() >= TENANT_LINES_MAX)
         {
             key.name = OVERFLOW_NAME.to_owned();
         }
@@ -158,17 +161,32 @@ impl Metering {
     }
 }
 
+/// The month in which usage dated `hour` is billed. An implausible hour comes from a wrong clock.
+pub fn billing_month(hour: u64, now_ms: u64) -> u32 {
+    let now = now_ms / HOUR_MS;
+    // The reporting node may reach the next hour first.
+    let is_plausible = (now.saturating_sub(AGE_HOURS_MAX)..=now + 1).contains(&hour);
+    month_of(if is_plausible { hour } else { now } * HOUR_MS)
+}
+
+/// Validates the records of one batch.
+pub fn check_usage_records(records: &[UsageRecord]) -> Result<(), Refusal> {
+    let is_text = |text: &String| text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_valid = |it: &UsageRecord| it.tenant.is_valid() && is_text(&it.source) && is_text(&it.name);
+    if records.len() > USAGE_BATCH_MAX || !records.iter().all(is_valid) {
+        return Err(Refusal::new(codes::INVALID, reason!(InvalidUsageRecords)));
+    }
+    Ok(())
+}
+
 impl State {
     /// The bill line that a usage record is added to.
     pub fn bill_key_for(&self, record: &UsageRecord) -> BillKey {
-        let now = self.now_ms() / HOUR_MS;
-        // Ledger time advances only with entries, so a record for the current hour may be ahead of it.
-        let is_plausible = (now.saturating_sub(AGE_HOURS_MAX)..=now + 1).contains(&record.hour);
-        let month = month_of(if is_plausible { record.hour } else { now } * HOUR_MS);
+        let month = billing_month(record.hour, self.now_ms());
         let key = BillKey { month, tenant: record.tenant.to_string(), kind: record.kind, name: record.name.clone() };
         match self.metering.payers.get(&record.tenant) {
             _ if self.tenants.get(&record.tenant).is_some_and(|tenant| tenant.created_ms <= record.since_ms) => key,
-            None if self.metering.lines.len() >= LINES_MAX[1] => BillKey { tenant: OVERFLOW_NAME.to_owned(), ..key },
+            None if self.metering.lines.len() >= LINES_MAX => BillKey { tenant: OVERFLOW_NAME.to_owned(), ..key },
             payer => key.reassigned_to(payer.map(|(payer, _)| payer)),
         }
     }
@@ -187,12 +205,17 @@ impl State {
         }
     }
 
+    /// Deletes the bill lines. The first export wins, since a later one could have been made from the empty table.
+    pub(super) fn release_usage(&mut self, export: u64) {
+        self.settings.extension.usage_export.get_or_insert(export);
+        self.metering.lines = OrdMap::new();
+    }
+
     pub(super) fn record_usage(&mut self, node: NodeId, batch: u64, records: &[UsageRecord]) -> Result<(), Refusal> {
-        let is_text = |text: &String| text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
-        let is_valid = |it: &UsageRecord| it.tenant.is_valid() && is_text(&it.source) && is_text(&it.name);
-        if records.len() > USAGE_BATCH_MAX || !records.iter().all(is_valid) {
-            return Err(Refusal::new(codes::INVALID, reason!(InvalidUsageRecords)));
+        if self.settings.feature_level >= STORE_LEVEL {
+            return Err(Refusal::new(codes::FEATURE_LEVEL, reason!(UsageNotInLedger)));
         }
+        check_usage_records(records)?;
         if self.metering.last_batches.get(&node).is_some_and(|last| batch <= *last) {
             return Ok(());
         }
@@ -201,14 +224,7 @@ impl State {
             super::retain(&mut self.metering.last_batches, |node, _| nodes.contains_key(node));
         }
         for record in records {
-            let mut key = self.bill_key_for(record);
-            let is_full = |tenant: Name| self.check_can_add(&tenant, Resource::UsageLines).is_err();
-            if self.enforces_shares()
-                && !self.metering.lines.contains_key(&key)
-                && key.tenant.parse().is_ok_and(is_full)
-            {
-                key.name = OVERFLOW_NAME.to_owned();
-            }
+            let key = self.bill_key_for(record);
             self.metering.add(key, &record.amounts);
         }
         let (index, sent) = (self.revision(), self.min_sink_cursor(&[Topic::Usage]).unwrap_or(u64::MAX));
@@ -221,9 +237,6 @@ impl State {
         while self.metering.undelivered.front().is_some_and(|oldest| oldest.index <= sent || count > UNDELIVERED_MAX) {
             let Some(oldest) = self.metering.undelivered.pop_front() else { break };
             count -= oldest.records.len().max(1);
-            if oldest.index > sent {
-                self.count_evicted_usage(&oldest);
-            }
         }
         Ok(())
     }

@@ -2,25 +2,29 @@
 //! ends. Performs no I/O.
 //!
 //! Durations come from a monotonic clock and the wall clock only selects the hour, so clock jumps neither lose nor
-//! double usage. Closed records are kept in numbered batches until the ledger accepts them. A batch is saved to disk
-//! before it is sent, and the ledger counts each batch number once.
+//! double usage. Closed records are kept in numbered batches until a majority of voters has them. A batch is saved
+//! to disk before it is sent, and each batch number is counted once.
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
+pub(crate) mod totals;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use fabric::ids::MachineId;
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Meter, Name, UsageRecord, UsageRecordV1, add_amounts};
-use fabric::{records, wire};
-use raft_store::state::USAGE_BATCH_MAX;
+use fabric::records;
+use fabric::wire::{self, Record};
+use raft_store::state::{BillKey, USAGE_BATCH_MAX};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::Meters;
+
+use self::totals::{MonthTotalsV1, UsageProgressV1};
 
 /// The meter's file in the data directory.
 pub const FILE: &str = "usage";
 /// Maximum number of unsent closed records. At the limit, the current hour stays open and absorbs later usage.
-const CLOSED_RECORDS_MAX: usize = 20_000;
+pub(crate) const CLOSED_RECORDS_MAX: usize = 20_000;
 /// Maximum number of open records. Additional sources are not counted in this hour.
 const OPEN_RECORDS_MAX: usize = 40_000;
 /// If the clock jumps back by at most this many hours, the current hour stays open, so that no record ID is reused.
@@ -29,6 +33,8 @@ const BACKWARD_JUMP_HOURS_MAX: u64 = 24;
 const GAP_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// A machine that started up to this long before a sample may be missing from that sample.
 const START_SLACK_MS: u64 = 10_000;
+/// How many replicated totals a node keeps. Late usage of another month starts new ones.
+const RETAINED_TOTALS: usize = 2;
 
 /// The subject of a usage record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,13 +97,16 @@ pub struct UsageBatchV1(pub u64, pub Vec<UsageRecordV1>);
 
 records!(MeterHeaderV1 = (585, 1), UsageBatchV1 = (586, 1));
 
-/// Usage that this node has counted but the ledger does not have yet.
+/// This node's unreported usage, and its totals of recent months.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct UsageMeter {
     header: MeterHeaderV1,
     open: BTreeMap<String, UsageRecord>,
     /// Oldest first.
     pub closed: VecDeque<UsageBatchV1>,
+    pub progress: UsageProgressV1,
+    /// Least recently changed first.
+    totals: Vec<MonthTotalsV1>,
 }
 
 /// Converts bytes held for `ms` to MiB-milliseconds, the unit of meters.
@@ -199,13 +208,49 @@ impl UsageMeter {
         !done.is_empty()
     }
 
+    /// Adds a batch to the totals, unless it is already counted. `keys` has the line of each record, and `billed` is
+    /// this node's last batch that the cluster has.
+    pub(crate) fn count(&mut self, batch: &UsageBatchV1, keys: Vec<BillKey>, billed: u64, pool_bytes: usize) {
+        // The ledger has counted that batch, or this node's file was lost or rolled back. Adding to outdated totals
+        // would replace the newer ones in the store.
+        if billed > self.progress.counted {
+            self.totals.clear();
+            self.progress.counted = billed;
+            self.header.last_batch = self.header.last_batch.max(billed);
+        }
+        if batch.0 <= self.progress.counted {
+            return;
+        }
+        for (key, record) in keys.into_iter().zip(&batch.1) {
+            let mut totals = match self.totals.iter().position(|totals| totals.month == key.month) {
+                Some(at) => self.totals.remove(at),
+                None => MonthTotalsV1 { month: key.month, first_batch: batch.0, ..MonthTotalsV1::default() },
+            };
+            totals.last_batch = batch.0;
+            totals.add(key, &record.amounts, pool_bytes);
+            self.totals.push(totals);
+        }
+        self.progress.counted = batch.0;
+    }
+
+    pub(crate) fn unreplicated_totals(&self) -> Vec<MonthTotalsV1> {
+        self.totals.iter().filter(|totals| totals.last_batch > self.progress.replicated).cloned().collect()
+    }
+
+    /// Drops the batches up to `last`, once a majority of voters has them and the current totals.
+    pub(crate) fn mark_replicated(&mut self, last: u64) {
+        self.progress.replicated = self.progress.replicated.max(last);
+        self.closed.retain(|batch| batch.0 > last);
+        self.totals.drain(..self.totals.len().saturating_sub(RETAINED_TOTALS));
+    }
+
     /// Whether there are no open or closed records.
     pub(crate) fn is_idle(&self) -> bool {
         self.open.is_empty() && self.closed.is_empty()
     }
 
-    /// Returns all usage that may not be in the ledger yet. Open records are returned as a batch with the lowest number
-    /// they could later get, so that a reader can skip them if they reach the ledger in the meantime.
+    /// Returns all usage that may not be billed yet. Open records are returned as a batch with the lowest number
+    /// they could later get, so that a reader can skip them if they are billed in the meantime.
     pub(crate) fn unsent(&self) -> impl Iterator<Item = UsageBatchV1> + '_ {
         self.closed
             .iter()
@@ -216,7 +261,15 @@ impl UsageMeter {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let open: Vec<UsageRecord> = self.open.values().cloned().collect();
         let open = open.chunks(USAGE_BATCH_MAX).flat_map(|records| wire::encode(&UsageBatchV1(0, records.to_vec())));
-        wire::encode(&self.header).into_iter().chain(open).chain(self.closed.iter().flat_map(wire::encode)).collect()
+        let mut bytes = wire::encode(&self.header);
+        bytes.extend(open);
+        self.closed.iter().for_each(|batch| bytes.extend(wire::encode(batch)));
+        // Release 0.4 cannot read these frames. They exist only from feature level 5 on.
+        if self.progress != UsageProgressV1::default() {
+            bytes.extend(wire::encode(&self.progress));
+            self.totals.iter().for_each(|totals| bytes.extend(wire::encode(totals)));
+        }
+        bytes
     }
 
     /// Returns `None` if the file is damaged.
@@ -229,11 +282,15 @@ impl UsageMeter {
         }
         let mut meter = UsageMeter { header: wire::decode(frames.first()?).ok()?, ..UsageMeter::default() };
         for frame in &frames[1..] {
-            match wire::decode(frame).ok()? {
-                UsageBatchV1(0, open) => {
-                    meter.open.extend(open.into_iter().map(|record| (record.source.clone(), record)))
-                }
-                closed => meter.closed.push_back(closed),
+            match wire::verify(frame).ok()?.0.kind {
+                UsageProgressV1::TYPE => meter.progress = wire::decode(frame).ok()?,
+                MonthTotalsV1::TYPE => meter.totals.push(wire::decode(frame).ok()?),
+                _ => match wire::decode(frame).ok()? {
+                    UsageBatchV1(0, open) => {
+                        meter.open.extend(open.into_iter().map(|record| (record.source.clone(), record)))
+                    }
+                    closed => meter.closed.push_back(closed),
+                },
             }
         }
         Some(meter)

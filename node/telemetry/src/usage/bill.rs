@@ -1,15 +1,17 @@
-//! Builds a month's usage report and budget status from the ledger's totals plus the records that nodes have not sent
-//! yet.
+//! Builds a month's usage report and budget status from the stored totals and the records that nodes have not sent yet.
 
 use std::collections::BTreeMap;
 
 use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{Amounts, Meter, Name, add_amounts, format_month};
+use fabric::rpc::Refusal;
 use raft_store::command::{Policy, PolicyKind, PolicyStatus};
-use raft_store::state::{BillKey, State};
+use raft_store::state::{BillKey, BillLineV1, OVERFLOW_NAME, STORE_LEVEL, State, TENANT_LINES_MAX};
 use smartnode_api_types::types::{Budget, Prices, UsageLine, UsageReport, format_money};
+use smartnode_cluster::MergeStore;
 
+use super::{accounts, stored};
 use crate::state::usage::UsageBatchV1;
 
 /// Budget percentages at which an alert fires.
@@ -28,33 +30,70 @@ pub(crate) fn prices(state: &State, month: u32) -> Option<(&String, &Amounts)> {
 pub(crate) struct Bill<'a> {
     state: &'a State,
     month: u32,
-    lines: BTreeMap<BillKey, Amounts>,
+    tenant: Option<&'a Name>,
+    pub(super) lines: BTreeMap<BillKey, Amounts>,
     prices: Amounts,
 }
 
 impl<'a> Bill<'a> {
-    /// Builds the bill for `tenant` and its descendants, or for all tenants if `None`. `state` must be read after
-    /// `unsent` was collected, or a batch sent in between would be missed.
-    pub(crate) fn new(state: &'a State, month: u32, tenant: Option<&Name>, unsent: &[(NodeId, UsageBatchV1)]) -> Self {
-        let is_wanted = |key: &BillKey| {
-            key.month == month
-                && tenant.is_none_or(|root| key.tenant.parse().is_ok_and(|owner| state.is_within(&owner, root)))
-        };
-        let mut lines: BTreeMap<_, _> = state
-            .metering
-            .lines_in_month(month)
-            .filter(|(key, _)| is_wanted(key))
-            .map(|(key, sum)| (key.clone(), *sum))
-            .compact_collect();
-        let is_missing = |(node, batch): &&(NodeId, UsageBatchV1)| {
-            state.metering.last_batches.get(node).is_none_or(|last| batch.0 > *last)
-        };
-        for record in unsent.iter().filter(is_missing).flat_map(|(_, batch)| &batch.1) {
-            if let Some(key) = Some(state.bill_key_for(record)).filter(is_wanted) {
-                add_amounts(lines.entry(key).or_default(), &record.amounts);
+    /// An empty bill for `tenant` and its descendants, or for all tenants if `None`.
+    pub(crate) fn new(state: &'a State, month: u32, tenant: Option<&'a Name>) -> Self {
+        let prices = prices(state, month).map(|(_, micros)| *micros).unwrap_or_default();
+        Bill { state, month, tenant, lines: BTreeMap::new(), prices }
+    }
+
+    fn add(&mut self, key: BillKey, amounts: &Amounts) {
+        let is_within = |root: &Name| key.tenant.parse().is_ok_and(|owner| self.state.is_within(&owner, root));
+        if key.month == self.month && self.tenant.is_none_or(is_within) {
+            add_amounts(self.lines.entry(key).or_default(), amounts);
+        }
+    }
+
+    /// Adds all usage. Returns whether the store was current. The ledger must have been read after `unsent` was
+    /// collected, or a batch sent in between would be missed.
+    pub(crate) async fn load(
+        &mut self,
+        store: &MergeStore,
+        unsent: &[(NodeId, UsageBatchV1)],
+        now_ms: u64,
+    ) -> Result<bool, Refusal> {
+        let (state, mut is_current, mut last_batches) = (self.state, true, BTreeMap::<String, u64>::new());
+        state.metering.lines_in_month(self.month).for_each(|(key, amounts)| self.add(key.clone(), amounts));
+        if state.settings.feature_level >= STORE_LEVEL {
+            let mut reader = store.reader(&stored::month_prefix(self.month)).await?;
+            is_current = reader.is_current;
+            while let Some(page) = reader.next_page().await? {
+                for entry in page {
+                    let last = last_batches.entry(stored::parse_key(&entry.key).1.to_owned()).or_default();
+                    *last = entry.version.max(*last);
+                    for BillLineV1(key, amounts) in stored::lines_of(state, &entry) {
+                        self.add(accounts::billed_key(state, key), &amounts);
+                    }
+                }
             }
         }
-        Bill { state, month, lines, prices: prices(state, month).map(|(_, micros)| *micros).unwrap_or_default() }
+        for (node, UsageBatchV1(batch, records)) in unsent {
+            let billed = state.metering.last_batches.get(node).max(last_batches.get(&node.to_string()));
+            for record in records.iter().filter(|_| Some(batch) > billed) {
+                self.add(accounts::billed_key(state, accounts::stored_key(state, record, now_ms)), &record.amounts);
+            }
+        }
+        Ok(is_current)
+    }
+
+    /// Combines each tenant's resources beyond the limit, which each node applies only to its own totals.
+    pub(crate) fn limit_lines(&mut self) {
+        let (mut tenant, mut count) = (String::new(), 0);
+        for (mut key, amounts) in std::mem::take(&mut self.lines) {
+            if key.tenant != tenant {
+                (tenant, count) = (key.tenant.clone(), 0);
+            }
+            count += usize::from(key.name != OVERFLOW_NAME);
+            if count > TENANT_LINES_MAX {
+                key.name = OVERFLOW_NAME.to_owned();
+            }
+            add_amounts(self.lines.entry(key).or_default(), &amounts);
+        }
     }
 
     /// The number of billed resources.
@@ -124,7 +163,7 @@ impl<'a> Bill<'a> {
         changes.collect()
     }
 
-    pub(crate) fn report(&self, tenant: Option<&Name>) -> UsageReport {
+    pub(crate) fn report(&self) -> UsageReport {
         let lines = self.lines.iter().flat_map(|(key, amounts)| {
             let counted = Meter::ALL.into_iter().filter(|meter| amounts[*meter as usize] > 0);
             counted.map(|meter| UsageLine {
@@ -142,7 +181,8 @@ impl<'a> Bill<'a> {
         let mut lines: Vec<UsageLine> = lines.collect();
         super::projects::assign(self.state, &mut lines);
         let is_wanted = |saved: &PolicyStatus| {
-            tenant.is_none_or(|root| saved.key.tenant.as_ref().is_some_and(|owner| self.state.is_within(owner, root)))
+            self.tenant
+                .is_none_or(|root| saved.key.tenant.as_ref().is_some_and(|owner| self.state.is_within(owner, root)))
         };
         let priced = Meter::ALL.into_iter().zip(self.prices).filter(|(_, price)| *price > 0);
         let price_micros = priced.map(|(meter, price)| (meter.as_str().to_owned(), price)).compact_collect();

@@ -1,22 +1,32 @@
-//! Samples this node's usage, saves it to disk, and sends closed records to the ledger.
+//! Samples this node's usage, saves it to disk, and reports closed records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use async_trait::async_trait;
+use fabric::compact::CompactSort;
+use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
+use fabric::rpc::Refusal;
+use fabric::wire;
 use raft_store::command::{Command, PolicyCommand};
 use raft_store::state::State;
+use smartnode_cluster::{STORE_LEVEL, decode_message};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::intake::{Intake, REPORT_USAGE, UsageMessageV1};
+use super::reporting::{Reporter, ReportingEnv};
 use crate::handle::Telemetry;
 use crate::state::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, UsageMeter, mib_ms};
 
 /// How often open records are saved. A power failure loses the usage since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Allows for large totals on a slow link, and for their replication.
+const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum feature level at which the ledger accepts usage.
 const USAGE_LEVEL: u32 = 4;
 /// Only the leader meters volumes. It does not bill a sample gap longer than this, since another node may have been the
@@ -114,30 +124,86 @@ impl Telemetry {
         self.meter().add_sample(sample, has_left)
     }
 
-    fn save_usage(&self) -> bool {
-        let bytes = self.meter().encode();
-        self.cluster
-            .seams()
-            .disk
-            .write(FILE, &bytes)
-            .inspect_err(|error| tracing::debug!(%error, "failed to save usage; retrying"))
-            .is_ok()
-    }
-
-    /// Sends closed records. They must already be saved to disk.
-    async fn send_usage(&self) {
-        while self.cluster.ledger().read(|state| state.settings.feature_level >= USAGE_LEVEL) {
-            let Some(UsageBatchV1(batch, records)) = self.meter().closed.front().cloned() else { return };
-            match self.cluster.submit(Command::Policy(Box::new(PolicyCommand::Usage { batch, records }))).await {
+    /// Reports the closed batches up to `saved`.
+    async fn send_usage(&self, reporter: &mut Reporter, saved: u64) {
+        let (cluster, store) = (&self.cluster, self.cluster.merge_store());
+        loop {
+            let oldest = self.meter().closed.front().filter(|batch| batch.0 <= saved).cloned();
+            let Some(UsageBatchV1(batch, records)) = oldest else { return };
+            let level = cluster.ledger().read(|state| state.settings.feature_level);
+            if level >= STORE_LEVEL {
+                break;
+            }
+            // After a restart, the ledger replica can be older than the totals.
+            if level < USAGE_LEVEL || self.meter().progress.counted > 0 {
+                return;
+            }
+            match cluster.submit(Command::Policy(Box::new(PolicyCommand::Usage { batch, records }))).await {
                 Err(refusal) if refusal.code != fabric::codes::INVALID => return,
                 _ => drop(self.meter().closed.pop_front()),
             }
         }
+        let (mut replicas, leader) = (store.live_peers(), cluster.ledger().status().leader);
+        replicas.extend(store.is_replica().then(|| cluster.me()));
+        // These two have seen every tenant that this node has seen.
+        replicas.compact_sort_by_key(|node| (*node != cluster.me(), Some(*node) != leader));
+        for replica in replicas {
+            match reporter.report(self, replica, saved).await {
+                Ok(()) => return,
+                Err(error) if error.code == fabric::codes::LIMIT => tracing::warn!(%error, "failed to report usage"),
+                Err(error) => tracing::debug!(%error, "failed to report usage; retrying"),
+            }
+        }
+    }
+
+    /// Serves [`REPORT_USAGE`].
+    pub(super) async fn accept_usage(
+        &self,
+        sender: NodeId,
+        request: UsageMessageV1,
+    ) -> Result<UsageMessageV1, Refusal> {
+        let ledger = self.cluster.ledger();
+        let state = ledger.read(State::clone);
+        let enqueue = |previous: u64, batch: &UsageBatchV1| crate::sinks::enqueue_usage(self, sender, previous, batch);
+        let intake = Intake {
+            state: &state,
+            store: self.cluster.merge_store(),
+            sender,
+            confirmed_ms: ledger.confirmed_time().as_millis() as u64,
+            estimated_ms: ledger.now_ms(),
+            enqueue: &enqueue,
+        };
+        intake.serve(request).await
     }
 }
 
-/// Meters usage until the node stops.
-pub(crate) async fn run(telemetry: Arc<Telemetry>, mut readings: Readings) {
+#[async_trait]
+impl ReportingEnv for Telemetry {
+    fn locked_meter(&self) -> MutexGuard<'_, UsageMeter> {
+        self.meter()
+    }
+
+    fn save_meter(&self) -> bool {
+        let bytes = self.meter().encode();
+        let written = self.cluster.seams().disk.write(FILE, &bytes);
+        written.inspect_err(|error| tracing::debug!(%error, "failed to save usage; retrying")).is_ok()
+    }
+
+    fn ledger_index(&self) -> u64 {
+        self.cluster.ledger().read(|state| state.settings.index)
+    }
+
+    async fn call_replica(&self, replica: NodeId, request: UsageMessageV1) -> Result<UsageMessageV1, Refusal> {
+        if replica == self.cluster.me() {
+            return self.accept_usage(replica, request).await;
+        }
+        let timeout = if matches!(request, UsageMessageV1::Store(_)) { STORE_TIMEOUT } else { OFFER_TIMEOUT };
+        decode_message(&self.cluster.call(replica, REPORT_USAGE, wire::encode(&request), timeout).await?)
+    }
+}
+
+/// Meters and reports usage until the node stops.
+pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings) {
     if let Ok(Some(bytes)) = telemetry.cluster.seams().disk.read(FILE) {
         match UsageMeter::decode(&bytes) {
             Some(meter) => *telemetry.meter() = meter,
@@ -147,6 +213,24 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, mut readings: Readings) {
             ),
         }
     }
+    let (sender, mut saved) = watch::channel(0);
+    let report = async {
+        let mut reporter = Reporter::default();
+        while saved.changed().await.is_ok() {
+            let last = *saved.borrow_and_update();
+            telemetry.send_usage(&mut reporter, last).await;
+        }
+    };
+    // One task runs both, so that their writes to the meter's file cannot overlap.
+    tokio::select! {
+        biased;
+        () = sample(&telemetry, readings, sender) => {}
+        () = report => {}
+    }
+}
+
+/// Counts each reading, and then announces the last closed batch that is on disk.
+async fn sample(telemetry: &Telemetry, mut readings: Readings, saved: watch::Sender<u64>) {
     let (mut last, mut saved_at, mut is_unsaved) = (None::<Instant>, Instant::now(), false);
     loop {
         let is_running = tokio::select! {
@@ -159,15 +243,14 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, mut readings: Readings) {
             is_unsaved |= telemetry.count_usage(&listed, &readings.borrow_and_update(), elapsed_ms);
         }
         let is_due = (!is_running || saved_at.elapsed() >= SAVE_INTERVAL) && !telemetry.meter().is_idle();
-        if (is_unsaved || is_due) && telemetry.save_usage() {
+        if (is_unsaved || is_due) && telemetry.save_meter() {
             (saved_at, is_unsaved) = (Instant::now(), false);
         }
         if !is_running {
             return;
         }
-        if !is_unsaved {
-            // A batch that is not acknowledged in time is sent again after the next sample.
-            let _ = tokio::time::timeout(SAVE_INTERVAL / 8, telemetry.send_usage()).await;
+        if let Some(batch) = telemetry.meter().closed.back().filter(|_| !is_unsaved) {
+            saved.send_replace(batch.0);
         }
     }
 }

@@ -1,13 +1,20 @@
 //! Admin API for usage, prices and budgets, and the leader's budget checks.
 //!
-//! The ledger stores only monthly sums, because 1,000 machines would produce 720,000 hourly records a month. It also
-//! stores each node's last batch number, so that no batch is counted twice.
+//! The merge store holds only each node's monthly totals, because 1,000 machines would produce 720,000 hourly records a
+//! month. `metering` counts, `reporting` and `intake` store, and `bill` sums.
 //!
 //! An exhausted budget stops machines without changing their desired state, so nothing has to be restored later.
 
+mod accounts;
 mod bill;
+pub(crate) mod intake;
 pub(crate) mod metering;
+pub(crate) mod migration;
 mod projects;
+mod reporting;
+pub(crate) mod stored;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +37,7 @@ use self::bill::Bill;
 use crate::handle::Telemetry;
 use crate::state::usage::UsageBatchV1;
 
-/// Requests the usage that a node has not yet written to the ledger.
+/// Requests the usage that a node has not yet reported to a majority of voters.
 const UNSENT: Kind = 381;
 /// How long a report waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,10 +58,20 @@ pub struct UnsentUsageV1(Vec<UsageBatchV1>, bool);
 
 records!(UnsentUsageV1 = (589, 1));
 
-/// Serves [`UNSENT`].
 pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(UNSENT, move |peer, _| serve(handle.clone(), peer));
+    let handle = starting.clone();
+    router.on(intake::REPORT_USAGE, move |peer, body| serve_report(handle.clone(), peer, body));
+}
+
+async fn serve_report(
+    starting: Starting<Telemetry>,
+    peer: Peer,
+    body: Vec<u8>,
+) -> std::result::Result<Vec<u8>, Refusal> {
+    let (telemetry, request) = (require_started(&starting)?, decode_message(&body)?);
+    Ok(wire::encode(&telemetry.accept_usage(peer.id, request).await?))
 }
 
 async fn serve(starting: Starting<Telemetry>, peer: Peer) -> std::result::Result<Vec<u8>, Refusal> {
@@ -104,8 +121,10 @@ pub(crate) async fn watch_budgets(telemetry: Arc<Telemetry>) {
         }
         let (unsent, is_complete) = telemetry.unsent_usage().await;
         let state = cluster.ledger().read(State::clone);
-        let changes = Bill::new(&state, month_of(cluster.ledger().now_ms()), None, &unsent)
-            .threshold_changes(is_complete, passes.is_multiple_of(REFRESH_PASSES));
+        let now_ms = cluster.ledger().now_ms();
+        let mut bill = Bill::new(&state, month_of(now_ms), None);
+        let Ok(is_current) = bill.load(cluster.merge_store(), &unsent, now_ms).await else { continue };
+        let changes = bill.threshold_changes(is_complete && is_current, passes.is_multiple_of(REFRESH_PASSES));
         for batch in changes.chunks(128) {
             let _ = cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(batch.to_vec())))).await;
         }
@@ -119,8 +138,10 @@ impl UsageBackend for Telemetry {
         self.requests.prepare_read(read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
         let state = self.cluster.ledger().read(State::clone);
-        let bill =
-            Bill::new(&state, month.unwrap_or_else(|| month_of(self.cluster.ledger().now_ms())), tenant, &unsent);
+        let now_ms = self.cluster.ledger().now_ms();
+        let mut bill = Bill::new(&state, month.unwrap_or_else(|| month_of(now_ms)), tenant);
+        let is_current = bill.load(self.cluster.merge_store(), &unsent, now_ms).await?;
+        bill.limit_lines();
         if bill.resource_count() > RESOURCES_MAX {
             return Err(Failure::new(
                 "limit",
@@ -128,7 +149,7 @@ impl UsageBackend for Telemetry {
             )
             .hint("request one tenant at a time with --tenant"));
         }
-        Ok(UsageReport { partial: !is_complete, ..bill.report(tenant) })
+        Ok(UsageReport { partial: !(is_complete && is_current), ..bill.report() })
     }
 
     async fn set_prices(

@@ -2,23 +2,21 @@ use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Quota, Role, TenantRecord, month_of};
 use raft_store::command::{Actor, Command, Envelope, PolicyCommand};
 use raft_store::state::{CaRecord, EntryContext, State};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
 use super::*;
 
 /// 2026-12-01, midnight.
-const DECEMBER_MS: u64 = 1_796_083_200_000;
+pub(crate) const DECEMBER_MS: u64 = 1_796_083_200_000;
 
 /// A machine that tracks its true usage.
 #[derive(Clone)]
-struct Machine {
-    node: usize,
-    running: RunningMachine,
-    actual: Amounts,
+pub(crate) struct Machine {
+    pub node: usize,
+    pub running: RunningMachine,
+    pub actual: Amounts,
 }
 
-fn machine(number: u32, started_ms: u64) -> Machine {
+pub(crate) fn machine(number: u32, started_ms: u64) -> Machine {
     let mut id = MachineId::default();
     id.0[..4].copy_from_slice(&number.to_be_bytes());
     let billable = Billable {
@@ -33,13 +31,13 @@ fn machine(number: u32, started_ms: u64) -> Machine {
 }
 
 impl Machine {
-    fn run(&mut self, ms: u64, cpu_micros: u64) {
+    pub(crate) fn run(&mut self, ms: u64, cpu_micros: u64) {
         self.running.meters.cpu_micros += cpu_micros;
         self.running.meters.network_bytes += 1_500;
         add_amounts(&mut self.actual, &[ms, 250 * ms, cpu_micros, 64 * ms, 3 * ms, 0, 0, 1_500, 0]);
     }
 
-    fn sample(&self, now_ms: u64, elapsed_ms: Option<u64>) -> Sample {
+    pub(crate) fn sample(&self, now_ms: u64, elapsed_ms: Option<u64>) -> Sample {
         Sample {
             now_ms,
             stamp_ms: now_ms,
@@ -51,7 +49,7 @@ impl Machine {
     }
 }
 
-fn ledger() -> State {
+pub(crate) fn ledger() -> State {
     let mut state = State::default();
     state.cas.insert(Default::default(), CaRecord { cert_der: vec![], key_pkcs8: None, added_ms: 0, revision: 1 });
     state.settings.feature_level = 4;
@@ -66,62 +64,11 @@ fn ledger() -> State {
     state
 }
 
-fn apply_batch(state: &mut State, node: usize, UsageBatchV1(batch, records): UsageBatchV1, at_ms: u64) {
+pub(crate) fn apply_batch(state: &mut State, node: usize, UsageBatchV1(batch, records): UsageBatchV1, at_ms: u64) {
     let (actor, command) =
         (Actor::system(NodeId([node as u8; 32])), Command::Policy(Box::new(PolicyCommand::Usage { batch, records })));
     let entry = EntryContext { index: state.settings.index + 1, term: 1, at_ms };
     state.apply(entry, &Envelope { actor, idempotency: None, at_ms, command }).unwrap();
-}
-
-/// Nodes are partitioned for hours, lose ledger responses and restart from their files; machines are taken over.
-#[test]
-fn month_of_billing_matches_actual_usage_despite_faults() {
-    const STEP_MS: u64 = 4 * HOUR_MS;
-    let (mut rng, mut state) = (StdRng::seed_from_u64(44), ledger());
-    let mut machines: Vec<Machine> = (0..1_000).map(|number| machine(number, DECEMBER_MS)).collect();
-    let (mut meters, mut ids, mut repeats) = (vec![UsageMeter::default(); 5], BTreeMap::new(), 0);
-    let steps = 31 * 24 * HOUR_MS / STEP_MS;
-    for step in 0..=steps {
-        let now_ms = DECEMBER_MS + step * STEP_MS;
-        machines.iter_mut().filter(|_| step > 0).for_each(|it| it.run(STEP_MS, rng.random_range(0..1_000_000_000)));
-        for (node, meter) in meters.iter_mut().enumerate() {
-            let restarts = step == 0 || (step < steps && rng.random_bool(0.05));
-            if restarts {
-                *meter = UsageMeter::decode(&meter.encode()).unwrap();
-            }
-            let running = machines.iter().filter(|it| it.node == node).map(|it| it.running.clone()).collect();
-            let sample = Sample {
-                now_ms,
-                stamp_ms: now_ms,
-                wall_ms: now_ms,
-                elapsed_ms: (!restarts).then_some(STEP_MS),
-                running,
-                other_usage: Vec::new(),
-            };
-            meter.add_sample(sample, |_| false);
-            while let Some(batch) =
-                meter.closed.front().filter(|_| step == steps || !(step / 8 + node as u64).is_multiple_of(3))
-            {
-                batch
-                    .1
-                    .iter()
-                    .for_each(|record| assert!(ids.insert(record.id(), batch.0).is_none_or(|first| first == batch.0)));
-                apply_batch(&mut state, node, batch.clone(), now_ms);
-                if rng.random_bool(0.1) { repeats += 1 } else { drop(meter.closed.pop_front()) }
-            }
-        }
-        for moved in machines.iter_mut().filter(|_| rng.random_bool(0.02)) {
-            (moved.node, moved.running.started_ms) = ((moved.node + 1) % 5, now_ms);
-            moved.running.billable.source = format!("{}-{}", moved.running.id, step + 1);
-            moved.running.meters = Meters { memory_bytes: 3 << 20, ..Meters::default() };
-        }
-    }
-    let billed: BTreeMap<String, Amounts> =
-        state.metering.lines_in_month(202_612).map(|(key, sum)| (key.name.clone(), *sum)).collect();
-    assert!(repeats > 10 && billed.len() == 1_000 && state.metering.lines.len() == 1_000 && state.audit.is_empty());
-    machines
-        .iter()
-        .for_each(|it| assert_eq!(billed[&it.running.billable.name], it.actual, "{}", it.running.billable.name));
 }
 
 #[test]
