@@ -193,7 +193,7 @@ impl ImageService {
     fn images_used_by(&self, tenant: &Name) -> BTreeSet<Digest> {
         self.cluster.ledger().read(|state| {
             let named = state.images_of(tenant).map(|image| image.digest);
-            named.chain(state.machines_of(tenant).map(|machine| machine.image)).collect()
+            named.chain(state.machine_images().filter(|(owner, _)| owner == tenant).map(|(_, image)| *image)).collect()
         })
     }
 
@@ -386,7 +386,8 @@ impl ImageBackend for ImageService {
                 wanted.is_none_or(|name| image.name.as_str() == name)
                     || full.as_ref().is_some_and(|full| image.source.reference == *full)
             };
-            state.images_of(tenant).filter(is_wanted).cloned().collect()
+            let remaining = raft_store::state::entries_after(&state.images, tenant, query.cursor());
+            remaining.filter(is_wanted).take(query.limit + 1).cloned().collect()
         });
         let page = self.requests.paginate(query, own.into_iter().map(|image| (image.name.to_string(), image)));
         let (items, unreachable) = self.with_locations(page.items).await;

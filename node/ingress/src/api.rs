@@ -1,7 +1,5 @@
 //! Admin API for domains and certificates.
 
-use std::collections::BTreeMap;
-
 use async_trait::async_trait;
 use fabric::compact::CompactSort;
 use fabric::human::with_causes;
@@ -31,9 +29,9 @@ fn normalize_host(text: &str) -> String {
 
 /// The hosts of a tenant's machines and services, with duplicates.
 fn routed_hosts(state: &State, tenant: &Name) -> Vec<String> {
-    let machines = state.machines_with_domains().filter(|machine| machine.tenant == *tenant).map(|it| &it.spec);
-    let specs = machines.chain(state.services_of(tenant).map(|service| &service.spec.machine));
-    specs.flat_map(|spec| &spec.options.domains).filter_map(|text| Some(model::Domain::parse(text)?.host)).collect()
+    let routes = state.services_of(tenant).flat_map(|service| &service.spec.machine.options.domains);
+    let hosts = routes.filter_map(|text| Some(model::Domain::parse(text)?.host));
+    hosts.chain(state.hosts_after(tenant, "", usize::MAX)).collect()
 }
 
 /// If ingress nodes use different ports, the default port is preferred.
@@ -47,56 +45,51 @@ fn domain_url(state: &State, host: &str, has_certificate: bool) -> String {
     }
 }
 
-/// A tenant's domains, with the machines that serve them.
-fn tenant_domains(
+/// A tenant's domain, with the machines that serve it.
+fn domain_view(
     state: &State,
     tenant: &Name,
+    host: &str,
     now_ms: u64,
-    is_ready: impl Fn(&MachineOnNode) -> bool,
-) -> BTreeMap<String, Domain> {
-    let mut domains: BTreeMap<String, Domain> = BTreeMap::new();
-    let new_domain = |host: &str| Domain {
+    is_ready: &dyn Fn(&MachineOnNode) -> bool,
+) -> Domain {
+    let routes_of = |spec: &model::MachineSpec| -> Vec<model::Domain> {
+        spec.options.domains.iter().filter_map(|text| model::Domain::parse(text)).filter(|it| it.host == host).collect()
+    };
+    let (mut machines, mut routes) = (Vec::<DomainMachine>::new(), Vec::<DomainRoute>::new());
+    let mut add_routes = |kind: &str, name: &Name, spec: &model::MachineSpec| {
+        for route in routes_of(spec) {
+            let (kind, name) = (kind.to_owned(), name.to_string());
+            routes.push(DomainRoute { path: route.path, kind, name, options: route.options });
+        }
+    };
+    for machine in state.machines_at(host).filter(|machine| machine.tenant == *tenant) {
+        let owner = machine.placement.map(|placement| placement.node);
+        let ready = machine.desired == Desired::Running && owner.is_some_and(|node| is_ready(&(node, machine.id)));
+        let node = owner.and_then(|node| Some(state.nodes.get(&node)?.name.to_string()));
+        for route in routes_of(&machine.spec) {
+            let (machine, node) = (machine.name.to_string(), node.clone());
+            machines.push(DomainMachine { path: route.path, machine, node, port: route.port, ready });
+        }
+        if machine.desired != Desired::Deleted && state.service_of(machine.id).is_none() {
+            add_routes("machine", &machine.name, &machine.spec);
+        }
+    }
+    for service in state.services_at(host).into_iter().filter(|service| service.tenant == *tenant) {
+        add_routes("service", &service.name, &service.spec.machine);
+    }
+    routes.compact_sort_by(|a, b| (&a.path, &a.name).cmp(&(&b.path, &b.name)));
+    machines.compact_sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
+    Domain {
         certificate: state.certificate_for(tenant, host).map(|it| certificate_view(state, tenant, &it.domain, now_ms)),
         unicode: model::unicode_host(host),
         domain: host.to_owned(),
         url: domain_url(state, host, state.certificate_for(tenant, host).is_some_and(|it| it.certificate.is_some())),
-        machines: Vec::new(),
-        routes: Vec::new(),
+        machines,
+        routes,
         login: state.domain_login(tenant, host).is_some(),
         requests_per_second: None,
-    };
-    for machine in state.machines_with_domains().filter(|machine| machine.tenant == *tenant) {
-        let owner = machine.placement.map(|placement| placement.node);
-        let ready = machine.desired == Desired::Running && owner.is_some_and(|node| is_ready(&(node, machine.id)));
-        let node = owner.and_then(|node| Some(state.nodes.get(&node)?.name.to_string()));
-        for route in machine.spec.options.domains.iter().filter_map(|text| model::Domain::parse(text)) {
-            let domain = domains.entry(route.host.clone()).or_insert_with(|| new_domain(&route.host));
-            let (machine, node) = (machine.name.to_string(), node.clone());
-            domain.machines.push(DomainMachine { path: route.path, machine, node, port: route.port, ready });
-        }
     }
-    // Include the domains of services that are scaled to zero, which currently have no machines.
-    for service in state.scale_to_zero_services().filter(|service| service.tenant == *tenant) {
-        for route in service.spec.machine.options.domains.iter().filter_map(|text| model::Domain::parse(text)) {
-            domains.entry(route.host.clone()).or_insert_with(|| new_domain(&route.host));
-        }
-    }
-    let standalone = state.machines_with_domains().filter(|machine| {
-        machine.tenant == *tenant && machine.desired != Desired::Deleted && state.service_of(machine.id).is_none()
-    });
-    let services = state.services_of(tenant).map(|service| ("service", &service.name, &service.spec.machine));
-    for (kind, name, spec) in standalone.map(|machine| ("machine", &machine.name, &machine.spec)).chain(services) {
-        for route in spec.options.domains.iter().filter_map(|text| model::Domain::parse(text)) {
-            let Some(domain) = domains.get_mut(&route.host) else { continue };
-            let (kind, name) = (kind.to_owned(), name.to_string());
-            domain.routes.push(DomainRoute { path: route.path, kind, name, options: route.options });
-        }
-    }
-    for domain in domains.values_mut() {
-        domain.routes.compact_sort_by(|a, b| (&a.path, &a.name).cmp(&(&b.path, &b.name)));
-        domain.machines.compact_sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
-    }
-    domains
 }
 
 impl Ingress {
@@ -138,7 +131,10 @@ impl IngressBackend for Ingress {
             (*node == self.cluster.me() || active.contains_key(node)) && !supplements.is_unready(*node, *machine)
         };
         let now_ms = self.cluster.ledger().now_ms();
-        let all = self.cluster.ledger().read(|state| tenant_domains(state, tenant, now_ms, is_ready));
+        let all: Vec<(String, Domain)> = self.cluster.ledger().read(|state| {
+            let hosts = state.hosts_after(tenant, query.cursor(), query.limit + 1);
+            hosts.iter().map(|host| (host.clone(), domain_view(state, tenant, host, now_ms, &is_ready))).collect()
+        });
         let mut page = self.requests.paginate(query, all.into_iter());
         if !page.items.is_empty()
             && let Some(rates) = self.total_rates().await
@@ -160,7 +156,8 @@ impl IngressBackend for Ingress {
             domains.extend(state.certificates.values().filter(|it| it.tenant == *tenant).map(|it| it.domain.clone()));
             domains.compact_sort_by(Ord::cmp);
             domains.dedup();
-            domains.iter().map(|it| (it.clone(), certificate_view(state, tenant, it, now_ms))).collect::<Vec<_>>()
+            let page = domains.iter().filter(|domain| query.is_after_cursor(domain)).take(query.limit + 1);
+            page.map(|it| (it.clone(), certificate_view(state, tenant, it, now_ms))).collect::<Vec<_>>()
         });
         Ok(self.requests.paginate(query, all.into_iter()))
     }

@@ -66,7 +66,7 @@ impl SecretBackend for Secrets {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let all: Vec<_> = self.cluster().ledger().read(|state| {
-            let own = state.secrets.values().filter(|record| record.tenant == *tenant);
+            let own = raft_store::state::entries_after(&state.secrets, tenant, query.cursor()).take(query.limit + 1);
             own.map(|record| (record.name.to_string(), record.clone())).collect()
         });
         let Page { items, has_more: more, staleness_ms, unreachable, partial } =

@@ -57,7 +57,9 @@ impl ServiceController {
         }
         let now_ms = self.cluster.ledger().confirmed_time().as_millis() as u64;
         self.cluster.ledger().read(|state| {
-            let nodes: BTreeMap<_, _> = state.nodes.iter().map(|(id, node)| (*id, node.name.clone())).compact_collect();
+            let templates = record.history.iter().map(|earlier| &earlier.machine).chain([&record.spec.machine]);
+            let pinned = templates.filter_map(|spec| state.nodes.get(&spec.pinned?));
+            let nodes: BTreeMap<_, _> = pinned.map(|node| (node.id, node.name.clone())).compact_collect();
             let machine = |id: &MachineId| {
                 let (machine, member) = (state.machines.get(id)?, record.members.get(id)?);
                 let status = statuses.get(id);
@@ -72,7 +74,7 @@ impl ServiceController {
                 };
                 Some(ServiceMachine {
                     name: machine.name.to_string(),
-                    node: node.and_then(|node| nodes.get(&node)).map(ToString::to_string),
+                    node: node.and_then(|node| state.nodes.get(&node)).map(|node| node.name.to_string()),
                     state,
                     ready: condition == Condition::Ready,
                     template: member.template,
@@ -144,10 +146,13 @@ impl ServiceBackend for ServiceController {
         self.requests.check_tenant(tenant)?;
         let age = self.requests.read_age();
         let records: Vec<ServiceRecord> = self.cluster.ledger().read(|state| {
-            let wanted = |service: &&ServiceRecord| {
-                query.is_after_cursor(service.name.as_str()) && query.matches_labels(&service.spec.machine.labels)
-            };
-            state.services_of(tenant).filter(wanted).take(query.limit + 1).cloned().collect()
+            let wanted = |service: &&ServiceRecord| query.matches_labels(&service.spec.machine.labels);
+            state
+                .services_after(tenant, query.cursor(), &query.labels)
+                .filter(wanted)
+                .take(query.limit + 1)
+                .cloned()
+                .collect()
         });
         let (statuses, unreachable) = self.fetch_statuses(&records).await;
         let views = records.into_iter().map(|record| (record.name.to_string(), self.service_view(record, &statuses)));

@@ -88,10 +88,10 @@ impl AccessBackend for Tenancy {
     async fn list_members(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<TenantMember>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
-        let members: Vec<TenantMember> = self
-            .cluster
-            .ledger()
-            .read(|state| state.members.values().filter(|member| member.tenant == *tenant).map(member_view).collect());
+        let members: Vec<TenantMember> = self.cluster.ledger().read(|state| {
+            let remaining = raft_store::state::entries_after(&state.members, tenant, query.cursor());
+            remaining.take(query.limit + 1).map(member_view).collect()
+        });
         Ok(self.requests.paginate(query, members.into_iter().map(|member| (member.name.clone(), member))))
     }
 

@@ -41,7 +41,8 @@ impl TenantBackend for Tenancy {
                 Rights::Tenant(root) => state.is_within(&tenant.name, root),
                 _ => true,
             };
-            state.tenants.values().filter(is_visible).cloned().collect()
+            let remaining = state.tenants.values().skip_while(|tenant| !query.is_after_cursor(tenant.name.as_str()));
+            remaining.filter(is_visible).take(query.limit + 1).cloned().collect()
         });
         Ok(self.requests.paginate(query, visible.into_iter().map(|tenant| (tenant.name.to_string(), tenant))))
     }

@@ -66,7 +66,7 @@ impl State {
             return Err(Refusal::new(codes::INVALID, reason!(NameserverInZone, zone)).field("nameserver", nameserver));
         }
         // A machine on this port could answer the challenges of all tenants.
-        let is_published = self.all_specs().any(|(_, spec)| {
+        let is_published = self.exposed_specs().any(|(_, spec)| {
             spec.ports().any(|(_, it)| it.host_port == *port && it.ip.is_none_or(|ip| !ip.is_loopback()))
         });
         let is_http = self.settings.extension.ingress_ports.values().flatten().any(|used| used == port);

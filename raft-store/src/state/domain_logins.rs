@@ -5,10 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
-use fabric::model::{Name, host_matches, wildcard_of};
+use fabric::model::{Name, wildcard_of};
 
-use super::domains::domain_hosts;
 use super::{PolicyRecord, State};
 use crate::command::{PolicyKey, PolicyKind};
 
@@ -16,12 +14,14 @@ use crate::command::{PolicyKey, PolicyKind};
 pub const INHERITED_LOGIN_LEVEL: u32 = 5;
 
 impl State {
-    /// The tenants whose machines or services use a host name, directly or by a wildcard. Scans all specs.
+    /// The tenants whose machines or services use a host name, directly or by a wildcard.
     pub fn tenants_serving(&self, host: &str) -> BTreeSet<Name> {
-        let users = self
-            .all_specs()
-            .filter(|(_, spec)| domain_hosts(&spec.options.domains).any(|used| host_matches(&used, host)));
-        users.map(|(tenant, _)| tenant.clone()).compact_collect()
+        let (wildcard, mut tenants) = (wildcard_of(host), BTreeSet::new());
+        for used in wildcard.as_deref().into_iter().chain([host]) {
+            tenants.extend(self.machines_at(used).map(|machine| machine.tenant.clone()));
+            tenants.extend(self.services_at(used).iter().map(|service| service.tenant.clone()));
+        }
+        tenants
     }
 
     /// The key of a login requirement that applies while `serving_tenant` serves `host`. A wildcard's requirement

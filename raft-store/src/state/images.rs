@@ -19,16 +19,7 @@ const SOURCE_BYTES_MAX: usize = 1_024;
 impl State {
     /// A tenant's images, sorted by name.
     pub fn images_of(&self, tenant: &Name) -> impl Iterator<Item = &ImageRecord> + '_ {
-        let tenant = tenant.clone();
-        // The smallest possible name, so that the range begins with the tenant's first image.
-        let first: Option<Name> = "0".parse().ok();
-        first.into_iter().flat_map(move |first| {
-            let owner = tenant.clone();
-            self.images
-                .range((tenant.clone(), first)..)
-                .take_while(move |((t, _), _)| *t == owner)
-                .map(|(_, image)| image)
-        })
+        super::entries_after(&self.images, tenant, "")
     }
 
     pub(super) fn put_image(

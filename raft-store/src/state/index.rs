@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use fabric::ids::{MachineId, NodeId, OperationId, VolumeId};
+use fabric::ids::{Digest, MachineId, NodeId, OperationId, VolumeId};
 use fabric::model::check::addresses_overlap;
 use fabric::model::{
     Capacity, Desired, MachineRecord, MachineSpec, Name, Placement, PortKind, Resources, SERVICE_LABEL, ServiceRecord,
@@ -25,6 +25,7 @@ use imbl::{OrdMap, OrdSet};
 
 use super::networks::NetworkMembers;
 use super::services::ServiceKey;
+use super::tags::Tags;
 use super::{PlacementRevision, State};
 use crate::codes;
 use crate::command::DeploymentKey;
@@ -33,9 +34,9 @@ use crate::command::DeploymentKey;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeClaims {
     /// Machines that the node owns.
-    pub owned: BTreeSet<MachineId>,
+    pub owned: OrdSet<MachineId>,
     /// Machines that another node owns, but that are moving to or from this node.
-    pub reserved: BTreeSet<MachineId>,
+    pub reserved: OrdSet<MachineId>,
     /// Total guaranteed CPU, in millicores.
     pub cpu_millis: u64,
     /// Total guaranteed memory.
@@ -84,6 +85,8 @@ pub(crate) struct Index {
     pub children: OrdMap<Name, u32>,
     /// Number of machines that use an image, by (tenant, image).
     pub image_users: OrdMap<(Name, Name), u32>,
+    /// Like `image_users`, by the content that the machines run.
+    pub image_digests: OrdMap<(Name, Digest), u32>,
     /// Published ports with the machines that publish them.
     pub ports: OrdMap<(PortKind, u16), Publishers>,
     /// Machines by the host name that routes to them.
@@ -95,6 +98,8 @@ pub(crate) struct Index {
     pub members: OrdMap<Vni, NetworkMembers>,
     /// Machines that should be running but are not scheduled.
     pub unplaced: OrdSet<MachineId>,
+    pub deleting: OrdSet<MachineId>,
+    pub tags: Tags,
     /// The service that a machine belongs to.
     pub machine_services: OrdMap<MachineId, ServiceKey>,
     /// Volumes by (tenant, name), without deleted ones.
@@ -131,7 +136,7 @@ fn placement_nodes(placement: &Placement) -> impl Iterator<Item = NodeId> + use<
     [Some(placement.node), moving, previous].into_iter().flatten()
 }
 
-fn adjust_count(map: &mut OrdMap<(Name, Name), u32>, key: (Name, Name), increment: bool) {
+fn adjust_count<K: Ord + Clone>(map: &mut OrdMap<K, u32>, key: K, increment: bool) {
     if increment {
         *map.entry(key).or_default() += 1;
     } else if let Some(n) = map.get_mut(&key) {
@@ -151,7 +156,7 @@ impl Index {
     fn claim(&mut self, node: NodeId, id: MachineId, resources: &Resources, owned: bool) {
         let claims = self.claims.entry(node).or_default();
         let set = if owned { &mut claims.owned } else { &mut claims.reserved };
-        if set.insert(id) {
+        if set.insert(id).is_none() {
             claims.cpu_millis = claims.cpu_millis.saturating_add(u64::from(resources.cpu_millis));
             claims.memory_bytes = claims.memory_bytes.saturating_add(resources.memory_bytes);
         }
@@ -160,7 +165,7 @@ impl Index {
     fn unclaim(&mut self, node: NodeId, id: MachineId, resources: &Resources, owned: bool) {
         let Some(claims) = self.claims.get_mut(&node) else { return };
         let set = if owned { &mut claims.owned } else { &mut claims.reserved };
-        if set.remove(&id) {
+        if set.remove(&id).is_some() {
             claims.cpu_millis = claims.cpu_millis.saturating_sub(u64::from(resources.cpu_millis));
             claims.memory_bytes = claims.memory_bytes.saturating_sub(resources.memory_bytes);
         }
@@ -171,6 +176,9 @@ impl Index {
 
     /// Indexes a machine's placement and desired state.
     pub(crate) fn add_placement(&mut self, machine: &MachineRecord) {
+        if machine.desired == Desired::Deleted {
+            self.deleting.insert(machine.id);
+        }
         match &machine.placement {
             Some(placement) => {
                 self.claim(placement.node, machine.id, &machine.spec.resources, true);
@@ -185,7 +193,11 @@ impl Index {
 
     /// Reverses [`Index::add_placement`] for the same record.
     pub(crate) fn remove_placement(&mut self, machine: &MachineRecord) {
-        self.unplaced.remove(&machine.id);
+        match machine.desired {
+            Desired::Deleted => _ = self.deleting.remove(&machine.id),
+            Desired::Running if machine.placement.is_none() => _ = self.unplaced.remove(&machine.id),
+            _ => {}
+        }
         if let Some(placement) = &machine.placement {
             self.unclaim(placement.node, machine.id, &machine.spec.resources, true);
             for node in reserved_nodes(placement) {
@@ -221,8 +233,9 @@ impl Index {
         }
     }
 
-    /// Adds or removes the domains of a scale-to-zero service.
+    /// Adds or removes a service's domains and other tags. Called around every change of its templates.
     pub(crate) fn index_domains(&mut self, service: &ServiceRecord, add: bool) {
+        self.tags.index_service(service, add);
         if !service.spec.scales_to_zero() {
             return;
         }
@@ -304,6 +317,8 @@ impl State {
         self.index_volume_user(&machine, true);
         self.index.machine_names.entry(machine.tenant.clone()).or_default().insert(machine.name.clone(), machine.id);
         adjust_count(&mut self.index.image_users, (machine.tenant.clone(), machine.spec.image.clone()), true);
+        adjust_count(&mut self.index.image_digests, (machine.tenant.clone(), machine.image), true);
+        self.index.tags.index_machine(&machine, true);
         self.charge_machine(&machine, true);
         self.machines.insert(machine.id, machine);
     }
@@ -323,7 +338,7 @@ impl State {
         self.insert_machine(machine);
     }
 
-    fn unlink_machine(&mut self, id: MachineId) -> Option<MachineRecord> {
+    pub(super) fn unlink_machine(&mut self, id: MachineId) -> Option<MachineRecord> {
         let machine = self.machines.remove(&id)?;
         self.index.remove_placement(&machine);
         self.index.remove_ports_and_domains(&machine);
@@ -336,6 +351,8 @@ impl State {
             }
         }
         adjust_count(&mut self.index.image_users, (machine.tenant.clone(), machine.spec.image.clone()), false);
+        adjust_count(&mut self.index.image_digests, (machine.tenant.clone(), machine.image), false);
+        self.index.tags.index_machine(&machine, false);
         self.charge_machine(&machine, false);
         Some(machine)
     }
@@ -383,7 +400,7 @@ impl State {
     }
 
     /// The machines that have a route at `host`.
-    pub(super) fn machines_at<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a MachineRecord> + use<'a> {
+    pub fn machines_at<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a MachineRecord> + use<'a> {
         self.index.domains.get(host).into_iter().flatten().filter_map(|id| self.machines.get(id))
     }
 

@@ -1,7 +1,7 @@
 //! Machine lifecycle commands: creation, desired state, labels, restarts and removal.
 
 use fabric::ids::{Digest, MachineId, NodeId};
-use fabric::limits::MACHINES_MAX;
+use fabric::limits::{MACHINES_MAX, MACHINES_MAX_LEVEL_4};
 use fabric::model::{Desired, MachineRecord, MachineSpec, Name, check};
 use fabric::reason;
 use fabric::rpc::Refusal;
@@ -94,8 +94,9 @@ impl State {
         if let Some(node) = spec.pinned {
             self.node_of(node)?;
         }
-        if self.machines.len() >= MACHINES_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(MachineLimit, MACHINES_MAX)));
+        let limit = if self.has_large_tables() { MACHINES_MAX } else { MACHINES_MAX_LEVEL_4 };
+        if self.machines.len() >= limit {
+            return Err(Refusal::new(codes::LIMIT, reason!(MachineLimit, limit)));
         }
         if quota == QuotaCheck::Enforce {
             self.check_quota(tenant, &spec.resources, None)?;
@@ -171,10 +172,11 @@ impl State {
         // A label change can take the machine out of its service, and it may then no longer share the service's ports.
         self.check_ports(id, &machine.tenant, &MachineSpec { labels: labels.clone(), ..machine.spec.clone() })?;
         let revision = self.revision();
-        // The index does not depend on labels.
         match self.machines.get_mut(&id) {
             Some(machine) if machine.spec.labels != labels => {
+                self.index.tags.index_machine(machine, false);
                 machine.spec.labels = labels;
+                self.index.tags.index_machine(machine, true);
                 machine.revision = revision;
                 Ok(Outcome::Done { revision })
             }
@@ -200,10 +202,8 @@ impl State {
 
     /// Predicts the state after all pending machine deletions have completed. `None` if no deletion is pending.
     pub fn after_deletions(&self) -> Option<State> {
-        let is_leaving = |machine: &&MachineRecord| machine.desired == Desired::Deleted;
-        let leaving: Vec<MachineId> = self.machines.values().filter(is_leaving).map(|machine| machine.id).collect();
-        let mut after = (!leaving.is_empty()).then(|| self.clone())?;
-        leaving.into_iter().for_each(|machine| after.delete_machine(machine));
+        let mut after = (!self.index.deleting.is_empty()).then(|| self.clone())?;
+        self.index.deleting.iter().for_each(|machine| after.delete_machine(*machine));
         after.update_tallies(self);
         Some(after)
     }

@@ -18,6 +18,7 @@ use fabric::model::{
 use fabric::reason;
 use fabric::reason::Reason;
 use fabric::rpc::Refusal;
+use imbl::{OrdMap, OrdSet};
 
 use super::machines::machine_not_found;
 use super::services::ServiceKey;
@@ -29,12 +30,12 @@ use crate::command::Outcome;
 /// Machines and addresses in a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NetworkMembers {
-    pub machines: BTreeSet<MachineId>,
+    pub machines: OrdSet<MachineId>,
     /// The machine that has each address. Includes link-local addresses, which are derived from MAC addresses, so that
     /// MAC collisions are detected too.
-    pub addresses: BTreeMap<IpAddr, MachineId>,
+    pub addresses: OrdMap<IpAddr, MachineId>,
     /// Addresses that are reserved for services.
-    pub services: BTreeMap<IpAddr, ServiceKey>,
+    pub services: OrdMap<IpAddr, ServiceKey>,
 }
 
 impl NetworkMembers {
@@ -46,9 +47,9 @@ impl NetworkMembers {
         !self.addresses.contains_key(address) && !self.services.contains_key(address)
     }
 
+    /// Relies on invariant I3: each machine has exactly one address in each subnet of its network.
     pub(super) fn free_count(&self, subnet: &Subnet) -> u64 {
-        let all = subnet.base()..=subnet.last();
-        let taken = self.addresses.range(all.clone()).count() + self.services.range(all).count();
+        let taken = self.machines.len() + self.services.range(subnet.base()..=subnet.last()).count();
         // The first two addresses and the last one are never assigned.
         last_offset(subnet).saturating_sub(2).saturating_sub(taken as u64)
     }
@@ -222,7 +223,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let network = self.network_of(tenant, name)?;
         check_revision(expected, network.revision)?;
-        let (vni, members) = (network.vni, self.members_of(network.vni).count());
+        let (vni, members) = (network.vni, self.index.members.get(&network.vni).map_or(0, |it| it.machines.len()));
         if members > 0 {
             let message = reason!(NetworkInUse, name, count(members, "machine"));
             return Err(Refusal::new(codes::IN_USE, message)

@@ -25,6 +25,8 @@ pub(super) enum Resource {
     Tenants,
     Processes,
     LedgerBytes,
+    /// Like `LedgerBytes`, with a lower minimum per machine. Counts towards the cluster's limit, not the tenant's.
+    StoredBytes,
     Machines,
     Members,
     ApiTokens,
@@ -36,10 +38,9 @@ pub(super) enum Resource {
     /// Includes apps, and projects that were removed recently.
     Deployments,
     Alerts,
-    UsageLines,
 }
 
-const RESOURCE_COUNT: usize = Resource::UsageLines as usize + 1;
+const RESOURCE_COUNT: usize = Resource::Alerts as usize + 1;
 
 /// An amount of each counted resource.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

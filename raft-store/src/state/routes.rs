@@ -84,7 +84,8 @@ impl State {
         let machines = self.machines_at(host).filter(|machine| {
             machine.tenant == *tenant && machine.desired != Desired::Deleted && self.service_of(machine.id).is_none()
         });
-        let services = self.services_of(tenant).map(|service| (&service.name, &service.spec.machine));
+        let services = self.services_at(host).into_iter().filter(|service| service.tenant == *tenant);
+        let services = services.map(|service| (&service.name, &service.spec.machine));
         let mut routes = Vec::new();
         for (name, spec) in machines.map(|machine| (&machine.name, &machine.spec)).chain(services) {
             routes.extend(routes_at(spec, host).map(|route| (name, route)));

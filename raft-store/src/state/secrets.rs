@@ -16,6 +16,7 @@ use fabric::records;
 use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::tags::Tag;
 use super::{State, check_name, check_revision, retain};
 use crate::codes;
 use crate::command::{Outcome, Resealed, SecretCommand, SecretKey, SecretKeyV1};
@@ -125,14 +126,19 @@ impl State {
 
     /// The services and standalone machines that prevent a secret's deletion, as `service NAME` or `machine NAME`.
     pub fn users_of_secret(&self, tenant: &Name, name: &Name) -> BTreeSet<String> {
+        let tag = Tag::Secret { tenant, name };
         let uses = |options: &MachineOptions| referenced_versions(options, name).next().is_some();
         let is_needed = |service: &&ServiceRecord| {
             // If an update fails, the service returns to its last good template.
             let before = service.last_good_template.and_then(|template| service.find_template(template));
             uses(&service.spec.machine.options) || before.is_some_and(|(machine, _)| uses(&machine.options))
         };
-        let services = self.services_of(tenant).filter(is_needed).map(|service| format!("service {}", service.name));
-        let machines = self.machines_of(tenant).filter(|machine| {
+        let services = self
+            .tagged_services(tag)
+            .filter(|it| it.tenant == *tenant)
+            .filter(is_needed)
+            .map(|service| format!("service {}", service.name));
+        let machines = self.tagged_machines(tag).filter(|it| it.tenant == *tenant).filter(|machine| {
             // A machine that is being deleted or drained has already received its secrets.
             let is_active = machine.desired != Desired::Deleted && !self.is_machine_draining(machine.id);
             is_active && uses(&machine.spec.options)
@@ -147,12 +153,15 @@ impl State {
     /// The versions of a secret that are referenced by machines, services, or older service templates kept for
     /// rollback.
     fn secret_versions_in_use(&self, tenant: &Name, name: &Name) -> BTreeSet<u64> {
-        let templates = self.services_of(tenant).flat_map(|service| {
+        let tag = Tag::Secret { tenant, name };
+        let templates = self.tagged_services(tag).filter(|it| it.tenant == *tenant).flat_map(|service| {
             let earlier = service.history.iter().map(|template| &template.machine);
             earlier.chain([&service.spec.machine]).flat_map(move |machine| referenced_versions(&machine.options, name))
         });
-        let machines =
-            self.machines_of(tenant).flat_map(move |machine| referenced_versions(&machine.spec.options, name));
+        let machines = self
+            .tagged_machines(tag)
+            .filter(|it| it.tenant == *tenant)
+            .flat_map(move |machine| referenced_versions(&machine.spec.options, name));
         templates.chain(machines).compact_collect()
     }
 

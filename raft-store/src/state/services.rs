@@ -31,7 +31,8 @@ use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::{Command, CommandV1, Outcome, ServiceCommand};
 
-pub(super) const SERVICES_MAX: usize = 10_000;
+pub(super) const SERVICES_MAX: usize = 20_000;
+const SERVICES_MAX_LEVEL_4: usize = 10_000;
 /// Maximum length of the `-N` suffix in a machine's name.
 const SUFFIX_BYTES_MAX: usize = 7;
 /// Error code for an attempt to change an individual machine of a service.
@@ -47,8 +48,7 @@ impl State {
 
     /// A tenant's services, sorted by name. Excludes those of sub-tenants.
     pub fn services_of(&self, tenant: &Name) -> impl Iterator<Item = &ServiceRecord> + '_ {
-        let tenant = tenant.clone();
-        self.services.values().filter(move |service| service.tenant == tenant)
+        super::entries_after(&self.services, tenant, "")
     }
 
     /// The service that a machine belongs to. A label alone does not make a machine part of a service.
@@ -71,8 +71,10 @@ impl State {
         let others = service.members.keys().filter(|other| **other != machine.id);
         let taken = others.filter_map(|other| Some(self.machines.get(other)?.placement?.node)).collect::<Vec<_>>();
         let zone = |node: &NodeId| self.nodes.get(node).map(|record| record.zone.as_str());
+        let taken_zones: Vec<Option<&str>> = taken.iter().map(zone).collect();
         candidates.sort_by_cached_key(|node| {
-            let in_zone = taken.iter().filter(|other| zone(other) == zone(node)).count();
+            let own_zone = zone(node);
+            let in_zone = taken_zones.iter().filter(|other| **other == own_zone).count();
             (
                 machine.spec.options.history.failure_recency(*node),
                 self.missed_preferences(*node, &machine.spec.options.preferences),
@@ -86,8 +88,9 @@ impl State {
     /// Replica numbers that are unavailable, because the tenant already has a machine or service named `SERVICE-N`.
     pub fn taken_replica_numbers(&self, service: &ServiceRecord) -> BTreeSet<u32> {
         let (tenant, own) = (&service.tenant, &service.name);
-        // All names with the service's name as prefix are adjacent.
-        let has_prefix = |name: &&Name| name.as_str().starts_with(own.as_str());
+        // Names that continue with a hyphen and a digit sort before this text, and those with a letter after it.
+        let end = format!("{own}-a");
+        let has_prefix = |name: &&Name| name.as_str() < end.as_str();
         let machines = self.index.machine_names.get(tenant).into_iter().flat_map(|names| names.range(own.clone()..));
         let machines = machines.map(|(name, _)| name).take_while(has_prefix);
         let services = self.services.range((tenant.clone(), own.clone())..);
@@ -182,8 +185,9 @@ impl State {
                 .hint(reason!(UpdateService, name)));
         }
         self.check_no_machine(tenant, name)?;
-        if self.services.len() >= SERVICES_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(ServiceLimit, SERVICES_MAX)));
+        let limit = if self.has_large_tables() { SERVICES_MAX } else { SERVICES_MAX_LEVEL_4 };
+        if self.services.len() >= limit {
+            return Err(Refusal::new(codes::LIMIT, reason!(ServiceLimit, limit)));
         }
         let spec = self.validated_service_spec(tenant, name, &request.spec)?;
         let image = self.image_of(tenant, &spec.machine.image)?.digest;

@@ -29,6 +29,8 @@ const fn table(resource: Resource, noun: &'static str, capacity: usize) -> Share
     SharedTable { resource, noun, pool: (capacity - capacity / 10) as u64 }
 }
 
+/// The feature level from which one tenant's share fits 50,000 machines, as many volumes, and 5,000 services.
+const LARGE_TABLES_LEVEL: u32 = 5;
 /// Total size of tenant records above which tenant tokens may only delete.
 const LEDGER_POOL_BYTES: u64 = 512 << 20;
 /// Total size above which operators, too, may only delete. Stays below the 1 GiB snapshot that a new voter accepts.
@@ -36,7 +38,7 @@ const LEDGER_BYTES_MAX: u64 = 768 << 20;
 
 /// Tables not listed here are bounded only by the ledger's size. Changing any of these capacities requires a new
 /// feature level.
-pub(super) const SHARED_TABLES: [SharedTable; 17] = [
+pub(super) const SHARED_TABLES: [SharedTable; 16] = [
     table(Resource::Machines, "machines", MACHINES_MAX),
     table(Resource::Services, "services", super::services::SERVICES_MAX),
     table(Resource::Networks, "networks", NETWORKS_MAX),
@@ -52,8 +54,7 @@ pub(super) const SHARED_TABLES: [SharedTable; 17] = [
     table(Resource::Sinks, "sinks", super::SINKS_MAX),
     table(Resource::VpnClients, "VPN clients", super::VPN_CLIENTS_MAX),
     table(Resource::Alerts, "alerts", super::ALERTS_MAX),
-    table(Resource::UsageLines, "usage lines", super::metering::LINES_MAX[1]),
-    SharedTable { resource: Resource::LedgerBytes, noun: "ledger space", pool: LEDGER_POOL_BYTES },
+    SharedTable { resource: Resource::StoredBytes, noun: "ledger space", pool: LEDGER_POOL_BYTES },
 ];
 
 /// A tenant's share: half of the pool space that other tenants do not use, so that one tenant can never fill it.
@@ -73,6 +74,10 @@ fn format_amount(value: u64, is_bytes: bool, round_up: bool) -> String {
 }
 
 impl State {
+    pub(super) fn has_large_tables(&self) -> bool {
+        self.settings.feature_level >= LARGE_TABLES_LEVEL
+    }
+
     pub(super) fn enforces_shares(&self) -> bool {
         self.settings.feature_level >= SHARES_LEVEL
     }
@@ -128,7 +133,7 @@ impl State {
         if used <= share {
             return Ok(());
         }
-        let is_bytes = matches!(resource, Resource::LedgerBytes | Resource::SecretBytes);
+        let is_bytes = matches!(resource, Resource::StoredBytes | Resource::SecretBytes);
         let (used, share) = (format_amount(used, is_bytes, true), format_amount(share, is_bytes, false));
         let message = reason!(TenantShare, root, noun, used, share);
         Err(Refusal::new(codes::LIMIT, message).hint(reason!(DeleteOrContactOperator)))
@@ -144,9 +149,12 @@ impl State {
     }
 
     /// Returns a filter for new alerts. Called with each alert's tenant, it returns false once that tenant's share is
-    /// full. The leader filters before writing, because it would otherwise retry a rejected alert forever.
-    pub fn alert_filter(&self) -> impl FnMut(Option<&Name>) -> bool + use<> {
+    /// full. `stored` has the tenant of each open alert that is not in the ledger.
+    pub fn alert_filter(&self, stored: &[&Name]) -> impl FnMut(Option<&Name>) -> bool + use<> {
         let mut state = self.clone();
+        for tenant in stored {
+            state.adjust_tallies(state.self_and_ancestors(tenant), Tally::one(Resource::Alerts), Tally::plus);
+        }
         move |tenant| {
             let Some(tenant) = tenant else { return true };
             let fits = state.check_can_add(tenant, Resource::Alerts).is_ok();
@@ -158,7 +166,8 @@ impl State {
     }
 
     pub(super) fn check_ledger_size(&self, actor: &Actor) -> Result<(), Refusal> {
-        let used = self.index.totals[Resource::LedgerBytes];
+        let resource = if self.has_large_tables() { Resource::StoredBytes } else { Resource::LedgerBytes };
+        let used = self.index.totals[resource];
         let limit = if actor.tenant.is_some() { LEDGER_POOL_BYTES } else { LEDGER_BYTES_MAX };
         if used < limit {
             return Ok(());

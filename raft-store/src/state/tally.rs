@@ -8,12 +8,11 @@ use fabric::extension::Extensible;
 use fabric::model::{MachineRecord, MachineSpec, Name, Publish, Resources, SERVICE_SUBJECT_PREFIX};
 use fabric::reason;
 use fabric::rpc::Refusal;
-use imbl::OrdMap;
-use imbl::ordmap::DiffItem;
 
 use super::domains::domain_hosts;
 use super::resources::{Resource, Tally};
 use super::shares::Growth;
+use super::table::changed_records;
 use super::tenant_policy::TENANT_POLICY_LEVEL;
 use super::{DeploymentRecord, EntryContext, State};
 use crate::codes;
@@ -26,10 +25,13 @@ use crate::command::{
 const RECORD_BYTES_MIN: u64 = 1 << 10;
 /// Minimum size charged per machine.
 const MACHINE_BYTES_MIN: u64 = 8 << 10;
+/// Low enough that the ledger's size limit admits a full table of small machines.
+const MACHINE_STORED_BYTES_MIN: u64 = 3 << 10;
 
 fn record_tally(bytes: usize, counts: &[(Resource, u64)]) -> Tally {
     let mut tally = Tally::default();
     tally[Resource::LedgerBytes] = (bytes as u64).max(RECORD_BYTES_MIN);
+    tally[Resource::StoredBytes] = tally[Resource::LedgerBytes];
     counts.iter().for_each(|(resource, count)| tally[*resource] = tally[*resource].max(*count));
     tally
 }
@@ -38,6 +40,7 @@ pub(super) fn machine_tally(machine: &MachineRecord) -> Tally {
     let counts = [
         (Resource::Machines, 1),
         (Resource::LedgerBytes, MACHINE_BYTES_MIN),
+        (Resource::StoredBytes, MACHINE_STORED_BYTES_MIN),
         (Resource::Processes, machine.spec.resources.pids_max.into()),
         (Resource::Addresses, machine.interfaces.iter().map(|interface| interface.addresses.len() as u64).sum()),
     ];
@@ -55,19 +58,6 @@ fn deployment_bytes(record: &DeploymentRecord) -> usize {
     let requests: usize = record.requests.iter().map(|request| request.task.len() + notes(request)).sum();
     let versions: usize = record.versions.iter().map(|version| version.spec.len()).sum();
     requests + versions + record.staged.as_ref().map_or(0, |(_, staged)| staged.len())
-}
-
-/// The records that differ, as (old, new).
-fn changed_records<'a, K: Ord, V: PartialEq>(
-    before: &'a OrdMap<K, V>,
-    after: &'a OrdMap<K, V>,
-) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {
-    let differences = (!before.ptr_eq(after)).then(|| before.diff(after));
-    differences.into_iter().flatten().map(|difference| match difference {
-        DiffItem::Add(_, new) => (None, Some(new)),
-        DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
-        DiffItem::Remove(_, old) => (Some(old), None),
-    })
 }
 
 /// Adds a record's `[old, new]` tallies to `diff`. Skips them if they are equal, as they are for most placement
@@ -124,16 +114,6 @@ fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     for tenant in tenants {
         let bytes = [before, after].map(|state| fabric::model::total_image_bytes(&mut state.images_of(tenant)));
         push_change(&mut diff, bytes.map(|bytes| Some((tenant, Tally::one(Resource::ImageBytes).times(bytes)))));
-    }
-    let (old, new) = (&before.metering.lines, &after.metering.lines);
-    for difference in (!old.ptr_eq(new)).then(|| old.diff(new)).into_iter().flatten() {
-        let (side, key) = match difference {
-            DiffItem::Remove(key, _) => (0, key),
-            DiffItem::Add(key, _) => (1, key),
-            DiffItem::Update { .. } => continue,
-        };
-        // Bill lines of a deleted top-level tenant have no valid tenant name, so they are not counted.
-        diff[side].extend(key.tenant.parse().ok().map(|tenant| (tenant, Tally::one(Resource::UsageLines))));
     }
     diff
 }
@@ -287,7 +267,6 @@ impl State {
         }
         // Count these tables directly, since some of their records belong to no tenant.
         self.index.totals[Resource::Tenants] = self.tenants.len() as u64;
-        self.index.totals[Resource::UsageLines] = self.metering.lines.len() as u64;
         if !self.tenant_policies.ptr_eq(&before.tenant_policies) {
             let nodes = self
                 .tenant_policies

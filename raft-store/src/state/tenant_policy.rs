@@ -16,6 +16,7 @@ use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
+use super::tags::Tag;
 use super::violation::{Invariant, Violation};
 use crate::codes;
 use crate::command::{Outcome, TenantChange, TenantPolicyCommand};
@@ -143,16 +144,16 @@ impl State {
         Ok(Outcome::Done { revision })
     }
 
-    /// The specs of all machines and services, with their tenants.
-    pub(super) fn all_specs(&self) -> impl Iterator<Item = (&Name, &MachineSpec)> + '_ {
-        let service_specs = self.services.values().map(|service| (&service.tenant, &service.spec.machine));
-        self.machines.values().map(|machine| (&machine.tenant, &machine.spec)).chain(service_specs)
+    /// The specs of all machines and services that have published ports or domains, with their tenants.
+    pub(super) fn exposed_specs(&self) -> impl Iterator<Item = (&Name, &MachineSpec)> + '_ {
+        let service_specs = self.tagged_services(Tag::Exposed).map(|service| (&service.tenant, &service.spec.machine));
+        self.tagged_machines(Tag::Exposed).map(|machine| (&machine.tenant, &machine.spec)).chain(service_specs)
     }
 
     /// The ports that a tenant and its sub-tenants publish.
     fn ports_published_by<'a>(&'a self, tenant: &'a Name) -> impl Iterator<Item = Publish> + 'a {
         let own =
-            self.all_specs().filter(|(owner, spec)| spec.ports().next().is_some() && self.is_within(owner, tenant));
+            self.exposed_specs().filter(|(owner, spec)| spec.ports().next().is_some() && self.is_within(owner, tenant));
         own.flat_map(|(_, spec)| spec.ports().map(|(_, port)| port))
     }
 
@@ -164,7 +165,7 @@ impl State {
         let others = self.tenant_policies.values().filter(|policy| policy.tenant != *tenant);
         let granted =
             others.flat_map(|policy| policy.ports.iter().map(|grant| (&policy.tenant, *grant, reason!(IsGrantedTo))));
-        let published = self.all_specs().flat_map(|(owner, spec)| spec.ports().map(move |(_, port)| (owner, port)));
+        let published = self.exposed_specs().flat_map(|(owner, spec)| spec.ports().map(move |(_, port)| (owner, port)));
         let published = published.filter(|(owner, _)| !self.is_within(owner, tenant));
         let mut taken =
             granted.chain(published.map(|(owner, port)| (owner, PortGrant::for_port(&port), reason!(IsPublishedBy))));

@@ -72,7 +72,7 @@ impl State {
                 .field("tenant", name)
                 .hint(reason!(DeleteTenantVolumes)));
         }
-        let machines = self.machines_of(name).count();
+        let machines = self.index.machine_names.get(name).map_or(0, |names| names.len());
         let images = self.images_of(name).count();
         let networks = self.networks_of(name).count();
         let children = self.index.children.get(name).copied().unwrap_or(0);

@@ -44,12 +44,13 @@ use crate::codes;
 use crate::command::{Outcome, VolumeCommand};
 
 /// Maximum volumes in the cluster, including snapshots.
-pub(super) const VOLUMES_MAX: usize = 20_000;
+pub(super) const VOLUMES_MAX: usize = 120_000;
+const VOLUMES_MAX_LEVEL_4: usize = 20_000;
 /// From this feature level on, a machine's new volumes get as many copies as its root disk volume.
 const INHERITED_COPIES_LEVEL: u32 = 5;
 
 /// The nodes that store data of a volume: its primary, its previous primary and its copies.
-fn holder_nodes(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
+pub(super) fn holder_nodes(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
     let primary = volume.primary.iter().flat_map(|primary| std::iter::once(primary.node).chain(primary.previous_node));
     primary.chain(volume.copies.iter().map(|copy| copy.node))
 }
@@ -114,17 +115,7 @@ impl State {
 
     /// A tenant's volumes and snapshots, sorted by name. Excludes those of sub-tenants.
     pub fn volumes_of(&self, tenant: &Name) -> impl Iterator<Item = &VolumeRecord> + '_ {
-        let tenant = tenant.clone();
-        // The smallest possible name, so that the range begins with the tenant's first volume.
-        let first: Option<Name> = "0".parse().ok();
-        first.into_iter().flat_map(move |first| {
-            let owner = tenant.clone();
-            self.index
-                .volume_names
-                .range((tenant.clone(), first)..)
-                .take_while(move |((t, _), _)| *t == owner)
-                .filter_map(move |(_, id)| self.volumes.get(id))
-        })
+        self.volumes_after(tenant, "")
     }
 
     /// The volumes that have data on a node, including deleted ones.
@@ -301,10 +292,11 @@ impl State {
     }
 
     fn check_volume_count(&self, new: usize) -> Result<(), Refusal> {
-        if self.volumes.len() + new <= VOLUMES_MAX {
+        let limit = if self.has_large_tables() { VOLUMES_MAX } else { VOLUMES_MAX_LEVEL_4 };
+        if self.volumes.len() + new <= limit {
             return Ok(());
         }
-        Err(Refusal::new(codes::LIMIT, reason!(VolumeLimit, VOLUMES_MAX)).hint(reason!(DeleteVolumes)))
+        Err(Refusal::new(codes::LIMIT, reason!(VolumeLimit, limit)).hint(reason!(DeleteVolumes)))
     }
 
     /// Creates any volumes that the machine mounts and that do not exist yet.
@@ -614,7 +606,7 @@ impl State {
         self.volumes.insert(volume.id, volume);
     }
 
-    fn drop_volume(&mut self, id: VolumeId) {
+    pub(super) fn drop_volume(&mut self, id: VolumeId) {
         let Some(volume) = self.volumes.remove(&id) else { return };
         self.charge_volume(&volume, false);
         let name = (volume.tenant.clone(), volume.name.clone());

@@ -9,6 +9,7 @@ use fabric::rpc::Refusal;
 
 use super::State;
 use super::domains::domain_hosts;
+use super::tags::Tag;
 use crate::codes;
 use crate::command::OwnershipProof;
 
@@ -41,10 +42,12 @@ impl State {
                 && domain_hosts(&spec.options.domains)
                     .any(|used| host_matches(host, &used) || host_matches(&used, host))
         };
-        let uses_host = |spec: &MachineSpec| domain_hosts(&spec.options.domains).any(|used| used == host);
+        let wildcard = wildcard_of(host);
+        let tags = [Tag::Host(wildcard.as_deref().unwrap_or(host)), Tag::MatchedBy(host)];
+        let mut related = tags.into_iter().flat_map(|tag| self.tagged_services(tag));
         !self.index.domains.contains_key(host)
-            && self.services.values().any(|service| service.tenant != *tenant && overlaps(&service.spec.machine))
-            && !self.services_of(tenant).any(|service| uses_host(&service.spec.machine))
+            && related.any(|service| service.tenant != *tenant && overlaps(&service.spec.machine))
+            && !self.services_at(host).iter().any(|service| service.tenant == *tenant)
     }
 
     /// Rejects a spec whose domains overlap those that another tenant uses.
@@ -73,7 +76,7 @@ impl State {
             let changes_owner = || self.domain_of(wildcard).is_none_or(|owner| owner.host.len() < host.len());
             host_matches(wildcard, host) || (is_below && proof != OwnershipProof::Http && changes_owner())
         };
-        let overlaps = self.all_specs().any(|(user, spec)| {
+        let overlaps = self.exposed_specs().any(|(user, spec)| {
             has_wildcard(spec)
                 && !self.is_within(user, tenant)
                 && domain_hosts(&spec.options.domains).any(|used| is_wildcard(&used) && is_claimed(&used))

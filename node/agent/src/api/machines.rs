@@ -23,6 +23,8 @@ use crate::agent::Agent;
 
 /// Maximum number of machines for which metrics are exported.
 const METRIC_MACHINES_MAX: usize = 1_000;
+/// Maximum number of machines whose states a list request queries at once.
+const LIST_BATCH_MAX: usize = 4_096;
 
 impl Agent {
     pub async fn observed_view(&self, record: MachineRecord) -> MachineView {
@@ -85,29 +87,34 @@ impl MachineBackend for Agent {
         let node = query.node.as_deref().map(|node| find_node(&self.cluster, node)).transpose()?.map(|node| node.id);
         let wanted = |record: &&MachineRecord| {
             let is_on_node = node.is_none_or(|node| record.placement.is_some_and(|placement| placement.node == node));
-            is_on_node && query.is_after_cursor(record.name.as_str()) && query.matches_labels(&record.spec.labels)
+            is_on_node
+                && query.matches_labels(&record.spec.labels)
+                && query.state.is_none_or(|it| may_be_in(record, it))
         };
-        let records: Vec<MachineRecord> = self.cluster.ledger().read(|state| {
-            let all = state.machines_of(tenant).filter(wanted);
-            // A machine's state is known only after querying its node, so a state filter cannot apply the page limit
-            // yet.
-            let limit = if query.state.is_some() { usize::MAX } else { query.limit + 1 };
-            all.take(limit).cloned().collect()
-        });
-        let mut observed = self.observe(&records).await;
-        let with_status = records.into_iter().map(|record| {
-            let status = observed.statuses.remove(&record.id);
-            (record, status)
-        });
-        let views = with_status.map(|(record, status)| machine_view(&self.cluster, record, status));
-        let matching = views.filter(|view| {
-            let state = view.status.as_ref().map_or(fabric::model::MachineState::Pending, |status| status.state);
-            query.state.is_none_or(|wanted| wanted == state)
-        });
-        let views = matching.map(|view| (view.record.name.to_string(), view));
-        let mut page = self.requests.paginate(query, views.collect::<Vec<_>>().into_iter());
-        (page.unreachable, page.staleness_ms) = (observed.unreachable, age.ms());
-        Ok(page)
+        let (mut views, mut unreachable) = (Vec::new(), Vec::new());
+        let (mut after, mut batch) = (query.cursor().to_owned(), query.limit + 1);
+        // A clone is cheap, and keeps a long search from blocking writes.
+        let state = Box::new(self.cluster.ledger().read(|state| state.clone()));
+        // Only a machine's node knows its state, so a state filter may need several batches to fill the page.
+        while views.len() <= query.limit {
+            let records: Vec<MachineRecord> =
+                state.machines_after(tenant, &after, &query.labels, node).filter(wanted).take(batch).cloned().collect();
+            let next = records.get(batch - 1).map(|last| last.name.to_string());
+            let mut observed = self.observe(&records).await;
+            observed.unreachable.retain(|name| !unreachable.contains(name));
+            unreachable.append(&mut observed.unreachable);
+            for record in records {
+                let status = observed.statuses.remove(&record.id);
+                let view = machine_view(&self.cluster, record, status);
+                let actual = view.status.as_ref().map_or(MachineState::Pending, |status| status.state);
+                if query.state.is_none_or(|wanted| wanted == actual) {
+                    views.push((view.record.name.to_string(), view));
+                }
+            }
+            let Some(next) = next else { break };
+            (after, batch) = (next, (batch * 4).min(LIST_BATCH_MAX));
+        }
+        Ok(Page { unreachable, staleness_ms: age.ms(), ..self.requests.paginate(query, views.into_iter()) })
     }
 
     async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>> {
@@ -206,6 +213,12 @@ impl MachineBackend for Agent {
     async fn closed_ports(&self, machine: &MachineRecord) -> Option<ClosedPorts> {
         self.network().ok()?.closed_ports(machine).await
     }
+}
+
+/// Whether the ledger's record allows a machine to be in this state.
+fn may_be_in(record: &MachineRecord, state: MachineState) -> bool {
+    let without_node = if record.exit_code.is_some() { MachineState::Exited } else { MachineState::Pending };
+    record.placement.is_some() || state == without_node
 }
 
 /// Labels of a machine's metrics.

@@ -192,8 +192,8 @@ impl VolumeBackend for VolumeManager {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let all = self.cluster.ledger().read(|state| {
-            let all = state.volumes_of(tenant).map(|volume| (volume.name.to_string(), volume.clone()));
-            all.collect::<Vec<_>>()
+            let all = state.volumes_after(tenant, query.cursor()).take(query.limit + 1);
+            all.map(|volume| (volume.name.to_string(), volume.clone())).collect::<Vec<_>>()
         });
         let Page { items, has_more: more, staleness_ms, partial, .. } = self.requests.paginate(query, all.into_iter());
         let (reports, unreachable) = self.volume_reports(&items).await;

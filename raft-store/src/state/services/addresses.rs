@@ -17,6 +17,7 @@ use fabric::model::{Name, NetworkRecord, ServiceRecord, Subnet, Vni};
 
 use super::State;
 use crate::state::networks::{NetworkMembers, last_offset};
+use crate::state::tags::Tag;
 use crate::state::violation::{Invariant, Violation};
 
 /// The feature level from which services have virtual addresses.
@@ -66,7 +67,9 @@ impl State {
         // Leave enough addresses for the service's missing replicas and for replacements during an update.
         let needed = (machines + u64::from(spec.update.parallelism)).saturating_sub(service.members.len() as u64);
         // Avoid user-chosen addresses of machines that do not exist yet.
-        let attachments = self.services_of(&service.tenant).flat_map(|other| &other.spec.machine.networks);
+        let others = self.tagged_services(Tag::FixedAddresses(&service.tenant));
+        let attachments =
+            others.filter(|other| other.tenant == service.tenant).flat_map(|other| &other.spec.machine.networks);
         let chosen = attachments
             .filter(|attachment| attachment.network == network.name)
             .flat_map(|attachment| &attachment.addresses);
@@ -76,8 +79,9 @@ impl State {
             let taken = members.services.range(subnet.base()..=subnet.last()).count() as u64;
             let has_space = taken < ADDRESSES_MAX.min(last_offset(subnet) / SUBNET_SHARE_DIVISOR + 1)
                 && members.free_count(subnet) > needed;
+            has_space.then_some(())?;
             let found = members.next_free_address(subnet, preferred_offset(subnet, &service.name) - 1, &chosen);
-            found.filter(|_| has_space).map(|(_, address)| address)
+            found.map(|(_, address)| address)
         };
         network.subnets.iter().map(free).collect()
     }
@@ -85,8 +89,8 @@ impl State {
     /// Frees all service addresses in a network that is being deleted. The network must have no machines left.
     pub(in crate::state) fn release_service_addresses(&mut self, network: Vni) {
         let Some(members) = self.index.members.remove(&network) else { return };
-        for key in members.services.into_values() {
-            if let Some(service) = self.services.get_mut(&key) {
+        for key in members.services.values() {
+            if let Some(service) = self.services.get_mut(key) {
                 service.options.addresses.remove(&network);
             }
         }
