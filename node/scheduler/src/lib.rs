@@ -3,12 +3,14 @@
 //! Start with [`rank_nodes`] in `placement`, which ranks the nodes for a machine. `failover` decides which machines
 //! need a new node. Both are pure; `failover/driver.rs` proposes their results to the ledger.
 
+mod cluster_view;
 mod failover;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod placement;
 mod scheduler;
 
+pub use cluster_view::ClusterView;
 pub use failover::driver::reschedulers;
 pub use failover::rescheduler_of;
 pub use placement::balance::{

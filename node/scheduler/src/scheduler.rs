@@ -6,9 +6,9 @@ use async_trait::async_trait;
 use fabric::ids::NodeId;
 use fabric::model::MachineRecord;
 use fabric::reason::Reason;
-use smartnode_cluster::Cluster;
 use tokio::sync::Mutex;
 
+use crate::cluster_view::ClusterView;
 use crate::placement::Inventory;
 use crate::placement::inventory::inventory;
 
@@ -27,7 +27,7 @@ pub trait VolumeLocality: Send + Sync {
 
 /// Proposes placements and takeovers to the ledger.
 pub struct Scheduler {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: Box<dyn ClusterView>,
     /// Held while nodes are chosen for machines of services.
     pub(crate) placement_lock: Mutex<()>,
     locality: OnceLock<Weak<dyn VolumeLocality>>,
@@ -36,8 +36,8 @@ pub struct Scheduler {
 fabric::declare_send_sync!(Scheduler);
 
 impl Scheduler {
-    pub fn new(cluster: Cluster) -> Arc<Self> {
-        Arc::new(Scheduler { cluster, placement_lock: Mutex::default(), locality: OnceLock::new() })
+    pub fn new(cluster: impl ClusterView + 'static) -> Arc<Self> {
+        Arc::new(Scheduler { cluster: Box::new(cluster), placement_lock: Mutex::default(), locality: OnceLock::new() })
     }
 
     /// Connects the volume manager, which is created later. No machine is placed before this call.
@@ -51,6 +51,6 @@ impl Scheduler {
     }
 
     pub fn inventory(&self, machine: &MachineRecord) -> Inventory {
-        inventory(&self.cluster, machine)
+        inventory(&*self.cluster, machine)
     }
 }

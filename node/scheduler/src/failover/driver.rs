@@ -5,28 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
-use fabric::limits::SWEEP_INTERVAL;
+use fabric::limits::{PLACE_BATCH_MAX, SWEEP_INTERVAL};
 use fabric::model::{MachineRecord, RaftRole};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::{BoxFuture, Refusal};
+use fabric::rpc::BoxFuture;
 use futures_util::future;
 use raft_store::codes;
-use raft_store::command::{Command, Outcome, PlaceItem, PlaceResult};
-use raft_store::lease::LeaseVerdict;
-use raft_store::state::State;
-use smartnode_cluster::{Cluster, owner_states};
+use raft_store::command::{Command, Outcome};
+use raft_store::state::Topic;
 use tokio::time::Instant;
 
-use super::{candidate_nodes, group_representative, merge_groups, rescheduler_of, sweep};
-use crate::placement::balance::pending_machine;
-use crate::placement::inventory::inventory;
-use crate::scheduler::{Scheduler, VolumeLocality};
-
-/// Pause between two sweeps while a machine could not be placed or taken over yet.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+use super::proposals::{Progress, RETRY_DELAY, place, take_over};
+use super::{SweepPlan, group_representative, merge_groups, ownerless_machines, rescheduler_of, sweep};
+use crate::cluster_view::ClusterView;
+use crate::scheduler::Scheduler;
 
 impl Scheduler {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
@@ -39,7 +31,8 @@ impl Scheduler {
         machines: &'a [MachineId],
         records: &'a BTreeMap<MachineId, MachineRecord>,
     ) -> future::BoxFuture<'a, bool> {
-        Box::pin(place(self, machines, records))
+        let records: Vec<MachineRecord> = machines.iter().filter_map(|id| records.get(id)).cloned().collect();
+        Box::pin(async move { place(self, &records).await.retry_after.is_some() })
     }
 
     /// Removes the ledger record of a deleted machine whose node is dead. Returns true if the attempt failed and should
@@ -68,7 +61,7 @@ impl Scheduler {
 /// Reschedules machines while this node is a voter or standby. Returns when the node stops.
 async fn run(scheduler: Arc<Scheduler>) {
     let cluster = &scheduler.cluster;
-    let (mut ledger, mut members) = (cluster.ledger().changed(), cluster.membership().members());
+    let (mut ledger, mut members) = (cluster.ledger().watch(&[Topic::Placements, Topic::Nodes]), cluster.members());
     // Use a fixed deadline. A relative delay would restart on every ledger change, and might never expire on a busy
     // cluster.
     let mut due = Instant::now() + SWEEP_INTERVAL;
@@ -76,7 +69,7 @@ async fn run(scheduler: Arc<Scheduler>) {
     loop {
         tokio::select! {
             biased;
-            () = cluster.shutdown().cancelled() => return,
+            () = cluster.stopped() => return,
             changed = members.changed() => if changed.is_err() { return },
             changed = ledger.changed() => {
                 let any_unplaced = cluster.ledger().read(|state| state.unplaced().next().is_some());
@@ -93,7 +86,7 @@ async fn run(scheduler: Arc<Scheduler>) {
             // write would immediately trigger another sweep.
             tokio::select! {
                 biased;
-                () = cluster.shutdown().cancelled() => return,
+                () = cluster.stopped() => return,
                 () = tokio::time::sleep(pause) => {}
             }
         }
@@ -102,238 +95,76 @@ async fn run(scheduler: Arc<Scheduler>) {
 
 /// Runs one sweep. Returns the retry delay if unfinished work may succeed soon.
 async fn sweep_once(scheduler: &Scheduler, pass: usize) -> Option<Duration> {
-    let (cluster, locality) = (&scheduler.cluster, scheduler.locality()?);
+    let (cluster, me) = (&*scheduler.cluster, scheduler.cluster.ledger().node());
     let nodes = reschedulers(cluster);
-    if !nodes.contains(&cluster.me()) {
+    if !nodes.contains(&me) || scheduler.locality().is_none() {
         return None;
     }
-    let owners = owner_states(cluster);
-    // Use ledger time, since the ledger validates proposals against it. Proposals based on a clock that is ahead would
-    // be rejected repeatedly.
-    let now_ms = cluster.ledger().confirmed_time().as_millis() as u64;
-    let (plan, records) = cluster.ledger().read(|state| {
-        // Skip machines that wait for their disks, so that they do not delay machines that can be placed.
-        let machines = state.machines.values().filter(|it| !state.waits_for_disk(it) && !state.waits_for_stop(it));
-        let is_assigned = |machine: &MachineRecord| {
-            rescheduler_of(group_representative(state, machine), &nodes) == Some(cluster.me())
-        };
-        let plan = merge_groups(state, sweep(pass, now_ms, machines, is_assigned, &owners), &owners);
-        let ids = plan.place.iter().chain(plan.take_over.iter().map(|(machine, ..)| machine));
-        let records: BTreeMap<_, _> =
-            ids.filter_map(|id| Some((*id, state.machines.get(id)?.clone()))).compact_collect();
-        (plan, records)
-    });
-    let (mut retry, mut lease_wait) = (false, None);
-    for (machine, epoch) in plan.forget {
-        retry |= cluster.submit(Command::Forget { machine, epoch }).await.is_err();
+    let mut plan = {
+        // A clone does not block writes, however many machines wait.
+        let (state, owners) = (cluster.ledger().read(|state| state.clone()), cluster.owner_states());
+        let is_assigned =
+            |machine: &MachineRecord| rescheduler_of(group_representative(&state, machine), &nodes) == Some(me);
+        sweep(pass, now_ms(cluster), ownerless_machines(&state, &owners), is_assigned, &owners)
+    };
+    let mut progress = Progress::default();
+    if clean_up(scheduler, &plan).await {
+        progress = Progress::retry(RETRY_DELAY);
     }
-    for (machine, from, epoch) in plan.forget_lost {
+    let is_full = plan.is_full();
+    while let Some(machines) = plan.next_batch() {
+        // Plan each batch again, since machines and nodes may have changed during the previous one.
+        let (owners, now_ms) = (cluster.owner_states(), now_ms(cluster));
+        let (takeovers, unplaced) = cluster.ledger().read(|state| {
+            let machines = machines.iter().filter_map(|id| state.machines.get(id));
+            let batch = merge_groups(state, sweep(0, now_ms, machines, |_| true, &owners), &owners);
+            let unplaced = batch.place.iter().filter_map(|id| state.machines.get(id)).take(PLACE_BATCH_MAX);
+            let unplaced: Vec<MachineRecord> = unplaced.cloned().collect();
+            (batch.take_over, unplaced)
+        });
+        let (taken, placed) = (take_over(scheduler, &takeovers).await, place(scheduler, &unplaced).await);
+        // Stop after a batch that placed nothing, which bounds the cost of machines that fit nowhere.
+        if !takeovers.is_empty() && !taken.has_placed {
+            plan.take_over.clear();
+        }
+        if !unplaced.is_empty() && !placed.has_placed {
+            plan.place.clear();
+        }
+        progress = progress.merge(taken).merge(placed);
+    }
+    if is_full && progress.has_placed { Some(Duration::ZERO) } else { progress.retry_after }
+}
+
+/// Ledger time, against which proposals are validated. With a clock that is ahead, they would be rejected repeatedly.
+fn now_ms(cluster: &dyn ClusterView) -> u64 {
+    cluster.ledger().confirmed_time().as_millis() as u64
+}
+
+/// Removes deleted machines and aborts moves. Returns true if any attempt should be retried soon.
+async fn clean_up(scheduler: &Scheduler, plan: &SweepPlan) -> bool {
+    let mut retry = false;
+    for &(machine, epoch) in &plan.forget {
+        retry |= scheduler.cluster.submit(Command::Forget { machine, epoch }).await.is_err();
+    }
+    for &(machine, from, epoch) in &plan.forget_lost {
         retry |= scheduler.forget_lost(machine, from, epoch).await;
     }
-    for (machine, id, from_epoch) in plan.abort {
-        retry |= cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await.is_err();
-    }
-    // Leases are per node. Once a takeover is rejected because a lease is still held, skip that node's other machines
-    // with the same lease requirement.
-    let mut held_leases = BTreeSet::new();
-    for (machine, from, epoch) in plan.take_over {
-        let Some(record) = records.get(&machine) else { continue };
-        let is_leased = cluster.ledger().read(|state| state.is_leased(record));
-        if held_leases.contains(&(from, is_leased)) {
-            continue;
-        }
-        match take_over(cluster, &*locality, record, (from, epoch)).await {
-            TakeoverResult::Done => {}
-            TakeoverResult::Retry => retry = true,
-            TakeoverResult::RetryAfter(pause) => {
-                held_leases.insert((from, is_leased));
-                lease_wait = Some(lease_wait.map_or(pause, |shortest: Duration| shortest.min(pause)));
-            }
-        }
-    }
-    if !plan.place.is_empty() {
-        retry |= scheduler.place(&plan.place, &records).await;
-    }
-    retry.then_some(RETRY_DELAY).into_iter().chain(lease_wait).min()
-}
-
-/// Result of an attempt to take a machine over.
-enum TakeoverResult {
-    /// No retry is needed.
-    Done,
-    /// The attempt failed but may succeed soon.
-    Retry,
-    /// The old owner's lease has not expired.
-    RetryAfter(Duration),
-}
-
-/// Delay before retrying a refused takeover: until the old owner's lease expires, and at most [`RETRY_DELAY`].
-async fn takeover_retry_delay(cluster: &Cluster, from: NodeId, exclusive: bool) -> Duration {
-    // Leaders report times in whole milliseconds.
-    let min_delay = Duration::from_millis(1);
-    match cluster.ledger().check_lease(from, exclusive).await {
-        Ok(LeaseVerdict::Held { until }) => {
-            RETRY_DELAY.min(until.saturating_sub(cluster.clock().boottime()) + min_delay)
-        }
-        Ok(LeaseVerdict::Expired { .. }) => min_delay,
-        // A newly elected leader cannot check leases yet.
-        Ok(LeaseVerdict::Unknown) => RETRY_DELAY / 5,
-        Err(_) => RETRY_DELAY,
-    }
-}
-
-/// The nodes that share the rescheduling work: the voters and standbys that this node sees as alive. Empty if this node
-/// is neither a voter nor a standby.
-pub fn reschedulers(cluster: &Cluster) -> BTreeSet<NodeId> {
-    let status = cluster.ledger().status();
-    if status.role == RaftRole::Spare {
-        return BTreeSet::new();
-    }
-    let members = cluster.membership().members();
-    let members = members.borrow();
-    let alive = |node: &NodeId| *node == cluster.me() || members.get(node).is_some_and(|member| member.is_active());
-    status.voters.iter().chain(&status.standbys).copied().filter(alive).collect()
-}
-
-async fn place(scheduler: &Scheduler, machines: &[MachineId], records: &BTreeMap<MachineId, MachineRecord>) -> bool {
-    let Some(locality) = scheduler.locality() else { return true };
-    let mut rest: Vec<&MachineRecord> = machines.iter().filter_map(|id| records.get(id)).collect();
-    // A service's machines are spread over nodes, so each placement must wait for the result of the previous one.
-    let _guard = match rest.iter().any(|record| record.spec.service().is_some()) {
-        true => Some(scheduler.placement_lock.lock().await),
-        false => None,
-    };
-    let mut retry = false;
-    while !rest.is_empty() {
-        let mut services = BTreeSet::new();
-        let is_first = |record: &&MachineRecord| {
-            record.spec.service().is_none_or(|service| services.insert((record.tenant.clone(), service.to_owned())))
-        };
-        let (batch, deferred) = rest.into_iter().partition(is_first);
-        match place_batch(&scheduler.cluster, &*locality, batch).await {
-            Ok(unplaced) => retry |= unplaced,
-            Err(failure) => {
-                tracing::warn!(reason = %failure, "failed to schedule machines");
-                return true;
-            }
-        }
-        rest = deferred;
+    for &(machine, id, from_epoch) in &plan.abort {
+        retry |= scheduler.cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await.is_err();
     }
     retry
 }
 
-async fn place_batch(
-    cluster: &Cluster,
-    locality: &dyn VolumeLocality,
-    records: Vec<&MachineRecord>,
-) -> Result<bool, Refusal> {
-    let machines: Vec<MachineId> = records.iter().map(|record| record.id).collect();
-    let (mut items, mut no_candidates) = (Vec::new(), false);
-    for record in records {
-        let mut item = build_place_item(cluster, locality, record).await;
-        item.candidates = locality.newest_first(record, item.candidates).await;
-        no_candidates |= item.candidates.is_empty();
-        // Skip an unchanged wait reason: writing it would wake this sweep again and cause a busy loop.
-        if !item.candidates.is_empty() || item.reason != record.wait_reason {
-            items.push(item);
-        }
+/// The nodes that share the rescheduling work: the voters and standbys that this node sees as alive. Empty if this node
+/// is neither a voter nor a standby.
+pub fn reschedulers(cluster: &dyn ClusterView) -> BTreeSet<NodeId> {
+    let status = cluster.ledger().status();
+    if status.role == RaftRole::Spare {
+        return BTreeSet::new();
     }
-    if items.is_empty() {
-        return Ok(no_candidates);
-    }
-    cluster.submit(Command::Place { items }).await?;
-    Ok(no_candidates || any_unplaced(cluster, &machines))
-}
-
-/// Whether any of these machines is still without a node.
-fn any_unplaced(cluster: &Cluster, machines: &[MachineId]) -> bool {
-    let is_unplaced = |state: &State, id: &MachineId| state.machines.get(id).is_some_and(|m| m.placement.is_none());
-    cluster.ledger().read(|state| machines.iter().any(|id| is_unplaced(state, id)))
-}
-
-fn encode_reason(cluster: &Cluster, reason: &Reason) -> String {
-    cluster.ledger().read(|state| state.encode_reason(reason))
-}
-
-/// Builds the placement proposal for one machine, with the reason if no node fits.
-async fn build_place_item(cluster: &Cluster, locality: &dyn VolumeLocality, record: &MachineRecord) -> PlaceItem {
-    let (wait_reason, spec, machines) = cluster.ledger().read(|state| {
-        let group = state.scheduling_group(record);
-        (state.move_wait_reason(record), group.spec(), group.describe())
-    });
-    if let Some(reason) = wait_reason.filter(|_| record.placement.is_none()) {
-        let (machine, expected_epoch) = (record.id, record.epoch);
-        return PlaceItem {
-            machine,
-            expected_epoch,
-            candidates: Vec::new(),
-            reason: Some(encode_reason(cluster, &reason)),
-        };
-    }
-    let combined = MachineRecord { spec, ..record.clone() };
-    let inventory = inventory(cluster, record);
-    let mut eligible = locality.nodes_with_volumes(record, &inventory);
-    let (mut nodes, mut reason) = candidate_nodes(&combined, &eligible);
-    let is_stuck = nodes.is_empty() || record.failures > 0;
-    if is_stuck && record.placement.is_none() && !record.spec.options.volumes.is_empty() {
-        eligible = locality.nodes_in_sync(record, &inventory).await;
-        (nodes, reason) = candidate_nodes(&combined, &eligible);
-    }
-    let reason = reason.map(|reason| {
-        let mut message = reason.for_group(machines.as_deref()).reason();
-        let has_codes = cluster.ledger().read(|state| state.settings.feature_level >= reason::CODES_LEVEL);
-        if has_codes && pending_machine(record.id, &combined.spec, &inventory, &eligible).is_some() {
-            message = reason!(Fragmented, message);
-        }
-        encode_reason(cluster, &locality.waiting_reason(record, &eligible).unwrap_or(message))
-    });
-    PlaceItem { machine: record.id, expected_epoch: record.epoch, candidates: nodes, reason }
-}
-
-async fn take_over(
-    cluster: &Cluster,
-    locality: &dyn VolumeLocality,
-    record: &MachineRecord,
-    (from, epoch): (NodeId, u64),
-) -> TakeoverResult {
-    let PlaceItem { candidates, reason, .. } = build_place_item(cluster, locality, record).await;
-    let reason = reason.unwrap_or_else(|| encode_reason(cluster, &reason!(NodeDead)));
-    let candidates = locality.newest_first(record, candidates).await;
-    let is_recorded = cluster.ledger().read(|state| {
-        let wait_reason = state.takeover_wait_reason(record, &candidates, &reason);
-        wait_reason.is_some() && state.scheduling_group(record).machines()[0].wait_reason == wait_reason
-    });
-    if is_recorded {
-        // The ledger has this reason already, and another proposal would only write it again.
-        return TakeoverResult::Done;
-    }
-    let takeover = Command::Takeover {
-        machine: record.id,
-        epoch,
-        from,
-        candidates,
-        leader_term: 0, // the leader checks the lease and fills this in
-        reason,
-    };
-    match cluster.submit(takeover).await {
-        Ok(Outcome::Placed { items }) => match items.into_iter().next() {
-            Some(PlaceResult::Refused { refusal, .. }) => {
-                tracing::debug!(machine = %record.name, reason = %refusal.message, "no node is available for failover");
-                TakeoverResult::Retry
-            }
-            _ => {
-                tracing::info!(name: "taken-over", machine = %record.name, from = %from.short(), "rescheduled a machine from a failed node");
-                TakeoverResult::Done
-            }
-        },
-        Ok(_) => TakeoverResult::Done,
-        Err(error) => {
-            tracing::debug!(machine = %record.name, reason = %error, "failed to reschedule a machine; retrying");
-            if [codes::LEASE_HELD, codes::LEASE_UNKNOWN].contains(&error.code.as_str()) {
-                let is_leased = cluster.ledger().read(|state| state.is_leased(record));
-                return TakeoverResult::RetryAfter(takeover_retry_delay(cluster, from, is_leased).await);
-            }
-            TakeoverResult::Retry
-        }
-    }
+    let members = cluster.members();
+    let members = members.borrow();
+    let alive =
+        |node: &NodeId| *node == cluster.ledger().node() || members.get(node).is_some_and(|member| member.is_active());
+    status.voters.iter().chain(&status.standbys).copied().filter(alive).collect()
 }

@@ -20,6 +20,10 @@ use smartnode_cluster::OwnerState;
 use crate::placement::{self, Inventory, ScheduleError};
 
 pub(crate) mod driver;
+mod proposals;
+
+/// Maximum placements, and maximum takeovers, per sweep. A node that dies meanwhile waits for the next sweep.
+const SWEEP_MACHINES_MAX: usize = 512;
 
 /// The actions that a sweep has planned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,6 +40,33 @@ pub(crate) struct SweepPlan {
     /// Moves to abort because the machine is stopped and its node is dead. Aborting releases the capacity reserved at
     /// the destination.
     pub abort: Vec<(MachineId, MoveId, u64)>,
+}
+
+impl SweepPlan {
+    /// Whether machines may have been left for the next sweep.
+    fn is_full(&self) -> bool {
+        self.place.len().max(self.take_over.len()) == SWEEP_MACHINES_MAX
+    }
+
+    /// Removes the machines to place and to take over next.
+    fn next_batch(&mut self) -> Option<Vec<MachineId>> {
+        let (place, take_over) =
+            (self.place.len().min(PLACE_BATCH_MAX), self.take_over.len().min(TAKEOVERS_IN_FLIGHT_MAX));
+        let machines = self.place.drain(..place).chain(self.take_over.drain(..take_over).map(|(id, ..)| id));
+        (place + take_over > 0).then(|| machines.collect())
+    }
+}
+
+/// The machines that a sweep examines. Those on live nodes are not visited, unless they are being deleted.
+fn ownerless_machines<'a>(
+    state: &'a State,
+    owners: &'a BTreeMap<NodeId, OwnerState>,
+) -> impl Iterator<Item = &'a MachineRecord> {
+    let is_dead = move |node: &NodeId| !matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
+    let lost = state.nodes_with_machines().filter(is_dead).flat_map(move |node| state.machines_on(node));
+    // Skip machines that wait for their disks, so that they do not delay machines that can be placed.
+    let lost = lost.filter(move |machine| !state.waits_for_disk(machine) && !state.waits_for_stop(machine));
+    lost.chain(state.unplaced()).chain(state.deleting().filter(|machine| machine.placement.is_none()))
 }
 
 /// The rescheduler responsible for a machine: the one with the highest rendezvous hash.
@@ -70,10 +101,12 @@ pub(crate) fn candidate_nodes(machine: &MachineRecord, inventory: &Inventory) ->
     }
 }
 
-/// Keeps at most `limit` items, different ones in each pass, so that unplaceable machines do not starve the others.
+/// Keeps at most `limit` items. Each pass starts with a different batch, so that unplaceable machines do not starve the
+/// others.
 fn truncate_fairly<T>(items: &mut Vec<T>, limit: usize, pass: usize) {
-    if items.len() > limit {
-        let first = pass.wrapping_mul(limit) % items.len();
+    let batch = PLACE_BATCH_MAX.min(TAKEOVERS_IN_FLIGHT_MAX);
+    if items.len() > batch {
+        let first = pass.wrapping_mul(batch) % items.len();
         items.rotate_left(first);
         items.truncate(limit);
     }
@@ -90,7 +123,6 @@ pub(crate) fn sweep<'a>(
     let mut plan = SweepPlan::default();
     for machine in machines {
         let owner = machine.placement.map(|at| owners.get(&at.node).copied().unwrap_or(OwnerState::Removed));
-        // Most machines have an owner that is alive, so that is checked first.
         if matches!(owner, Some(OwnerState::Alive | OwnerState::Away)) || !is_assigned(machine) {
             continue;
         }
@@ -106,8 +138,8 @@ pub(crate) fn sweep<'a>(
             }
         }
     }
-    truncate_fairly(&mut plan.place, PLACE_BATCH_MAX, pass);
-    truncate_fairly(&mut plan.take_over, TAKEOVERS_IN_FLIGHT_MAX, pass);
+    truncate_fairly(&mut plan.place, SWEEP_MACHINES_MAX, pass);
+    truncate_fairly(&mut plan.take_over, SWEEP_MACHINES_MAX, pass);
     truncate_fairly(&mut plan.forget, PLACE_BATCH_MAX, pass);
     truncate_fairly(&mut plan.forget_lost, PLACE_BATCH_MAX, pass);
     truncate_fairly(&mut plan.abort, PLACE_BATCH_MAX, pass);

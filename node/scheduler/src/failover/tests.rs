@@ -29,8 +29,7 @@ fn unplaceable_machines_do_not_starve_others() {
     let owners = BTreeMap::from([(OWNER, OwnerState::Dead)]);
     let passes = machines.len().div_ceil(TAKEOVERS_IN_FLIGHT_MAX);
     let taken: BTreeSet<_> = (7..7 + passes)
-        .flat_map(|pass| sweep(pass, 1000, machines.iter(), |_| true, &owners).take_over)
-        .map(|(machine, ..)| machine)
+        .flat_map(|pass| sweep(pass, 1000, machines.iter(), |_| true, &owners).next_batch().unwrap())
         .collect();
     assert_eq!(taken.len(), machines.len());
 }
@@ -92,7 +91,22 @@ fn stopped_machine_is_never_taken_over() {
 #[test]
 fn concurrent_takeovers_are_limited() {
     let machines: Vec<_> = (0..=255).map(|number| machine(number, Some(OWNER))).collect();
-    assert_eq!(run_sweep(&machines, OwnerState::Dead).take_over.len(), TAKEOVERS_IN_FLIGHT_MAX);
+    let mut plan = run_sweep(&machines, OwnerState::Dead);
+    let batches: Vec<usize> = std::iter::from_fn(|| plan.next_batch()).map(|batch| batch.len()).collect();
+    assert_eq!(batches, [TAKEOVERS_IN_FLIGHT_MAX; 4]);
+}
+
+#[test]
+fn sweep_examines_only_machines_without_a_live_owner() {
+    let stopped = MachineRecord { desired: Desired::Stopped, ..machine(5, None) };
+    let on_removed_node = machine(3, Some(NodeId([3; 32])));
+    let mut state = State::default();
+    for record in [machine(1, Some(ME)), machine(2, Some(OWNER)), on_removed_node, machine(4, None), stopped] {
+        state.machines.insert(record.id, record);
+    }
+    state.rebuild_index();
+    let owners = BTreeMap::from([(ME, OwnerState::Alive), (OWNER, OwnerState::Dead)]);
+    assert_eq!(ownerless_machines(&state, &owners).map(|machine| machine.id.0[0]).collect::<Vec<_>>(), [2, 3, 4]);
 }
 
 #[test]

@@ -177,12 +177,15 @@ impl ScheduleError {
 /// Counts the service's machines on the live nodes of each zone. Nodes without a zone form one zone, so a cluster
 /// without zones is spread only by node. Call this before filtering the inventory.
 pub fn count_zone_siblings(inventory: &mut Inventory) {
-    let mut zones: BTreeMap<String, u32> = BTreeMap::new();
-    for node in inventory.values().filter(|node| node.alive) {
-        *zones.entry(node.zone.clone()).or_default() += node.siblings;
+    let mut zones: Vec<(String, u32)> = Vec::new();
+    for node in inventory.values().filter(|node| node.alive && node.siblings > 0) {
+        match zones.iter_mut().find(|(zone, _)| *zone == node.zone) {
+            Some((_, count)) => *count += node.siblings,
+            None => zones.push((node.zone.clone(), node.siblings)),
+        }
     }
     for node in inventory.values_mut() {
-        node.zone_siblings = zones.get(&node.zone).copied().unwrap_or(0);
+        node.zone_siblings = zones.iter().find(|(zone, _)| *zone == node.zone).map_or(0, |(_, count)| *count);
     }
 }
 
@@ -206,11 +209,23 @@ pub fn rank_nodes(machine: MachineId, spec: &MachineSpec, inventory: &Inventory)
         let emulates = spec.options.is_vm() && !node.hypervisor.as_ref().is_some_and(|it| it.has_kvm);
         let penalties = (node.failure_rank, emulates, node.image_fit.is_scarce(), node.missed_preferences);
         let siblings = (node.zone_siblings, node.siblings);
-        (penalties, siblings, std::cmp::Reverse(score(node, spec)), tie_break(machine, node.id), node.id)
+        (penalties, siblings, std::cmp::Reverse(score(node, spec)))
     };
     let rank_unless = |blocker: fn(&Candidate, &MachineSpec) -> Option<Reason>| {
-        let eligible = inventory.values().filter(|node| blocker(node, spec).is_none());
-        eligible.map(rank).collect::<Vec<_>>()
+        let mut best: Vec<(_, [u8; 32], NodeId)> = Vec::new();
+        for node in inventory.values() {
+            let key = rank(node);
+            // Most nodes rank too low to be worth a check or a hash.
+            if best.get(PLACE_CANDIDATES_MAX - 1).is_some_and(|last| key.cmp(&last.0).is_gt())
+                || blocker(node, spec).is_some()
+            {
+                continue;
+            }
+            let entry = (key, tie_break(machine, node.id), node.id);
+            best.insert(best.partition_point(|other| entry.cmp(other).is_gt()), entry);
+            best.truncate(PLACE_CANDIDATES_MAX);
+        }
+        best
     };
     let mut ranked = rank_unless(rejection_reason);
     if ranked.is_empty() {
@@ -219,8 +234,6 @@ pub fn rank_nodes(machine: MachineId, spec: &MachineSpec, inventory: &Inventory)
     if ranked.is_empty() {
         return Err(explain_no_fit(spec, inventory));
     }
-    ranked.sort_unstable();
-    ranked.truncate(PLACE_CANDIDATES_MAX);
     Ok(ranked.into_iter().map(|(.., id)| id).collect())
 }
 
