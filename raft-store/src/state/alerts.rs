@@ -1,7 +1,5 @@
-//! Active alerts.
-//!
-//! The leader evaluates alerts, and the ledger only records them. This keeps a new or restarted leader from raising an
-//! alert twice or missing its resolution, and lets every node show when an alert started.
+//! Open alerts below feature level 5, where the ledger records them so that a new leader does not raise one twice.
+//! From that level on they are in the telemetry store (see [`super::sinks`]).
 
 use fabric::model::Name;
 use fabric::reason;
@@ -11,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, truncate};
 use crate::codes;
-use crate::command::{AlertCommand, AlertKey, AlertNotice, AlertUpdate, Command, Outcome};
+use crate::command::{AlertCommand, AlertKey, AlertUpdate, Command, Outcome};
 use crate::limits::REASON_BYTES_MAX;
 
 /// Maximum number of recorded alerts. Alerts beyond the limit are still listed by all nodes, but produce no events.
@@ -30,34 +28,10 @@ pub struct AlertRecordV1 {
     pub since_ms: u64,
     /// Ledger index of the last change.
     pub revision: u64,
-    #[rkyv(with = rkyv::with::Skip)]
-    pub delivery: AlertDelivery,
 }
 pub type AlertRecord = AlertRecordV1;
 
 records!(AlertRecordV1 = (138, 1));
-
-/// Notification state of an alert, stored as extension fields of its record.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(default)]
-pub struct AlertDelivery {
-    /// If set, the alert was withheld from the sinks of this tenant and its descendants.
-    pub muted_for: Option<Name>,
-    /// Whether the alert fired again soon after it was resolved.
-    pub is_flapping: bool,
-}
-
-impl fabric::extension::Extensible for AlertRecordV1 {
-    type Extension = AlertDelivery;
-
-    fn extension(&self) -> Option<&AlertDelivery> {
-        Some(&self.delivery)
-    }
-
-    fn extension_mut(&mut self) -> Option<&mut AlertDelivery> {
-        Some(&mut self.delivery)
-    }
-}
 
 /// Formats an alert, such as `machine db: its node n2 is down`.
 fn describe_alert(update: &AlertUpdate) -> String {
@@ -67,18 +41,6 @@ fn describe_alert(update: &AlertUpdate) -> String {
 /// The details text of the event for an alert command. `None` for other commands.
 pub(super) fn event_details(command: &Command) -> Option<String> {
     let Command::Alert(request) = command else { return None };
-    if let AlertCommand::Notify(notice) = &**request {
-        let AlertUpdate { key, reason, since_ms } = &notice.update;
-        let details = crate::audit_text::AlertDetails {
-            kind: &key.kind,
-            code: &key.code,
-            since_ms: *since_ms,
-            muted_for: notice.muted_for.as_ref().map(Name::as_str),
-            only_for: notice.only_for.as_ref().map(Name::as_str),
-            reason,
-        };
-        return Some(truncate(&details.to_string(), REASON_BYTES_MAX + KEY_PART_BYTES_MAX));
-    }
     let all: Vec<String> = request.updates().iter().map(describe_alert).collect();
     Some(truncate(&all.join("; "), REASON_BYTES_MAX))
 }
@@ -91,27 +53,9 @@ pub(super) fn sole_tenant(request: &AlertCommand) -> Option<&Name> {
 }
 
 impl State {
-    fn apply_notice(&mut self, notice: &AlertNotice) -> Result<Outcome, Refusal> {
-        let (key, revision) = (&notice.update.key, self.revision());
-        super::check_revision(Some(notice.revision), self.alerts.get(key).map_or(0, |record| record.revision))?;
-        // Deleting a tenant removes its alerts, but sinks still expect their resolution.
-        let is_orphan = key.tenant.as_ref().is_some_and(|tenant| !self.tenants.contains_key(tenant));
-        if notice.is_firing && notice.only_for.is_none() {
-            self.apply_alerts(&AlertCommand::Raise(vec![notice.update.clone()]))?;
-        } else if !notice.is_firing && !is_orphan {
-            self.apply_alerts(&AlertCommand::Resolve(vec![notice.update.clone()]))?;
-        }
-        if let Some(record) = self.alerts.get_mut(key) {
-            let muted_for = notice.muted_for.clone().filter(Name::is_valid);
-            record.delivery = AlertDelivery { muted_for, is_flapping: notice.is_flapping };
-            record.revision = revision;
-        }
-        Ok(Outcome::Done { revision })
-    }
-
     pub(super) fn apply_alerts(&mut self, request: &AlertCommand) -> Result<Outcome, Refusal> {
-        if let AlertCommand::Notify(notice) = request {
-            return self.apply_notice(notice);
+        if self.uses_sink_store() {
+            return Err(Refusal::new(codes::FEATURE_LEVEL, reason!(AlertsNotInLedger)));
         }
         let updates = request.updates();
         if !(1..=ALERTS_PER_ENTRY_MAX).contains(&updates.len()) {
@@ -144,8 +88,7 @@ impl State {
                 continue;
             }
             let (reason, since_ms) = (truncate(&update.reason, REASON_BYTES_MAX), update.since_ms.min(now_ms));
-            let delivery = AlertDelivery::default();
-            let record = AlertRecord { key: update.key.clone(), reason, since_ms, revision, delivery };
+            let record = AlertRecord { key: update.key.clone(), reason, since_ms, revision };
             self.alerts.insert(update.key.clone(), record);
         }
         Ok(Outcome::Done { revision })

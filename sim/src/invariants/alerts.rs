@@ -1,5 +1,6 @@
 //! Invariant: a sink receives each alert as alternating firing and resolved messages, with the same code, severity and
 //! labels, even across leader changes. While a node is reported down, none of its other alerts resolves.
+//! This holds until two nodes report alerts without reaching each other.
 //!
 //! Source: docs/reference.md, "Alerts".
 
@@ -9,31 +10,36 @@ use smartnode_telemetry::Message;
 
 use super::sink_delivery::SinkMessages;
 
-/// The cluster epoch and ledger index of a message, if it came from the ledger.
-fn position(message: &Message) -> Option<(u64, u64)> {
-    let (epoch, index) = message.id.split_once('-')?;
-    u64::from_str_radix(epoch, 16).ok().zip(u64::from_str_radix(index, 16).ok())
+/// The number of an alert event from the outbox.
+fn number(message: &Message) -> Option<u64> {
+    u64::from_str_radix(message.id.strip_suffix("-alert")?.split_once('-')?.1, 16).ok()
 }
 
-pub fn check(received: &SinkMessages) -> Option<String> {
-    let ordered: BTreeMap<_, _> = received.values().filter_map(|message| Some((position(message)?, message))).collect();
+/// The alert events in order, up to the first number that is missing or was used twice.
+fn linear_history(received: &SinkMessages, first_fork: Option<u64>) -> Vec<&Message> {
+    let mut by_number = BTreeMap::<u64, Vec<&Message>>::new();
+    for (number, message) in received.values().filter_map(|message| Some((number(message)?, message))) {
+        by_number.entry(number).or_default().push(message);
+    }
+    let numbers = by_number.keys().next().copied().unwrap_or(0)..first_fork.unwrap_or(u64::MAX);
+    numbers.map_while(|number| by_number.get(&number).filter(|all| all.len() == 1).map(|all| all[0])).collect()
+}
+
+pub fn check(received: &SinkMessages, first_fork: Option<u64>) -> Option<String> {
     let is_firing = |message: &Message| message.data["name"] == "alert-firing";
-    // A recovery may lose entries, so each epoch is checked on its own.
-    let mut latest = BTreeMap::<(u64, String), &Message>::new();
-    for ((epoch, _), message) in ordered {
+    let mut latest = BTreeMap::<String, &Message>::new();
+    for message in linear_history(received, first_fork) {
         let alert = &message.data["alert"];
         let Some(key) = alert["key"].as_str() else { continue };
-        if let Some(previous) = latest.insert((epoch, key.to_owned()), message) {
-            // Deleting a tenant clears its alerts, so their messages need not alternate.
-            let may_be_deleted = message.tenant.as_ref().is_some_and(|tenant| tenant != "default");
-            if is_firing(previous) == is_firing(message) && !may_be_deleted {
+        if let Some(previous) = latest.insert(key.to_owned(), message) {
+            if is_firing(previous) == is_firing(message) {
                 return Some(format!("a sink received {} twice in a row for {key}", message.data["name"]));
             }
             if ["code", "severity", "labels"].iter().any(|field| previous.data["alert"][field] != alert[field]) {
                 return Some(format!("an alert changed from {} to {alert}", previous.data["alert"]));
             }
         }
-        let down = latest.get(&(epoch, format!("node/{}:node-down", message.subject)));
+        let down = latest.get(&format!("node/{}:node-down", message.subject));
         if alert["labels"]["kind"] == "node" && !is_firing(message) && down.is_some_and(|down| is_firing(down)) {
             return Some(format!("an alert resolved while its node was down: {key}"));
         }
@@ -52,10 +58,10 @@ mod tests {
         let messages = series.split(' ').enumerate().map(|(index, step)| {
             let name = if step.starts_with('+') { "alert-firing" } else { "alert-resolved" };
             let alert = json!({ "key": format!("node/n1:{}", &step[1..]), "labels": { "kind": "node" } });
-            let (id, data) = (format!("1-{index:x}"), json!({ "name": name, "alert": alert }));
+            let (id, data) = (format!("1-{index:x}-alert"), json!({ "name": name, "alert": alert }));
             (id.clone(), Message { id, data, subject: "n1".into(), ..Message::default() })
         });
-        check(&messages.collect()).is_none()
+        check(&messages.collect(), None).is_none()
     }
 
     #[test]

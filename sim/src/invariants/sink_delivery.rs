@@ -1,13 +1,13 @@
-//! Invariant: a sink has received every audit entry up to its cursor, and every usage record that was billed. Duplicate
-//! deliveries are identical.
+//! Invariant: a sink has received every audit entry and alert up to its position, and every usage record that was
+//! billed. Duplicate deliveries are identical.
 //!
 //! Source: docs/sinks.md and docs/usage.md.
 
 use std::collections::BTreeMap;
 
-use fabric::model::Meter;
+use fabric::model::{Amounts, Meter};
 use raft_store::state::{PolicyRecord, State};
-use smartnode_telemetry::Message;
+use smartnode_telemetry::{Message, SinkProgress};
 
 /// Messages that a sink has received, by id.
 pub type SinkMessages = BTreeMap<String, Message>;
@@ -20,19 +20,22 @@ pub fn record(received: &mut SinkMessages, message: &Message) -> Option<String> 
     })
 }
 
-/// Reports messages that a sink is missing. `has_all_usage` means that the sink existed before the first usage record.
-pub fn check(state: &State, sink: &PolicyRecord, received: &SinkMessages, has_all_usage: bool) -> Option<String> {
+/// Reports audit entries and alerts that a sink is missing.
+pub fn check(state: &State, sink: &PolicyRecord, progress: &SinkProgress, received: &SinkMessages) -> Option<String> {
     let indexes: Vec<u64> = received.values().filter_map(|message| message.data["index"].as_u64()).collect();
-    let due = state.audit.iter().filter(|entry| (sink.revision + 1..=sink.watermark).contains(&entry.index));
-    if let Some(entry) = due.into_iter().find(|entry| !indexes.contains(&entry.index)) {
-        return Some(format!("the sink cursor is at {}, but entry {} was not delivered", sink.watermark, entry.index));
+    let mut due = state.audit.iter().filter(|entry| (sink.revision + 1..=progress.index).contains(&entry.index));
+    if let Some(entry) = due.find(|entry| !indexes.contains(&entry.index)) {
+        return Some(format!("the sink cursor is at {}, but entry {} was not delivered", progress.index, entry.index));
     }
-    let billed =
-        Meter::Machine.quantity(state.metering.lines.values().map(|amounts| amounts[Meter::Machine as usize]).sum());
+    let missing = progress.delivered_alerts.iter().find(|id| !received.contains_key(*id))?;
+    Some(format!("the sink cursor is past alert {missing}, which was not delivered"))
+}
+
+/// For a sink that existed before the first usage record, and has none queued.
+pub fn check_usage(billed: &Amounts, received: &SinkMessages) -> Option<String> {
+    let billed = Meter::Machine.quantity(billed[Meter::Machine as usize]);
     let delivered: f64 = received.values().filter_map(|message| message.data[Meter::Machine.as_str()].as_f64()).sum();
-    let is_complete =
-        has_all_usage && state.metering.undelivered.back().is_none_or(|last| last.index <= sink.watermark);
-    (is_complete && billed > delivered + 1e-9)
+    (billed > delivered + 1e-9)
         .then(|| format!("{billed} machine-hours were billed, but the delivered usage records total {delivered}"))
 }
 

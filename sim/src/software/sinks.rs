@@ -5,12 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fabric::model::Amounts;
 use raft_store::command::PolicyKind;
 use raft_store::state::State;
 use smartnode_api_types::backend::Write;
 use smartnode_api_types::types::{PutSink, Topic};
+use smartnode_cluster::Cluster;
 use smartnode_daemon::Node;
-use smartnode_telemetry::{CommandHandler, Delivery, Message, SinkTransport, Target};
+use smartnode_telemetry::{CommandHandler, Delivery, Message, SinkTransport, Target, billed_total, sink_progress};
 use tokio::time::sleep;
 
 use crate::actor::Boot;
@@ -23,6 +25,8 @@ const RESPONSE_LATENCY: Duration = Duration::from_millis(30);
 const LOSE_ACK_EVERY: u64 = 7;
 /// Delay between attempts to create the sink.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Alerts that are queued this early in the fault-free phase must be delivered by its end.
+const DUE_WITHIN_US: u64 = 5_000_000;
 
 #[derive(Default)]
 struct SinkState {
@@ -30,8 +34,14 @@ struct SinkState {
     attempts: u64,
     duplicates: u64,
     violations: Vec<String>,
-    /// The sink's revision, if it was created before any usage was billed.
-    revision_before_first_usage: Option<u64>,
+    /// The nodes whose ledger had the sink before they had billed any usage.
+    informed: Vec<fabric::ids::NodeId>,
+    /// Whether a node may have billed usage while its ledger lacked the sink.
+    may_lack_usage: bool,
+    /// The sink's revision when a node first saw it.
+    first_revision: Option<u64>,
+    /// The ids of the alerts that must have left the queue by the end of the run.
+    due_alerts: Vec<String>,
 }
 
 /// The sink. Clones share it.
@@ -43,45 +53,68 @@ impl FakeSink {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates the sink through this node. Retries until it exists or the fault-free phase starts.
+    /// Records what the final check may expect from this node's replica. Returns whether its ledger has the sink.
+    fn observe(&self, cluster: &Cluster, is_due: bool) -> bool {
+        let (state, store, mut inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.inner());
+        let sink = state.policies_of(PolicyKind::Sink).next();
+        if !inner.informed.contains(&cluster.me()) {
+            inner.may_lack_usage |= billed_total(&state, store) != Amounts::default();
+            inner.informed.extend(sink.map(|_| cluster.me()));
+        }
+        let Some(sink) = sink else { return false };
+        inner.first_revision.get_or_insert(sink.revision);
+        if is_due {
+            inner.due_alerts.extend(sink_progress(&state, store, sink).queued_alerts);
+        }
+        true
+    }
+
+    /// Creates the sink through this node, and observes the node until the fault-free phase starts.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backends, ledger) = (node.backends(), node.cluster().ledger());
         let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
         loop {
             sleep(RETRY_DELAY).await;
-            if boot.recorder.world_us() >= boot.calm_us
-                || ledger.read(|state| state.policies_of(PolicyKind::Sink).next().is_some())
-            {
+            let calm_for_us = boot.recorder.world_us().checked_sub(boot.calm_us);
+            let exists = self.observe(node.cluster(), calm_for_us.is_some_and(|us| us < DUE_WITHIN_US));
+            if calm_for_us.is_some() {
                 return;
             }
-            let (address, topics) =
-                ("https://sink.example".to_owned(), vec![Topic::Alarms, Topic::Audit, Topic::Usage]);
-            let sink = PutSink { address, format: None, topics, kinds: Vec::new(), commands: false };
-            if is_full_replica(ledger)
-                && ledger.status().leader == Some(ledger.node())
-                && let Ok(sink) =
-                    backends.sink.put_sink(&write, None, &"all".parse().expect("a valid name"), sink).await
-                && ledger.read(|state| state.settings.index >= sink.revision && state.metering.lines.is_empty())
-            {
-                self.inner().revision_before_first_usage = Some(sink.revision);
+            if !exists && is_full_replica(ledger) && ledger.status().leader == Some(ledger.node()) {
+                let (address, topics) =
+                    ("https://sink.example".to_owned(), vec![Topic::Alarms, Topic::Audit, Topic::Usage]);
+                let sink = PutSink { address, format: None, topics, kinds: Vec::new(), commands: false };
+                let _ = backends.sink.put_sink(&write, None, &"all".parse().expect("a valid name"), sink).await;
             }
         }
     }
 
-    pub fn final_violations(&self, state: &State) -> Vec<String> {
-        let inner = self.inner();
-        let sink = state.policies_of(PolicyKind::Sink).next();
-        let missing = sink.and_then(|sink| {
-            sink_delivery::check(state, sink, &inner.received, inner.revision_before_first_usage == Some(sink.revision))
-        });
-        inner.violations.iter().cloned().chain(missing).chain(alerts::check(&inner.received)).collect()
+    /// `cluster` must be a node with a full replica.
+    pub fn final_violations(&self, cluster: &Cluster) -> Vec<String> {
+        let (state, store, inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.inner());
+        let mut violations = inner.violations.clone();
+        if state.needs_sink_handover() {
+            violations.push("the ledger still holds alerts or the backlog of sinks".to_owned());
+        }
+        let Some(sink) = state.policies_of(PolicyKind::Sink).next() else { return violations };
+        let progress = sink_progress(&state, store, sink);
+        violations.extend(sink_delivery::check(&state, sink, &progress, &inner.received));
+        if !inner.may_lack_usage && inner.first_revision == Some(sink.revision) && !progress.has_queued_usage {
+            violations.extend(sink_delivery::check_usage(&billed_total(&state, store), &inner.received));
+        }
+        let stuck = progress.queued_alerts.iter().find(|id| inner.due_alerts.contains(id));
+        violations.extend(stuck.map(|id| format!("alert {id} stayed queued throughout the fault-free phase")));
+        violations.extend(alerts::check(&inner.received, progress.first_fork));
+        violations
     }
 
-    /// Counts of redelivered messages and of usage records received.
-    pub fn counts(&self) -> [(String, u64); 2] {
+    /// Counts of redelivered messages, of usage records, and of alerts from nodes without a quorum.
+    pub fn counts(&self) -> [(String, u64); 3] {
         let inner = self.inner();
         let records = inner.received.values().filter(|message| message.topic == "usage").count();
-        [("told-again".to_owned(), inner.duplicates), ("usage-told".to_owned(), records as u64)]
+        let partitioned = inner.received.values().filter(|message| message.text.ends_with("has no quorum)")).count();
+        [("told-again", inner.duplicates), ("usage-told", records as u64), ("alert-without-quorum", partitioned as u64)]
+            .map(|(name, count)| (name.to_owned(), count))
     }
 }
 

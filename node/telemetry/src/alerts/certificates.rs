@@ -34,9 +34,11 @@ fn certificate_problem(record: &CertificateRecord, now_ms: u64) -> Option<(&'sta
     }
 }
 
-/// Returns the alerts for certificates that a machine or service uses.
-pub(crate) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
-    if state.certificates.is_empty() {
+/// The certificates that a machine or service uses, and that have a problem by `until_ms`.
+pub(super) fn at_risk(state: &State, until_ms: u64) -> Vec<(Name, String)> {
+    let mut failing =
+        state.certificates.iter().filter(|(_, it)| certificate_problem(it, until_ms).is_some()).peekable();
+    if failing.peek().is_none() {
         return Vec::new();
     }
     let machine_specs = state.machines_with_domains().map(|machine| (&machine.tenant, &machine.spec));
@@ -51,8 +53,12 @@ pub(crate) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let is_used = |record: &CertificateRecord| {
         hosts.iter().any(|(host_tenant, host)| **host_tenant == record.tenant && host_matches(&record.domain, host))
     };
+    failing.filter(|(_, record)| is_used(record)).map(|(key, _)| key.clone()).collect()
+}
+
+pub(crate) fn alerts(state: &State, keys: &[(Name, String)], now_ms: u64) -> Vec<Alert> {
     let alert = |record: &CertificateRecord| {
-        let (code, reason) = certificate_problem(record, now_ms).filter(|_| is_used(record))?;
+        let (code, reason) = certificate_problem(record, now_ms)?;
         let hint = match record.is_uploaded {
             true => format!("certificate add {} --cert FILE --key FILE", record.domain),
             false => "certificate list".to_owned(),
@@ -61,5 +67,5 @@ pub(crate) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
         let hint = tenant_command(&record.tenant, &hint);
         Some(Alert { kind: AlertKind::Certificate, tenant, name, code, reason, since_ms: None, hint })
     };
-    state.certificates.values().filter_map(|record| alert(record)).collect()
+    keys.iter().filter_map(|key| state.certificates.get(key)).filter_map(|record| alert(record)).collect()
 }

@@ -37,8 +37,9 @@ pub(crate) fn quorum_alerts(observed: &Observed) -> Vec<Alert> {
         let reason = format!("{alive}/{wanted} available; {message}");
         alerts.push(alert(VOTERS_ALERT, "voters", reason, "smartnode node list"));
     }
-    if let Some(ms) = cut_off_ms {
-        let age = human::duration(Duration::from_millis(*ms));
+    // Sinks receive `no-leader` instead, which names the node.
+    if let Some(ms) = cut_off_ms.filter(|_| !observed.is_partitioned) {
+        let age = human::duration(Duration::from_millis(ms));
         let message = format!("no contact with a leader for {age}; this node's view of machines and services is stale");
         alerts.push(alert("ledger", "cut-off", message, "smartnode doctor"));
     }

@@ -1,12 +1,11 @@
 //! Collects observations from the nodes and evaluates alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::sync::PoisonError;
 
 use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, Name, NodeCondition, RaftRole, Role};
-use raft_store::command::AlertKey;
 use raft_store::state::State;
 use raft_store::voters;
 use smartnode_agent::Observations;
@@ -16,15 +15,15 @@ use smartnode_cluster::{Cluster, liveness};
 
 use super::local::ALERTS_LEVEL;
 use super::machines::should_run;
-use super::{Alert, AlertReport, NodeView, Observed, Quorum, evaluate};
+use super::{AlertReport, NodeView, Observed, Quorum, evaluate};
+use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
+use crate::outbox_reads;
 
 /// Maximum machines whose status is requested at once.
 const POLLED_MACHINES_MAX: usize = 1_024;
 /// Maximum alerts in one response.
 const RESPONSE_ALERTS_MAX: usize = 100;
-/// A node counts as partitioned after this long without a leader.
-const PARTITION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The result of one evaluation.
 #[derive(Debug, Clone, Default)]
@@ -52,15 +51,23 @@ fn node_view(telemetry: &Telemetry, node: NodeId) -> NodeView {
     NodeView { liveness, since_ms, gossiped, condition, nat_address }
 }
 
-/// Whether a machine's status must be requested from its node.
-fn needs_status(record: &MachineRecord, nodes: &BTreeMap<NodeId, NodeView>, feature_level: u32) -> bool {
-    let Some(view) = record.placement.and_then(|placement| nodes.get(&placement.node)) else { return false };
-    let NodeCondition { machines, omitted_machines: more_machines, .. } = &view.condition;
-    // Below this feature level nodes report only how many machines have failed.
-    let has_failures =
-        feature_level < ALERTS_LEVEL && view.gossiped.as_ref().is_some_and(|gossiped| gossiped.machine_counts[3] > 0);
-    let is_alive = matches!(view.liveness, Liveness::Alive | Liveness::Suspect);
-    is_alive && (machines.contains(&record.id) || *more_machines > 0 || has_failures)
+/// The machines whose status must be requested from their nodes.
+fn machines_to_poll(state: &State, nodes: &BTreeMap<NodeId, NodeView>) -> Vec<MachineRecord> {
+    let mut polled = Vec::new();
+    for (node, view) in nodes.iter().filter(|(_, view)| matches!(view.liveness, Liveness::Alive | Liveness::Suspect)) {
+        let NodeCondition { machines, omitted_machines, .. } = &view.condition;
+        // Below this feature level nodes report only how many machines have failed.
+        let has_failures = state.settings.feature_level < ALERTS_LEVEL
+            && view.gossiped.as_ref().is_some_and(|gossiped| gossiped.machine_counts[3] > 0);
+        let mut suspects: Vec<&MachineRecord> = match *omitted_machines > 0 || has_failures {
+            true => state.machines_on(*node).collect(),
+            false => machines.iter().filter_map(|id| state.machines.get(id)).collect(),
+        };
+        suspects.retain(|record| should_run(record) && record.placement.is_some_and(|at| at.node == *node));
+        suspects.truncate(POLLED_MACHINES_MAX - polled.len());
+        polled.extend(suspects.into_iter().cloned());
+    }
+    polled
 }
 
 fn observe_quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Option<Quorum> {
@@ -72,7 +79,7 @@ fn observe_quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Opti
     let is_alive = |node: &&NodeId| {
         nodes.get(node).is_some_and(|view| matches!(view.liveness, Liveness::Alive | Liveness::Suspect))
     };
-    let staleness = cluster.ledger().staleness().unwrap_or_else(|| cluster.started_at().elapsed());
+    let staleness = leaderless_for(cluster);
     Some(Quorum {
         tolerance: status.tolerance,
         message: status.tolerance_message,
@@ -85,40 +92,40 @@ fn observe_quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Opti
 
 /// Evaluates all alerts. Only nodes that gossip a problem are queried for details, with a timeout.
 pub(crate) async fn collect(telemetry: &Telemetry) -> AlertSnapshot {
+    collect_for(telemetry, Duty::Off).await
+}
+
+/// Like [`collect`], but omits the alerts that a node with this duty must not publish.
+pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnapshot {
     let cluster = &telemetry.cluster;
     let ids: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
     let nodes: BTreeMap<NodeId, NodeView> =
         ids.into_iter().map(|node| (node, node_view(telemetry, node))).compact_collect();
-    let polled: Vec<MachineRecord> = cluster.ledger().read(|state| {
-        let level = state.settings.feature_level;
-        let suspects =
-            state.machines.values().filter(|record| should_run(record) && needs_status(record, &nodes, level));
-        suspects.take(POLLED_MACHINES_MAX).cloned().collect()
-    });
+    let polled = cluster.ledger().read(|state| machines_to_poll(state, &nodes));
     let with_degraded = |(node, view): (&NodeId, &NodeView)| (!view.condition.volumes.is_empty()).then_some(*node);
     let degraded_primaries: BTreeSet<NodeId> = nodes.iter().filter_map(with_degraded).collect();
     let (Observations { statuses, unreachable }, volumes) =
         tokio::join!(telemetry.agent.observe(&polled), telemetry.volumes.degraded_on(degraded_primaries));
     let quorum = observe_quorum(cluster, &nodes);
-    let unresponsive = cluster.ledger().read(|state| {
-        state.nodes.values().filter(|node| unreachable.contains(&node.name)).map(|node| node.id).compact_collect()
-    });
-    let observed = Observed { nodes, machines: statuses, volumes, quorum, unresponsive };
+    // Read the ledger first: open alerts leave it only after they are in the outbox.
+    let state = cluster.ledger().read(State::clone);
+    let outbox = outbox_reads::summary(telemetry).await.unwrap_or_default();
+    let unresponsive = unreachable.iter().filter_map(|name| state.node_by_name(name)).map(|it| it.id).compact_collect();
+    let (reported, is_partitioned) = (outbox.reported.clone().with_ledger(&state), duty == Duty::Partition);
+    let observed =
+        Observed { nodes, machines: statuses, volumes, quorum, unresponsive, reported, outbox, is_partitioned };
     let now_ms = cluster.ledger().now_ms();
-    let report = cluster.ledger().read(|state| {
-        let mut found = evaluate(state, &observed, now_ms);
-        found.alerts.iter_mut().for_each(|alert| fill_since(state, alert));
-        found
-    });
-    AlertSnapshot { report, observed, unreachable }
-}
-
-/// Fills in a missing start time from the ledger.
-fn fill_since(state: &State, alert: &mut Alert) {
-    if alert.since_ms.is_none() && !state.alerts.is_empty() {
-        let key: AlertKey = alert.key();
-        alert.since_ms = state.alerts.get(&key).map(|record| record.since_ms);
+    let mut watchlist = telemetry.watchlist.lock().unwrap_or_else(PoisonError::into_inner);
+    if cluster.role() == Role::Worker {
+        // A worker's part of the ledger is small, and can change without a new index.
+        watchlist.basis = None;
     }
+    watchlist.update(&state, now_ms);
+    let mut report = evaluate(&state, &watchlist, &observed, now_ms);
+    for alert in report.alerts.iter_mut().filter(|alert| alert.since_ms.is_none()) {
+        alert.since_ms = observed.reported.get(&alert.key()).map(|event| event.update.since_ms.min(now_ms));
+    }
+    AlertSnapshot { report, observed, unreachable }
 }
 
 /// The problems that a caller with these rights may see.

@@ -5,14 +5,15 @@ use raft_store::state::State;
 use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, tenant_command};
+use crate::state::watchlist::Watchlist;
 
 /// Needs the full ledger, since a worker's part has no approvals.
-pub(super) fn alerts(state: &State) -> Vec<Alert> {
-    let machines = state.machines.values().filter_map(|machine| machine_alert(state, machine));
-    machines.chain(state.volumes.values().filter_map(|volume| volume_alert(state, volume))).collect()
+pub(super) fn alerts(state: &State, watchlist: &Watchlist) -> Vec<Alert> {
+    let machines = watchlist.machines.iter().filter_map(|id| machine_alert(state, state.machines.get(id)?));
+    machines.chain(watchlist.volumes.iter().filter_map(|id| volume_alert(state, state.volumes.get(id)?))).collect()
 }
 
-fn machine_alert(state: &State, machine: &MachineRecord) -> Option<Alert> {
+pub(super) fn machine_alert(state: &State, machine: &MachineRecord) -> Option<Alert> {
     let placement =
         machine.placement.filter(|it| machine.desired != Desired::Deleted && state.nodes.contains_key(&it.node))?;
     let mismatch = state.find_mismatch(placement.node, &machine.spec.options.constraints)?;
@@ -27,7 +28,7 @@ fn machine_alert(state: &State, machine: &MachineRecord) -> Option<Alert> {
     })
 }
 
-fn volume_alert(state: &State, volume: &VolumeRecord) -> Option<Alert> {
+pub(super) fn volume_alert(state: &State, volume: &VolumeRecord) -> Option<Alert> {
     let mut copies = volume.copies.iter().filter(|_| !volume.deleted);
     let mismatch = copies.find_map(|copy| state.find_mismatch(copy.node, &volume.options.constraints))?;
     Some(Alert {

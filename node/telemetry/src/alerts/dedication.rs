@@ -5,13 +5,18 @@ use raft_store::state::State;
 use smartnode_api_types::types::AlertKind;
 
 use super::Alert;
+use crate::state::watchlist::Watchlist;
 
-pub(crate) fn alerts(state: &State) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State, watchlist: &Watchlist) -> Vec<Alert> {
+    let nodes = watchlist.nodes.iter().filter_map(|node| misplaced_alert(state, state.nodes.get(node)?));
+    nodes.chain(watchlist.tenants.iter().filter_map(|tenant| empty_pool_alert(state, tenant))).collect()
+}
+
+pub(super) fn tenants_without_nodes(state: &State) -> Vec<Name> {
     if !state.has_pools() {
         return Vec::new();
     }
-    let nodes = state.nodes.values().filter_map(|node| misplaced_alert(state, node));
-    nodes.chain(state.tenants.keys().filter_map(|tenant| empty_pool_alert(state, tenant))).collect()
+    state.tenants.keys().filter(|tenant| empty_pool_alert(state, tenant).is_some()).cloned().collect()
 }
 
 fn misplaced_alert(state: &State, node: &NodeRecord) -> Option<Alert> {

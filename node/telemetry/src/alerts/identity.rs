@@ -1,10 +1,13 @@
-//! The key, severity and labels of an alert. They derive from its ledger key alone, so they are the same in lists,
+//! The key, severity and labels of an alert. They derive from its key alone, so they are the same in lists,
 //! metrics and events, and do not change while the alert lasts.
 
 use std::collections::BTreeMap;
 
-use raft_store::command::AlertKey;
+use raft_store::command::{Actor, AlertKey, AlertUpdate};
+use smartnode_api_types::backend::EventView;
 use smartnode_api_types::types::{AlertIdentity, Severity};
+
+use crate::outbox::alerts::AlertEvent;
 
 /// Codes that mean an outage or data loss.
 const CRITICAL: [&str; 16] = [
@@ -51,7 +54,23 @@ pub(crate) fn identity(key: &AlertKey, since_ms: u64) -> AlertIdentity {
 }
 
 /// The message of an alert's event: severity, resource and problem.
-pub(crate) fn headline(key: &AlertKey, is_firing: bool, reason: &str) -> String {
+fn headline(key: &AlertKey, is_firing: bool, reason: &str) -> String {
     let prefix = if is_firing { severity(&key.code).as_str() } else { "resolved" };
     format!("{} {} {}: {reason}", prefix.to_ascii_uppercase(), key.kind, qualified_name(key))
+}
+
+/// The event's time is still a stamp, and its cursor is set when it is sent.
+pub(crate) fn event_view(event: &AlertEvent) -> EventView {
+    let AlertUpdate { key, reason, since_ms } = &event.update;
+    EventView {
+        alert: Some(identity(key, *since_ms)),
+        cursor: String::new(),
+        at_ms: event.stamp_ms,
+        stamp_ms: event.stamp_ms,
+        kind: if event.is_firing { "unwell" } else { "well-again" }.to_owned(),
+        tenant: key.tenant.clone(),
+        subject: key.name.clone(),
+        actor: Some(Actor::SYSTEM_SUBJECT.to_owned()),
+        message: headline(key, event.is_firing, reason),
+    }
 }

@@ -1,6 +1,6 @@
 //! Alerts for machines that should be running but are down or unhealthy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::compact::CompactCollect;
@@ -89,7 +89,7 @@ fn find_fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms
         // Planned downtime raises no alert, because the node's machines keep running.
         let since_ms = view.map(|view| view.since_ms);
         let reason = format!("node {} is down{}", node(), detail());
-        return (!has_planned_absence(owner, now_ms)).then(|| Fault {
+        return (!has_planned_absence(owner, now_ms) && !observed.is_partitioned).then(|| Fault {
             code: "node-down",
             reason,
             since_ms,
@@ -118,9 +118,28 @@ fn find_fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms
     Some(Fault { code: "not-started", reason, since_ms: None, hint: inspect() })
 }
 
-/// All machines that should run but are unhealthy.
-pub(crate) fn find_faults(state: &State, observed: &Observed, now_ms: u64) -> BTreeMap<MachineId, Fault> {
-    let wanted = state.machines.values().filter(|record| should_run(record));
+/// Whether a machine can have a fault while its node is up and reports no problem.
+pub(super) fn may_alert(state: &State, record: &MachineRecord) -> bool {
+    let has_node = record.placement.is_some_and(|placement| state.nodes.contains_key(&placement.node));
+    should_run(record) && (!has_node || (record.failures > 0 && record.wait_reason.is_some()))
+}
+
+/// All machines that should run but are unhealthy. `listed` must include those that [`may_alert`].
+pub(crate) fn find_faults(
+    state: &State,
+    listed: &BTreeSet<MachineId>,
+    observed: &Observed,
+    now_ms: u64,
+) -> BTreeMap<MachineId, Fault> {
+    let mut suspects = listed.clone();
+    suspects.extend(observed.machines.keys().copied());
+    for (node, view) in &observed.nodes {
+        suspects.extend(view.condition.machines.iter().copied());
+        if observed.is_down(*node) && !observed.is_partitioned {
+            suspects.extend(state.machines_on(*node).map(|record| record.id));
+        }
+    }
+    let wanted = suspects.iter().filter_map(|id| state.machines.get(id)).filter(|record| should_run(record));
     wanted.filter_map(|record| Some((record.id, find_fault(state, record, observed, now_ms)?))).compact_collect()
 }
 

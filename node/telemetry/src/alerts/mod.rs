@@ -6,8 +6,8 @@
 //! those ids, so a healthy cluster sends no RPCs ([`collector`]). The list is computed on request, so it needs no
 //! leader and is never stale. Host problems that no other node could detect are left to `doctor`.
 //!
-//! The leader publishes an event when an alert fires or resolves ([`notifier`]). It records the notification in the
-//! ledger, so that the next leader does not repeat it.
+//! One node publishes an event when an alert fires or resolves ([`notifier`]). Evaluation skips the records that are
+//! neither reported by a node nor on the [`watchlist`].
 //!
 //! A mute suppresses notifications but does not hide the alert from lists. An alert muted by an operator is not
 //! recorded, and fires when the mute expires. An alert muted by a tenant is recorded, but skips that tenant's sinks.
@@ -27,18 +27,23 @@ mod services;
 mod tenants;
 mod transitions;
 mod volumes;
+mod watchlist;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::compact::CompactSort;
+use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{MachineStatus, Name, NodeCondition, NodeState, RolloutState};
 use raft_store::command::AlertKey;
 use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;
 use smartnode_api_types::types::{self, AlertIdentity, AlertKind};
+
+use crate::outbox::View;
+use crate::outbox::alerts::ReportedAlerts;
+use crate::state::watchlist::Watchlist;
 
 /// A problem of a resource or of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +62,7 @@ pub(crate) struct Alert {
 }
 
 impl Alert {
-    /// Identifies the alert in the ledger.
+    /// Identifies the alert while it lasts.
     pub(crate) fn key(&self) -> AlertKey {
         let (kind, code) = (self.kind.as_str().to_owned(), self.code.to_owned());
         AlertKey { tenant: self.tenant.clone(), kind, name: self.name.clone(), code }
@@ -138,6 +143,11 @@ pub(crate) struct Observed {
     pub quorum: Option<Quorum>,
     /// Live nodes that did not return the requested statuses.
     pub unresponsive: BTreeSet<NodeId>,
+    /// The alerts that sinks have been notified of, including those recorded in the ledger.
+    pub reported: ReportedAlerts,
+    pub outbox: Arc<View>,
+    /// Set for notifications from a minority, which cannot tell whether the machines beyond its reach are running.
+    pub is_partitioned: bool,
 }
 
 impl Observed {
@@ -155,9 +165,14 @@ pub(crate) struct AlertReport {
     pub machines: BTreeMap<Name, u32>,
 }
 
-/// Compares desired with observed state at the cluster time `now_ms`.
-pub(crate) fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> AlertReport {
-    let mut faults = machines::find_faults(state, observed, now_ms);
+/// Compares desired with observed state at the cluster time `now_ms`. `watchlist` must be up to date.
+pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed, now_ms: u64) -> AlertReport {
+    let mut faults = machines::find_faults(state, &watchlist.machines, observed, now_ms);
+    let affected = faults.keys().filter_map(|id| state.service_of(*id)).map(|it| (it.tenant.clone(), it.name.clone()));
+    let service_keys: BTreeSet<_> = affected.chain(watchlist.services.iter().cloned()).compact_collect();
+    let services: Vec<_> = service_keys.iter().filter_map(|key| state.services.get(key)).collect();
+    let volume_ids: BTreeSet<_> = watchlist.volumes.iter().chain(observed.volumes.keys()).copied().compact_collect();
+    let volumes: Vec<_> = volume_ids.iter().filter_map(|id| state.volumes.get(id)).collect();
     let mut machines = BTreeMap::new();
     for record in faults.keys().filter_map(|id| state.machines.get(id)) {
         *machines.entry(record.tenant.clone()).or_default() += 1;
@@ -166,19 +181,19 @@ pub(crate) fn evaluate(state: &State, observed: &Observed, now_ms: u64) -> Alert
     alerts.extend(cluster::all_node_alerts(state, observed, now_ms));
     alerts.extend(cluster::backup_alert(state, now_ms));
     // A service's alert covers its machines, so their entries are removed from `faults`.
-    let services = services::alerts(state, &mut faults, now_ms);
+    alerts.extend(services::alerts(state, &services, &mut faults, now_ms));
     alerts.extend(machines::alerts(state, faults));
-    alerts.extend(services);
     alerts.extend(machines::lost_log_alerts(state, observed));
-    alerts.extend(volumes::alerts(state, observed, now_ms));
-    alerts.extend(dedication::alerts(state));
-    alerts.extend(placement::alerts(state, observed, now_ms));
+    alerts.extend(volumes::alerts(state, &volumes, observed, now_ms));
+    alerts.extend(dedication::alerts(state, watchlist));
+    alerts.extend(placement::volume_alerts(state, &volumes));
+    alerts.extend(placement::service_alerts(state, &services, observed, now_ms));
     if observed.quorum.is_some() {
-        alerts.extend(constraints::alerts(state));
+        alerts.extend(constraints::alerts(state, watchlist));
     }
-    alerts.extend(certificates::alerts(state, now_ms));
-    alerts.extend(tenants::alerts(state));
-    alerts.extend(policies::alerts(state, now_ms));
+    alerts.extend(certificates::alerts(state, &watchlist.certificates, now_ms));
+    alerts.extend(tenants::alerts(state, watchlist));
+    alerts.extend(policies::alerts(state, &observed.outbox.statuses, now_ms));
     alerts.retain(|alert| !(alert.can_acknowledge(state) && policies::is_acknowledged(state, alert, now_ms)));
     let rank = |it: &Alert| (identity::severity(it.code), AlertKind::ALL.iter().position(|kind| *kind == it.kind));
     alerts.compact_sort_by(|a, b| (rank(a), &a.tenant, &a.name, a.code).cmp(&(rank(b), &b.tenant, &b.name, b.code)));

@@ -1,58 +1,82 @@
 //! Publishes events when alerts fire and resolve.
 //!
-//! Only the leader publishes, so that each event appears once. Published alerts are recorded in the ledger, so that a
-//! new leader does not repeat them. Alerts that last only seconds are not published. Without a leader there are no
-//! events, but each node still lists the alerts.
+//! Only the node on [`Duty`] publishes, so that each event appears once on each side of a partition. Events are stored
+//! in the outbox, or in the ledger below feature level 5, so that the next node does not repeat them.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use fabric::model::RaftRole;
+use fabric::rpc::Refusal;
 use raft_store::command::{AlertCommand, Command};
-use raft_store::limits::ALERT_NOTICE_LEVEL;
+use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::state::State;
+use smartnode_cluster::sleep_or_shutdown;
 
-use super::collector::collect;
+use super::collector::collect_for;
 use super::local::ALERTS_LEVEL;
 use super::transitions::Transitions;
+use crate::duty::{Duty, leaderless_for, stamp_ms};
 use crate::handle::Telemetry;
+use crate::outbox::alerts::AlertEvent;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum ledger entries per pass, one for each alert. The rest follow in the next pass.
-const ENTRIES_MAX: usize = 128;
+/// Maximum events per pass. The rest follow in the next pass.
+const EVENTS_MAX: usize = 128;
+/// A leader that has had no majority for this long may have been replaced, and publishes nothing.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Reports changes while this node leads. Returns when the node stops.
+/// Returns when the node stops.
 pub(crate) async fn run(telemetry: Arc<Telemetry>) {
-    let (cluster, mut transitions) = (&telemetry.cluster, Transitions::default());
-    loop {
-        tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+    let (cluster, mut transitions, mut duty) = (&telemetry.cluster, Transitions::default(), Duty::Off);
+    while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
+        let previous = duty;
+        duty = duty.next(cluster).await;
+        if duty != previous {
+            transitions = Transitions::default();
         }
         let is_supported = cluster.ledger().read(|state| state.settings.feature_level >= ALERTS_LEVEL);
-        // A leader that has just started would report nodes that it has not contacted yet.
-        if cluster.ledger().status().role != RaftRole::Leader || !is_supported || !cluster.has_settled() {
-            transitions = Transitions::default();
-            continue;
-        }
-        let snapshot = collect(&telemetry).await;
-        let (now, state) =
-            ((cluster.clock().boottime(), cluster.ledger().now_ms()), cluster.ledger().read(State::clone));
-        let notices = transitions.due(&state, &snapshot.observed, &snapshot.report.alerts, now);
-        for notice in notices.iter().take(ENTRIES_MAX) {
-            let command = match notice.is_firing {
-                _ if state.settings.feature_level >= ALERT_NOTICE_LEVEL => {
-                    AlertCommand::Notify(Box::new(notice.clone()))
-                }
-                true => AlertCommand::Raise(vec![notice.update.clone()]),
-                false => AlertCommand::Resolve(vec![notice.update.clone()]),
-            };
-            if let Err(refusal) = cluster.submit(Command::Alert(Box::new(command))).await {
-                tracing::debug!(reason = %refusal, "failed to record an alert; retrying");
-                break;
-            }
-            transitions.committed(notice, now.0);
+        // A node that has just started would report nodes that it has not contacted yet.
+        if duty == Duty::Off || !is_supported || !cluster.has_settled() {
+            follow_ledger(&telemetry);
+        } else if let Err(refusal) = publish(&telemetry, &mut transitions, duty).await {
+            tracing::debug!(reason = %refusal, "failed to record an alert; retrying");
         }
     }
+}
+
+/// Keeps a watchlist that a request has built current, so that it retains no outdated records.
+fn follow_ledger(telemetry: &Telemetry) {
+    let mut watchlist = telemetry.watchlist.lock().unwrap_or_else(PoisonError::into_inner);
+    let (Some(basis), ledger) = (&watchlist.basis, telemetry.cluster.ledger()) else { return };
+    if let Some(state) = ledger.read(|state| (state.settings.index != basis.settings.index).then(|| state.clone())) {
+        watchlist.update(&state, ledger.now_ms());
+    }
+}
+
+async fn publish(telemetry: &Telemetry, transitions: &mut Transitions, duty: Duty) -> Result<(), Refusal> {
+    let (cluster, snapshot) = (&telemetry.cluster, collect_for(telemetry, duty).await);
+    if (duty == Duty::Leader) == (leaderless_for(cluster) > LEADER_TIMEOUT) {
+        return Ok(());
+    }
+    let (now, state) = ((cluster.clock().boottime(), cluster.ledger().now_ms()), cluster.ledger().read(State::clone));
+    let mut events = transitions.due(&state, &snapshot.observed, &snapshot.report.alerts, now);
+    events.truncate(EVENTS_MAX);
+    for AlertEvent { update, .. } in &mut events {
+        update.reason.truncate(update.reason.floor_char_boundary(REASON_BYTES_MAX));
+        if duty == Duty::Partition && update.key.tenant.is_none() {
+            update.reason.push_str(&format!(" (reported by {}, which has no quorum)", cluster.name()));
+        }
+    }
+    if state.uses_sink_store() {
+        telemetry.outbox.append_alerts(&state, stamp_ms(cluster, &state), &|_| events.clone())?;
+    }
+    for event in &events {
+        if !state.uses_sink_store() {
+            let updates = vec![event.update.clone()];
+            let command = if event.is_firing { AlertCommand::Raise(updates) } else { AlertCommand::Resolve(updates) };
+            cluster.submit(Command::Alert(Box::new(command))).await?;
+        }
+        transitions.committed(event, now.0);
+    }
+    Ok(())
 }

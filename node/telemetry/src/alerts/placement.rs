@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::model::{Desired, RolloutState, ServiceRecord, VolumeRecord};
+use fabric::ids::NodeId;
+use fabric::model::{Desired, MachineRecord, RolloutState, ServiceRecord, VolumeRecord};
 use raft_store::state::{Purpose, State};
 use smartnode_api_types::types::AlertKind;
 
@@ -11,12 +12,20 @@ use super::{Alert, Observed, tenant_command};
 /// A node must be up this long before an alert suggests moving machines to it.
 const NODE_STABLE_MS: u64 = 60_000;
 
-pub(crate) fn alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
-    let mut alerts = unprotected_alerts(state);
-    alerts.extend(state.volumes.values().filter_map(|volume| unusable_copies_alert(state, volume)));
-    alerts.extend(state.services.values().filter_map(|service| blocked_update_alert(state, service)));
-    alerts.extend(state.services.values().filter_map(|service| spread_alert(state, observed, service, now_ms)));
+pub(super) fn volume_alerts(state: &State, volumes: &[&VolumeRecord]) -> Vec<Alert> {
+    let mut alerts = unprotected_alerts(state, volumes);
+    alerts.extend(volumes.iter().filter_map(|volume| unusable_copies_alert(state, volume)));
     alerts
+}
+
+pub(super) fn service_alerts(
+    state: &State,
+    services: &[&ServiceRecord],
+    observed: &Observed,
+    now_ms: u64,
+) -> Vec<Alert> {
+    let blocked = services.iter().filter_map(|service| blocked_update_alert(state, service));
+    blocked.chain(services.iter().filter_map(|service| spread_alert(state, observed, service, now_ms))).collect()
 }
 
 fn volume_alert(volume: &VolumeRecord, code: &'static str, reason: String, hint: String) -> Alert {
@@ -26,9 +35,9 @@ fn volume_alert(volume: &VolumeRecord, code: &'static str, reason: String, hint:
 
 /// Alerts for each volume that has no copies while others in its placement group do, which prevents the group from
 /// failing over.
-fn unprotected_alerts(state: &State) -> Vec<Alert> {
+fn unprotected_alerts(state: &State, volumes: &[&VolumeRecord]) -> Vec<Alert> {
     let (mut visited, mut alerts) = (BTreeSet::new(), BTreeMap::new());
-    let copied = state.volumes.values().filter(|volume| volume.desired_copies > 0);
+    let copied = volumes.iter().filter(|volume| volume.desired_copies > 0);
     for machine in copied.flat_map(|volume| state.users_of(volume)) {
         if machine.desired != Desired::Running || !visited.insert(machine.id) {
             continue;
@@ -78,8 +87,20 @@ fn blocked_update_alert(state: &State, service: &ServiceRecord) -> Option<Alert>
     })
 }
 
-/// Alerts if more than half of a service's machines run on one node while another eligible node runs none of them.
-fn spread_alert(state: &State, observed: &Observed, service: &ServiceRecord, now_ms: u64) -> Option<Alert> {
+/// A node with more than half of a service's machines.
+struct Crowding<'a> {
+    node: NodeId,
+    /// One of the machines on that node.
+    machine: &'a MachineRecord,
+    /// The service's machines per node.
+    counts: BTreeMap<NodeId, usize>,
+}
+
+pub(super) fn is_crowded(state: &State, service: &ServiceRecord) -> bool {
+    state.nodes.len() > 1 && find_crowding(state, service).is_some()
+}
+
+fn find_crowding<'a>(state: &'a State, service: &ServiceRecord) -> Option<Crowding<'a>> {
     let (spec, total) = (&service.spec.machine, service.members.len());
     // Skip machines that need a hypervisor or devices, because the ledger does not record which nodes have them.
     let is_movable = spec.pinned.is_none() && !spec.options.is_vm() && spec.options.devices.is_empty();
@@ -91,7 +112,15 @@ fn spread_alert(state: &State, observed: &Observed, service: &ServiceRecord, now
     let placed = active.filter_map(|(id, _)| state.machines.get(id)).filter_map(|it| Some((it, it.placement?.node)));
     let mut counts = BTreeMap::<_, usize>::new();
     placed.clone().for_each(|(_, node)| *counts.entry(node).or_default() += 1);
-    let (machine, crowded) = placed.clone().find(|(_, node)| counts[node] * 2 > total && !observed.is_down(*node))?;
+    let (machine, node) = placed.clone().find(|(_, node)| counts[node] * 2 > total)?;
+    Some(Crowding { node, machine, counts })
+}
+
+/// Alerts if more than half of a service's machines run on one node while another eligible node runs none of them.
+fn spread_alert(state: &State, observed: &Observed, service: &ServiceRecord, now_ms: u64) -> Option<Alert> {
+    let (spec, total) = (&service.spec.machine, service.members.len());
+    let Crowding { node: crowded, machine, counts } =
+        find_crowding(state, service).filter(|it| !observed.is_down(it.node))?;
     // Machines that share a volume must share a node.
     if state.scheduling_group(machine).machines().len() > 1 {
         return None;
@@ -105,7 +134,7 @@ fn spread_alert(state: &State, observed: &Observed, service: &ServiceRecord, now
         since_ms: None,
         hint: tenant_command(&service.tenant, &format!("machine move {}", machine.name)),
     };
-    let is_open = state.alerts.contains_key(&alert.key());
+    let is_open = observed.reported.get(&alert.key()).is_some();
     let has_alternative = observed.nodes.iter().any(|(node, view)| {
         let free = state.free_capacity(*node);
         !counts.contains_key(node)

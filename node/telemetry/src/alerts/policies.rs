@@ -8,6 +8,7 @@ use smartnode_api_types::types::AlertKind;
 
 use super::identity::{key_text, qualified_name};
 use super::{Alert, tenant_command};
+use crate::outbox::status::StatusTable;
 
 /// A sink raises an alert only after failing this long, since retries often succeed.
 const SINK_FAILURE_GRACE_MS: u64 = 60_000;
@@ -15,10 +16,14 @@ const SINK_FAILURE_GRACE_MS: u64 = 60_000;
 /// alert's key. Its reason field holds the time of the failure.
 pub(crate) const ACKNOWLEDGED_PREFIX: &str = "acknowledged:";
 
-pub(crate) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State, statuses: &StatusTable, now_ms: u64) -> Vec<Alert> {
     let all = state.policies_of(PolicyKind::Sink).chain(state.policies_of(PolicyKind::Budget));
     let alerts = all.filter_map(|record| {
-        let ((reason, since_ms), tenant) = (state.policy_error(record)?, record.key.tenant.clone());
+        let error = match record.key.kind {
+            PolicyKind::Sink => statuses.status(state, record).current_error(),
+            _ => record.problem.clone(),
+        };
+        let ((reason, since_ms), tenant) = (error?, record.key.tenant.clone());
         let (name, code, hint) = match record.key.kind {
             PolicyKind::Sink if now_ms < since_ms + SINK_FAILURE_GRACE_MS => return None,
             PolicyKind::Sink => {

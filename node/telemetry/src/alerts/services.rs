@@ -1,6 +1,7 @@
 //! Alerts for services with too few machines, failed updates, and failed, stuck or late jobs.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use fabric::human;
@@ -106,9 +107,29 @@ fn check_job(service: &ServiceRecord, job: &Job, now_ms: u64) -> Option<Problem>
     Some(("late", "scheduled run is overdue".to_owned(), Some(due_ms)))
 }
 
-pub(crate) fn alerts(state: &State, faults: &mut BTreeMap<MachineId, Fault>, now_ms: u64) -> Vec<Alert> {
+pub(super) fn depends_on_time(service: &ServiceRecord) -> bool {
+    service.spec.job.is_some() || service.rollout.state == RolloutState::RolledBack
+}
+
+/// Whether a service with healthy machines can have an alert during `period_ms`.
+pub(super) fn may_alert(service: &ServiceRecord, period_ms: &Range<u64>) -> bool {
+    let job_fails_at = |at_ms| service.spec.job.as_ref().is_some_and(|job| check_job(service, job, at_ms).is_some());
+    service.wait_message().is_some()
+        || service.rollout.state == RolloutState::Running
+        || check_update(service, period_ms.start).is_some()
+        || check_stuck(service, period_ms.start).is_some()
+        || job_fails_at(period_ms.start)
+        || job_fails_at(period_ms.end)
+}
+
+pub(crate) fn alerts(
+    state: &State,
+    services: &[&ServiceRecord],
+    faults: &mut BTreeMap<MachineId, Fault>,
+    now_ms: u64,
+) -> Vec<Alert> {
     let mut all = Vec::new();
-    for service in state.services.values() {
+    for &service in services {
         let problems = check_machines(state, service, faults).into_iter().chain(check_update(service, now_ms));
         let job_problem = service.spec.job.as_ref().and_then(|it| check_job(service, it, now_ms));
         let problems = problems.chain(job_problem).chain(check_stuck(service, now_ms));

@@ -4,7 +4,8 @@ use std::time::Duration;
 use fabric::ids::Digest;
 use fabric::model::{
     BackupPlan, Capacity, Desired, EpochOrigin, Health, Job, JobRun, MachineRecord, MachineState, NodeRecord, RaftRole,
-    Role, RolloutState, ServiceMember, ServiceSpec, VolumeCopy, VolumeOptions, VolumePrimary, VolumeRecord,
+    Role, RolloutState, ServiceMember, ServiceSpec, TenantRecord, VolumeCopy, VolumeOptions, VolumePrimary,
+    VolumeRecord,
 };
 use raft_store::command::Certificate;
 use raft_store::state::{CertificateRecord, FormerNodeRecord};
@@ -12,6 +13,7 @@ use smartnode_cluster::fixtures;
 
 use super::*;
 
+mod cost;
 mod notifications;
 
 const NOW: u64 = 100 * 86_400_000;
@@ -24,6 +26,10 @@ fn node(number: u8) -> NodeId {
 /// A cluster of three nodes, on which nothing runs.
 fn cluster() -> (State, Observed) {
     let (mut ledger, mut observed) = (State::default(), Observed::default());
+    let name: Name = "default".parse().unwrap();
+    let tenant =
+        TenantRecord { name: name.clone(), parent: None, quota: Default::default(), created_ms: 0, revision: 0 };
+    ledger.tenants.insert(name, tenant);
     for number in 1..=3 {
         let name = format!("n{number}").parse().unwrap();
         let mut record = NodeRecord::new((node(number), [number; 32]), name, Role::Voter);
@@ -47,6 +53,14 @@ fn place_machine(ledger: &mut State, number: u8, node_number: u8) -> MachineId {
     let id = record.id;
     ledger.machines.insert(id, record);
     id
+}
+
+/// Evaluates a ledger whose records were inserted directly.
+fn evaluate(ledger: &State, observed: &Observed, now_ms: u64) -> AlertReport {
+    let (mut ledger, mut watchlist) = (ledger.clone(), Watchlist::default());
+    ledger.rebuild_index();
+    watchlist.update(&ledger, now_ms);
+    super::evaluate(&ledger, &watchlist, observed, now_ms)
 }
 
 fn alert_lines(ledger: &State, observed: &Observed) -> Vec<String> {

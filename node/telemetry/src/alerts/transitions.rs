@@ -7,15 +7,15 @@ use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::NodeId;
 use fabric::model::MachineRecord;
-use raft_store::command::{AlertKey, AlertNotice, AlertUpdate};
-use raft_store::limits::ALERT_NOTICE_LEVEL;
-use raft_store::state::{ALERTS_MAX, AlertRecord, State};
+use raft_store::command::{AlertKey, AlertUpdate};
+use raft_store::state::{ALERTS_MAX, State};
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::reports_unreachable;
 
 use super::machines::should_run;
 use super::policies::{muted_until, muting_tenant};
 use super::{Alert, Observed};
+use crate::outbox::alerts::{AlertEvent, ReportedAlerts};
 
 /// An alert fires once its problem has lasted this long.
 const FIRE_DELAY: Duration = Duration::from_secs(4);
@@ -34,6 +34,7 @@ enum ResourceState {
     /// The resource's node is not reporting, so the problem may persist.
     Unobservable,
     Removed,
+    TenantDeleted,
     Up,
     /// The resource is stopped, or resolving the alert does not imply that it is healthy.
     Other,
@@ -53,9 +54,10 @@ fn resource_state(state: &State, observed: &Observed, key: &AlertKey) -> Resourc
             && machine.placement.is_some_and(|at| is_silent(at.node) || observed.unresponsive.contains(&at.node))
     };
     let found = match (key.kind.as_str(), &key.tenant, key.name.parse()) {
+        (_, Some(tenant), _) if !state.tenants.contains_key(tenant) => return ResourceState::TenantDeleted,
         ("node", ..) => {
             let down = AlertKey { code: "node-down".to_owned(), ..key.clone() };
-            if *key != down && state.alerts.contains_key(&down) {
+            if *key != down && observed.reported.get(&down).is_some() {
                 return ResourceState::Unobservable;
             }
             state.nodes.values().find(|node| node.name.as_str() == key.name).map(|node| (is_silent(node.id), true))
@@ -71,7 +73,7 @@ fn resource_state(state: &State, observed: &Observed, key: &AlertKey) -> Resourc
             )
         }),
         ("volume", Some(tenant), Ok(name)) => {
-            let volume = state.volumes.values().find(|it| it.name == name && it.tenant == *tenant && !it.deleted);
+            let volume = state.volume_by_name(tenant, &name).filter(|volume| !volume.deleted);
             volume.map(|volume| (volume.primary.is_some_and(|primary| is_silent(primary.node)), true))
         }
         _ => return ResourceState::Other,
@@ -89,19 +91,17 @@ fn resource_state(state: &State, observed: &Observed, key: &AlertKey) -> Resourc
     }
 }
 
-fn resolution(record: &AlertRecord, reason: String) -> AlertNotice {
-    AlertNotice {
-        update: AlertUpdate { key: record.key.clone(), reason, since_ms: record.since_ms },
-        revision: record.revision,
+fn resolution(open: &AlertEvent, reason: String) -> AlertEvent {
+    AlertEvent {
         is_firing: false,
-        is_flapping: record.delivery.is_flapping,
-        muted_for: record.delivery.muted_for.clone(),
-        only_for: None,
+        is_flapping: open.is_flapping,
+        muted_for: open.muted_for.clone(),
+        ..AlertEvent::firing(AlertUpdate { reason, ..open.update.clone() })
     }
 }
 
-/// The leader's alert timers. They are kept only in memory, so a new leader waits the full delay before firing or
-/// resolving an alert.
+/// Alert timers. They are kept only in memory, so a new leader waits the full delay before firing or resolving an
+/// alert.
 #[derive(Debug, Default)]
 pub(crate) struct Transitions {
     /// When each new alert was first observed.
@@ -110,91 +110,100 @@ pub(crate) struct Transitions {
     disappeared: BTreeMap<AlertKey, Duration>,
     /// When alerts resolved, within [`FLAP_WINDOW`].
     resolved: BTreeMap<AlertKey, Duration>,
-    /// The open alerts of the previous pass. Needed to resolve the alerts of a deleted tenant, whose records are
-    /// removed without a notification.
-    open: Vec<AlertRecord>,
 }
 
 impl Transitions {
-    /// The notices that are due, with firing alerts first. `now` is the monotonic time and the cluster time.
+    /// The events that are due, with firing alerts first. `now` is the monotonic time and the cluster time.
     pub(crate) fn due(
         &mut self,
         state: &State,
         observed: &Observed,
         alerts: &[Alert],
         now: (Duration, u64),
-    ) -> Vec<AlertNotice> {
+    ) -> Vec<AlertEvent> {
         let present: BTreeMap<AlertKey, &Alert> = alerts.iter().map(|alert| (alert.key(), alert)).compact_collect();
         self.appeared.retain(|key, _| present.contains_key(key));
-        self.disappeared.retain(|key, _| state.alerts.contains_key(key) && !present.contains_key(key));
+        self.disappeared.retain(|key, _| observed.reported.get(key).is_some() && !present.contains_key(key));
         self.resolved.retain(|_, at| now.0.saturating_sub(*at) < FLAP_WINDOW);
-        let mut notices = self.due_to_fire(state, alerts, now);
-        for record in state.alerts.values().filter(|record| !present.contains_key(&record.key)) {
-            let key = &record.key;
+        let mut events = self.due_to_fire(state, &observed.reported, alerts, now);
+        // An alert from a later ledger index may concern a record that this replica lacks.
+        let is_gone =
+            |open: &&AlertEvent| !present.contains_key(&open.update.key) && open.index <= state.settings.index;
+        for open in observed.reported.open().filter(is_gone) {
+            let key = &open.update.key;
             let is_related =
                 |it: &Alert| it.name == key.name && it.tenant == key.tenant && it.kind.as_str() == key.kind;
             let resource = resource_state(state, observed, key);
-            notices.extend(self.due_to_resolve(record, resource, alerts.iter().any(is_related), now));
+            events.extend(self.due_to_resolve(open, resource, alerts.iter().any(is_related), now));
         }
-        if state.settings.feature_level >= ALERT_NOTICE_LEVEL {
-            self.open.retain(|it| it.key.tenant.as_ref().is_some_and(|tenant| !state.tenants.contains_key(tenant)));
-            for orphan in &self.open {
-                notices.push(AlertNotice { revision: 0, ..resolution(orphan, "the tenant was deleted".to_owned()) });
-            }
-            self.open.extend(state.alerts.values().cloned());
-        }
-        notices
+        events
     }
 
-    /// Records that the ledger has accepted a notice.
-    pub(crate) fn committed(&mut self, notice: &AlertNotice, now: Duration) {
-        if !notice.is_firing {
-            self.open.retain(|record| record.key != notice.update.key);
-            self.resolved.insert(notice.update.key.clone(), now);
+    /// Records that an event has been stored.
+    pub(crate) fn committed(&mut self, event: &AlertEvent, now: Duration) {
+        if !event.is_firing {
+            self.resolved.insert(event.update.key.clone(), now);
         }
     }
 
-    fn due_to_fire(&mut self, state: &State, alerts: &[Alert], (now, now_ms): (Duration, u64)) -> Vec<AlertNotice> {
-        let (mut notices, mut within_limit) = (Vec::new(), state.alert_filter());
-        let mut free_slots = ALERTS_MAX.saturating_sub(state.alerts.len());
+    fn due_to_fire(
+        &mut self,
+        state: &State,
+        reported: &ReportedAlerts,
+        alerts: &[Alert],
+        (now, now_ms): (Duration, u64),
+    ) -> Vec<AlertEvent> {
+        let share_filter = || {
+            let stored = reported.open().map(|it| &it.update.key).filter(|key| !state.alerts.contains_key(*key));
+            state.alert_filter(&stored.filter_map(|key| key.tenant.as_ref()).collect::<Vec<_>>())
+        };
+        let (mut events, mut within_share) = (Vec::new(), None);
+        let mut free_slots = ALERTS_MAX.saturating_sub(reported.open().count());
         for alert in alerts.iter().filter(|alert| muted_until(state, alert, None, now_ms).is_none()) {
             let (key, muted_for) = (alert.key(), muting_tenant(state, alert, now_ms));
-            if let Some(record) = state.alerts.get(&key) {
+            if let Some(open) = reported.get(&key) {
                 let was_unmuted = |before: &_| !muted_for.as_ref().is_some_and(|root| state.is_within(before, root));
-                if let only_for @ Some(_) = record.delivery.muted_for.clone().filter(was_unmuted) {
-                    let notice = resolution(record, alert.reason.clone());
-                    notices.push(AlertNotice { is_firing: true, muted_for, only_for, ..notice });
+                // If the other side of a partition has resolved the alert, all sinks must receive it again.
+                let is_disputed = reported.has_resolution(&key);
+                let only_for = open.muted_for.clone().filter(was_unmuted).filter(|_| !is_disputed);
+                if is_disputed || only_for.is_some() {
+                    let event = resolution(open, alert.reason.clone());
+                    events.push(AlertEvent { is_firing: true, muted_for, only_for, ..event });
                 }
                 continue;
             }
             let age = now.saturating_sub(*self.appeared.entry(key.clone()).or_insert(now));
-            if age < FIRE_DELAY || free_slots == 0 || !within_limit(key.tenant.as_ref()) {
+            if age < FIRE_DELAY
+                || free_slots == 0
+                || !within_share.get_or_insert_with(share_filter)(key.tenant.as_ref())
+            {
                 continue;
             }
             free_slots -= 1;
             let is_flapping = self.resolved.contains_key(&key);
             let since_ms = alert.since_ms.unwrap_or_else(|| now_ms.saturating_sub(age.as_millis() as u64));
             let update = AlertUpdate { key, reason: alert.reason.clone(), since_ms: since_ms.min(now_ms) };
-            notices.push(AlertNotice { update, revision: 0, is_firing: true, is_flapping, muted_for, only_for: None });
+            events.push(AlertEvent { is_flapping, muted_for, ..AlertEvent::firing(update) });
         }
-        notices
+        events
     }
 
     fn due_to_resolve(
         &mut self,
-        record: &AlertRecord,
+        open: &AlertEvent,
         resource: ResourceState,
         has_other_alerts: bool,
         (now, now_ms): (Duration, u64),
-    ) -> Option<AlertNotice> {
-        let AlertRecord { key, delivery, since_ms, .. } = record;
+    ) -> Option<AlertEvent> {
+        let AlertUpdate { key, since_ms, .. } = &open.update;
         let delay = match resource {
             ResourceState::Unobservable => {
                 self.disappeared.remove(key);
                 return None;
             }
-            ResourceState::Removed => return Some(resolution(record, "removed".to_owned())),
-            _ if delivery.is_flapping => FLAPPING_DELAY,
+            ResourceState::Removed => return Some(resolution(open, "removed".to_owned())),
+            ResourceState::TenantDeleted => return Some(resolution(open, "the tenant was deleted".to_owned())),
+            _ if open.is_flapping => FLAPPING_DELAY,
             _ if INTERMITTENT_CODES.contains(&key.code.as_str()) => INTERMITTENT_DELAY,
             _ => RESOLVE_DELAY,
         };
@@ -211,6 +220,6 @@ impl Transitions {
             ResourceState::Up => format!("healthy again after {lasted}"),
             _ => format!("alert {:?} ended after {lasted}", key.code),
         };
-        Some(resolution(record, reason))
+        Some(resolution(open, reason))
     }
 }

@@ -43,9 +43,9 @@ fn damage_alert(state: &State, volume: &VolumeRecord, primary: VolumePrimary) ->
     })
 }
 
-pub(crate) fn alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
+pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let mut all = Vec::new();
-    for volume in state.volumes.values().filter(|volume| !volume.deleted) {
+    for &volume in volumes.iter().filter(|volume| !volume.deleted) {
         let Some(primary) = volume.primary else { continue };
         if let Some(alert) = damage_alert(state, volume, primary) {
             all.push(alert);

@@ -1,6 +1,6 @@
-//! Builds sink messages from logs and from the ledger entries after a sink's cursor. Performs no I/O.
+//! Builds sink messages from audit entries, alerts, usage records and logs. Performs no I/O.
 
-use fabric::compact::{CompactCollect, CompactSort};
+use fabric::compact::CompactCollect;
 use fabric::model::{HOUR_MS, Meter, Name, UsageRecord};
 use raft_store::command::{Sink, Topic};
 use raft_store::state::{AuditEntry, PolicyRecord, State};
@@ -11,34 +11,15 @@ use smartnode_api_types::types::{self, Event};
 use smartnode_storage::logs::LogChunkV1;
 
 use crate::alerts::Alert;
-use crate::alerts::identity::identity;
-use crate::events::{alert_details, from_audit};
+use crate::alerts::identity::{event_view, identity};
+use crate::events::from_audit;
+use crate::outbox::alerts::AlertEvent;
 use crate::transport::formats::{Message, Severity};
-
-/// Maximum audit entries, and maximum usage entries, read at once.
-const READ_MAX: [usize; 2] = [512, 4];
-
-/// The messages that a sink has not received yet.
-#[derive(Debug, Default)]
-pub(crate) struct UnsentBatch {
-    /// Messages with the ledger index of their entry.
-    pub messages: Vec<(u64, Message)>,
-    /// The ledger was read up to this index.
-    pub read_to: u64,
-    pub entries_read: usize,
-}
 
 fn accepts_kind(sink: &Sink, kind: &str) -> bool {
     let fits =
         |wanted: &str, name: &str| wanted.strip_suffix('*').map_or(wanted == name, |start| name.starts_with(start));
     sink.kinds.is_empty() || sink.kinds.iter().any(|wanted| fits(wanted, kind) || fits(wanted, standard_name(kind)))
-}
-
-/// Whether the sinks of `owner` should receive an entry's event. Always true, except for alerts affected by a tenant's
-/// mute.
-fn is_audience(state: &State, entry: &AuditEntry, owner: Option<&Name>) -> bool {
-    let covers = |root: &str| owner.zip(root.parse().ok()).is_some_and(|(owner, root)| state.is_within(owner, &root));
-    alert_details(entry).is_none_or(|alert| alert.only_for.is_none_or(covers) && !alert.muted_for.is_some_and(covers))
 }
 
 fn from_event(id: String, topic: &'static str, event: Event) -> Message {
@@ -86,8 +67,7 @@ fn from_usage(record: &UsageRecord) -> Message {
     }
 }
 
-/// Builds the message sent when a voter loses or regains its leader. It bypasses the ledger, which accepts no writes
-/// without a leader.
+/// Builds the message sent when a voter loses or regains its leader. It is sent directly, so it needs no disk.
 pub(crate) fn leader_alert(node: &str, alert: &Alert, is_firing: bool, (since_ms, at_ms): (u64, u64)) -> Message {
     let (kind, message) = match is_firing {
         true => ("unwell", format!("CRITICAL {}", alert.reason)),
@@ -113,68 +93,83 @@ pub(crate) fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iter
     })
 }
 
-/// The next messages after `cursor`. `epoch` is the cluster epoch, and `redaction` applies to the sink's tenant.
-pub(crate) fn next_unsent(
-    state: &State,
-    record: &PolicyRecord,
-    (epoch, cursor): (u64, u64),
-    redaction: Option<&Redaction>,
-) -> UnsentBatch {
-    let Some(sink) = record.sink() else { return UnsentBatch::default() };
-    let (subscribes, id) = (|topic| sink.topics.contains(&topic), |index: u64| format!("{epoch:x}-{index:x}"));
-    let is_in_scope = |tenant: &Name| record.key.tenant.as_ref().is_none_or(|root| state.is_within(tenant, root));
-    let entries: Vec<&AuditEntry> =
-        state.audit_since(cursor.max(state.audit_oldest())).into_iter().flatten().take(READ_MAX[0]).collect();
-    let closed: Vec<_> = state
-        .metering
-        .undelivered
-        .iter()
-        .filter(|it| subscribes(Topic::Usage) && it.index > cursor)
-        .take(READ_MAX[1])
-        .collect();
-    let ends =
-        [entries.get(READ_MAX[0] - 1).map(|last| last.index), closed.get(READ_MAX[1] - 1).map(|last| last.index)];
-    let read_to = ends.into_iter().flatten().min().unwrap_or(state.settings.index).max(cursor);
-    let mut messages = Vec::new();
-    if cursor < state.audit_oldest() && [Topic::Alarms, Topic::Events, Topic::Audit].into_iter().any(subscribes) {
-        let (text, oldest) =
-            ("messages were lost because this sink was unreachable for too long".to_owned(), state.audit_oldest());
-        let (kind, subject) = ("gap".to_owned(), record.key.name.clone());
-        let event = Event { at_ms: state.now_ms(), kind, subject, message: text, ..Event::default() };
-        messages.push((cursor + 1, from_event(id(oldest) + "-gap", "alarm", event)));
+/// Selects and formats the messages for one sink.
+pub(super) struct Recipient<'a> {
+    pub state: &'a State,
+    pub record: &'a PolicyRecord,
+    /// Applies to the sink's tenant.
+    pub redaction: Option<&'a Redaction>,
+}
+
+impl Recipient<'_> {
+    fn is_in_scope(&self, tenant: &Name) -> bool {
+        self.record.key.tenant.as_ref().is_none_or(|root| self.state.is_within(tenant, root))
     }
-    for entry in entries.iter().filter(|entry| entry.index <= read_to) {
+
+    fn may_see(&self, tenant: Option<&Name>, stamp_ms: u64) -> bool {
         // Skip entries from before the tenant was created: they belong to a deleted tenant with the same name.
-        let existed = |tenant: &Name| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= entry.at_ms);
-        if record.key.tenant.is_some()
-            && !entry.tenant.as_ref().is_some_and(|tenant| is_in_scope(tenant) && existed(tenant))
-        {
-            continue;
-        }
-        let at_ms = state.time_of(entry.at_ms);
-        if subscribes(Topic::Audit) && accepts_kind(sink, &entry.verb) {
-            messages.push((entry.index, Message { at_ms, ..from_audit_entry(id(entry.index), entry) }));
-        }
-        let Some(event) = from_audit(entry, |node| state.name_of(node)).map(Event::from) else { continue };
-        let topic = match entry.verb.as_str() {
-            _ if !is_audience(state, entry, record.key.tenant.as_ref()) => continue,
-            "test-sink" if (&entry.tenant, &entry.target) == (&record.key.tenant, &record.key.name) => "event",
-            "begin-trouble" | "end-trouble" if subscribes(Topic::Alarms) => "alarm",
-            _ if subscribes(Topic::Events) && accepts_kind(sink, &event.kind) => "event",
-            _ => continue,
+        let existed = |tenant: &Name| self.state.tenants.get(tenant).is_some_and(|it| it.created_ms <= stamp_ms);
+        self.record.key.tenant.is_none() || tenant.is_some_and(|tenant| self.is_in_scope(tenant) && existed(tenant))
+    }
+
+    fn accepts(&self, topic: Topic, kind: &str) -> bool {
+        self.record.sink().is_some_and(|sink| sink.topics.contains(&topic) && accepts_kind(sink, kind))
+    }
+
+    fn event_message(&self, id: String, event: Event, is_own_test: bool) -> Option<Message> {
+        let topic = match event.kind.as_str() {
+            "unwell" | "well-again" if self.record.subscribes(&[Topic::Alarms]) => "alarm",
+            kind if is_own_test || self.accepts(Topic::Events, kind) => "event",
+            _ => return None,
         };
-        let event = match redaction {
-            Some(redaction) => redaction.redact_event(event, is_in_scope),
+        let event = match self.redaction {
+            Some(redaction) => redaction.redact_event(event, |tenant: &Name| self.is_in_scope(tenant)),
             None => event,
         };
-        messages.push((entry.index, from_event(id(entry.index), topic, Event { at_ms, ..event })));
+        Some(from_event(id, topic, Event { at_ms: self.state.time_of(event.at_ms), ..event }))
     }
-    let is_billed = |it: &&UsageRecord| {
-        record.key.tenant.is_none() || state.bill_key_for(it).tenant.parse().is_ok_and(|of| is_in_scope(&of))
-    };
-    for closed in closed.iter().filter(|closed| closed.index <= read_to) {
-        messages.extend(closed.records.iter().filter(is_billed).map(|it| (closed.index, from_usage(it))));
+
+    pub(super) fn entry_id(&self, index: u64) -> String {
+        format!("{:x}-{index:x}", self.state.settings.epoch)
     }
-    messages.compact_sort_by_key(|(index, _)| *index);
-    UnsentBatch { messages, read_to, entries_read: entries.len() + closed.len() }
+
+    pub(super) fn entry_messages(&self, entry: &AuditEntry) -> Vec<Message> {
+        let (Recipient { state, record, .. }, mut messages) = (self, Vec::new());
+        if !self.may_see(entry.tenant.as_ref(), entry.at_ms) {
+            return messages;
+        }
+        let id = self.entry_id(entry.index);
+        if self.accepts(Topic::Audit, &entry.verb) {
+            messages.push(Message { at_ms: state.time_of(entry.at_ms), ..from_audit_entry(id.clone(), entry) });
+        }
+        let is_own_test =
+            entry.verb == "test-sink" && entry.tenant == record.key.tenant && entry.target == record.key.name;
+        let event = from_audit(entry, |node| state.name_of(node));
+        messages.extend(event.and_then(|view| self.event_message(id, view.into(), is_own_test)));
+        messages
+    }
+
+    pub(super) fn alert_message(&self, event: &AlertEvent) -> Option<Message> {
+        let covers = |root: &Name| self.record.key.tenant.as_ref().is_some_and(|it| self.state.is_within(it, root));
+        let is_addressed = event.only_for.as_ref().is_none_or(covers) && !event.muted_for.as_ref().is_some_and(covers);
+        if event.is_silent || !is_addressed || !self.may_see(event.update.key.tenant.as_ref(), event.stamp_ms) {
+            return None;
+        }
+        self.event_message(event.id.alert_id(), event_view(event).into(), false)
+    }
+
+    pub(super) fn usage_messages(&self, records: &[UsageRecord]) -> Vec<Message> {
+        records.iter().filter(|it| self.state.is_usage_for_sink(self.record, it)).map(from_usage).collect()
+    }
+
+    /// Stands for lost messages. `id` identifies the point at which delivery continues.
+    pub(super) fn gap_message(&self, id: String) -> Message {
+        let message = "messages were lost because this sink was unreachable for too long".to_owned();
+        let (kind, subject) = ("gap".to_owned(), self.record.key.name.clone());
+        from_event(
+            id + "-gap",
+            "alarm",
+            Event { at_ms: self.state.now_ms(), kind, subject, message, ..Event::default() },
+        )
+    }
 }

@@ -1,30 +1,35 @@
 //! Admin API for sinks and alerts. [`sending`] delivers the messages.
-//!
-//! Sink cursor updates and usage records are not audited: otherwise each delivery would create another audit entry to
-//! deliver.
 
+mod batch;
 mod commands;
 mod messages;
 mod progress;
 pub(crate) mod sending;
 mod target;
+#[cfg(test)]
+mod tests;
 
 use async_trait::async_trait;
 use fabric::compact::CompactSort;
+use fabric::ids::NodeId;
 use fabric::model::Name;
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use raft_store::command::{self, Policy, PolicyCommand, PolicyKey, PolicyKind};
-use raft_store::state::{PolicyRecord, SINK_HEALTH_LEVEL, State};
+use raft_store::state::{PolicyRecord, SINK_STORE_LEVEL, State};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Alarm, Alarms, Mute, MuteAlarms, PutSink, Sink, SinkDrops, Topic};
+use smartnode_cluster::MergeStore;
 
-use crate::alerts::collector::{collect, tenant_of};
+use crate::alerts::collector::{AlertSnapshot, collect, tenant_of};
 use crate::alerts::identity::key_text;
 use crate::alerts::policies::{ACKNOWLEDGED_PREFIX, acknowledgement, muted_until};
 use crate::alerts::{Alert, api_alert};
 use crate::handle::Telemetry;
+use crate::outbox::{Outbox, View};
+use crate::outbox_reads;
+use crate::state::usage::UsageBatchV1;
 use crate::transport::address::{Address, Format};
 use crate::transport::formats::secret_text;
 
@@ -58,12 +63,59 @@ fn sink_view(key: &PolicyKey, sink: &command::Sink) -> Sink {
     }
 }
 
-fn status_view(state: &State, record: &PolicyRecord) -> Option<Sink> {
-    let health = &record.health;
+/// Queues a node's usage batch for the sinks that subscribe to usage. `previous` is the node's preceding batch.
+pub(crate) fn enqueue_usage(
+    telemetry: &Telemetry,
+    node: NodeId,
+    previous: u64,
+    batch: &UsageBatchV1,
+) -> std::result::Result<(), Refusal> {
+    let state = telemetry.cluster.ledger().read(State::clone);
+    let has_sink = state.policies_of(PolicyKind::Sink).any(|record| record.subscribes(&[command::Topic::Usage]));
+    if has_sink { telemetry.outbox.append_usage(&state, node, previous, batch) } else { Ok(()) }
+}
+
+/// A sink's progress according to one replica, for the simulator's invariants.
+#[derive(Debug, Default)]
+pub struct SinkProgress {
+    /// The ledger index up to which entries count as delivered.
+    pub index: u64,
+    /// The message ids of the alert events that count as delivered.
+    pub delivered_alerts: Vec<String>,
+    pub queued_alerts: Vec<String>,
+    /// The first number that two nodes gave to different alert events, because they could not reach each other.
+    pub first_fork: Option<u64>,
+    pub has_queued_usage: bool,
+}
+
+/// The progress of a cluster sink that subscribes to alerts and usage.
+pub fn sink_progress(state: &State, store: &MergeStore, record: &PolicyRecord) -> SinkProgress {
+    let outbox = Outbox::new(store.clone(), 0);
+    let view = outbox.view();
+    let position = view.statuses.status(state, record).position;
+    let has_queued_usage = match state.uses_sink_store() {
+        true => state.needs_sink_handover() || !position.usage.covers_all(&view.usage.end),
+        false => state.metering.undelivered.back().is_some_and(|last| last.index > position.index),
+    };
+    let first_fork =
+        view.alerts.items.windows(2).find(|it| it[0].id.number == it[1].id.number).map(|it| it[0].id.number);
+    let mut progress = SinkProgress { index: position.index, first_fork, has_queued_usage, ..SinkProgress::default() };
+    let events = view.alerts.items.iter().filter_map(|item| outbox.read_alert(&view.alerts, item));
+    for event in events.filter(|it| it.index >= record.watermark && !it.is_silent && it.only_for.is_none()) {
+        match position.alerts.covers(event.id) {
+            true => progress.delivered_alerts.push(event.id.alert_id()),
+            false => progress.queued_alerts.push(event.id.alert_id()),
+        }
+    }
+    progress
+}
+
+fn status_view(state: &State, outbox: &View, record: &PolicyRecord) -> Option<Sink> {
+    let health = outbox.statuses.status(state, record);
     let drops = || SinkDrops { count: health.dropped, last_ms: health.dropped_ms, reason: health.drop_reason.clone() };
     Some(Sink {
-        sent_to: record.watermark,
-        error: state.policy_error(record).map(|(reason, _)| reason),
+        sent_to: health.position.index,
+        error: health.current_error().map(|(reason, _)| reason),
         dropped: (health.dropped > 0).then(drops),
         test_error: health.test_error.clone(),
         revision: record.revision,
@@ -132,7 +184,7 @@ impl Telemetry {
         let invalid = |rule| Refusal::new("invalid", format!("invalid sink address: {rule}")).field("address", "...");
         // Reject the TLS options until all nodes support them: a leader on an older version would silently ignore them.
         if address.check_tls_options().map_err(invalid)?
-            && self.cluster.ledger().read(|state| state.settings.feature_level) < SINK_HEALTH_LEVEL
+            && self.cluster.ledger().read(|state| state.settings.feature_level) < SINK_STORE_LEVEL
         {
             let message = "tls= and fingerprint= require version 0.5 on all nodes";
             return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
@@ -140,8 +192,9 @@ impl Telemetry {
         Ok(())
     }
 
-    fn find_sink(&self, key: &PolicyKey) -> Option<Sink> {
-        self.cluster.ledger().read(|state| status_view(state, state.policies.get(key)?))
+    async fn find_sink(&self, key: &PolicyKey) -> Option<Sink> {
+        let outbox = outbox_reads::summary(self).await.unwrap_or_default();
+        self.cluster.ledger().read(|state| status_view(state, &outbox, state.policies.get(key)?))
     }
 }
 
@@ -150,11 +203,14 @@ impl SinkBackend for Telemetry {
     async fn list_sinks(&self, read: &Read, tenant: Option<&Name>, query: &Query) -> Result<Page<Sink>> {
         self.requests.prepare_read(read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
+        let unavailable =
+            || Failure::new("not-ready", "no voter returned the status of sinks").hint("smartnode status");
+        let outbox = outbox_reads::summary(self).await.ok_or_else(unavailable)?;
         let mut all: Vec<(String, Sink)> = self.cluster.ledger().read(|state| {
             let own =
                 state.policies_of(PolicyKind::Sink).filter(|it| tenant.is_none() || it.key.tenant.as_ref() == tenant);
             let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
-            own.filter_map(|record| status_view(state, record)).map(|sink| (key(&sink), sink)).collect()
+            own.filter_map(|record| status_view(state, &outbox, record)).map(|sink| (key(&sink), sink)).collect()
         });
         all.compact_sort_by(|a, b| a.0.cmp(&b.0));
         Ok(self.requests.paginate(query, all.into_iter()))
@@ -191,7 +247,7 @@ impl SinkBackend for Telemetry {
             .write_policy(&unkeyed, PolicyCommand::Put { key: key.clone(), policy: Policy::Sink(sink.clone()) })
             .await?;
         let secret = (address.format == Format::CloudEvents && !write.dry_run).then(|| secret_text(&secret));
-        let sent_to = self.find_sink(&key).map_or(revision, |stored| stored.sent_to);
+        let sent_to = self.find_sink(&key).await.map_or(revision, |stored| stored.sent_to);
         Ok(Sink { secret, revision, sent_to, ..sink_view(&key, &sink) })
     }
 
@@ -202,7 +258,7 @@ impl SinkBackend for Telemetry {
             revision,
             error: None,
             test_error: None,
-            ..self.find_sink(&key).ok_or_else(|| Failure::not_found("sink", name))?
+            ..self.find_sink(&key).await.ok_or_else(|| Failure::not_found("sink", name))?
         })
     }
 
@@ -213,12 +269,14 @@ impl SinkBackend for Telemetry {
     async fn alarms(&self, read: &Read, tenant: Option<&Name>) -> Result<Alarms> {
         self.requests.prepare_read(read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
-        let (mut alerts, now_ms) = (collect(self).await.report.alerts, self.cluster.ledger().now_ms());
+        let AlertSnapshot { report, observed, .. } = collect(self).await;
+        let (mut alerts, now_ms) = (report.alerts, self.cluster.ledger().now_ms());
         Ok(self.cluster.ledger().read(|state| {
             alerts.retain(|alert| is_in_scope(state, alert.tenant.as_ref(), tenant));
             let (count, reader) = (alerts.len() as u32, tenant_of(&read.caller.rights));
             let active: Vec<_> = alerts.iter().map(Alert::key).collect();
-            let open = state.alerts.values().filter(|it| is_in_scope(state, it.key.tenant.as_ref(), tenant));
+            let open = observed.reported.open().map(|event| &event.update);
+            let open = open.filter(|it| is_in_scope(state, it.key.tenant.as_ref(), tenant));
             let resolving = open.filter(|it| !active.contains(&it.key)).take(RESPONSE_ALARMS_MAX);
             let resolving = resolving.map(|it| api_alert(&it.key, it.reason.clone(), Some(it.since_ms))).collect();
             let items = alerts.into_iter().take(RESPONSE_ALARMS_MAX);

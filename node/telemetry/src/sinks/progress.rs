@@ -1,10 +1,18 @@
-//! Saves the progress of sink tasks in the ledger: cursors, errors and dropped messages.
+//! Saves the progress of sink tasks: positions, errors and dropped messages. It goes to the outbox, or to the ledger
+//! below feature level 5.
 
-use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyStatus, SinkEvent, SinkReport};
-use raft_store::state::{PolicyRecord, SINK_HEALTH_LEVEL};
-use smartnode_cluster::Cluster;
+use fabric::ids::NodeId;
+use fabric::wire;
+use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyStatus};
+use raft_store::limits::REASON_BYTES_MAX;
+use raft_store::state::{PolicyRecord, State};
+use smartnode_cluster::StoreEntry;
 use tokio::sync::watch;
 
+use crate::handle::Telemetry;
+use crate::outbox::View;
+use crate::outbox::status::{Position, SinkError, StatusRow};
+use crate::outbox_reads;
 use crate::transport::Delivery;
 
 /// Maximum sinks whose progress is saved in one ledger entry.
@@ -13,7 +21,8 @@ const BATCH_MAX: usize = 128;
 /// The origin of a task's messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    Ledger,
+    /// The ledger and the outbox.
+    Cluster,
     Logs,
 }
 
@@ -22,43 +31,81 @@ pub(crate) enum Source {
 pub(crate) struct Progress {
     /// The sink's revision when the task started.
     pub revision: u64,
-    /// The ledger index up to which all messages were delivered or dropped.
-    pub cursor: u64,
-    /// Dropped messages that the ledger has not counted yet.
-    pub dropped: u64,
+    pub position: Position,
+    pub error: SinkError,
     pub test_error: Option<String>,
-    pub log_error: Option<String>,
-    ledger_error: Option<String>,
-    drop_reason: String,
+    /// Dropped messages that have not been saved yet.
+    pub dropped: u64,
+    pub drop_reason: String,
+    /// The error that this task last saved. `None` before its first save.
+    pub saved_error: Option<SinkError>,
+}
+
+fn shorten(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
 }
 
 impl Progress {
-    pub(crate) fn from_record(record: &PolicyRecord) -> Self {
-        let ledger_error = record.problem.clone().map(|(reason, _)| reason);
-        Progress { revision: record.revision, cursor: record.watermark, ledger_error, ..Progress::default() }
-    }
-
-    pub(crate) fn record(&mut self, source: Source, delivery: &Delivery) {
-        match source {
-            Source::Ledger => self.ledger_error.clone_from(&delivery.error),
-            Source::Logs => self.log_error.clone_from(&delivery.error),
-        }
+    pub(crate) fn record(&mut self, delivery: &Delivery, now_ms: u64) {
+        let since_ms = self.error.as_ref().map_or(now_ms, |(_, since_ms)| now_ms.min(*since_ms));
+        self.error = delivery.error.as_deref().map(|reason| (shorten(reason), since_ms));
         if delivery.dropped > 0 {
-            self.dropped += delivery.dropped as u64;
-            self.drop_reason.clone_from(&delivery.drop_reason);
+            self.add_drops(delivery.dropped as u64, &delivery.drop_reason);
         }
     }
 
-    /// For a task that sends ledger entries: returns its cursor and error if they differ from those saved in `record`.
+    pub(crate) fn add_drops(&mut self, count: u64, reason: &str) {
+        self.dropped += count;
+        self.drop_reason = shorten(reason);
+    }
+
+    /// The cursor and error for the ledger, if they differ from those in `record`.
     fn changed_status(&self, record: &PolicyRecord) -> Option<PolicyStatus> {
-        let (saved, error) = (Progress::from_record(record), self.ledger_error.clone());
-        let has_changed = (self.cursor, &error) != (saved.cursor, &saved.ledger_error);
-        has_changed.then(|| PolicyStatus {
-            key: record.key.clone(),
-            revision: self.revision,
-            watermark: self.cursor,
-            problem: error,
-        })
+        let (watermark, problem) =
+            (self.position.index.max(record.watermark), self.error.clone().map(|(reason, _)| reason));
+        let has_changed = watermark > record.watermark || problem.as_ref() != record.problem.as_ref().map(|it| &it.0);
+        has_changed.then(|| PolicyStatus { key: record.key.clone(), revision: self.revision, watermark, problem })
+    }
+}
+
+/// Turns the progress of a node's tasks into its rows of the outbox.
+pub(super) struct RowWriter<'a> {
+    pub state: &'a State,
+    pub view: &'a View,
+    pub node: NodeId,
+    pub now_ms: u64,
+}
+
+impl RowWriter<'_> {
+    /// `None` if the outbox already reflects `progress`.
+    pub(super) fn entry(&self, record: &PolicyRecord, source: Source, progress: &Progress) -> Option<StoreEntry> {
+        let saved = self.view.statuses.row_of(record, self.node);
+        let mut own = saved.status.clone();
+        if source == Source::Logs {
+            own.log_error.clone_from(&progress.error);
+        } else {
+            let (all, mut position) = (self.view.statuses.status(self.state, record), progress.position.clone());
+            position.merge(&all.position);
+            position.alerts.trim(&self.view.alerts);
+            position.usage.trim(&self.view.usage);
+            // An error that is only in the ledger would be lost in the handover.
+            if all.error != progress.error || (all.generation == 0 && all.error.is_some()) {
+                (own.generation, own.error) = (all.generation.saturating_add(1), progress.error.clone());
+            }
+            if !all.position.covers(&position) {
+                own.position = position;
+            }
+            own.test_error = progress.test_error.clone().or(own.test_error);
+        }
+        if progress.dropped > 0 {
+            own.dropped = own.dropped.saturating_add(progress.dropped);
+            (own.dropped_ms, own.drop_reason) = (self.now_ms, progress.drop_reason.clone());
+        }
+        if own == saved.status {
+            return None;
+        }
+        let row = StatusRow { version: saved.version.saturating_add(1).max(self.now_ms), status: own, ..saved };
+        Some(StoreEntry::new(row.key(), row.version, wire::encode(&row)))
     }
 }
 
@@ -67,42 +114,46 @@ pub(crate) fn log_drop(key: &PolicyKey, count: u64, reason: &str) {
     tracing::warn!(sink = key.name, tenant, count, reason, "dropped messages that a sink rejected");
 }
 
-/// Saves the progress of all tasks. Drop counts are saved before the cursor advances past the dropped messages. After a
-/// failure, the next call retries.
-pub(crate) async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watch::Sender<Progress>)]) {
-    let submit = |command| cluster.submit(Command::Policy(Box::new(command)));
-    for batch in tasks.chunks(BATCH_MAX) {
-        let (mut reports, mut statuses, mut drops) = (Vec::new(), Vec::new(), Vec::new());
-        let level = cluster.ledger().read(|state| {
-            for &(key, task) in batch {
-                let progress = task.borrow().clone();
-                let revision = progress.revision;
-                let Some(record) = state.policies.get(key).filter(|it| it.revision == revision) else { continue };
-                let mut report = |event| reports.push(SinkReport { key: key.clone(), revision, event });
-                if source == Source::Ledger {
-                    statuses.extend(progress.changed_status(record));
-                } else if state.changes_log_error(record, cluster.me(), progress.log_error.as_deref()) {
-                    report(SinkEvent::LogError(progress.log_error));
-                }
-                if let Some(reason) = progress.test_error.filter(|_| record.health.test_error.is_none()) {
-                    report(SinkEvent::TestDropped(reason));
-                }
-                if progress.dropped > 0 {
-                    report(SinkEvent::Dropped { count: progress.dropped, reason: progress.drop_reason.clone() });
-                    drops.push((key, task, progress.dropped, progress.drop_reason));
-                }
-            }
-            state.settings.feature_level
-        });
-        if level >= SINK_HEALTH_LEVEL && !reports.is_empty() && submit(PolicyCommand::Report(reports)).await.is_err() {
-            return;
-        }
-        for (key, task, count, reason) in drops {
-            log_drop(key, count, &reason);
-            task.send_modify(|progress| progress.dropped -= count);
-        }
-        if !statuses.is_empty() && submit(PolicyCommand::UpdateStatus(statuses)).await.is_err() {
-            return;
+/// Saves the progress of all tasks. After a failure, returns `None`, and the next call retries.
+pub(crate) async fn save(
+    telemetry: &Telemetry,
+    source: Source,
+    tasks: &[(&PolicyKey, &watch::Sender<Progress>)],
+) -> Option<()> {
+    let (cluster, mut current) = (&telemetry.cluster, Vec::new());
+    for &(key, task) in tasks {
+        let progress = task.borrow().clone();
+        // Log tasks also run on spares, where comparing with the outbox would take an RPC.
+        if source == Source::Cluster || progress.dropped > 0 || progress.saved_error.as_ref() != Some(&progress.error) {
+            let record = cluster.ledger().read(|state| state.policies.get(key).cloned());
+            current.extend(record.filter(|it| it.revision == progress.revision).map(|it| (it, task, progress)));
         }
     }
+    if current.is_empty() {
+        return Some(());
+    }
+    let state = cluster.ledger().read(State::clone);
+    if state.uses_sink_store() {
+        let view = outbox_reads::summary(telemetry).await?;
+        let writer = RowWriter { state: &state, view: &view, node: cluster.me(), now_ms: cluster.ledger().now_ms() };
+        let entries: Vec<_> = current.iter().filter_map(|(record, _, it)| writer.entry(record, source, it)).collect();
+        if !entries.is_empty() {
+            cluster.merge_store().write(entries).await.ok()?;
+        }
+    } else if source == Source::Cluster {
+        let statuses: Vec<_> = current.iter().filter_map(|(record, _, it)| it.changed_status(record)).collect();
+        for batch in statuses.chunks(BATCH_MAX) {
+            cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(batch.to_vec())))).await.ok()?;
+        }
+    }
+    for (record, task, saved) in current {
+        if saved.dropped > 0 {
+            log_drop(&record.key, saved.dropped, &saved.drop_reason);
+        }
+        task.send_modify(|progress| {
+            progress.dropped -= saved.dropped;
+            progress.saved_error = state.uses_sink_store().then_some(saved.error);
+        });
+    }
+    Some(())
 }

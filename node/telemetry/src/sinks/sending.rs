@@ -1,32 +1,36 @@
-//! Delivers messages to sinks. The leader runs one task per sink and saves its cursor in the ledger, so that the next
-//! leader continues from there. Voters send the logs that they store, and report the loss of the leader directly.
+//! Delivers messages to sinks. The node on [`Duty`] runs one task per sink and saves its position, so that the next one
+//! continues from there. Voters send the logs that they store, and report the loss of the leader directly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::human;
-use fabric::model::{Name, RaftRole};
-use fabric::rpc::BoxFuture;
+use fabric::model::Name;
+use fabric::rpc::{BoxFuture, Refusal};
 use futures_util::future::join_all;
-use raft_store::command::{PolicyKey, PolicyKind, Topic};
-use raft_store::state::PolicyRecord;
+use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind, Topic};
+use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::backend::{Caller, Rights};
 use smartnode_api_types::redact::Redaction;
 use smartnode_api_types::types::AlertKind;
-use smartnode_cluster::sleep_or_shutdown;
+use smartnode_cluster::{Cluster, sleep_or_shutdown};
 use smartnode_storage::logs::parse_tenant_dir;
 use smartnode_storage::stream::blocking;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::messages::{from_log, leader_alert, next_unsent};
+use super::batch::{Batch, next_batch};
+use super::messages::{Recipient, from_log, leader_alert};
 use super::progress::{self, Progress, Source};
 use super::target::sink_label;
 use crate::alerts::Alert;
 use crate::alerts::policies::muted_until;
+use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for, stamp_ms};
 use crate::handle::Telemetry;
+use crate::outbox::backlog::CHUNK_ENTRIES;
+use crate::outbox::status::Position;
 use crate::transport::Delivery;
 use crate::transport::formats::Message;
 
@@ -38,11 +42,13 @@ const BATCH_DELAY: Duration = Duration::from_millis(500);
 const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 /// Maximum messages per attempt.
 const BATCH_MAX: usize = 256;
-/// The cursor is saved after this many entries even if none produced a message, so that the ledger can discard those
-/// entries.
-const SKIPPED_MAX: usize = 1_000;
-/// After this long without a leader, a voter sends the `no-leader` alert directly to the sinks.
-const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The position is saved after this many ledger entries even if none produced a message, so that they are not
+/// retained for the sink.
+const SKIPPED_MAX: u64 = 1_000;
+/// Minimum interval between copies to the backlog. A busy ledger can replace all its audit entries in under a second.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
+/// Without sinks, the only work is to prune alert events and to finish an upgrade.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 type TaskFn = fn(Arc<Telemetry>, Arc<PolicyRecord>, watch::Sender<Progress>) -> BoxFuture<()>;
 
@@ -68,7 +74,7 @@ impl SinkTasks {
                 .remove(&record.key)
                 .filter(|(it, task)| it.borrow().revision == record.revision && !task.is_finished());
             let task = running.unwrap_or_else(|| {
-                let progress = watch::Sender::new(Progress::from_record(record));
+                let progress = watch::Sender::new(Progress { revision: record.revision, ..Progress::default() });
                 (
                     progress.clone(),
                     AbortOnDropHandle::new(fabric::task::spawn(work(telemetry.clone(), record.clone(), progress))),
@@ -77,10 +83,6 @@ impl SinkTasks {
             self.0.insert(record.key.clone(), task);
         }
     }
-}
-
-fn subscribes(record: &PolicyRecord, topic: Topic) -> bool {
-    record.sink().is_some_and(|sink| sink.topics.contains(&topic))
 }
 
 /// Sends all messages, retrying indefinitely. After each attempt, calls `report` with the number of messages finished
@@ -107,39 +109,78 @@ async fn deliver(
     }
 }
 
-async fn send_ledger_entries(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
-    let ledger = telemetry.cluster.ledger();
-    let (mut changed, mut cursor, mut skipped) = (ledger.changed(), record.watermark, 0);
+/// Reads the next messages, after moving `position` past those that other nodes have delivered.
+fn read_batch(telemetry: &Telemetry, record: &PolicyRecord, position: &mut Position) -> Batch {
     let reader = record.key.tenant.clone().map(|tenant| Caller::new(String::new(), Rights::Tenant(tenant)));
+    let redaction = reader.and_then(|reader| Redaction::for_caller(&*telemetry.tenancy, &reader));
+    let (state, view) = (telemetry.cluster.ledger().read(State::clone), telemetry.outbox.view());
+    // Below feature level 5, the record changes with each saved cursor.
+    let Some(record) = state.policies.get(&record.key).filter(|it| it.revision == record.revision) else {
+        return Batch::default();
+    };
+    position.merge(&view.statuses.status(&state, record).position);
+    next_batch(&Recipient { state: &state, record, redaction: redaction.as_ref() }, &telemetry.outbox, &view, position)
+}
+
+/// Continues with the position and the error that the previous sender saved.
+fn start_sending(
+    telemetry: Arc<Telemetry>,
+    record: Arc<PolicyRecord>,
+    progress: watch::Sender<Progress>,
+) -> BoxFuture<()> {
+    let view = telemetry.outbox.view();
+    let saved = telemetry.cluster.ledger().read(|state| view.statuses.status(state, &record));
+    progress.send_modify(|progress| (progress.position, progress.error) = (saved.position, saved.error));
+    Box::pin(send_messages(telemetry, record, progress))
+}
+
+async fn send_messages(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
+    let (ledger, store) = (telemetry.cluster.ledger(), telemetry.cluster.merge_store());
+    let (mut ledger_changed, mut store_changed, mut position) =
+        (ledger.changed(), store.changed(), Position::default());
+    let test_suffix = format!("-{:x}", record.revision);
     loop {
-        changed.mark_unchanged();
-        let (redaction, epoch) = (
-            reader.as_ref().and_then(|reader| Redaction::for_caller(&*telemetry.tenancy, reader)),
-            ledger.status().epoch,
-        );
-        let batch = ledger.read(|state| next_unsent(state, &record, (epoch, cursor), redaction.as_ref()));
-        let (indexes, messages): (Vec<u64>, Vec<Message>) = batch.messages.into_iter().unzip();
-        let cursor_after = |sent: usize| indexes.get(sent).map_or(batch.read_to, |next| next - 1);
-        let is_latest_test = |at: usize| indexes[at] == record.revision && messages[at].is_test();
-        deliver(&telemetry, &record, &messages, |done, delivery| {
+        ledger_changed.mark_unchanged();
+        store_changed.mark_unchanged();
+        let is_handing_over = ledger.read(State::needs_sink_handover);
+        let batch = read_batch(&telemetry, &record, &mut position);
+        if batch.messages.iter().any(|message| !message.data["alert"].is_null()) {
+            // Replicate first, or a successor would report the same alerts under new ids.
+            store.flush().await;
+        }
+        let is_latest_test = |at: usize| batch.messages[at].is_test() && batch.messages[at].id.ends_with(&test_suffix);
+        deliver(&telemetry, &record, &batch.messages, |done, delivery| {
+            batch.advance(&mut position, done);
+            let now_ms = ledger.now_ms();
             progress.send_modify(|progress| {
-                progress.record(Source::Ledger, delivery);
-                progress.cursor = cursor_after(done);
+                progress.record(delivery, now_ms);
+                progress.position.clone_from(&position);
                 if delivery.dropped > 0 && is_latest_test(done - 1) {
-                    progress.test_error = Some(delivery.drop_reason.clone());
+                    progress.test_error = Some(progress.drop_reason.clone());
                 }
             })
         })
         .await;
-        (cursor, skipped) = (batch.read_to, if messages.is_empty() { skipped + batch.entries_read } else { 0 });
-        if skipped >= SKIPPED_MAX {
-            progress.send_modify(|it| it.cursor = cursor);
-            skipped = 0;
+        batch.advance(&mut position, batch.messages.len());
+        progress.send_modify(|progress| {
+            let saved = progress.position.index;
+            let index = if position.index < saved + SKIPPED_MAX { saved } else { position.index };
+            progress.position.merge(&Position { index, ..position.clone() });
+            // An inherited error is obsolete once nothing is left to send.
+            progress.error = progress.error.take().filter(|_| batch.has_more || is_handing_over);
+        });
+        if batch.has_more {
+            sleep(Duration::ZERO).await;
+            continue;
         }
-        if ledger.read(|state| state.settings.index) <= cursor && changed.changed().await.is_err() {
-            return;
+        drop(batch);
+        tokio::select! {
+            biased;
+            Ok(()) = ledger_changed.changed() => {}
+            Ok(()) = store_changed.changed() => {}
+            else => return,
         }
-        sleep(if batch.entries_read < BATCH_MAX { BATCH_DELAY } else { Duration::ZERO }).await;
+        sleep(BATCH_DELAY).await;
     }
 }
 
@@ -194,10 +235,11 @@ async fn send_logs(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progres
                 .flat_map(|chunk| from_log(&tenant, chunk))
                 .collect();
             let report = |_, delivery: &Delivery| {
-                if delivery.error.is_some() && delivery.error != progress.borrow().log_error {
+                if delivery.error.is_some() && progress.borrow().error.is_none() {
                     tracing::warn!(sink = record.key.name, reason = delivery.error, "failed to send logs; retrying");
                 }
-                progress.send_modify(|progress| progress.record(Source::Logs, delivery));
+                let now_ms = telemetry.cluster.ledger().now_ms();
+                progress.send_modify(|progress| progress.record(delivery, now_ms));
             };
             deliver(&telemetry, &record, &lines, report).await;
             positions.insert(owner, end);
@@ -205,36 +247,104 @@ async fn send_logs(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progres
         if positions == before {
             sleep(2 * POLL_INTERVAL).await;
         } else {
-            // Wait until the ledger has counted any dropped lines before saving a position beyond them.
+            // Wait until any dropped lines are counted before saving a position beyond them.
             let _ = progress.subscribe().wait_for(|progress| progress.dropped == 0).await;
             store.save_cursors(&name, &positions);
         }
     }
 }
 
+/// Copies audit entries for slow sinks as fast as the ledger grows. Waits for no other node.
+async fn keep_backlog(telemetry: Arc<Telemetry>) {
+    let (ledger, mut copied_count) = (telemetry.cluster.ledger(), 0);
+    let mut changed = ledger.changed();
+    while changed.changed().await.is_ok() {
+        let is_due = |state: &State| state.settings.audit_count.abs_diff(copied_count) >= CHUNK_ENTRIES as u64;
+        if let Some(state) = ledger.read(|state| is_due(state).then(|| state.clone()))
+            && telemetry.outbox.update_backlog(&state).is_ok()
+        {
+            copied_count = state.settings.audit_count;
+        }
+        sleep(BACKLOG_INTERVAL).await;
+    }
+}
+
+/// Prunes the outbox. After an upgrade, first moves the ledger's delivery state there.
+async fn maintain_outbox(telemetry: &Telemetry, duty: Duty, tasks: &SinkTasks) -> Result<(), Refusal> {
+    let (cluster, outbox) = (&telemetry.cluster, &telemetry.outbox);
+    let state = cluster.ledger().read(State::clone);
+    outbox.update_backlog(&state)?;
+    if duty == Duty::Leader && state.needs_sink_handover() {
+        outbox.import(&state)?;
+        if !cluster.merge_store().flush().await {
+            return Err(Refusal::new("not-ready", "a majority of voters has not stored the backlog of sinks yet"));
+        }
+        let command = PolicyCommand::HandOverSinks { copied_to: state.settings.index };
+        cluster.submit(Command::Policy(Box::new(command))).await?;
+    }
+    for (key, count) in outbox.prune(&state, stamp_ms(cluster, &state))? {
+        if let Some((progress, _)) = tasks.0.get(&key) {
+            progress.send_modify(|progress| progress.add_drops(count, "the usage backlog overflowed"));
+        }
+    }
+    Ok(())
+}
+
+/// If the cluster has no sink, waits for one, up to [`IDLE_INTERVAL`].
+async fn wait_for_sinks(cluster: &Cluster) {
+    let mut policies = cluster.ledger().watch(&[raft_store::state::Topic::Policies]);
+    if cluster.ledger().read(|state| state.policies_of(PolicyKind::Sink).next().is_none()) {
+        tokio::select! {
+            biased;
+            () = cluster.shutdown().cancelled() => {}
+            _ = policies.changed() => {}
+            () = sleep(IDLE_INTERVAL) => {}
+        }
+    }
+}
+
 /// Runs the sink tasks and saves their progress until the node stops.
 pub(crate) async fn run(telemetry: Arc<Telemetry>) {
-    let (cluster, [mut ledger_tasks, mut command_tasks, mut log_tasks]) =
+    let (cluster, [mut cluster_tasks, mut command_tasks, mut log_tasks]) =
         (&telemetry.cluster, <[SinkTasks; 3]>::default());
-    let mut last_cursors = None;
+    let (mut last_cursors, mut duty, mut maintained) = (None, Duty::Off, None);
+    let mut backlog_task: Option<AbortOnDropHandle<()>> = None;
     while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
+        duty = duty.next(cluster).await;
         let sinks: Vec<_> = cluster.ledger().read(|state| state.policies_of(PolicyKind::Sink).cloned().collect());
-        let leader_sinks =
-            if !sinks.is_empty() && cluster.ledger().status().role == RaftRole::Leader { &sinks[..] } else { &[] };
-        ledger_tasks.reconcile(&telemetry, leader_sinks.iter(), |a, b, c| Box::pin(send_ledger_entries(a, b, c)));
-        let brokers = leader_sinks.iter().filter(|it| it.sink().is_some_and(|sink| sink.accepts_commands));
+        let uses_outbox = duty != Duty::Off && cluster.ledger().read(State::uses_sink_store);
+        if backlog_task.is_some() != (uses_outbox && !sinks.is_empty()) {
+            let start = || AbortOnDropHandle::new(fabric::task::spawn(keep_backlog(telemetry.clone())));
+            backlog_task = backlog_task.is_none().then(start);
+        }
+        if duty == Duty::Off {
+            // Save the last deliveries, so that the next sender does not repeat them.
+            progress::save(&telemetry, Source::Cluster, &cluster_tasks.progress()).await;
+        }
+        cluster_tasks.reconcile(&telemetry, sinks.iter().filter(|_| duty != Duty::Off), start_sending);
+        let brokers = sinks.iter().filter(|it| duty == Duty::Leader && it.sink().is_some_and(|it| it.accepts_commands));
         command_tasks.reconcile(&telemetry, brokers, |a, b, c| Box::pin(consume_commands(a, b, c)));
-        log_tasks.reconcile(&telemetry, sinks.iter().filter(|it| subscribes(it, Topic::Logs)), |a, b, c| {
+        log_tasks.reconcile(&telemetry, sinks.iter().filter(|it| it.subscribes(&[Topic::Logs])), |a, b, c| {
             Box::pin(send_logs(a, b, c))
         });
         let cursors: Vec<String> =
-            sinks.iter().filter(|it| subscribes(it, Topic::Logs)).map(|it| cursor_name(it)).collect();
+            sinks.iter().filter(|it| it.subscribes(&[Topic::Logs])).map(|it| cursor_name(it)).collect();
         if let Some(store) = telemetry.logs.store.get().filter(|_| last_cursors.as_ref() != Some(&cursors)) {
             store.retain_cursors(|name| !name.starts_with("sink.") || cursors.iter().any(|cursor| cursor == name));
             last_cursors = Some(cursors);
         }
-        progress::save(cluster, Source::Ledger, &ledger_tasks.progress()).await;
-        progress::save(cluster, Source::Logs, &log_tasks.progress()).await;
+        progress::save(&telemetry, Source::Cluster, &cluster_tasks.progress()).await;
+        progress::save(&telemetry, Source::Logs, &log_tasks.progress()).await;
+        let inputs = Some((duty, *cluster.ledger().changed().borrow(), *cluster.merge_store().changed().borrow()));
+        if uses_outbox && maintained != inputs {
+            match maintain_outbox(&telemetry, duty, &cluster_tasks).await {
+                Ok(()) => maintained = inputs,
+                Err(refusal) => tracing::debug!(reason = %refusal, "failed to update the backlog of sinks; retrying"),
+            }
+        }
+        if sinks.is_empty() {
+            wait_for_sinks(cluster).await;
+        }
     }
 }
 
@@ -246,16 +356,17 @@ pub(crate) async fn watch_leader(telemetry: Arc<Telemetry>) {
     let mut retry_at_ms = BTreeMap::<PolicyKey, u64>::new();
     let uptime_ms = || cluster.started_at().elapsed().as_millis() as u64;
     while sleep_or_shutdown(cluster, 2 * POLL_INTERVAL).await {
-        let staleness = cluster.ledger().staleness().unwrap_or_else(|| cluster.started_at().elapsed());
-        let is_leaderless = staleness > NO_LEADER_TIMEOUT && cluster.ledger().status().voters.contains(&cluster.me());
+        let staleness = leaderless_for(cluster);
+        let is_leaderless = staleness > PARTITION_TIMEOUT && cluster.ledger().status().voters.contains(&cluster.me());
         since_ms = is_leaderless.then(|| since_ms.unwrap_or_else(|| cluster.now_ms()));
         if !is_leaderless && notified.is_empty() {
+            wait_for_sinks(cluster).await;
             continue;
         }
         let (name, now_ms) = (cluster.name().to_string(), cluster.now_ms());
         let reason = format!(
             "node {name} has had no contact with a leader for {} and cannot accept writes",
-            human::duration(NO_LEADER_TIMEOUT)
+            human::duration(PARTITION_TIMEOUT)
         );
         let alert = Alert {
             kind: AlertKind::Cluster,
@@ -268,7 +379,7 @@ pub(crate) async fn watch_leader(telemetry: Arc<Telemetry>) {
         };
         let (sinks, is_muted): (Vec<_>, _) = cluster.ledger().read(|state| {
             let sinks =
-                state.policies_in(PolicyKind::Sink, None).into_iter().filter(|it| subscribes(it, Topic::Alarms));
+                state.policies_in(PolicyKind::Sink, None).into_iter().filter(|it| it.subscribes(&[Topic::Alarms]));
             (sinks.cloned().collect(), muted_until(state, &alert, None, now_ms).is_some())
         });
         notified.retain(|key, _| sinks.iter().any(|sink| sink.key == *key));

@@ -1,8 +1,6 @@
-use raft_store::command::AlertNotice;
-use raft_store::state::{AlertDelivery, AlertRecord};
-
 use super::*;
 use crate::alerts::transitions::Transitions;
+use crate::outbox::alerts::AlertEvent;
 
 /// A test leader whose alert notifications are committed immediately.
 struct Leader {
@@ -29,20 +27,14 @@ impl Leader {
             self.seconds += 1;
             let now = (Duration::from_secs(self.seconds), NOW + self.seconds * 1_000);
             let alerts = evaluate(&self.ledger, &self.observed, now.1).alerts;
-            for notice in self.transitions.due(&self.ledger, &self.observed, &alerts, now) {
-                self.transitions.committed(&notice, now.0);
-                let AlertNotice { update, is_firing, is_flapping, muted_for, .. } = notice;
-                let (key, reason, since_ms) = (update.key, update.reason, update.since_ms);
-                if is_firing {
-                    sent.push(format!("+{}", key.code));
-                    let delivery = AlertDelivery { muted_for, is_flapping };
-                    self.ledger
-                        .alerts
-                        .insert(key.clone(), AlertRecord { key, reason, since_ms, revision: 1, delivery });
-                } else {
-                    sent.push(format!("-{}", reason.split(" after ").next().unwrap()));
-                    self.ledger.alerts.remove(&key);
-                }
+            for event in self.transitions.due(&self.ledger, &self.observed, &alerts, now) {
+                self.transitions.committed(&event, now.0);
+                sent.push(match event.is_firing {
+                    true => format!("+{}", event.update.key.code),
+                    false => format!("-{}", event.update.reason.split(" after ").next().unwrap()),
+                });
+                let replaces = self.observed.reported.latest_ids(&event.update.key);
+                self.observed.reported.add(AlertEvent { replaces, ..event });
             }
         }
         sent
@@ -90,4 +82,26 @@ fn flapping_check_and_exit_loop_are_damped() {
         assert_eq!(sent.len(), messages, "{sent:?}");
         assert_eq!(leader.run(300), ["-healthy again"]);
     }
+}
+
+#[test]
+fn alert_that_one_side_of_a_partition_resolved_is_settled_once() {
+    for (clock_ahead_ms, expected) in [(Some(9_000), "+clock"), (None, "-healthy again")] {
+        let mut leader = Leader::new();
+        leader.view().condition.clock_ahead_ms = Some(9_000);
+        assert_eq!(leader.run(9), ["+clock"]);
+        let open = leader.observed.reported.open().next().unwrap().clone();
+        leader.observed.reported.add(AlertEvent { is_firing: false, ..open });
+        leader.view().condition.clock_ahead_ms = clock_ahead_ms;
+        assert_eq!(leader.run(30), [expected]);
+    }
+}
+
+#[test]
+fn minority_reports_unreachable_nodes_but_not_their_machines() {
+    let mut leader = Leader::new();
+    place_machine(&mut leader.ledger, 1, 1);
+    (leader.view().liveness, leader.observed.is_partitioned) = (Liveness::Down, true);
+    assert_eq!(leader.run(9), ["+node-down"]);
+    assert_eq!(leader.observed.reported.open().next().unwrap().update.key.kind, "node");
 }

@@ -1,0 +1,37 @@
+use super::*;
+
+fn codes(ledger: &State, watchlist: &Watchlist, observed: &Observed, now_ms: u64) -> Vec<&'static str> {
+    crate::alerts::evaluate(ledger, watchlist, observed, now_ms).alerts.iter().map(|alert| alert.code).collect()
+}
+
+#[test]
+fn evaluation_visits_only_changed_machines_at_any_size() {
+    for count in [100_u128, 50_000] {
+        let ((mut ledger, observed), mut watchlist) = (cluster(), Watchlist::default());
+        let template = fixtures::machine(1, Some(fixtures::placement_on(node(1), 1)));
+        let id = |number: u128| MachineId(number.to_be_bytes());
+        for number in 0..count {
+            ledger.machines.insert(id(number), MachineRecord { id: id(number), ..template.clone() });
+        }
+        assert_eq!(watchlist.update(&ledger, NOW), count as usize);
+        assert_eq!(watchlist.update(&ledger, NOW + 600 * MINUTE), 0);
+        for (placement, expected) in [(None, &["waiting"][..]), (template.placement, &[][..])] {
+            machine_mut(&mut ledger, id(7)).placement = placement;
+            assert_eq!((watchlist.update(&ledger, NOW), watchlist.machines.len()), (1, expected.len()));
+            assert_eq!(codes(&ledger, &watchlist, &observed, NOW), expected);
+        }
+    }
+}
+
+#[test]
+fn job_becomes_late_without_a_ledger_change() {
+    let ((mut ledger, observed), mut watchlist) = (cluster(), Watchlist::default());
+    let job = Job { schedule: Some("30 3 * * *".into()), ..Job::default() };
+    add_service(&mut ledger, ServiceSpec { job: Some(job), ..ServiceSpec::new(shell_spec()) }, &[]);
+    ledger.services.get_mut(&("default".parse().unwrap(), "web".parse().unwrap())).unwrap().rollout.since_ms = NOW;
+    let late = (0..300_u64).find(|minute| {
+        watchlist.update(&ledger, NOW + minute * MINUTE);
+        codes(&ledger, &watchlist, &observed, NOW + minute * MINUTE) == ["late"]
+    });
+    assert_eq!(late, Some(216));
+}

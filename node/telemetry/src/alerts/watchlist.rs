@@ -1,0 +1,119 @@
+//! Follows the ledger's changes to find the few records that can have an alert. The cost of an evaluation then depends
+//! on the number of changes and problems, not on the number of machines.
+
+use std::collections::BTreeSet;
+
+use fabric::compact::CompactCollect;
+use fabric::ids::NodeId;
+use fabric::model::{MachineRecord, Name};
+use raft_store::state::{State, changed_records};
+
+use super::{Observed, certificates, constraints, dedication, machines, placement, services, tenants, volumes};
+use crate::state::watchlist::Watchlist;
+
+/// Jobs, backups and certificates also become late without a change. Those that will within this time are listed in
+/// advance.
+const HORIZON_MS: u64 = 3_600_000;
+/// Cluster time may step back this far without invalidating the lists.
+const CLOCK_SLACK_MS: u64 = 10_000;
+
+/// The records to check again.
+#[derive(Default)]
+struct Pending {
+    services: BTreeSet<(Name, Name)>,
+    nodes: BTreeSet<NodeId>,
+    has_volumes: bool,
+}
+
+impl Watchlist {
+    /// Brings the lists up to date. Returns the number of machines and services that it checked.
+    pub(crate) fn update(&mut self, state: &State, now_ms: u64) -> usize {
+        // The properties of nodes rarely change, and can affect any record.
+        let is_comparable = |old: &State| {
+            changed_records(&old.nodes, &state.nodes).next().is_none()
+                && old.settings.extension == state.settings.extension
+                && old.settings.feature_level == state.settings.feature_level
+        };
+        let old = self.basis.take().filter(is_comparable).unwrap_or_else(|| {
+            *self = Watchlist::default();
+            State::default()
+        });
+        let (mut pending, mut checked) = (Pending::default(), 0);
+        let has_expired = !self.valid_ms.contains(&now_ms);
+        if has_expired {
+            self.valid_ms = now_ms.saturating_sub(CLOCK_SLACK_MS)..now_ms.saturating_add(HORIZON_MS);
+            let timed = state.services.iter().filter(|(_, service)| services::depends_on_time(service));
+            pending.services.extend(timed.map(|(key, _)| key.clone()));
+        }
+        for (before, after) in state.machines.changes_since(&old.machines) {
+            self.check_machine(state, before, after, &mut pending);
+            checked += 1;
+        }
+        for service in changed_records(&old.services, &state.services).filter_map(|(before, after)| before.or(after)) {
+            pending.services.insert((service.tenant.clone(), service.name.clone()));
+        }
+        checked += pending.services.len();
+        for key in std::mem::take(&mut pending.services) {
+            let is_listed = state.services.get(&key).is_some_and(|service| {
+                services::may_alert(service, &self.valid_ms) || placement::is_crowded(state, service)
+            });
+            let _ = if is_listed { self.services.insert(key) } else { self.services.remove(&key) };
+        }
+        if has_expired || checked > 0 || old.settings.index != state.settings.index {
+            pending.has_volumes |= has_expired;
+            self.check_others(state, &old, pending);
+        }
+        self.basis = Some(state.clone());
+        checked
+    }
+
+    fn check_machine(
+        &mut self,
+        state: &State,
+        before: Option<&MachineRecord>,
+        after: Option<&MachineRecord>,
+        pending: &mut Pending,
+    ) {
+        for machine in before.into_iter().chain(after) {
+            self.machines.remove(&machine.id);
+            pending.services.extend(state.service_of(machine.id).map(|it| (it.tenant.clone(), it.name.clone())));
+            pending.nodes.extend(machine.placement.map(|placement| placement.node));
+            pending.has_volumes |= !machine.spec.options.volumes.is_empty();
+        }
+        let listed =
+            after.filter(|it| machines::may_alert(state, it) || constraints::machine_alert(state, it).is_some());
+        self.machines.extend(listed.map(|machine| machine.id));
+    }
+
+    fn check_others(&mut self, state: &State, old: &State, mut pending: Pending) {
+        if old.nodes.is_empty() || changed_records(&old.tenant_policies, &state.tenant_policies).next().is_some() {
+            self.tenants = dedication::tenants_without_nodes(state);
+            pending.nodes.extend(state.nodes.keys().copied());
+            pending.has_volumes = true;
+        }
+        for (before, after) in changed_records(&old.volumes, &state.volumes) {
+            for volume in before.into_iter().chain(after) {
+                pending.nodes.extend(volume.copies.iter().map(|copy| copy.node));
+                pending.nodes.extend(volume.primary.map(|primary| primary.node));
+            }
+            pending.has_volumes = true;
+        }
+        // The volumes of a placement group affect each other, so all are checked.
+        if pending.has_volumes {
+            let (healthy, until_ms) = (Observed::default(), self.valid_ms.end);
+            let listed = state.volumes.values().filter(|volume| {
+                !volumes::alerts(state, &[*volume], &healthy, until_ms).is_empty()
+                    || !placement::volume_alerts(state, &[*volume]).is_empty()
+                    || constraints::volume_alert(state, volume).is_some()
+            });
+            self.volumes = listed.map(|volume| volume.id).compact_collect();
+        }
+        for node in pending.nodes {
+            let is_listed = state.has_pools() && state.describe_misplaced(node).is_some();
+            let _ = if is_listed { self.nodes.insert(node) } else { self.nodes.remove(&node) };
+        }
+        self.certificates = certificates::at_risk(state, self.valid_ms.end);
+        self.ports = tenants::revoked_ports(state);
+        self.domains = state.domains.values().filter(|it| it.lapsed_ms.is_some()).map(|it| it.host.clone()).collect();
+    }
+}

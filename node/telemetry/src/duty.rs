@@ -1,0 +1,58 @@
+//! Selects the node that reports alerts and sends to sinks: the leader, or one replica on each side of a partition
+//! that has no majority.
+
+use std::time::Duration;
+
+use fabric::model::RaftRole;
+use raft_store::state::State;
+use smartnode_api_types::backend::Liveness;
+use smartnode_cluster::{Cluster, liveness};
+
+/// A node counts as partitioned after this long without a leader.
+pub(crate) const PARTITION_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Duty {
+    #[default]
+    Off,
+    Leader,
+    /// The node stands in for an unreachable leader. Its ledger may be stale.
+    Partition,
+}
+
+fn assigned_duty(cluster: &Cluster, uses_store: bool) -> Duty {
+    let (ledger, store) = (cluster.ledger(), cluster.merge_store());
+    if leaderless_for(cluster) <= PARTITION_TIMEOUT || !uses_store {
+        return if ledger.raft_role() == RaftRole::Leader { Duty::Leader } else { Duty::Off };
+    }
+    let first_alive = store
+        .replicas()
+        .into_iter()
+        .find(|node| matches!(liveness(cluster, *node).0, Liveness::Alive | Liveness::Suspect));
+    if first_alive == Some(cluster.me()) && ledger.status().tolerance.is_none() { Duty::Partition } else { Duty::Off }
+}
+
+/// Time since the last contact with a leader or, on the leader, with a majority.
+pub(crate) fn leaderless_for(cluster: &Cluster) -> Duration {
+    cluster.ledger().staleness().unwrap_or_else(|| cluster.started_at().elapsed())
+}
+
+impl Duty {
+    /// This node's duty now. Before taking one up, the node fetches the previous sender's progress.
+    pub(crate) async fn next(self, cluster: &Cluster) -> Duty {
+        let uses_store = cluster.ledger().read(State::uses_sink_store);
+        let duty = assigned_duty(cluster, uses_store);
+        if duty == self || duty == Duty::Off || !uses_store {
+            return duty;
+        }
+        let has_majority = cluster.merge_store().sync().await;
+        // A node that reaches a majority is not partitioned, whatever its failure detector reports.
+        let is_mistaken = duty == Duty::Partition && has_majority;
+        if is_mistaken || !cluster.merge_store().is_ready() { Duty::Off } else { duty }
+    }
+}
+
+/// The current time on the scale of ledger stamps, which corrections of cluster time do not move.
+pub(crate) fn stamp_ms(cluster: &Cluster, state: &State) -> u64 {
+    cluster.ledger().now_ms().saturating_add(state.stamp_offset_ms()).max(state.settings.at_ms)
+}

@@ -1,0 +1,128 @@
+//! Alerts and the positions of sinks across a partition, a long outage and an upgrade.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use fabric::limits::AUDIT_ENTRIES_MAX;
+use fabric::testing::deadline;
+use serde_json::Value;
+use smartnode_tests::machines::IMAGE;
+use smartnode_tests::tenants::words;
+use smartnode_tests::web::{WebRequest, WebServer};
+use smartnode_tests::{Cluster, external_files, http, poll};
+
+use crate::sink_losses::wait_for_sink;
+
+/// More entries than the ledger retains.
+const BACKLOG: usize = AUDIT_ENTRIES_MAX + 400;
+
+/// Creates a sink whose server fails while the returned flag is false.
+fn create_sink(cluster: &Cluster, name: &str, flags: &str) -> (WebServer, Arc<AtomicBool>) {
+    let is_up = Arc::new(AtomicBool::new(true));
+    let shared = is_up.clone();
+    let status = move || if shared.load(Ordering::Relaxed) { 200 } else { 503 };
+    let web = WebServer::start(cluster, None, move |_| (status(), String::new()));
+    cluster.cli(0, &words(&format!("sink create {name} {} {flags}", web.url("/")))).ok();
+    (web, is_up)
+}
+
+/// The received events of one type that contain `text`, in order and without redeliveries.
+fn received(web: &WebServer, kind: &str, text: &str) -> Vec<Value> {
+    let (mut ids, kind) = (BTreeSet::new(), format!("smartnode.{kind}"));
+    let all: Vec<Value> = web.accepted().iter().filter(|it| it.body.contains(text)).map(WebRequest::json).collect();
+    all.into_iter().filter(|event| event["type"] == kind && ids.insert(event["id"].to_string())).collect()
+}
+
+fn wait_received(web: &WebServer, kind: &str, text: &str) -> Value {
+    poll::within(&format!("{kind} {text} is delivered"), 2 * deadline(), || received(web, kind, text).pop()).0
+}
+
+/// Writes `count` audit entries that leave no record behind.
+fn write_entries(cluster: &Cluster, count: usize) {
+    let socket = cluster.lab.host(cluster.leader(0)).admin_socket();
+    let mute = |number: usize| {
+        let body = format!(r#"{{"what": "e{number}", "for_ms": 1}}"#);
+        let send =
+            || http::try_request(&socket, "POST", "/v1/alarms/mute", &[], &body).ok().filter(|it| it.status == 204);
+        poll::until("the ledger accepts a write", send);
+    };
+    std::thread::scope(|scope| {
+        (0..8).for_each(|first| drop(scope.spawn(move || (first..count).step_by(8).for_each(mute))))
+    });
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn both_sides_of_a_partition_send_alerts_and_all_resolve() {
+    let cluster = Cluster::new(3, "sides");
+    let (web, _) = create_sink(&cluster, "pager", "--topic alerts");
+    let alone = cluster.leader(0);
+    cluster.isolate(alone);
+    let keys: Vec<String> = (1..=3).map(|number| format!("node/n{number}:node-down")).collect();
+    for (at, key) in keys.iter().enumerate() {
+        let fired = wait_received(&web, "alarm.unwell", key);
+        assert_eq!(fired.to_string().contains("has no quorum"), at != alone, "{fired}");
+    }
+    cluster.heal();
+    for key in &keys {
+        wait_received(&web, "alarm.well-again", key);
+        assert_eq!(received(&web, "alarm.unwell", key).len(), 1);
+    }
+    let events = |at: usize, flags: &str| cluster.cli(at, &words(&format!("events {flags}"))).ok().stdout;
+    for at in 0..3 {
+        poll::until("all alert events are listed", || {
+            (events(at, "-o json").matches(":node-down").count() == 6).then_some(())
+        });
+    }
+    let cursors = events(0, "-o name");
+    assert!(!events(1, &format!("-o json --since {}", cursors.lines().last().unwrap())).contains(":node-down"));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn sink_positions_and_open_alerts_of_release_0_4_survive_an_upgrade() {
+    let mut cluster = Cluster::with_hosts(3, "cursors");
+    let old = cluster.path("smartnode-old");
+    external_files::unpack_release("0673b402", &old);
+    (0..3).for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
+    cluster.form();
+    cluster.pack_image(0);
+    let (pager, _) = create_sink(&cluster, "pager", "--topic alarms");
+    let (slow, is_up) = create_sink(&cluster, "slow", "--topic events --kind create-tenant");
+    // No node has this much memory, so the alert stays open whichever node restarts.
+    cluster.cli(0, &words(&format!("machine create oversized --image {IMAGE} --memory 900G -- /bin/sh")));
+    wait_received(&pager, "alarm.unwell", "oversized");
+    cluster.cli(0, &words("tenant create delivered")).ok();
+    cluster.cli(0, &words("sink test slow")).ok();
+    let delivered = slow.count();
+    is_up.store(false, Ordering::Relaxed);
+    cluster.cli(0, &words("tenant create queued")).ok();
+    let cursors = cluster.cli(0, &words("events -o name")).ok().stdout;
+    write_entries(&cluster, BACKLOG);
+
+    for at in 0..3 {
+        cluster.stop(at);
+        cluster.lab.host_mut(at).binary = smartnode_tests::smartnode();
+        cluster.start(at);
+        cluster.wait_ready(at);
+        cluster.wait_tolerance(at);
+        cluster.cli(at, &words(&format!("tenant create step{at}"))).ok();
+        cluster.cli(at, &words("sink test pager")).ok();
+    }
+    let resume = || cluster.cli(0, &["events", "--since", cursors.lines().last().unwrap()]);
+    poll::until("the ledger discards the backlog", || resume().stderr.contains("has expired").then_some(()));
+    wait_for_sink(&cluster, "slow", |sink| sink["trouble"].to_string().contains("503"));
+
+    // The next leader has only the replicated backlog.
+    let leader = cluster.leader(0);
+    cluster.kill_daemon(leader);
+    is_up.store(true, Ordering::Relaxed);
+    wait_received(&slow, "event.create-tenant", "step2");
+    let subjects: Vec<Value> = slow.accepted()[delivered..].iter().map(|it| it.json()["subject"].take()).collect();
+    assert_eq!(subjects, ["queued", "step0", "step1", "step2"]);
+    wait_received(&pager, "alarm.unwell", &format!("node/n{}:node-down", leader + 1));
+    cluster.cli(cluster.other_than(&[leader]), &words("machine delete oversized --yes")).ok();
+    wait_received(&pager, "alarm.well-again", "machine/default/oversized:waiting");
+    assert_eq!(received(&pager, "alarm.unwell", "oversized").len(), 1);
+}
