@@ -45,10 +45,8 @@ impl Duty {
         if duty == self || duty == Duty::Off || !uses_store {
             return duty;
         }
-        let has_majority = cluster.merge_store().sync().await;
-        // A node that reaches a majority is not partitioned, whatever its failure detector reports.
-        let is_mistaken = duty == Duty::Partition && has_majority;
-        if is_mistaken || !cluster.merge_store().is_ready() { Duty::Off } else { duty }
+        cluster.merge_store().sync().await;
+        if cluster.merge_store().is_ready() { duty } else { Duty::Off }
     }
 }
 

@@ -126,3 +126,21 @@ fn sink_positions_and_open_alerts_of_release_0_4_survive_an_upgrade() {
     wait_received(&pager, "alarm.well-again", "machine/default/oversized:waiting");
     assert_eq!(received(&pager, "alarm.unwell", "oversized").len(), 1);
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn nodes_outside_raft_serve_alert_events_and_sink_positions() {
+    // Five voters and two standbys leave one node without a replica.
+    let cluster = Cluster::new(8, "spare");
+    let (web, _) = create_sink(&cluster, "pager", "--topic alerts");
+    cluster.pack_image(0);
+    cluster.cli(0, &words(&format!("machine create oversized --image {IMAGE} --memory 900G -- /bin/sh")));
+    let key = "machine/default/oversized:waiting";
+    let since_ms = wait_received(&web, "alarm.unwell", key)["data"]["alert"]["since_ms"].to_string();
+    for at in 0..8 {
+        let shows = |line: &str, text: &str| cluster.cli(at, &words(line)).stdout.contains(text).then_some(());
+        poll::until("the node lists the event", || shows("events -o json", key));
+        poll::until("the node has the alert's start time", || shows("alert list -o json", &since_ms));
+        cluster.cli(at, &words("sink test pager")).ok();
+    }
+}
